@@ -23,11 +23,26 @@ COPY requirements.lock ./
 RUN python3 -m venv /opt/raftkv && \
     /opt/raftkv/bin/pip install --no-cache-dir --require-hashes --only-binary :all: --requirement requirements.lock
 
-FROM packages AS build
-COPY pyproject.toml README.md LICENSE ./
+FROM ${BASE_IMAGE} AS compiler
+LABEL raftkv.stage=build
+WORKDIR /src
+# Python's images have its headers, and Debian has them in a package.
+RUN headers=$(python3 -c 'import sysconfig; print(sysconfig.get_path("include"))') && apt-get update -qq && \
+    apt-get install -qq --no-install-recommends gcc libc6-dev $([ -e "$headers/Python.h" ] || echo python3-dev) && \
+    rm -rf /var/lib/apt/lists/*
+COPY requirements-build.lock ./
+RUN python3 -m venv /opt/build && \
+    /opt/build/bin/pip install --no-cache-dir --require-hashes --only-binary :all: --requirement requirements-build.lock
+COPY pyproject.toml setup.py README.md LICENSE ./
 COPY raftkv raftkv
+# 0 takes half a minute less, and makes slower code.
+ARG RAFTKV_OPTIMIZE=2
+RUN RAFTKV_COMPILE=1 RAFTKV_OPTIMIZE=$RAFTKV_OPTIMIZE /opt/build/bin/pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir /dist .
+
+FROM packages AS build
+COPY --from=compiler /dist /dist
 COPY scripts/start-quietly scripts/
-RUN /opt/raftkv/bin/pip install --no-cache-dir --no-deps --no-build-isolation . && \
+RUN /opt/raftkv/bin/pip install --no-cache-dir --no-deps /dist/*.whl && \
     scripts/start-quietly /opt/raftkv/bin && \
     /opt/raftkv/bin/pip uninstall --yes --quiet setuptools pip
 

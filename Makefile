@@ -3,10 +3,11 @@
 #   make run        start a local cluster and open the raftkv-kv shell (or run the commands on stdin)
 #   make stop       stop that cluster; its data stays
 #   make test       the quick tests, ≤ 5 minutes on two cores
-#   make test-all   the long ones too, ≤ 40 minutes
+#   make test-all   the long ones too, ≤ 40 minutes; SEEDS=all tries eight times as many seeds
 #   make test-docker  a cluster of containers, ≤ 8 minutes; skipped where no Docker engine and docker-compose answer
 #   make soak       MINUTES=30 of scenarios and chaos on real processes, then of simulation; SEED=… gives its seed
 #   make check      ruff and mypy --strict
+#   make wheel      an installation for machines like this one, compiled: takes a minute or two and a C compiler
 #
 # PYTHON=…  picks an interpreter, WORKERS=… the number of test processes; tests that share a cluster share one
 # (tests/conftest.py).
@@ -16,10 +17,10 @@ BIN := $(VENV)/bin
 WORKERS ?= 3
 MINUTES ?= 30
 
-.PHONY: run stop test test-all test-docker soak check help
+.PHONY: run stop test test-all test-docker soak check wheel help
 
 help:
-	@sed -n '3,9s/^# \{0,1\}//p' Makefile
+	@sed -n '3,10s/^# \{0,1\}//p' Makefile
 
 run: $(VENV)/.installed
 	@scripts/run
@@ -31,7 +32,8 @@ test: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup -m 'not long and not soak and not docker'
 
 test-all: test
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup -m 'long and not soak and not docker'
+	compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED="$$compiled" \
+		$(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup -m 'long and not soak and not docker'
 
 test-docker: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -m docker -s --durations 0 --durations-min 1 tests/docker
@@ -42,6 +44,10 @@ soak: $(VENV)/.installed-dev
 check: $(VENV)/.installed-dev
 	$(BIN)/ruff check .
 	$(BIN)/mypy raftkv tests bench examples
+
+wheel: $(VENV)/.installed
+	RAFTKV_COMPILE=1 $(BIN)/python -m pip wheel --quiet --no-cache-dir --no-deps --wheel-dir dist .
+	@echo "made $$(ls -t dist/*.whl | head -n 1); install it with pip install"
 
 # The stamps: an installation is as old as the list of what it installs.
 $(VENV)/.installed: pyproject.toml scripts/set-up-venv

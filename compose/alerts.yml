@@ -49,3 +49,19 @@ groups:
         annotations:
           summary: "shards on their way to group {{ $labels.gid }} can't go on"
           action: "raftkv-ctl status says what they wait for"
+
+      - alert: RaftKVBackupTooOld
+        expr: min(raftkv_backup_age_seconds >= 0) > 26 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the last backup is {{ $value | humanizeDuration }} old"
+          action: "Read the last line of the job that makes backups, or type raftkv-ctl backup"
+
+      - alert: RaftKVNoBackup
+        expr: max(raftkv_backup_age_seconds) < 0
+        for: 26h
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster has never been backed up"
+          action: "Have raftkv-ctl backup run every night"

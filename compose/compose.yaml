@@ -60,7 +60,10 @@ x-client: &client
 services:
   controller-0:
     <<: *first-daemon
-    build: {context: .., labels: {raftkv.project: "${COMPOSE_PROJECT_NAME:-raftkv}"}}
+    build:
+      context: ..
+      args: {RAFTKV_OPTIMIZE: "${RAFTKV_OPTIMIZE:-2}"}
+      labels: {raftkv.project: "${COMPOSE_PROJECT_NAME:-raftkv}"}
     container_name: controller-0
     command: controller --id 0
     environment: *controller

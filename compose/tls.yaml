@@ -26,7 +26,10 @@ x-client: &client
 services:
   certificates:
     image: *image
-    build: {context: .., labels: {raftkv.project: "${COMPOSE_PROJECT_NAME:-raftkv}"}}
+    build:
+      context: ..
+      args: {RAFTKV_OPTIMIZE: "${RAFTKV_OPTIMIZE:-2}"}
+      labels: {raftkv.project: "${COMPOSE_PROJECT_NAME:-raftkv}"}
     container_name: certificates
     user: root
     network_mode: none

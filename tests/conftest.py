@@ -14,7 +14,13 @@ from unittest.mock import patch
 import pytest
 from hypothesis import settings
 
-settings.register_profile("any machine", deadline=None)
+settings.register_profile(
+    "any machine",
+    deadline=None,
+    # CI tries the same examples each time, and judges the change alone. HYPOTHESIS_EXAMPLES searches for longer.
+    derandomize="CI" in os.environ,
+    max_examples=int(os.environ.get("HYPOTHESIS_EXAMPLES", "100")),
+)
 settings.load_profile("any machine")
 # No test meets the developer's own settings, nor the cluster that clients without an address look for.
 os.environ["XDG_CONFIG_HOME"] = os.environ["XDG_DATA_HOME"] = "/nonexistent"

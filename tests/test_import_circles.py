@@ -21,11 +21,12 @@ KNOW_EACH_OTHER = {
     "a shard has its locks, and they are loaded from its rows": ("machines.locks", "machines.shards"),
     "a replica owns the others, and they tell it when they are done": (
         "daemons.replica.catch_up", "daemons.replica.compaction", "daemons.replica.replica",
-        "daemons.replica.snapshots",
+        "daemons.replica.halts", "daemons.replica.snapshots",
     ),
     "a Redis connection is divided into parts that act on it": (
         "daemons.redis.connection", "daemons.redis.control", "daemons.redis.listener", "daemons.redis.multi",
-        "daemons.redis.reads", "daemons.redis.routing", "daemons.redis.writes",
+        "daemons.redis.reads", "daemons.redis.routing", "daemons.redis.writes", "daemons.redis.clients",
+        "daemons.redis.info", "daemons.redis.pubsub", "daemons.redis.scripts.commands",
     ),
     "a simulated loop has its network's sockets, and they call back on the loop": ("sim.loop", "sim.network"),
     "the nemesis picks faults from the table, and each acts on the nemesis": (

@@ -1,6 +1,6 @@
 """RaftKV beside etcd, Redis and PySyncObj on one machine, with the same work.
 
-    python -m bench.compare [--rounds 3] [--seconds 5] [--connections 1,64,256] [--systems raftkv,etcd,redis,pysyncobj]
+    python -m bench.compare [--rounds 3] [--seconds 5] [--connections 1,64,256] [--systems raftkv,etcd,…]
                             [-o FILE.json] [--chart FILE.png]
     python -m bench.compare --from FILE.json [--chart FILE.png]      # the tables of an earlier run again
 
@@ -25,6 +25,8 @@ What isn't equal:
 * The front door. RaftKV is loaded through its Redis gateway, at the group's leader, so nothing is forwarded.
 * Keys. redis-benchmark picks among `--keys`, an h2load has one key; `--etcd-keys 4` has four of them.
 * Redis has one node: no majority to ask, and its reads are linearizable for nothing.
+* `redis-wait` is a second Redis with one replica, both syncing. Its puts are `SET` and `WAIT 1` in one packet, sent by
+  `set_and_wait.c`. `WAIT` promises that the replica has the write, not that it has synced it.
 * PySyncObj has no server and never syncs its journal. Ours syncs it before each message that tells others of new
   entries, and reads through the log, since there is no other linearizable read. It sends entries ten times a second;
   `--unbatched` sends each at once, which helps one connection and harms many.
@@ -32,7 +34,7 @@ What isn't equal:
 
     measurements.py    a sample, the processor time of processes, how long a sync takes
     loads.py           redis-benchmark and h2load: how they are called and what they print
-    systems.py         the four systems: start, stop, stop for a while, load
+    systems.py         the systems: start, stop, stop for a while, load
     pysyncobj_node.py  a node of PySyncObj that talks to redis-benchmark
     table.py           medians, ratios, bars, as text
     chart.py           the same as a picture

@@ -9,7 +9,7 @@ from pathlib import Path
 from bench.compare.measurements import Sample
 from bench.compare.table import of_cell, spread
 
-COLORS = {"raftkv": "#d9822b", "etcd": "#1f3a5f", "redis": "#7a9cc6", "pysyncobj": "#b7b7b7"}
+COLORS = {"raftkv": "#d9822b", "etcd": "#1f3a5f", "redis": "#7a9cc6", "redis-wait": "#4f8f6b", "pysyncobj": "#b7b7b7"}
 OPERATIONS = {"put": "durable put", "get": "linearizable get"}
 FIGURES = {"rate": "per second", "p99_ms": "p99, ms", "cpu_s_per_1000": "CPU seconds per 1,000"}
 WIDTH = 0.8

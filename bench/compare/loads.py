@@ -35,11 +35,24 @@ def redis_benchmark(port: int, operation: str, connections: int, requests: int, 
         "redis-benchmark", "-h", "127.0.0.1", "-p", str(port), "-t", REDIS_TEST_OF[operation], "-c", str(connections),
         "-n", str(requests), "-d", str(VALUE_BYTES), "-r", str(keys), "--csv",
     ]  # fmt: skip
+    return _figures_of(command, requests)
+
+
+def compile_set_and_wait(program: Path) -> None:
+    subprocess.run(["cc", "-O2", "-o", program, Path(__file__).with_name("set_and_wait.c")], check=True)
+
+
+def set_and_wait(program: Path, port: int, connections: int, requests: int, keys: int) -> Figures:
+    """Load a Redis with puts that wait for its replica. Raise CompareError."""
+    return _figures_of([str(word) for word in (program, port, connections, requests, keys, VALUE_BYTES)], requests)
+
+
+def _figures_of(command: Sequence[str], requests: int) -> Figures:
     ran = subprocess.run(
         command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=LOAD_TIMEOUT_S, check=False
     )
     if ran.returncode != 0 or "rror" in ran.stderr + ran.stdout:
-        raise CompareError(f"redis-benchmark: {(ran.stderr + ran.stdout).strip()[-300:]}")
+        raise CompareError(f"{command[0]}: {(ran.stderr + ran.stdout).strip()[-300:]}")
     return parse_redis_csv(ran.stdout, requests)
 
 

@@ -1,4 +1,4 @@
-"""The four systems: each can be started, stopped for a while, woken, and loaded at its leader.
+"""The systems: each can be started, stopped for a while, woken, and loaded at its leader.
 
 All their processes are on loopback; every server of a system keeps its data in a folder of its own below one folder.
 """
@@ -24,7 +24,7 @@ from typing import Any, ClassVar, NamedTuple, cast
 
 import hiredis
 
-from bench.compare.loads import VALUE_BYTES, h2load, redis_benchmark
+from bench.compare.loads import VALUE_BYTES, compile_set_and_wait, h2load, redis_benchmark, set_and_wait
 from bench.compare.measurements import CompareError, Figures, children_cpu_s, cpu_s
 from raftkv.protocol.errors import RaftKVError
 from tests.system.cluster import Cluster, free_port
@@ -199,7 +199,7 @@ class RespSystem(System):
     def run(self, leader: str, operation: str, connections: int, requests: int) -> Load:
         port = int(leader)
         before = int(info_of(port)["total_commands_processed"])
-        load = self.measured(partial(redis_benchmark, port, operation, connections, requests, self.keys))
+        load = self.measured(partial(self.figures, port, operation, connections, requests))
         done = int(info_of(port)["total_commands_processed"]) - before
         if done < requests:
             raise CompareError(f"{self.title} counts {done} commands instead of {requests}")
@@ -207,6 +207,9 @@ class RespSystem(System):
         if any(not isinstance(value, bytes) or len(value) != VALUE_BYTES for value in resp(port, some)):
             raise CompareError(f"{self.title} does not have the values that were put")
         return load
+
+    def figures(self, port: int, operation: str, connections: int, requests: int) -> Figures:
+        return redis_benchmark(port, operation, connections, requests, self.keys)
 
 
 def key_name(number: int) -> str:
@@ -281,14 +284,41 @@ class Redis(RespSystem):
         return self.servers.pids
 
     def start(self) -> None:
+        self.start_node("redis", self.ports[0])
+
+    def start_node(self, name: str, port: int, *options: str) -> None:
+        (self.folder / name).mkdir()
         command = [
-            "redis-server", "--port", str(self.ports[0]), "--bind", "127.0.0.1", "--dir", str(self.folder),
-            "--appendonly", "yes", "--appendfsync", "always", "--save", "",
+            "redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(self.folder / name),
+            "--appendonly", "yes", "--appendfsync", "always", "--save", "", "--repl-diskless-sync-delay", "0", *options,
         ]  # fmt: skip
-        self.servers.start("redis", command)
+        self.servers.start(name, command)
 
     def stop(self) -> None:
         self.servers.stop()
+
+
+class ReplicatedRedis(Redis):
+    """Two such nodes. A put is a SET at the primary, and a WAIT for the replica."""
+
+    name = "redis-wait"
+    title = "Redis, WAIT 1"
+    needs = (("cc", "gcc"), *Redis.needs)
+
+    def start(self) -> None:
+        compile_set_and_wait(self.folder / "set_and_wait")
+        super().start()
+        self.start_node("replica", free_port(), "--replicaof", "127.0.0.1", str(self.ports[0]))
+
+    def probe(self) -> str:
+        if resp(self.ports[0], [("SET", PROBE_KEY, "x"), ("WAIT", "1", "1000")]) != [b"OK", 1]:
+            raise NotYet("the replica doesn't follow")
+        return str(self.ports[0])
+
+    def figures(self, port: int, operation: str, connections: int, requests: int) -> Figures:
+        if operation == "put":
+            return set_and_wait(self.folder / "set_and_wait", port, connections, requests, self.keys)
+        return super().figures(port, operation, connections, requests)
 
 
 class PySyncObj(RespSystem):
@@ -410,4 +440,4 @@ class Etcd(System):
         return int(status["Status"]["header"]["revision"])
 
 
-ALL: Sequence[type[System]] = (RaftKV, Etcd, Redis, PySyncObj)
+ALL: Sequence[type[System]] = (RaftKV, Etcd, Redis, ReplicatedRedis, PySyncObj)

@@ -42,11 +42,11 @@ class Spread(NamedTuple):
 COMPARISONS = (
     Comparison(
         "durable put/s, RaftKV ÷ etcd", "put", "rate", "raftkv", "etcd",
-        {1: Aim(1.5, 2.5), 64: Aim(3, 4), 256: Aim(3, 4)},
+        {1: Aim(1.5, 1.75), 64: Aim(3, 4), 256: Aim(3, 5)},
     ),
     Comparison(
         "linearizable get/s, RaftKV ÷ etcd", "get", "rate", "raftkv", "etcd",
-        {1: Aim(1.5, 2.5), 64: Aim(3.5, 6), 256: Aim(3, 5)},
+        {1: Aim(1.5, 3), 64: Aim(3.5, 7), 256: Aim(3, 8)},
     ),
     Comparison(
         "durable put/s, RaftKV (3 replicas) ÷ Redis (1 node)", "put", "rate", "raftkv", "redis",
@@ -54,13 +54,18 @@ COMPARISONS = (
     ),
     Comparison(
         "p99 of durable put, RaftKV ÷ etcd", "put", "p99_ms", "raftkv", "etcd",
-        {64: Aim(0.7, 0.3), 256: Aim(0.7, 0.3)}, high_is_good=False,
+        {64: Aim(0.7, 0.25), 256: Aim(0.7, 0.25)}, high_is_good=False,
     ),
     Comparison(
-        "CPU per put, RaftKV ÷ etcd", "put", "cpu_s_per_1000", "raftkv", "etcd", {}, high_is_good=False,
+        "CPU per put, RaftKV ÷ etcd", "put", "cpu_s_per_1000", "raftkv", "etcd",
+        {64: Aim(0.25), 256: Aim(0.25)}, high_is_good=False,
     ),
     Comparison(
         "CPU per get, RaftKV ÷ etcd", "get", "cpu_s_per_1000", "raftkv", "etcd", {}, high_is_good=False,
+    ),
+    Comparison(
+        "durable put/s, RaftKV ÷ Redis with a replica and WAIT 1", "put", "rate", "raftkv", "redis-wait",
+        {64: Aim(1), 256: Aim(1)},
     ),
     Comparison("get/s, RaftKV (3 replicas) ÷ Redis (1 node)", "get", "rate", "raftkv", "redis", {}),
     Comparison("durable put/s, RaftKV ÷ PySyncObj", "put", "rate", "raftkv", "pysyncobj", {}),

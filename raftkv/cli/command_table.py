@@ -203,6 +203,10 @@ class CommandTable:
         names = [(name, command) for command in self.commands for name in (command.name.lower(), *command.aliases)]
         self.by_name.update(names)
         assert len(self.by_name) == len(names), "two commands share a name"
+        options = [*self.options, *(option for command in self.commands for option in command.options)]
+        flags = {name for option in options if option.parse is None for name in option.names}
+        values = {name for option in options if option.parse is not None for name in option.names}
+        assert not flags & values, "an option is a flag of one command, and takes a value of another"
 
     def find(self, name: bytes) -> Command:
         """Find a command by its name, in upper or lower case. Raises UsageError, which suggests the nearest name."""
@@ -263,7 +267,7 @@ def parse(
     for command in table.commands:
         known.update({name: option for option in command.options for name in option.names})
     plain: list[Word] = []
-    given: dict[str, tuple[Option, Any]] = {}
+    given: dict[str, tuple[Option, str, str | None]] = {}  # as typed: what a value means depends on the command
     rest = iter(words)
     for word in rest:
         if word.quoted or not looks_like_option(word.data):
@@ -280,18 +284,19 @@ def parse(
             if following is None:
                 raise UsageError(f"{name} needs a value: {option.usage}")
             text = following.data.decode("utf-8", "surrogateescape")
-        given[option.key] = (option, _value(option, name, text))
+        given[option.key] = (option, name, text)
     command_row = table.find(plain[0].data) if plain else None
     options: dict[str, Any] = {}
     own = command_row.options if command_row is not None else ()
     for option in (*table.options, *own):
         if option.key in given:
-            options[option.key] = given.pop(option.key)[1]
+            _, name, text = given.pop(option.key)
+            options[option.key] = _value(option, name, text)
         elif on_a_line and option not in own:
             continue  # the program has read the variable, and its command line may have overruled that
         elif option.variable and environment.get(option.environment):
             options[option.key] = _value(option, option.environment, environment[option.environment])
-    for option, _ in given.values():
+    for option, *_ in given.values():
         subject = command_row.name if command_row is not None else table.program
         raise UsageError(f"{subject} takes no {option.names[-1]}; `help {subject}` shows what it takes")
     words_after = plain[1:]
@@ -444,6 +449,13 @@ _LIFETIME_S_MAX = 36_525 * 86_400
 def parse_bytes(text: str) -> bytes:
     """Return the bytes that were typed as `text`."""
     return text.encode("utf-8", "surrogateescape")
+
+
+def parse_choice(text: str, choices: Sequence[str]) -> str:
+    """Return the one of the `choices` that was typed, in upper or lower case. Raises ValueError if it is none."""
+    if text.lower() not in choices:
+        raise ValueError(f"{text!r} is not one of {', '.join(choices)}")
+    return text.lower()
 
 
 def parse_count(text: str, least: int = 1, most: int = 1 << 62) -> int:

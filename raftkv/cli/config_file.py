@@ -92,7 +92,8 @@ def load(environment: Mapping[str, str]) -> Config:
     import tomllib
 
     try:
-        settings = tomllib.loads(data.decode("utf-8-sig"))  # some editors put a mark before the text
+        text = data.decode("utf-8-sig")  # some editors put a mark before the text
+        settings = tomllib.loads(text if "\n" in text else text.replace("\r", "\n"))
     except UnicodeDecodeError as error:
         what = "UTF-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else f"not UTF-8: {error}"
         raise UsageError(f"{path} is {what}: save it as UTF-8") from None

@@ -23,10 +23,12 @@ def folded(text: str, stream: IO[Any]) -> str:
         columns = 0
     if not columns:
         return text  # no terminal, or one that doesn't know: lines are as long as they are
-    return "\n".join(_fold(line, max(columns, 2 * TEXT_COLUMNS_MIN)) for line in text.splitlines())
+    return "\n".join(fold(line, columns) for line in text.splitlines())
 
 
-def _fold(line: str, columns: int) -> str:
+def fold(line: str, columns: int) -> str:
+    """Break one line, as `folded` does."""
+    columns = max(columns, 2 * TEXT_COLUMNS_MIN)
     if len(line) <= columns:
         return line
     before = _BEFORE_TEXT.match(line)

@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Self
+from unicodedata import category, east_asian_width
 
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.results import (
@@ -29,8 +30,12 @@ from raftkv.cli.results import (
 from raftkv.cli.words import escape_bytes
 
 OUTPUTS = ("plain", "json", "table")
+LINE_END = "\N{DOWNWARDS ARROW WITH CORNER LEFTWARDS}"
 CELL_CHARS_MAX = 200
 """Keys and values that are longer than this are cut in tables for people."""
+
+KEY_COLUMNS = 24
+"""Where keys and their values arrive one by one, the keys have a column of this width."""
 
 Shown = Iterable[str | bytes]
 """Lines of output without their line ends. Bytes are written unchanged, whatever they hold."""
@@ -48,18 +53,23 @@ class Forms:
     table: Callable[[Any], Shown] | None = None  # None: as plain
     coloured: Callable[[str], str] | None = None  # a line of the table on a terminal with colours
 
-    def lines(self, result: Any, form: str, *, colours: bool = False) -> Iterable[bytes]:
-        """Yield the lines of `result` in the output form `form`: plain, json or table."""
+    def lines(self, result: Any, form: str, *, colours: bool = False, columns: int | None = None) -> Iterable[bytes]:
+        """Yield the lines of `result` in the output form `form`: plain, json or table.
+
+        A table fits into a window with so many `columns`.
+        """
         if form == "json" and self.json is not None:
             yield _json(self.json(result))
             return
-        for line in (self.table or self.plain)(result) if form == "table" else self.plain(result):
+        if form != "table":
+            yield from (line if isinstance(line, bytes) else line.encode() for line in self.plain(result))
+            return
+        for line in (self.table or self.plain)(result):
             if isinstance(line, bytes):
                 yield line
-            elif form == "table" and colours and self.coloured is not None:
-                yield self.coloured(line).encode()
-            else:
-                yield line.encode()
+                continue
+            for part in line.in_window(columns) if isinstance(line, Row) and columns else (line,):
+                yield (self.coloured(part) if colours and self.coloured is not None else part).encode()
 
 
 def _json(value: Mapping[str, Any]) -> bytes:
@@ -84,9 +94,9 @@ def printable(data: bytes) -> str:
     return text if text.isprintable() else "".join(map(_printable_char, text))
 
 
-def _cell(data: bytes) -> str:
+def _cell(data: bytes, line_end: str = "\\n") -> str:
     """Return bytes as a cell of a table for people, cut when long. The other output forms show all of them."""
-    text = printable(data[:CELL_CHARS_MAX])
+    text = line_end.join(map(printable, data[:CELL_CHARS_MAX].split(b"\n")))
     if len(data) <= CELL_CHARS_MAX and len(text) <= CELL_CHARS_MAX:
         return text
     return f"{text[:CELL_CHARS_MAX]}… ({len(data)} bytes)"
@@ -96,12 +106,77 @@ def _printable_char(char: str) -> str:
     return char if char.isprintable() else char.encode("unicode_escape").decode("ascii")
 
 
-def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
+def width_of(text: str) -> int:
+    """Return how many columns of a terminal a text takes."""
+    if text.isascii():
+        return len(text)
+    return sum(0 if category(char) in ("Mn", "Me", "Cf") else 1 + (east_asian_width(char) in "WF") for char in text)
+
+
+def _padded(text: str, width: int) -> str:
+    return text + " " * (width - width_of(text))
+
+
+class Row(str):
+    """A line of a table, in which each cell begins where the one above does, two spaces after the longest before it."""
+
+    _cells: Sequence[str]
+    _widths: Sequence[int]
+
+    def __new__(cls, cells: Sequence[str], widths: Sequence[int]) -> Self:
+        row = super().__new__(cls, "  ".join(map(_padded, cells, widths)).rstrip())
+        row._cells, row._widths = cells, widths
+        return row
+
+    def in_window(self, columns: int) -> list[str]:
+        """Return the lines that show the row in a window. In a narrow one the widest column is below the others."""
+        if sum(self._widths) + 2 * len(self._widths) - 2 <= columns:
+            return [self]
+        widest = self._widths.index(max(self._widths))
+        others = [position for position in range(len(self._cells)) if position != widest]
+        first = Row([self._cells[position] for position in others], [self._widths[position] for position in others])
+        return [str(first), *(f"    {line}" for line in broken(self._cells[widest], columns - 4))]
+
+
+def broken(text: str, columns: int) -> list[str]:
+    """Break a text between words into lines of at most so many columns. A longer word has a line of its own."""
+    lines = [""]
+    for word in text.split(" "):
+        if lines[-1] and width_of(lines[-1]) + 1 + width_of(word) > columns:
+            lines.append(word)
+        else:
+            lines[-1] += f" {word}" if lines[-1] else word
+    return lines
+
+
+class PairRow(Row):
+    """A key and its value in a table that grows while it is shown, so that nobody knows the longest key."""
+
+    def in_window(self, columns: int) -> list[str]:
+        """Return the lines that show the pair. A long key has one for itself, and a long value is cut."""
+        key, value = self._cells
+        room = max(columns - KEY_COLUMNS - 2, columns // 2)
+        if width_of(value) > room:
+            value = value[: room - 1]
+            while width_of(value) >= room:
+                value = value[:-1]
+            value += "…"
+        key_room = columns - room - 2
+        if width_of(key) > key_room:
+            return [key, " " * (columns - room) + value]
+        return [f"{_padded(key, key_room)}  {value}".rstrip()]
+
+
+def _pair_row(key: bytes, value: bytes | None) -> PairRow:
+    """Return a key and its value as a row. A line end in the value is an arrow: `\\n` could be two characters of it."""
+    return PairRow((_cell(key), "(nil)" if value is None else _cell(value, LINE_END)), (KEY_COLUMNS, 0))
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> list[Row]:
     """Lay out a header and rows of cells as lines with aligned columns, two spaces between them."""
-    lines = [list(header), *(list(row) for row in rows)]
-    widths = [max(len(line[column]) for line in lines) for column in range(len(header))]
-    padded = ([cell.ljust(width) for cell, width in zip(line, widths, strict=True)] for line in lines)
-    return ["  ".join(cells).rstrip() for cells in padded]
+    lines = [tuple(header), *map(tuple, rows)]
+    widths = tuple(max(map(width_of, column)) for column in zip(*lines, strict=True))
+    return [Row(cells, widths) for cells in lines]
 
 
 def ranges(numbers: Sequence[int]) -> str:
@@ -149,17 +224,22 @@ def _value_object(result: Found | Missing) -> Mapping[str, Any]:
     return {"key": json_bytes(result.key), "value": json_bytes(result.value), "version": result.version}
 
 
+def _value_lines(value: bytes) -> list[str]:
+    """Return a value as lines for a terminal. Line ends and tabs are shown as such, and not as `\\n` and `\\t`."""
+    return ["\t".join(map(printable, line.split(b"\t"))) for line in value.split(b"\n")]
+
+
 VALUE = Forms(
     plain=lambda result: [] if isinstance(result, Missing) else [result.value],
     json=_value_object,
-    table=lambda result: [] if isinstance(result, Missing) else [printable(result.value)],
+    table=lambda result: [] if isinstance(result, Missing) else _value_lines(result.value),
 )
 """How Get prints the value of a key. For a missing key it prints nothing, or in the form json null."""
 
 PAIRS = Forms(
     plain=lambda pair: [escape_bytes(pair[0]) + b"\t" + escape_bytes(pair[1])],
     json=lambda pair: {"key": json_bytes(pair[0]), "value": json_bytes(pair[1])},
-    table=lambda pair: [f"{_cell(pair[0]):<24}  {_cell(pair[1])}"],
+    table=lambda pair: [_pair_row(*pair)],
 )
 """How Scan prints one key and its value."""
 
@@ -173,7 +253,7 @@ KEYS = Forms(
 VALUES = Forms(
     plain=lambda one: [] if isinstance(one, Missing) else PAIRS.plain((one.key, one.value)),
     json=_value_object,
-    table=lambda one: [f"{_cell(one.key):<24}  {'(nil)' if isinstance(one, Missing) else _cell(one.value)}"],
+    table=lambda one: [_pair_row(one.key, None if isinstance(one, Missing) else one.value)],
 )
 """How Get prints each of several keys: as Scan does. Only a table and json show that one is missing."""
 
@@ -259,7 +339,7 @@ def _health_lines(health: ClusterHealth) -> list[str]:
     if any(replica.change for replica in health.replicas):
         header.append("CHANGE")
         rows = [[*row, replica.change or "-"] for row, replica in zip(rows, health.replicas, strict=True)]
-    lines = table(header, rows)
+    lines: list[str] = [*table(header, rows)]
     number = "unknown" if health.config_number is None else f"#{health.config_number}"
     lines += ["", f"Configuration {number}"]
     by_group: dict[tuple[int, str], list[int]] = {}
@@ -332,6 +412,7 @@ def _health_object(result: ClusterHealth) -> Mapping[str, Any]:
                 "lag": replica.lag,
                 "left": replica.has_left,
                 "change": replica.change,
+                "code": replica.code,
             }
             for replica in result.replicas
         ],

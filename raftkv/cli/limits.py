@@ -88,13 +88,13 @@ _REDIS = (
     Limit("daemons.redis.parser.REQUEST_BYTES_MAX", "bytes of a command", "the request has more than"),
     Limit("daemons.redis.view.REPLY_BYTES_MAX", "bytes of values in a reply", "the reply would have more than"),
     Limit(
-        "daemons.redis.forward.LOADED_BYTES_MAX",
+        "daemons.redis.remote.LOADED_BYTES_MAX",
         "bytes of values that a command looks at, if their keys are at several nodes; EXISTS and DEL look at them, too",
         "the command would read more than",
     ),
-    Limit("daemons.redis.scanning.PATTERN_BYTES_MAX", "bytes of a pattern", "the pattern is longer than"),
+    Limit("daemons.redis.globs.PATTERN_BYTES_MAX", "bytes of a pattern", "the pattern is longer than"),
     Limit(
-        "daemons.redis.scanning.WILD_BYTES_MAX",
+        "daemons.redis.globs.WILD_BYTES_MAX",
         "characters between two stars of a pattern with ? or [",
         "characters between two stars",
     ),
@@ -103,6 +103,35 @@ _REDIS = (
     Limit("daemons.redis.multi.QUEUED_WORDS_MAX", "words in a MULTI", "a MULTI holds at most"),
     Limit("daemons.redis.multi.QUEUED_BYTES_MAX", "bytes in a MULTI", "a MULTI holds at most"),
     Limit("daemons.redis.multi.WATCHED_MAX", "keys that a connection watches", "keys can be watched"),
+    Limit("daemons.redis.scripts.sources.SOURCE_BYTES_MAX", "bytes of a script", "the script is longer than"),
+    Limit(
+        "daemons.redis.scripts.sources.LOADED_BYTES_MAX", "bytes of all loaded scripts", "the loaded scripts would take"
+    ),
+    Limit(
+        "daemons.redis.scripts.messages.CPU_S_MAX",
+        "seconds of processor time of a script",
+        "it has computed for more than",
+    ),
+    Limit("daemons.redis.scripts.messages.MEMORY_BYTES_MAX", "memory of a script", "it needs more than"),
+    Limit("daemons.redis.scripts.runner.READ_BYTES_MAX", "bytes that a script reads", "the script reads more than"),
+    Limit(
+        "daemons.redis.scripts.pool.WORKERS_MAX",
+        "scripts that run at one node at once",
+        "all processes for scripts are in use",
+    ),
+    Limit("daemons.redis.lcs.CELLS_MAX", "the product of the lengths in LCS", "the strings are too long for LCS"),
+    Limit("daemons.redis.pubsub.CHANNEL_BYTES_MAX", "bytes of a channel's name", "the channel's name is longer than"),
+    Limit("daemons.redis.pubsub.MESSAGE_BYTES_MAX", "bytes of a message", "the message is longer than"),
+    Limit(
+        "daemons.redis.subscriptions.PATTERNS_MAX",
+        "patterns subscribed to at one node",
+        "the clients of one node may listen to",
+    ),
+    Limit(
+        "daemons.redis.connection.UNREAD_BYTES_MAX",
+        "bytes of messages that a subscriber hasn't read",
+        "reads its messages too slowly",
+    ),
 )
 SECTIONS = {
     "Data": _DATA,

@@ -27,23 +27,29 @@ class LineTooLong(Exception):
         self.start = start
 
 
-class LineReader:
-    """Reads lines of a file descriptor as they arrive.
+class LineBuffer:
+    """Splits text that arrives in parts into lines.
 
     `passed_bytes` counts the bytes of all lines that have been returned, and of those that were too long.
     """
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self) -> None:
         self.passed_bytes = 0
-        self._descriptor = descriptor
         self._buffer = bytearray()
         self._searched = 0  # no line end before this position of the buffer
         self._skipping = False  # the buffer begins inside a line that was too long
         self._ended = False
-        self._can_wait = True
 
-    def buffered(self) -> bytes | None:
-        """Return the next line with its line end, without waiting; None if it hasn't arrived completely.
+    def feed(self, text: bytes) -> None:
+        """Add text that has arrived."""
+        self._buffer += text
+
+    def end(self) -> None:
+        """Note that nothing more will arrive."""
+        self._ended = True
+
+    def next(self) -> bytes | None:
+        """Return the next line with its line end; None if it hasn't arrived completely.
 
         The last line may lack its end; after it, None is returned. Raises LineTooLong; the next call then goes on
         behind that line.
@@ -67,26 +73,27 @@ class LineReader:
         self._pass(end)
         return line
 
-    async def more(self) -> bool:
-        """Wait until more of the input arrives, and read it; `buffered` then returns the lines in it.
-
-        Returns False at the end of the input. Raises OSError.
-        """
-        if self._ended:
-            return False
-        await self._readable()
-        chunk = os.read(self._descriptor, CHUNK_BYTES)
-        self._buffer += chunk
-        self._ended = not chunk
-        return not self._ended
-
     def _pass(self, size_bytes: int) -> None:
         del self._buffer[:size_bytes]
         self._searched = 0
         self.passed_bytes += size_bytes
 
+
+class Input:
+    """Reads a file descriptor as its bytes arrive."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._can_wait = True
+
+    async def read(self) -> bytes:
+        """Wait until more of the input arrives, and return it; nothing at its end. Raises OSError."""
+        await self._readable()
+        return os.read(self._descriptor, CHUNK_BYTES)
+
     async def _readable(self) -> None:
         if not self._can_wait:
+            await asyncio.sleep(0)  # a long file mustn't keep others waiting, such as Ctrl-C
             return
         loop = asyncio.get_running_loop()
         ready: asyncio.Future[None] = loop.create_future()
@@ -99,6 +106,34 @@ class LineReader:
             await ready
         finally:
             loop.remove_reader(self._descriptor)
+
+
+class LineReader:
+    """Reads lines of a file descriptor as they arrive."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._input = Input(descriptor)
+        self._lines = LineBuffer()
+        self._ended = False
+
+    def buffered(self) -> bytes | None:
+        """Return the next line without waiting. See `LineBuffer.next`."""
+        return self._lines.next()
+
+    async def more(self) -> bool:
+        """Wait until more of the input arrives, and read it; `buffered` then returns the lines in it.
+
+        Returns False at the end of the input. Raises OSError.
+        """
+        if self._ended:
+            return False
+        chunk = await self._input.read()
+        if chunk:
+            self._lines.feed(chunk)
+        else:
+            self._ended = True
+            self._lines.end()
+        return not self._ended
 
 
 def _set(ready: asyncio.Future[None]) -> None:

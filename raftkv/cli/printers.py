@@ -7,13 +7,17 @@ drive a script line by line. How a result looks is in `forms.py`.
 from __future__ import annotations
 
 import os
+import shutil
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import IO, Any, BinaryIO
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, one_line
 from raftkv.cli.forms import OUTPUTS, Forms
-from raftkv.cli.results import Lines, Missing, Nothing, Pairs, Result, Values
+from raftkv.cli.results import Lines, Missing, Nothing, Pairs, Result, Text, Values
+
+NARROWEST = 60
+"""Shorter lines needn't be broken: no window is that narrow."""
 
 
 class OutputClosed(Exception):
@@ -41,20 +45,22 @@ class Printer:
         printer's own, such as json.
         """
         form = output or self.output
+        columns = shutil.get_terminal_size().columns if form == "table" and self._stream.isatty() else None
         try:
             if isinstance(result, Values):
                 code = ExitCode.DONE
                 async for value in result.values:
-                    self._write(forms.lines(value, form))
+                    self._write(forms.lines(value, form, columns=columns))
                     code = max(code, value.exit_code)
                 return code
             if isinstance(result, Pairs | Lines):
                 async for part in result.pairs if isinstance(result, Pairs) else result.lines:
-                    self._write(forms.lines(part, form))
+                    self._write(forms.lines(part, form, columns=columns))
             elif isinstance(result, Missing) and self.nil and form != "json":
                 self._write([b"(nil)"])
             elif not isinstance(result, Nothing):
-                self._write(forms.lines(result, form, colours=self._colours))
+                lines = forms.lines(result, form, colours=self._colours, columns=columns)
+                self._write(_folded(lines, columns) if isinstance(result, Text) and columns else lines)
             return result.exit_code
         finally:  # also after an error, which may say how to go on behind what was shown
             try:
@@ -81,6 +87,15 @@ class Printer:
         return Printer(output, stream, nil=self.nil)
 
 
+def _folded(lines: Iterable[bytes], columns: int) -> Iterator[bytes]:
+    """Break lines of text between words where they are wider than the window."""
+    from raftkv.cli.folding import fold
+
+    for text in lines:
+        for line in text.decode().split("\n"):
+            yield fold(line, columns).encode()
+
+
 def _cannot_write(error: OSError) -> Exception:
     """Return the exception to raise after a failed write to standard output.
 
@@ -96,7 +111,12 @@ def note(text: str) -> None:
     if sys.stderr is None:
         return  # print would take standard output instead
     try:
-        print(one_line(text), file=sys.stderr, flush=True)
+        line = one_line(text)
+        if len(line) > NARROWEST and sys.stderr.isatty():
+            from raftkv.cli.folding import folded
+
+            line = folded(line, sys.stderr)
+        print(line, file=sys.stderr, flush=True)
     except (OSError, ValueError):
         pass
 

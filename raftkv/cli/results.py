@@ -126,6 +126,7 @@ class ReplicaHealth:
     lag: int | None = None  # entries that the leader has committed and this replica has not applied
     has_left: bool = False  # its group is in no configuration any more, and still holds shards
     change: str | None = None  # joins or leaves, while its group's members are being changed
+    code: str | None = None  # compiled or interpreted; None: an earlier release doesn't say
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,6 +40,15 @@ class _Running:
     begins: bool = False  # it opens a transaction, or was meant to
 
 
+def _check_text(first_line: bytes) -> None:
+    """Raise UsageError if the first line shows that the script is saved in a way that nobody could read rightly."""
+    if first_line.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise UsageError("the script is UTF-16: save it as UTF-8")
+    has_old_ends = not first_line.endswith(b"\n") and b"\r" in first_line.rstrip(b"\r")
+    if has_old_ends and is_comment_or_blank(first_line):  # all commands would be part of the comment
+        raise UsageError("the lines end with carriage returns, as on old Macs: save the script with usual line ends")
+
+
 class _Stopped(Exception):
     """This command was not sent: an earlier one ended the script."""
 
@@ -159,6 +168,8 @@ class Script:
         try:
             if self._open is None:
                 self._line_number = self._lines_read
+                if self._lines_read == 1:
+                    _check_text(line)
                 if is_comment_or_blank(line):
                     return
             else:
@@ -245,8 +256,11 @@ class Script:
             self._stopping = isinstance(error, Unreported)
         else:
             if code is ExitCode.NOT_FOUND:
-                missing = "key not found" if len(entry.call.words) == 1 else "not all of the keys were found"
-                self._note(entry.line_number, f"{entry.call}: {missing}")
+                one = len(entry.call.words) == 1
+                missing = (
+                    f"{entry.call}: key not found" if one else f"{entry.call.command.name}: some keys weren't found"
+                )
+                self._note(entry.line_number, missing)
         if code is ExitCode.DONE:
             return
         if self._code is ExitCode.DONE:

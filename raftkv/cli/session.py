@@ -7,7 +7,7 @@ with the servers, and `help` has none. Nothing here prints.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -16,6 +16,7 @@ from raftkv.cli.exit_codes import UsageError
 if TYPE_CHECKING:
     import ssl
 
+    from raftkv.backup.requests import BackupClient
     from raftkv.client.losses import Forecast
     from raftkv.client.members import MemberChange
     from raftkv.client.transactions import TxnPhase
@@ -88,6 +89,8 @@ class KvClient(Protocol):
     def scan(
         self, prefix: bytes = b"", *, after: bytes | None = None, limit: int | None = None
     ) -> AsyncIterator[tuple[bytes, Any]]: ...
+    async def existing(self, keys: Iterable[bytes]) -> set[bytes]: ...
+    async def shard_count(self) -> int: ...
     def transaction(self) -> TransactionClient: ...
     async def run_transaction(self, body: Callable[[Any], Awaitable[T]]) -> T: ...
     async def txn_status(self, txid: bytes) -> str: ...
@@ -122,6 +125,7 @@ class Connector(Protocol):
 
     def kv(self, controllers: Sequence[str], timeout_s: float) -> KvClient: ...
     def controllers(self, controllers: Sequence[str], timeout_s: float) -> ControllersClient: ...
+    def backups(self, controllers: Sequence[str], timeout_s: float) -> BackupClient: ...
 
 
 class SdkConnector:
@@ -141,6 +145,12 @@ class SdkConnector:
         from raftkv.client.controllers import Controllers
 
         return Controllers(controllers, timeout_s=timeout_s, ssl=self._ssl)
+
+    def backups(self, controllers: Sequence[str], timeout_s: float) -> BackupClient:
+        """Return a client that makes and restores backups."""
+        from raftkv.backup.requests import BackupClient
+
+        return BackupClient(controllers, timeout_s=timeout_s, ssl=self._ssl)
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +222,10 @@ class Session:
         Raises UsageError if no controllers are known.
         """
         return self._connector.controllers(self._addresses(), timeout_s)
+
+    def own_backup_client(self, options: Mapping[str, Any]) -> BackupClient:
+        """Return a client for a Backup or Restore with these `options`, as `own_controllers` does."""
+        return self._connector.backups(self._addresses(), self.timeout_s(options))
 
     def _addresses(self) -> tuple[str, ...]:
         if not self.settings.controllers:

@@ -28,9 +28,9 @@ Transactions:
     attempts           runs a transaction again until it commits
     txn_status         what became of a transaction
 
-And runner, forks, tasks, members, upgrade and losses: the event loop behind `sync`, clients in the child of a fork,
-coroutines at the same time, who belongs to each group, the releases of all daemons, and what is lost with groups whose
-disks are gone.
+And runner, forks, tasks, members, past_owners, upgrade and losses: the event loop behind `sync`, clients in the child
+of a fork, coroutines at the same time, who belongs to each group, who owned shards before, the releases of all daemons,
+and what is lost with groups whose disks are gone.
 
 It never imports the servers' storage or daemons, and nothing heavy: a one-shot command must start fast.
 """

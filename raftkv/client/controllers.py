@@ -10,7 +10,7 @@ import contextlib
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from raftkv.client.calls import Route
 from raftkv.client.cluster import CONTROLLERS_SHARD, TIMEOUT_S_DEFAULT, Cluster, bad_reply
@@ -356,7 +356,7 @@ class Controllers:
         """Close the connections. Requests in progress fail."""
         await self._cluster.close()
 
-    async def __aenter__(self) -> Controllers:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(

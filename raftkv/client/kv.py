@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
@@ -39,13 +39,13 @@ from raftkv.client.values import (
     decode_value,
     expiring,
 )
-from raftkv.machines.commands import APPEND, APPEND_IF, CAS, DELETE, EXPIRE_IF, PUT, PUT_EXPIRING
+from raftkv.machines.commands import APPEND, APPEND_IF, CAS, CLEAR, DELETE, DELETE_IF, EXPIRE_IF, PUT, PUT_EXPIRING
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.errors import BadRequest, RaftKVError
 from raftkv.protocol.limits import PAGES_SHARDS_MAX
-from raftkv.protocol.messages import FOLLOWER_OK, ReadOp, Verb
+from raftkv.protocol.messages import FOLLOWER_OK, KEYS_ONLY, ReadOp, Verb
 
 if TYPE_CHECKING:
     import ssl
@@ -59,6 +59,11 @@ T = TypeVar("T")
 
 __all__ = ["APPEND", "APPEND_IF", "CAS", "DELETE", "PUT", "PUT_EXPIRING", "ExpiringValue", "RaftKV", "Value"]
 """Programs import all of these from here, wherever they are defined."""
+
+
+KEYS_OF_REQUEST = 512
+KEYS_AT_ONCE = 64
+"""`existing` asks for so many keys with one request, and gets so many at the same time where it has to."""
 
 
 class RaftKV:
@@ -154,10 +159,23 @@ class RaftKV:
         ttl_ms = term[1] if type(term) is list else 0
         return await self._write("expire", EXPIRE_IF, key, [if_version, ttl_ms], int)
 
-    async def delete(self, key: bytes) -> bool:
-        """Delete the key. Return whether it existed."""
+    async def delete(self, key: bytes, *, if_version: int | None = None) -> bool:
+        """Delete the key. Return whether it existed. `if_version` is as in `append`."""
         check_key(key)
+        if if_version is not None:
+            check_version(if_version)
+            return await self._write("delete", DELETE_IF, key, [if_version], bool)
         return await self._write("delete", DELETE, key, [], bool)
+
+    async def clear_shard(self, shard: int, prefix: bytes, *, spared: bytes = b"") -> None:
+        """Delete the keys of a shard that begin with `prefix`, however many, but not those that begin with `spared`.
+
+        They go at one instant, but for those that transactions hold, which follow. A cluster that isn't upgraded to
+        level 1 yet refuses this request.
+        """
+        call = self._cluster.call("clear", prefix or None, is_write=True)
+        held = await self._cluster.write(call, shard, CLEAR, [prefix, spared], list)
+        await gather_ordered((self.delete(key) for key in held), KEYS_AT_ONCE)
 
     async def cas(self, key: bytes, expected: bytes, new: bytes) -> int:
         """Set the value to `new` if it is `expected`, else raise CasMismatch. Return the new version."""
@@ -192,24 +210,27 @@ class RaftKV:
         async def first_pages(last: bytes | None, pairs_max: int) -> dict[int, Page]:
             return await self._first_pages(wanted, prefix, last, pairs_max) if len(wanted) > 1 else {}
 
-        async for key, value, version in merged(page, wanted, limit, after, first_pages):
-            yield key, Value(value, version)
+        async for pair in merged(page, wanted, limit, after, first_pages):
+            yield pair
 
     async def scan_shard(
-        self, shard: int, prefix: bytes = b"", *, after: bytes | None = None, limit: int
+        self, shard: int, prefix: bytes = b"", *, after: bytes | None = None, limit: int, keys_only: bool = False
     ) -> tuple[list[tuple[bytes, Value]], bytes | None]:
         """Return one page of a shard's pairs, and the key after which the next page begins; None at the end.
 
-        Any page may be empty. This method is for callers that remember by themselves how far their scan is.
+        Any page may be empty. This method is for callers that remember by themselves how far their scan is. With
+        `keys_only` the values may be empty.
         """
         check_key(prefix)
         call = self._cluster.call("scan", prefix or None)
         args = [prefix, after, limit, PAGE_BYTES_MAX]
-        page: Page = await self._read(call, shard, ReadOp.SCAN, args, lambda body: _page(body, prefix, after))
-        return [(key, Value(value, version)) for key, value, version in page.pairs], page.last_key
+        page: Page = await self._read(
+            call, shard, ReadOp.SCAN, args, lambda body: _page(body, prefix, after), keys_only
+        )
+        return page.pairs, page.last_key
 
     async def scan_shards(
-        self, shards: Sequence[int], prefix: bytes = b"", *, limit: int
+        self, shards: Sequence[int], prefix: bytes = b"", *, limit: int, keys_only: bool = False
     ) -> dict[int, tuple[list[tuple[bytes, Value]], bytes | None]]:
         """Return the first page of each of these shards, as `scan_shard` returns it, by shard.
 
@@ -218,12 +239,12 @@ class RaftKV:
         """
         check_key(prefix)
         return {
-            shard: ([(key, Value(value, version)) for key, value, version in page.pairs], page.last_key)
-            for shard, page in (await self._first_pages(shards, prefix, None, limit)).items()
+            shard: (page.pairs, page.last_key)
+            for shard, page in (await self._first_pages(shards, prefix, None, limit, keys_only)).items()
         }
 
     async def _first_pages(
-        self, shards: Sequence[int], prefix: bytes, after: bytes | None, pairs_max: int
+        self, shards: Sequence[int], prefix: bytes, after: bytes | None, pairs_max: int, keys_only: bool = False
     ) -> dict[int, Page]:
         """Fetch the first pages of these shards, with one request for many shards of a group. Return them by shard.
 
@@ -251,6 +272,7 @@ class RaftKV:
                     ReadOp.PAGES,
                     args,
                     lambda body: _pages(body, some, prefix, after),
+                    keys_only,
                 )
             except BadRequest:  # release 0.1.0 doesn't know this request
                 return {}
@@ -271,6 +293,37 @@ class RaftKV:
         from raftkv.client.transactions import Transaction
 
         return Transaction(self._cluster, self._read)
+
+    async def existing(self, keys: Iterable[bytes]) -> set[bytes]:
+        """Return those of the keys that exist. No value is sent, and many keys of a group need one request.
+
+        Each key is read linearizably, but not all at one instant.
+        """
+        shard_map = await self._cluster.router.shard_map(self._cluster.call("exists", None))
+        by_group: dict[int, list[bytes]] = {}
+        for key in dict.fromkeys(keys):
+            check_key(key)
+            by_group.setdefault(shard_map.owners[shard_of(key, shard_map.shards)], []).append(key)
+
+        async def ask(some: list[bytes]) -> list[bytes]:
+            call = self._cluster.call("exists", some[0])
+            shard = shard_of(some[0], shard_map.shards)
+            try:
+                answers = await self._read(call, shard, ReadOp.EXISTS, [some], lambda body: _flags(body, len(some)))
+            except BadRequest:  # release 0.1.0 doesn't know this request
+                answers = []
+            found = [key for key, exists in zip(some, answers, strict=False) if exists]
+            # A group leaves out the keys that it would have to wait for, or has no longer.
+            rest = some[len(answers) :]
+            values = await gather_ordered((self.get(key) for key in rest), KEYS_AT_ONCE)
+            return found + [key for key, value in zip(rest, values, strict=True) if value is not None]
+
+        requests = (
+            ask(theirs[at : at + KEYS_OF_REQUEST])
+            for _, theirs in sorted(by_group.items())
+            for at in range(0, len(theirs), KEYS_OF_REQUEST)
+        )
+        return {key for found in await gather_ordered(requests, FIRST_PAGES_AT_ONCE) for key in found}
 
     async def run_transaction(self, body: Callable[[Transaction], Awaitable[T]]) -> T:
         """Run `await body(txn)` in a transaction, commit it, and return what `body` has returned.
@@ -345,13 +398,16 @@ class RaftKV:
         shard = await self._shard_of(call, key)
         return await self._cluster.write(call, shard, op, [key, *args], result_type)
 
-    async def _read(self, call: Call, shard: int, op: int, args: list[Any], decode: Any) -> Any:
+    async def _read(
+        self, call: Call, shard: int, op: int, args: list[Any], decode: Any, keys_only: bool = False
+    ) -> Any:
         cluster = self._cluster
+        flags = self._flags | KEYS_ONLY if keys_only else self._flags
         return await cluster.caller.ask(
             call,
             lambda call: cluster.router.route(call, shard),
             Verb.READ,
-            lambda route: [route.config_num, self._flags, op, shard, *args],
+            lambda route: [route.config_num, flags, op, shard, *args],
             decode,
             any_replica=self._any_replica,
         )
@@ -375,6 +431,12 @@ def _trace(body: Any) -> tuple[bool, int]:
     return False, body[2] if len(body) > 2 and type(body[2]) is int else version & ~ABSENT_MARK
 
 
+def _flags(body: Any, most: int) -> list[bool]:
+    if type(body) is not list or len(body) > most or not all(type(exists) is bool for exists in body):
+        raise bad_reply("exists")
+    return body
+
+
 def _pages(body: Any, shards: Sequence[int], prefix: bytes, after: bytes | None) -> dict[int, Page]:
     if type(body) is not list or not all(type(item) is list and len(item) > 2 for item in body):
         raise bad_reply("a scan")
@@ -393,12 +455,13 @@ def _page(body: Any, prefix: bytes, after: bytes | None) -> Page:
     for item in body[0]:
         if type(item) is not list or len(item) < 3:
             raise problem
-        key, value, version = item[:3]
-        if type(key) is not bytes or type(value) is not bytes or type(version) is not int:
+        key = item[0]
+        value, _ = decode_value(item[1:], "a scan")
+        if type(key) is not bytes or value is None:
             raise problem
         if not key.startswith(prefix) or (after is not None and key <= after):
             raise problem
-        pairs.append((key, value, version))
+        pairs.append((key, value))
         after = key
     more = body[1]
     if more is False:

@@ -136,7 +136,7 @@ def divide(
     lost: list[int] = []
     kept: list[tuple[int, int]] = []
     for shard, found in enumerate(rows):
-        if any(row.state in (ShardState.SERVING, ShardState.DRAINED) for _, row in found):
+        if any(row.state in (ShardState.SERVING, ShardState.DRAINED, ShardState.RESTORING) for _, row in found):
             continue
         if any(row.state is ShardState.IMPORTING and row.gid not in gids for _, row in found):
             continue

@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from raftkv.client.tasks import gather_ordered
+from raftkv.client.values import Value
 
-Pair = tuple[bytes, bytes, int]
-"""Key, value, version."""
+Pair = tuple[bytes, Value]
 
 PAGE_PAIRS_MAX = 512
 PAGE_BYTES_MIN = 16 * 1024

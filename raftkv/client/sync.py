@@ -9,7 +9,7 @@ The object stays usable after both, and in the child of a fork, where it is a cl
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, TypeVar
 
@@ -71,13 +71,17 @@ class SyncRaftKV:
         """See `RaftKV.expire`."""
         return self._runner.run(self._kv.expire(key, ttl_s, if_version=if_version))
 
-    def delete(self, key: bytes) -> bool:
+    def delete(self, key: bytes, *, if_version: int | None = None) -> bool:
         """See `RaftKV.delete`."""
-        return self._runner.run(self._kv.delete(key))
+        return self._runner.run(self._kv.delete(key, if_version=if_version))
 
     def cas(self, key: bytes, expected: bytes, new: bytes) -> int:
         """See `RaftKV.cas`."""
         return self._runner.run(self._kv.cas(key, expected, new))
+
+    def existing(self, keys: Iterable[bytes]) -> set[bytes]:
+        """See `RaftKV.existing`."""
+        return self._runner.run(self._kv.existing(keys))
 
     def scan(
         self, prefix: bytes = b"", *, after: bytes | None = None, limit: int | None = None

@@ -208,6 +208,19 @@ class Transaction:
         if is_first and len(answers) == 1:
             self._read_together = len(self._versions)
 
+    def forget(self, keys: Iterable[bytes]) -> None:
+        """Go on as if these keys had not been read: the commit doesn't depend on them. Locked keys stay as they are.
+
+        This is for keys that were read ahead, and whose values nobody has looked at.
+        """
+        were_together = len(self._versions) == self._read_together
+        for key in keys:
+            if key in self._versions and key not in self._locked:
+                del self._versions[key], self._values[key]
+                self._keys -= key not in self._writes
+                self._bytes -= len(key)
+        self._read_together = len(self._versions) if were_together else 0
+
     def has_read(self, key: bytes) -> bool:
         """Whether `get` knows the key's value without asking a server."""
         return key in self._writes or key in self._values

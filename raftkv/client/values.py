@@ -78,8 +78,11 @@ def expiring(value: bytes, ttl_s: float | None, expires_ms: int | None) -> bytes
     return [value, ttl_ms, expires_ms or 0]
 
 
-def decode_value(body: Any) -> tuple[Value | None, int]:
-    """Return the value and the version in the reply to a get. If the key is absent, the value is None."""
+def decode_value(body: Any, of: str = "a get") -> tuple[Value | None, int]:
+    """Return the value and the version in the reply to a get, or in a pair of a scan (`of`).
+
+    If the key is absent, the value is None.
+    """
     if type(body) is list and len(body) >= 2 and type(body[1]) is int:
         value, version, *expiry = body
         if value is None:
@@ -88,4 +91,4 @@ def decode_value(body: Any) -> tuple[Value | None, int]:
             return Value(value, version), version
         if type(value) is bytes and len(expiry) >= 2 and type(expiry[0]) is int and type(expiry[1]) is int:
             return ExpiringValue(value, version, expiry[0] / 1000, expiry[1]), version
-    raise bad_reply("a get")
+    raise bad_reply(of)

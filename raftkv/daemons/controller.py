@@ -109,6 +109,8 @@ class ControllerRole:
             "config_num": self.machine.config_num,
             "map_time_ms": self.machine.map_time_ms,
             "shards": [],
+            "backup_age_ms": self.machine.backup_age_ms,
+            "restoring": self.machine.restore.is_on,
             "coordinators": [[gid, list(addresses)] for gid, addresses in self.machine.coordinators.items()],
         }
 
@@ -177,7 +179,7 @@ class ControllerRole:
         late."""
         assert self._replica is not None
         raft = self._replica.raft
-        behind_ms = raft.stamp_now(self._replica.now_ms()) - self.machine.map_time_ms
+        behind_ms = self.machine.map_time_at(raft.stamp_now(self._replica.now_ms())) - self.machine.map_time_ms
         if self.machine.wants_ticks or behind_ms >= TICK_S * 1000:
             self._replica.propose_tick()
         self._tick_timer = self._loop.call_later(TICK_S, self._tick)
@@ -253,6 +255,7 @@ class ControllerRole:
             located or self._founded_at,
             list(machine.moved_away.items()),
             encode_losses(machine.losses(config.num)),
+            machine.restore,
         ]
         poll.client.reply(poll.request_id, answer)
 

@@ -25,6 +25,7 @@ from raftkv.daemons.last_words import ForGood, last_words
 from raftkv.daemons.map_follower import RETRY_S, open_controller
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.relay import Relay
+from raftkv.daemons.replica.backups import Backups
 from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers import Peers
 from raftkv.daemons.replica.readiness import Check, readiness
@@ -35,7 +36,7 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.connection import Connection, Server
-from raftkv.protocol.errors import Malformed, RaftKVError, TlsRefused, Unavailable
+from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, TlsRefused, Unavailable
 from raftkv.protocol.holdings import Holdings
 from raftkv.protocol.levels import PRESENT, Release
 from raftkv.protocol.messages import Hello, Verb, decode_transfer_body
@@ -51,6 +52,7 @@ from raftkv.storage.store import Store
 
 if TYPE_CHECKING:
     from raftkv.daemons.redis.listener import RedisListener
+    from raftkv.daemons.redis.scripts.pool import Launch
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +78,8 @@ class Daemon:
     """One replica of one role.
 
     `fatal(text)` ends the process, and must not return; `text` is `ForGood` if a restart won't help. The simulator
-    passes `release` and `make_kv` to make daemons that behave like those of another release.
+    passes `release` and `make_kv` to make daemons that behave like those of another release, and its own
+    `launch_worker` for the processes in which scripts run.
     """
 
     def __init__(
@@ -90,7 +93,9 @@ class Daemon:
         make_client: Callable[[Connection], ClientConnection] = ClientConnection,
         release: Release = PRESENT,
         make_kv: Callable[[int], KvMachine] = KvMachine,
+        launch_worker: Launch | None = None,
     ) -> None:
+        self._launch_worker = launch_worker
         self._release = release
         self._make_kv = make_kv
         self._make_client = make_client
@@ -157,11 +162,17 @@ class Daemon:
             fatal=lambda text: self._fatal(ForGood(text)),
         )
         self._members = Members(options, store, self._peers, self._tasks)
+        held_shards = self._role.machine.held_shards if isinstance(self._role, ShardKvRole) else list
+        self._backups = Backups(
+            options.name, store, self._tasks, held_shards, lambda: self._disk.free_bytes(options.data_dir)
+        )
         verbs = {
             **self._role.verbs,
             Verb.STATUS: self._status,
             Verb.TRANSFER: self._transfer,
             Verb.MEMBERS: self._members.change,
+            Verb.BACKUP: self._backups.handle,
+            Verb.GATEWAY: self._gateway,
         }
         self._relay = Relay(options, store, self._tasks, verbs)
         verbs[Verb.RELAY] = self._relay.pass_on
@@ -210,7 +221,9 @@ class Daemon:
 
         assert isinstance(self._role, ShardKvRole)
         rng = random.Random(self._disk.entropy(16))
-        self._redis = RedisListener(self.options, self._role, store, self._tasks, rng, self._pid, self._holdings)
+        self._redis = RedisListener(
+            self.options, self._role, store, self._tasks, rng, self._pid, self._holdings, self._launch_worker
+        )
         try:
             await self._redis.listen()
         except OSError as error:
@@ -319,7 +332,7 @@ class Daemon:
         replica.on_regressed = self._peers.regressed
         replica.known_by_all = self._peers.known_by_all
         self.replica = replica
-        self._members.replica = self._relay.replica = replica
+        self._members.replica = self._relay.replica = self._backups.replica = replica
         self._peers.attach(replica)
         self._role.attach(replica)
         replica.start()
@@ -446,7 +459,9 @@ class Daemon:
             "address": options.address,
             "redis": options.redis_address,
             "version": store.release.name,
+            "code": options.code,
             "level": store.level.number,
+            "halt": store.halt.number,
             "levels": list(store.release.first),
             "pid": self._pid,
             "uptime_s": self._loop.time() - self._started_s,
@@ -571,6 +586,11 @@ class Daemon:
         voter = next((voter for voter in voters if self._peers.place_of(voter) == target), target)
         self.replica.transfer(None if target < 0 else voter)
         client.reply(request_id, [])
+
+    def _gateway(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+        if self._redis is None:
+            raise BadRequest(f"{self.options.name} serves no Redis clients")
+        client.reply(request_id, self._redis.bus.handle(body))
 
     # ---- what must never happen
 

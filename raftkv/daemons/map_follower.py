@@ -24,7 +24,7 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import propose, raise_level
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.addresses import Addresses
-from raftkv.machines.commands import LOCATE, LOCATED, SERVE_AGAIN
+from raftkv.machines.commands import LOCATE, LOCATED, RESTORE_OPEN, SERVE_AGAIN
 from raftkv.machines.kv import CONFIG, CONFIG_LOST, MAP_TIME, KvMachine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
@@ -49,7 +49,7 @@ map time drops a bounded number of sessions.
 """
 DRAIN_POLL_MS = 200
 """What LONG_POLL_MS is for a group that is drained: for the last one, which has closed its empty shards so that it may
-leave. If it stays, it serves again only when it hears of that."""
+leave. If it stays, it serves again only when it hears of that. The same holds for a group that is being restored."""
 ANSWER_TIMEOUT_S = 3.0
 """How much later than the end of a long poll its answer may come."""
 RETRY_S = 0.2
@@ -248,9 +248,15 @@ class MapFollower(ControllerPolls):
     async def _poll(self, channel: Channel) -> None:
         """Log the configurations that are new, one by one, and the map time if that is due."""
         machine = self._machine
-        wait_ms = DRAIN_POLL_MS if machine.drain_num else LONG_POLL_MS
+        wait_ms = DRAIN_POLL_MS if machine.drain_num or machine.restore_num else LONG_POLL_MS
         config, reply = await self._query(channel, -1, machine.config_num, wait_ms)
         await self._follow_level(reply)
+        if machine.restore_num and reply.restore.is_over(machine.restore_num):
+            is_complete = machine.restore_num == reply.restore.completed
+            await self._log([RESTORE_OPEN, machine.restore_num, is_complete])
+            log.info(
+                "%s: the restore is %s, and the group serves", self._name, "complete" if is_complete else "cancelled"
+            )
         while machine.config_num < config.num:
             num = machine.config_num + 1
             next_config, next_reply = config, reply

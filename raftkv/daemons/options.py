@@ -47,6 +47,7 @@ class DaemonOptions:
       leaders of their keys.
     - `move_bytes_per_s` bounds how fast the group copies shards that move to it.
     - With `tls` every connection is encrypted.
+    - `code` says whether the daemon's code is compiled or interpreted, for the log and the status.
     """
 
     role: str
@@ -71,6 +72,7 @@ class DaemonOptions:
     log_level: str = "info"
     log_format: str = "text"
     tls: Tls | None = None
+    code: str = ""
 
     def __post_init__(self) -> None:
         if self.role not in ("controller", "shardkv", "coordinator"):

@@ -14,12 +14,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import platform
 import signal
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from raftkv import __version__
 from raftkv.daemons import garbage
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.failpoints import from_environment
@@ -29,6 +32,7 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.service import ClientConnection
 from raftkv.daemons.service_manager import ServiceManager
 from raftkv.protocol.descriptors import raise_limit
+from raftkv.raft import core
 from raftkv.storage.disk import OsDisk, Worker
 from raftkv.storage.errors import StorageError
 from raftkv.storage.rocks import RocksEngine
@@ -74,8 +78,14 @@ def _runner(main: object) -> int:
         return runner.run(main)  # type: ignore[arg-type]
 
 
+def _kind_of_code() -> str:
+    """Return whether this installation was compiled (`setup.py`) or is interpreted."""
+    return "interpreted" if str(core.__file__).endswith(".py") else "compiled"
+
+
 async def _main(options: DaemonOptions, on_ready: Callable[[str], None]) -> int:
     asyncio.get_running_loop().set_exception_handler(partial(_unexpected, options.name))
+    options = replace(options, code=_kind_of_code())
     try:
         await _serve(options, on_ready)
     except StorageError as error:
@@ -123,6 +133,7 @@ async def _serve(options: DaemonOptions, on_ready: Callable[[str], None]) -> NoR
         is_redis = error.filename is not None and error.filename == options.redis_listen
         where = f"{options.redis_listen} for Redis clients" if is_redis else options.listen
         _cant_listen(options.name, where, error)
+    log.info("%s: raftkv %s, %s, Python %s", options.name, __version__, options.code, platform.python_version())
     stopping = _handle_signals(options.name)  # until here a signal ends the process at once: there is nothing to finish
     await daemon.introduce()
     garbage.keep_what_is_there()

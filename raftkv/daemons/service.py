@@ -51,9 +51,6 @@ class ClientConnection:
 
     __slots__ = ("_backlog", "connection", "level")
 
-    begin: Callable[[int, int], None] | None = None
-    """Called with the id and verb of each request that comes in; None unless requests are measured."""
-
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self.level = 0
@@ -64,6 +61,9 @@ class ClientConnection:
     @property
     def closed(self) -> bool:
         return self.connection.closing
+
+    def begin(self, request_id: int, verb: int) -> None:
+        """Take note of a request that has come in. Only a connection that measures its requests does anything."""
 
     def when_writable(self, answer: Callable[[Any], None], token: Any) -> None:
         """Call `answer(token)` as soon as the client has read enough of its earlier answers, which may be at once."""
@@ -220,13 +220,11 @@ class Service:
             raise Busy(reason)
         client = self._make_client(connection)
         client.level = hello.level
-        begin = client.begin
         verbs = self._verbs
 
         def on_frame(_: Connection, frame: list[Any]) -> None:
             request_id, verb, body = decode_request(frame)
-            if begin is not None:
-                begin(request_id, verb)
+            client.begin(request_id, verb)
             try:
                 handler = verbs.get(verb)
                 if handler is None:
@@ -234,8 +232,8 @@ class Service:
                 handler(client, request_id, body)
             except Malformed as error:
                 client.refuse(request_id, BadRequest(error.reason))
-            except RaftKVError as error:
-                client.refuse(request_id, error)
+            except RaftKVError as problem:
+                client.refuse(request_id, problem)
 
         connection.on_frame = on_frame
         connection.on_lost = self._log_loss

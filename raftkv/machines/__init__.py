@@ -3,10 +3,11 @@
 A group that serves shards:
 
     kv             its state machine: clients' commands on keys, and their sessions
-    kv_reads       scans
+    kv_reads       scans, and all pairs of a shard in a backup
     shards         the shards that it has, and who owned each; shard_states has their states as a table
     imports        the side of a move that gets the shard
     exports        the side that gives it away
+    clearing       deletes all keys with a prefix
     expiry         keys that expire
     participants   transactions at this group; locks has their locks and rows
 
@@ -21,6 +22,7 @@ What they share:
 
     machine        what the runtime knows of a state machine
     sessions       why a write that is sent again applies once
+    restores       how controllers and groups take in a backup
     leveled        which commands the group's level has
     commands       the table of all commands; header has the fields with which those of clients begin
     addresses      what a group remembers of where others live

@@ -16,6 +16,7 @@ These fields mean more than their names tell. `_ms` stands for milliseconds, and
     expires_ms         when the value expires by the shard's clock; 0 if `ttl_ms` is given
     map_time_ms        a lower bound of the controllers' replicated time
     rows_max           how many keys to look at, at most
+    spared             a longer prefix, whose keys stay; empty if none do
 
     config_num         in a move: the configuration that gave the shard to the group that imports it
     attempt            the number of this attempt at the import, from 1
@@ -28,6 +29,7 @@ These fields mean more than their names tell. `_ms` stands for milliseconds, and
     base_index         the log index of the source up to which its changes have been copied
     drain              the number of a drain (`drains.py`)
     gids, shards, kept of a loss: `protocol/losses.py`
+    restore            the number of a restore; `protocol/restores.py` explains backup_id, floor_ms and mark
 
     role               of a group: "shardkv" or "coordinator"
     stores             the founders of a group: an array of [place, store id], ascending
@@ -58,6 +60,9 @@ CAS: Final = 4  # replace the value if it is as expected
 PUT_EXPIRING: Final = 5
 APPEND_IF: Final = 6  # append if the key is at a version
 EXPIRE_IF: Final = 7  # let a value expire at another time, or never, if the key is at a version
+SET: Final = 8  # store a value, for a sender that never repeats the command
+DELETE_IF: Final = 9  # delete a key if it is at a version
+CLEAR: Final = 10  # delete the shard's keys that have a prefix
 CONFIG: Final = 32  # take the next configuration
 MAP_TIME: Final = 33  # move map time on, and drop what has grown too old
 IMPORT_START: Final = 34  # begin to copy a shard
@@ -80,6 +85,9 @@ TXN_DECIDE: Final = 50  # commit or abort it in these shards; what is aborted ca
 TXN_RESOLVE: Final = 51  # say what earlier terms of the coordinators have prepared, and let them prepare no more
 TXN_LOCK: Final = 52  # take explicit locks
 TXN_BEAT: Final = 53  # a heartbeat: keep a transaction's explicit locks
+RESTORE_CLOSE: Final = 54  # close the shards, if they are empty, so that a backup is restored into them
+RESTORE_FILL: Final = 55  # store pairs of the backup
+RESTORE_OPEN: Final = 56  # serve the shards again: the restore is over
 
 # Controllers
 INIT: Final = 64  # found the cluster
@@ -94,6 +102,10 @@ REGISTER: Final = 72  # keep the addresses of a group of coordinators
 FOUND: Final = 73  # let stores found a group, unless others have founded it before
 LOCATE: Final = 74  # keep where the members of a group live
 LOSE: Final = 75  # give up groups that are lost with all their disks
+RESTORE_BEGIN: Final = 76  # keep the map as it is while a backup is restored
+RESTORE_MARK: Final = 77  # keep how far the restore has got
+RESTORE_END: Final = 78  # complete the restore, or cancel it
+BACKED_UP: Final = 79  # keep the map time of a backup that is complete
 
 # Coordinators, beside MAP_TIME and LOCATED
 BEGIN: Final = 80
@@ -167,6 +179,9 @@ GROUP_COMMANDS: Final[CommandTable] = table_of(
         ),
         CommandSpec(APPEND_IF, "APPEND_IF", (*_HEADER, "key", "suffix", "if_version"), _CLIENT, 1),
         CommandSpec(EXPIRE_IF, "EXPIRE_IF", (*_HEADER, "key", "if_version", "ttl_ms"), _CLIENT, 1),
+        CommandSpec(SET, "SET", ("shard", "key", "value", "ttl_ms", "expires_ms"), _LEADER, 1),
+        CommandSpec(DELETE_IF, "DELETE_IF", (*_HEADER, "key", "if_version"), _CLIENT, 1),
+        CommandSpec(CLEAR, "CLEAR", (*_HEADER, "prefix", "spared"), _CLIENT, 1),
         CommandSpec(CONFIG, "CONFIG", ("encoded_map",), _LEADER),
         CommandSpec(MAP_TIME, "MAP_TIME", ("map_time_ms",), _LEADER),
         CommandSpec(IMPORT_START, "IMPORT_START", ("shard", "config_num", "attempt", "source_gid", "list_id"), _LEADER),
@@ -214,6 +229,9 @@ GROUP_COMMANDS: Final[CommandTable] = table_of(
         CommandSpec(TXN_RESOLVE, "TXN_RESOLVE", ("coordinator", "term"), _COORDINATOR),
         CommandSpec(TXN_LOCK, "TXN_LOCK", ("txid", "age", "shard", "keys"), _CLIENT),
         CommandSpec(TXN_BEAT, "TXN_BEAT", ("txid", "shards"), _CLIENT),
+        CommandSpec(RESTORE_CLOSE, "RESTORE_CLOSE", ("restore", "config_num", "floor_ms"), _CLIENT, 1),
+        CommandSpec(RESTORE_FILL, "RESTORE_FILL", ("restore", "pairs"), _CLIENT, 1),
+        CommandSpec(RESTORE_OPEN, "RESTORE_OPEN", ("restore", "is_complete"), _LEADER, 1),
     )
 )
 
@@ -231,6 +249,10 @@ CONTROLLER_COMMANDS: Final[CommandTable] = table_of(
         CommandSpec(FOUND, "FOUND", (*_HEADER, "role", "gid", "stores"), _GROUP, 1),
         CommandSpec(LOCATE, "LOCATE", (*_HEADER, "role", "gid", "index", "seats"), _GROUP, 1),
         CommandSpec(LOSE, "LOSE", (*_HEADER, "role", "gids", "config_num", "shards", "kept"), _CLIENT, 1),
+        CommandSpec(RESTORE_BEGIN, "RESTORE_BEGIN", (*_HEADER, "backup_id", "floor_ms"), _CLIENT, 1),
+        CommandSpec(RESTORE_MARK, "RESTORE_MARK", (*_HEADER, "restore", "mark"), _CLIENT, 1),
+        CommandSpec(RESTORE_END, "RESTORE_END", (*_HEADER, "restore", "is_complete"), _CLIENT, 1),
+        CommandSpec(BACKED_UP, "BACKED_UP", (*_HEADER, "map_time_ms"), _CLIENT, 1),
     )
 )
 

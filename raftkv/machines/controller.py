@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from raftkv.machines.balance import rebalance
-from raftkv.machines.commands import CONTROLLER_COMMANDS
+from raftkv.machines.commands import BACKED_UP, CONTROLLER_COMMANDS, RESTORE_BEGIN, RESTORE_END, RESTORE_MARK
 from raftkv.machines.commands import DRAIN as DRAIN
 from raftkv.machines.commands import FOUND as FOUND
 from raftkv.machines.commands import GIVE_UP as GIVE_UP
@@ -33,6 +33,7 @@ from raftkv.machines.drains import Intents
 from raftkv.machines.header import CLIENT_ID, SHARD, header_problem
 from raftkv.machines.losses import LossBook
 from raftkv.machines.machine import Command, SessionedMachine
+from raftkv.machines.restores import BACKUP_OPS, RestoreBook, refuse_backup_fields
 from raftkv.machines.results import (
     BAD_SHARD,
     DRAIN_OVER,
@@ -63,6 +64,7 @@ from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.protocol import errors
 from raftkv.protocol.limits import GID_MAX, ID_BYTES, NUMBER_MAX, SHARDS_MAX
 from raftkv.protocol.losses import Loss, Losses, loss_problem
+from raftkv.protocol.restores import CLOSED, Restore
 from raftkv.raft.entry import Entry, EntryKind
 
 if TYPE_CHECKING:
@@ -96,6 +98,7 @@ class ShardMapMachine(SessionedMachine):
         super().__init__(CONTROLLER_COMMANDS, session_lifetime_ms, cache_weight)
         self._engine: StorageEngine | None = None
         self._system = {INIT: self._found}
+        self._restores = RestoreBook()
         self._others: dict[int, Callable[..., Result]] = {
             DRAIN: self._drain,
             LIFT: self._lift,
@@ -103,6 +106,10 @@ class ShardMapMachine(SessionedMachine):
             FOUND: self._found_group,
             LOCATE: self._locate,
             LOSE: self._lose,
+            RESTORE_BEGIN: self._begin_restore,
+            RESTORE_MARK: self._restores.mark,
+            RESTORE_END: self._end_restore,
+            BACKED_UP: self._backed_up,
         }
         """The handlers of the commands that change more or less than the shard map, by the command's number. They get
         the view, for what they change, and the fields behind the header."""
@@ -129,6 +136,7 @@ class ShardMapMachine(SessionedMachine):
         self._intents.load(engine)
         self._directory.load(engine)
         self._losses.load(engine)
+        self._restores.load(engine)
         self._sessions.clear(engine)
         self._set_map_time(0)
 
@@ -192,6 +200,20 @@ class ShardMapMachine(SessionedMachine):
         return self._losses.as_of(config_num)
 
     @property
+    def restore(self) -> Restore:
+        return self._restores.latest
+
+    @property
+    def backup_age_ms(self) -> int | None:
+        """How old the last complete backup is, in map time; None if the cluster has never been backed up."""
+        backed_up_ms = self._restores.backed_up_ms
+        return self._map_time_ms - backed_up_ms if backed_up_ms else None
+
+    def map_time_at(self, stamp_ms: int) -> int:
+        """Return the map time of an entry with this stamp. The two differ in a cluster that was restored."""
+        return stamp_ms + self._restores.ahead_ms
+
+    @property
     def wants_ticks(self) -> bool:
         """Whether map time must advance soon even without commands, to drop old sessions or to end a drain in time."""
         return self.sweep_pending or self._intents.any_is_on
@@ -233,6 +255,8 @@ class ShardMapMachine(SessionedMachine):
         if command[SHARD] != COMMAND_SHARD:
             return bad_request("a command to the controllers names a shard in its header")
         _, _, _, _, _, _, *fields = command
+        if number in BACKUP_OPS:
+            return refuse_backup_fields(number, fields)
         if number == JOIN:
             return _refuse_join(*fields)
         if number in (LEAVE, GIVE_UP, DRAIN, LEAVE_DRAINED):
@@ -259,12 +283,15 @@ class ShardMapMachine(SessionedMachine):
 
     def _begin_entry(self, view: Overlay, entry: Entry) -> None:
         """Set map time to the time at which the entry was made, whatever its kind. A TICK also drops old sessions."""
-        if entry.stamp_ms > self._map_time_ms:
-            self._set_map_time(entry.stamp_ms)
-            view.put(MAP_TIME_KEY, pack_u64(entry.stamp_ms))
-            self._intents.end_forgotten(view, entry.stamp_ms)
+        self._advance_map_time(view, self.map_time_at(entry.stamp_ms))
         if entry.kind == EntryKind.TICK:
             self._sessions.sweep(view, [(_SESSION_PREFIX, prefix_end(_SESSION_PREFIX))], self._horizon_ms)
+
+    def _advance_map_time(self, view: Overlay, map_time_ms: int) -> None:
+        if map_time_ms > self._map_time_ms:
+            self._set_map_time(map_time_ms)
+            view.put(MAP_TIME_KEY, pack_u64(map_time_ms))
+            self._intents.end_forgotten(view, map_time_ms)
 
     def _flush(self, view: Overlay) -> None:
         self._sessions.flush(view)
@@ -284,6 +311,8 @@ class ShardMapMachine(SessionedMachine):
 
     def _execute(self, view: Overlay, where: None, command: Command) -> Result:
         number, _, _, _, _, _, *fields = command
+        if self.restore.is_on and (number in self._changes or number in (DRAIN, LOSE)):
+            return bad_request(f"{CLOSED}: let that end, or end it by `raftkv-ctl Restore --cancel`")
         execute = self._others.get(number)
         return self._change(view, number, *fields) if execute is None else execute(view, *fields)
 
@@ -316,6 +345,20 @@ class ShardMapMachine(SessionedMachine):
     def _lift(self, view: Overlay, drain: int) -> Result:
         self._intents.end(view, drain)
         return [OK, drain]
+
+    def _begin_restore(self, view: Overlay, backup_id: bytes, floor_ms: int) -> Result:
+        if self._latest is None or not self._latest.groups:
+            return bad_request("the cluster has no group that could hold data: Join its groups first")
+        return self._restores.begin(view, backup_id, floor_ms, self._map_time_ms)
+
+    def _end_restore(self, view: Overlay, restore: int, is_complete: bool) -> Result:
+        stamp_ms = self._map_time_ms - self._restores.ahead_ms
+        result = self._restores.end(view, restore, is_complete, self._map_time_ms)
+        self._advance_map_time(view, self.map_time_at(stamp_ms))
+        return result
+
+    def _backed_up(self, view: Overlay, map_time_ms: int) -> Result:
+        return self._restores.backed_up(view, min(map_time_ms, self._map_time_ms))
 
     def _register(self, view: Overlay, gid: int, addresses: list[str]) -> Result:
         """Keep the addresses of a group of coordinators, so that the controllers can tell everybody where it is.

@@ -118,7 +118,7 @@ class Drain:
         if not self.num:
             if lists or not shards.ours == shards.here.keys() == shards.serving.keys():
                 return [UNAVAILABLE, f"shards are on their way to or from group {shards.gid}"]
-            if any(_holds_data(view, shard) for shard in shards.here.values()):
+            if any(holds_data(view, shard) for shard in shards.here.values()):
                 return [LAST_GROUP, shards.gid]
             for shard in list(shards.here.values()):
                 shards.change(view, shard, ShardEvent.DRAINED)
@@ -153,8 +153,8 @@ class Drain:
         view.put(DRAIN_KEY, pack_u64(num))
 
 
-def _holds_data(view: Overlay, shard: Shard) -> bool:
-    """Whether the shard has any key, or a transaction has a lock in it. Then its group can't be drained.
+def holds_data(view: Overlay, shard: Shard) -> bool:
+    """Whether the shard has any key, or a transaction has a lock in it. Then it can't be drained or restored.
 
     Sessions and outcomes of transactions don't count, and may be lost. When the shard begins again, it refuses every
     request that was first sent before, so that none of them has to be recognized.

@@ -107,6 +107,11 @@ class Exports:
             if too_long and shard.state == ShardState.SERVING:  # if this very entry has frozen it, the list has to stay
                 self._drop(view, shard)
 
+    def range_deleted(self, view: Overlay, shard: Shard) -> None:
+        """Drop the list of a shard that is served here, if it has one: nobody knows which keys were in the range."""
+        if shard.number in self.lists:
+            self._drop(view, shard)
+
     def config_taken(self, view: Overlay) -> None:
         """After a new configuration, drop the lists of changed keys whose importer doesn't own the shard any more.
 

@@ -12,23 +12,36 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.machines.addresses import Addresses, located_problem
+from raftkv.machines.clearing import clear
 from raftkv.machines.commands import APPEND as APPEND
 from raftkv.machines.commands import APPEND_IF as APPEND_IF
 from raftkv.machines.commands import CAS as CAS
+from raftkv.machines.commands import (
+    CLEAR,
+    DELETE_IF,
+    GROUP_COMMANDS,
+    LOCATED,
+    PURGE,
+    RESTORE_CLOSE,
+    RESTORE_FILL,
+    RESTORE_OPEN,
+    SERVE_AGAIN,
+    STOP_SERVING,
+)
 from raftkv.machines.commands import CONFIG as CONFIG
 from raftkv.machines.commands import CONFIG_LOST as CONFIG_LOST
 from raftkv.machines.commands import DELETE as DELETE
 from raftkv.machines.commands import EXPIRE_IF as EXPIRE_IF
-from raftkv.machines.commands import GROUP_COMMANDS, LOCATED, PURGE, SERVE_AGAIN, STOP_SERVING
 from raftkv.machines.commands import MAP_TIME as MAP_TIME
 from raftkv.machines.commands import PUT as PUT
 from raftkv.machines.commands import PUT_EXPIRING as PUT_EXPIRING
+from raftkv.machines.commands import SET as SET
 from raftkv.machines.drains import Drain
 from raftkv.machines.expiry import Expiry, Found
 from raftkv.machines.exports import Exports, Page
 from raftkv.machines.header import CLIENT_ID, KEY, SHARD, header_problem
 from raftkv.machines.imports import Counters, Imports, Rows
-from raftkv.machines.kv_reads import read_page
+from raftkv.machines.kv_reads import Pair, pairs_at_rest, read_page
 from raftkv.machines.locks import Outcome
 from raftkv.machines.losses import revision_after
 from raftkv.machines.machine import Command, SessionedMachine
@@ -46,11 +59,13 @@ from raftkv.machines.moves import (
     shape_problem,
 )
 from raftkv.machines.participants import Participants
+from raftkv.machines.restores import BACKUP_OPS, Refill, refuse_backup_fields
 from raftkv.machines.results import (
     CAS_MISMATCH,
     LOCKED,
     OK,
     TOO_LARGE,
+    UNAVAILABLE,
     VERSION_MISMATCH,
     WRONG_GROUP,
     Result,
@@ -79,13 +94,18 @@ from raftkv.machines.txn_commands import EXPIRED_MARK, TXN_OPS, is_term, refuse_
 from raftkv.protocol import errors
 from raftkv.protocol.limits import GID_MAX, KEY_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.losses import NO_LOSS, Loss, loss_problem
+from raftkv.protocol.restores import CLOSED
 
 if TYPE_CHECKING:
     from raftkv.raft.entry import Entry
     from raftkv.storage.engine import Overlay, StorageEngine
 
-_ITEMS: Final = {op: GROUP_COMMANDS[op].items for op in (PUT, APPEND, DELETE, CAS, PUT_EXPIRING, APPEND_IF, EXPIRE_IF)}
-"""How many items each command that writes one key has, by the command's number."""
+_ITEMS: Final = {
+    op: GROUP_COMMANDS[op].items
+    for op in (PUT, APPEND, DELETE, CAS, PUT_EXPIRING, APPEND_IF, EXPIRE_IF, DELETE_IF, CLEAR)
+}
+"""How many items each command of a client's session has, by the command's number."""
+_SET_ITEMS: Final = GROUP_COMMANDS[SET].items
 _VALUE: Final = KEY + 1
 """The position of the value in a command that writes one key. APPEND and APPEND_IF have the suffix there, CAS the
 expected value."""
@@ -120,6 +140,7 @@ class KvMachine(SessionedMachine):
         self._imports = Imports(self._shards)
         self._exports = Exports(self._shards)
         self._drain = Drain(self._shards)
+        self._refill = Refill(self._shards)
         self._expiry = Expiry(self._shards)
         self._participants = Participants(self._shards, self._expiry, self._refuse_shard)
         self._index = 0
@@ -131,14 +152,19 @@ class KvMachine(SessionedMachine):
             PUT_EXPIRING: self._put_expiring,
             APPEND_IF: self._append_if,
             EXPIRE_IF: self._expire_if,
+            DELETE_IF: self._delete_if,
+            CLEAR: self._clear,
         }
-        """The handlers of the commands that write one key, by number."""
+        """The handlers of the commands of clients' sessions, by number."""
         self._system = {
             CONFIG: self._apply_config,
             CONFIG_LOST: self._apply_lossy_config,
             MAP_TIME: self._take_map_time,
             STOP_SERVING: self._stop_serving,
             SERVE_AGAIN: self._drain.lift,
+            RESTORE_CLOSE: self._close_for_restore,
+            RESTORE_FILL: self._refill.fill,
+            RESTORE_OPEN: self._refill.open,
             PURGE: self._expiry.purge,
             LOCATED: self._shards.located,
             IMPORT_START: self._imports.start,
@@ -162,6 +188,7 @@ class KvMachine(SessionedMachine):
         self._imports.load(engine)
         self._exports.load(engine)
         self._drain.load(engine)
+        self._refill.load(engine)
         self._sessions.clear(engine)
         row = None if engine is None else engine.get(MAP_TIME_KEY)
         self._set_map_time(0 if row is None else unpack_u64(row))
@@ -229,6 +256,8 @@ class KvMachine(SessionedMachine):
 
     def awaited_shards(self) -> list[int]:
         """Return the shards that the map gave to this group and that it doesn't serve yet, ascending."""
+        if self._refill.closed_for:
+            return []
         absent = self._shards.ours.difference(self._serving)
         if self._drain.num:
             absent = {number for number in absent if not self._drain.is_drained(number)}
@@ -307,6 +336,14 @@ class KvMachine(SessionedMachine):
                 raise errors.Locked(writer)
         return page, more
 
+    def pairs_at_rest(
+        self, engine: StorageEngine, shard: int, is_committed: Callable[[int, bytes], bool], start: bytes
+    ) -> Iterator[Pair]:
+        """Yield all that a shard holds in a copy of this machine's state; see `kv_reads.pairs_at_rest`."""
+        here = self._shards.here[shard]
+        clock_ms = here.clock_ms if here.state == ShardState.EXPORTING else self._shards.clock_ms(here)
+        return pairs_at_rest(engine, here, clock_ms, is_committed, start)
+
     def wrong_group(self, shard: int) -> errors.WrongGroup:
         return errors.WrongGroup(self.config_num, self.holder(shard))
 
@@ -317,6 +354,11 @@ class KvMachine(SessionedMachine):
         A drain lets the last groups leave the cluster.
         """
         return self._drain.num
+
+    @property
+    def restore_num(self) -> int:
+        """The number of the restore for which this group has closed its shards; 0 if they are open."""
+        return self._refill.closed_for
 
     def in_doubt(self) -> list[tuple[bytes, int, int, int]]:
         """Return the transactions that wait for the coordinators' decision; see `Participants.in_doubt`."""
@@ -513,32 +555,29 @@ class KvMachine(SessionedMachine):
         if type(command) is not list or not command or type(command[0]) is not int:
             return bad_request("the command is not an array that begins with its number")
         number = command[0]
+        if number == SET:
+            return self._refuse_set_shape(command)
         items = _ITEMS.get(number)
         if items is None:
             return self._refuse_system_shape(number, command)
         problem = header_problem(command, items)
         if problem is not None:
             return bad_request(problem)
-        key = command[KEY]
-        if type(key) is not bytes:
-            return bad_request("the key is not bytes")
-        if len(key) > KEY_BYTES_MAX:
-            return [TOO_LARGE, "the key", KEY_BYTES_MAX]
-        shards = self._shards.count
-        if shards and command[SHARD] != shard_of(key, shards):
-            return bad_request("the key is not of this shard")
-        if number == DELETE:
-            return None
+        if number == CLEAR:
+            return _refuse_clear(command)
+        refusal = self._refuse_key(command[SHARD], command[KEY])
+        if refusal is not None or number == DELETE:
+            return refusal
+        if number == DELETE_IF:
+            return None if _is_number(command[-1]) else bad_request("the version is not a number")
         if number == EXPIRE_IF:
             _, _, _, _, _, _, _, if_version, ttl_ms = command
             return _refuse_version(if_version) or (
                 None if _is_number(ttl_ms) else bad_request("the remaining time is not a number")
             )
-        value = command[_VALUE]
-        if type(value) is not bytes:
-            return bad_request("the value is not bytes")
-        if len(value) > VALUE_BYTES_MAX:
-            return [TOO_LARGE, "the value", VALUE_BYTES_MAX]
+        refusal = _refuse_value(command[_VALUE])
+        if refusal is not None:
+            return refusal
         if number in (PUT, PUT_EXPIRING, APPEND_IF):
             refusal = None if command[_IF_VERSION] is None else _refuse_version(command[_IF_VERSION])
             if refusal is not None:
@@ -555,6 +594,25 @@ class KvMachine(SessionedMachine):
                 return [TOO_LARGE, "the new value", VALUE_BYTES_MAX]
         return None
 
+    def _refuse_set_shape(self, command: Command) -> Result | None:
+        if len(command) != _SET_ITEMS:
+            return bad_request("wrong number of items in the command")
+        _, shard, key, value, ttl_ms, expires_ms = command
+        lives_on = type(ttl_ms) is int and type(expires_ms) is int and ttl_ms == expires_ms == 0
+        if not lives_on and not is_term(ttl_ms, expires_ms):
+            return bad_request("the expiry is neither a remaining time nor a time")
+        return self._refuse_key(shard, key) or _refuse_value(value)
+
+    def _refuse_key(self, shard: Any, key: Any) -> Result | None:
+        if type(key) is not bytes:
+            return bad_request("the key is not bytes")
+        if len(key) > KEY_BYTES_MAX:
+            return [TOO_LARGE, "the key", KEY_BYTES_MAX]
+        shards = self._shards.count
+        if type(shard) is not int or (shards and shard != shard_of(key, shards)):
+            return bad_request("the key is not of this shard")
+        return None
+
     def _refuse_system_shape(self, number: int, command: Command) -> Result | None:
         if number in MOVE_OPS:
             problem = shape_problem(command)
@@ -566,6 +624,8 @@ class KvMachine(SessionedMachine):
         if len(command) != GROUP_COMMANDS[number].items:
             return bad_request("wrong number of items in the command")
         _, *fields = command
+        if number in BACKUP_OPS:
+            return refuse_backup_fields(number, fields)
         if number in (STOP_SERVING, SERVE_AGAIN, PURGE):
             least = 0 if number == PURGE else 1
             good = all(type(field) is int and least <= field <= NUMBER_MAX for field in fields)
@@ -589,6 +649,9 @@ class KvMachine(SessionedMachine):
         shard = self._serving.get(command[SHARD])
         if shard is None:
             return self._refuse_shard(command[SHARD])
+        if command[0] == SET:
+            _, _, key, value, ttl_ms, expires_ms = command
+            return self._set(view, shard, key, value, ttl_ms, expires_ms)
         session_key = shard.session_prefix + command[CLIENT_ID]
         horizon_ms = max(self._horizon_ms, shard.stamp_floor_ms)
         return self._sessions.answer_once(view, session_key, horizon_ms, command, self._write, shard)
@@ -598,11 +661,21 @@ class KvMachine(SessionedMachine):
 
     def _write(self, view: Overlay, shard: Shard, command: Command) -> Result:
         """Carry out a write to one key. While a transaction holds the key, refuse the write: it may be sent again."""
-        if not shard.locks.is_free:
+        if not shard.locks.is_free and command[0] != CLEAR:
             holder = shard.locks.of_write(command[KEY], self._map_time_ms)
             if holder is not None:
                 return [LOCKED, holder]
         return self._writes[command[0]](view, shard, command)
+
+    def _set(self, view: Overlay, shard: Shard, key: bytes, value: bytes, ttl_ms: int, expires_ms: int) -> Result:
+        """Store a value as a PUT does, but keep no reply: nobody sends this command twice."""
+        if not shard.locks.is_free:
+            holder = shard.locks.of_write(key, self._map_time_ms)
+            if holder is not None:
+                return [LOCKED, holder]
+        if ttl_ms or expires_ms:
+            return self._store_expiring(view, shard, key, value, ttl_ms, expires_ms)
+        return self._store(view, shard, key, value)
 
     def _put(self, view: Overlay, shard: Shard, command: Command) -> Result:
         _, _, _, _, _, _, key, value, if_version = command
@@ -685,6 +758,9 @@ class KvMachine(SessionedMachine):
 
     def _delete(self, view: Overlay, shard: Shard, command: Command) -> Result:
         _, _, _, _, _, _, key = command
+        return self._remove(view, shard, key)
+
+    def _remove(self, view: Overlay, shard: Shard, key: bytes) -> Result:
         if self._expiry.live(view, shard, key) is None:
             return [OK, False, self._expiry.version(view, shard, key)]
         shard.revision += 1
@@ -692,6 +768,14 @@ class KvMachine(SessionedMachine):
         self._shards.counted(shard)
         view.delete(shard.value_prefix + key)
         return [OK, True, shard.revision]
+
+    def _delete_if(self, view: Overlay, shard: Shard, command: Command) -> Result:
+        _, _, _, _, _, _, key, if_version = command
+        return self._refuse_version(view, shard, key, if_version) or self._remove(view, shard, key)
+
+    def _clear(self, view: Overlay, shard: Shard, command: Command) -> Result:
+        _, _, _, _, _, _, prefix, spared = command
+        return clear(view, self._shards, self._exports, shard, prefix, spared, self._map_time_ms)
 
     def _cas(self, view: Overlay, shard: Shard, command: Command) -> Result:
         _, _, _, _, _, _, key, expected, new = command
@@ -707,6 +791,9 @@ class KvMachine(SessionedMachine):
 
     def _stop_serving(self, view: Overlay, drain: int, config_num: int) -> Result:
         return self._drain.begin(view, drain, config_num, len(self._exports.lists))
+
+    def _close_for_restore(self, view: Overlay, restore: int, config_num: int, floor_ms: int) -> Result:
+        return self._refill.close(view, restore, config_num, floor_ms, len(self._exports.lists))
 
     def _take_map_time(self, view: Overlay, map_time_ms: int) -> Result:
         """Advance map time, and drop what is too old by it.
@@ -764,6 +851,8 @@ class KvMachine(SessionedMachine):
         lost = frozenset(loss.shards)
         if max([*lost, *(number for number, _ in loss.kept)], default=0) >= config.shards:
             return bad_request("the configuration gives up a shard that there isn't")
+        if self._refill.closed_for:  # the restore is over, and the leader has to log first how it has ended
+            return [UNAVAILABLE, CLOSED]
         self._drain.config_taken(view)
         if config.given_up_ms or self.gid in loss.gids:
             self._give_up(view, range(config.shards))
@@ -830,6 +919,21 @@ class KvMachine(SessionedMachine):
     def _flush(self, view: Overlay) -> None:
         self._sessions.flush(view)
         self._shards.flush(view)
+
+
+def _refuse_value(value: Any) -> Result | None:
+    if type(value) is not bytes:
+        return bad_request("the value is not bytes")
+    return [TOO_LARGE, "the value", VALUE_BYTES_MAX] if len(value) > VALUE_BYTES_MAX else None
+
+
+def _refuse_clear(command: Command) -> Result | None:
+    _, shard, _, _, _, _, prefix, spared = command
+    if not _is_number(shard) or type(prefix) is not bytes or type(spared) is not bytes:
+        return bad_request("the shard is not a number, or a prefix is not bytes")
+    if max(len(prefix), len(spared)) > KEY_BYTES_MAX:
+        return [TOO_LARGE, "the prefix", KEY_BYTES_MAX]
+    return bad_request("the spared keys don't have the prefix") if spared and not spared.startswith(prefix) else None
 
 
 def _is_number(value: Any) -> bool:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgpack
 
-from raftkv.machines.commands import CommandTable
+from raftkv.machines.commands import CommandTable, Sender
 from raftkv.machines.leveled import Leveled
 from raftkv.machines.results import Result, raise_if_refused
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS, SessionTable
@@ -165,7 +165,7 @@ class SessionedMachine(Leveled, ABC):
         """
         refusal = self._refuse_shape(command)
         raise_if_refused(refusal)
-        if command[0] in self._system:
+        if command[0] in self._system or self.table[command[0]].sender is Sender.LEADER:
             raise errors.BadRequest("clients may not send this command")
 
     def _set_map_time(self, map_time_ms: int) -> None:

@@ -19,6 +19,7 @@ shard moves, all rows under its own prefix (`s`) go with it but the list of chan
     g x NUM | g y                                      what configuration NUM has given up as lost; the coordinators
                                                        that were given up
     g b                                                what of that a group has to remember
+    g z                                                the latest restore; at the controllers the last backup, too
     m SHARD                                            the shard's meta row
     m SHARD i | m SHARD x | m SHARD r CONFIG_NUM       progress of an import, an export's list of changed keys, a
                                                        release that the source hasn't acknowledged
@@ -59,6 +60,7 @@ ADDRESSES_KEY: Final = b"ga"
 LOSS_PREFIX: Final = b"gx"
 LOST_COORDINATORS_KEY: Final = b"gy"
 BEGAN_KEY: Final = b"gb"
+RESTORE_KEY: Final = b"gz"
 META_PREFIX: Final = b"m"
 META_END: Final = b"n"
 DATA_PREFIX: Final = b"s"

@@ -23,6 +23,8 @@ class ShardState(IntEnum):
     """The shard is frozen, because its next owner has asked for it. It is kept until that group has it durably."""
     DRAINED = 4
     """The shard is empty and closed, because the last group is about to leave (`drains.py`)."""
+    RESTORING = 5
+    """The shard is closed, and takes in the pairs of a backup (`restores.py`)."""
 
 
 @unique
@@ -50,6 +52,10 @@ class ShardEvent(IntEnum):
     """The last group stays after all, and opens the shard again."""
     THAWED = 9
     """The group for which the shard was frozen is lost, and nobody else has the shard."""
+    CLOSED = 10
+    """The shard is empty, and this group closes it for a restore."""
+    OPENED = 11
+    """The restore is complete or cancelled."""
 
 
 TRANSITIONS: dict[tuple[ShardState, ShardEvent], ShardState] = {
@@ -59,6 +65,8 @@ TRANSITIONS: dict[tuple[ShardState, ShardEvent], ShardState] = {
     (ShardState.IMPORTING, ShardEvent.SUPERSEDED): ShardState.ABSENT,
     (ShardState.SERVING, ShardEvent.DRAINED): ShardState.DRAINED,
     (ShardState.DRAINED, ShardEvent.LIFTED): ShardState.SERVING,
+    (ShardState.SERVING, ShardEvent.CLOSED): ShardState.RESTORING,
+    (ShardState.RESTORING, ShardEvent.OPENED): ShardState.SERVING,
     (ShardState.SERVING, ShardEvent.FROZEN): ShardState.EXPORTING,
     (ShardState.EXPORTING, ShardEvent.RELEASED): ShardState.ABSENT,
     (ShardState.EXPORTING, ShardEvent.THAWED): ShardState.SERVING,

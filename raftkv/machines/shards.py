@@ -111,6 +111,11 @@ class Shard:
             self._deletes = [self.last_delete_revision] * DELETES_KNOWN
         self._deletes[crc32(key) % DELETES_KNOWN] = self.last_delete_revision = self.revision
 
+    def count_from(self, revision: int) -> None:
+        """Go on from `revision`, at which any key may have been deleted."""
+        self.revision = self.last_delete_revision = revision
+        self._deletes = None
+
     def delete_trace(self, key: bytes) -> int:
         """Return a number that changes when the key is deleted. It may also change when another key is deleted."""
         deletes = self._deletes
@@ -356,7 +361,9 @@ class Shards:
         shard.state = next_state(shard.state, event)
         if event is ShardEvent.FROZEN:
             shard.clock_ms = max(1, self.clock_ms(shard)) if expires else 0
-        elif event in (ShardEvent.INSTALLED, ShardEvent.THAWED) and shard.clock_ms:
+        elif event is ShardEvent.CLOSED:
+            shard.clock_ms = max(1, self.clock_ms(shard))
+        elif event in (ShardEvent.INSTALLED, ShardEvent.THAWED, ShardEvent.OPENED) and shard.clock_ms:
             shard.clock_ms -= self.time_ms
         view.put(shard.meta_key, shard.meta_row())
         self._place(view, shard)

@@ -8,6 +8,8 @@ What is sent:
     move_messages     what groups ask each other when a shard moves
     member_messages   how an operator changes a group's members
     txn_messages      what a transaction asks of groups and coordinators
+    backup_messages   how a backup halts the groups, and reads their copies
+    restores          how far the restore of a backup is
     losses            what was given up with groups that are lost for ever
     errors            the tree of all errors, with their codes and whether to try again
     error_details     what a client knows of a request beside the error's text
@@ -18,7 +20,7 @@ Connections:
 
     connection        frames over a transport, for both ends
     channel           the client's end: dials, says hello, has many requests in flight
-    peer_link         a one-way link from one replica to another
+    peer_link         the link that one replica dials to another
     addresses, lookup, happy_eyeballs
                       from HOST:PORT to whichever address of the host answers
     tls, tls_layer    contexts made of three files; TLS between a transport and a connection

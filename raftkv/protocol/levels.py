@@ -40,6 +40,15 @@ GROUND: Final = PRESENT.level(0)
 MEMBERS_LEVEL: Final = 1
 """From this level on the log of a group says where its members live, and the group can admit new stores."""
 
+BACKUP_LEVEL: Final = 1
+"""From this level on a cluster can be backed up and restored."""
+
+GATEWAY_LEVEL: Final = 1
+"""From this level on Redis clients have several databases, and messages."""
+
+DATABASES_PREFIX: Final = b"\xffredis-db"
+"""From GATEWAY_LEVEL on, the keys that begin like this belong to Redis' databases beyond 0. No text in UTF-8 does."""
+
 RELAYING_LEVEL: Final = 1
 """A daemon that knows this level passes clients' requests on to its leader, even while its group is at a lower one."""
 

@@ -17,17 +17,20 @@ Bodies by verb (each decoder here gives exactly these, or raises Malformed):
                                                                      deletion of the key
     READ      [config_num, flags, SCAN, shard, prefix, after_key or nil, max_pairs, max_bytes]
                                                                    → [[[key, value, version] …], more], where more may
-                                                                     be the key after which to go on
+                                                                     be the key after which to go on; a pair that
+                                                                     expires also has the two times of a GET, but not
+                                                                     from release 0.1.0
     READ      [config_num, flags, OUTCOME, shard, txid]            → [state, revision] or nil: how the transaction ended
                                                                      in the shard; if it is prepared there, also the gid
                                                                      of its coordinators
     READ      [config_num, flags, CHECK, shard, keys]              → [version …]
+    READ      [config_num, flags, EXISTS, shard, keys]             → [whether it exists …], for some of the keys or all
     READ      [config_num, flags, SHARDS, 0]                       → [config_num, [[shard, state, gid, since] …]]: the
                                                                      shards that the group has
     CONFIG    [num (-1: latest), wait_after (-1: don't wait), wait_ms]
                                                → [encoded map, map_time_ms, drains_over, [[gid, [address …]] …],
                                                   [level, release that it needs], [address …], [[gid, [address …]] …],
-                                                  losses]
+                                                  losses, restore]
     STATUS    []                                                   → a map
     CONTROL   [command]                                            → the command's result array
     TRANSFER  [target or -1]                                       → []
@@ -38,9 +41,12 @@ Bodies by verb (each decoder here gives exactly these, or raises Malformed):
     RELAY     [verb, … its body]                                   → the leader's answer: the replica passes the request
                                                                      on to its leader
     MEMBERS   changes of a group's members: `member_messages`
+    BACKUP    halts and copies of a group: `backup_messages`
+    RESTORE   [command]                                            → the command's result array
+    GATEWAY   between the Redis gateways: `daemons/redis/bus.py`
 
 The first groups in the answer to CONFIG are those of coordinators, and the level is the controllers'. `ConfigReply`
-describes the rest, and `losses` its last item. Earlier releases leave all of these out.
+describes the rest, `losses` and `restores` its last items. Earlier releases leave all of these out.
 A state in the answer to SHARDS is one of `machines.shard_states.ShardState`. If the shard is on its way, `gid` is the
 group at its other end, and `since` the configuration that moves it; else both are 0.
 A state in the answer to an OUTCOME is one of `txn_messages.State`: COMMITTED, ABORTED, BEGUN while it holds locks
@@ -52,7 +58,7 @@ there, or EXPIRED. A READ is refused as `Locked` if its answer depends on a tran
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, NamedTuple
@@ -78,11 +84,13 @@ from raftkv.protocol.limits import (
 )
 from raftkv.protocol.losses import NOTHING_LOST, Losses, decode_losses, encode_losses
 from raftkv.protocol.raft_codec import RAFT_KINDS, decode_membership, decode_raft, encode_raft
+from raftkv.protocol.restores import NO_RESTORE, Restore, decode_restore
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 
 __all__ = [
     "FOLLOWER_OK",
+    "KEYS_ONLY",
     "KIND_HELLO",
     "KIND_HELLO_REPLY",
     "KIND_REFUSED",
@@ -92,6 +100,7 @@ __all__ = [
     "RAFT_KINDS",
     "CheckBody",
     "ConfigReply",
+    "ExistsBody",
     "GetBody",
     "GetsBody",
     "Hello",
@@ -143,6 +152,8 @@ HELLO_ITEMS_OF_LEVEL_0 = 11
 FOLLOWER_OK = 1
 """The flag of a READ that a follower may answer, too. It first asks its leader for the read index: up to which entry it
 must have applied the log."""
+KEYS_ONLY = 2
+"""The flag of a scan whose values may be sent empty. Release 0.1.0 sends them all the same."""
 
 
 class Verb(IntEnum):
@@ -159,6 +170,9 @@ class Verb(IntEnum):
     LEVEL = 11
     RELAY = 12
     MEMBERS = 13
+    BACKUP = 14
+    RESTORE = 15
+    GATEWAY = 16
 
 
 class ReadOp(IntEnum):
@@ -172,6 +186,8 @@ class ReadOp(IntEnum):
     """Several keys of one group, as many as fit into a reply. Release 0.1.0 knows neither this nor PAGES."""
     SHARDS = 7
     """Which shards the group has. Groups at level 0 may not know this."""
+    EXISTS = 8
+    """Which of several keys of one group exist. Groups at level 0 may not know this."""
 
 
 # Hello ---------------------------------------------------------------------------------------------
@@ -356,6 +372,15 @@ class GetsBody(NamedTuple):
     keys: list[bytes]
 
 
+class ExistsBody(NamedTuple):
+    """Asks which of several keys of one group exist. `shard` is as in `GetsBody`."""
+
+    config_num: int
+    flags: int
+    shard: int
+    keys: list[bytes]
+
+
 class ScanBody(NamedTuple):
     """Asks for a page of the pairs whose keys begin with `prefix` and come after `after_key`.
 
@@ -409,7 +434,15 @@ class ShardsBody(NamedTuple):
     shard: int
 
 
-ReadBody = GetBody | GetsBody | ScanBody | PagesBody | OutcomeBody | CheckBody | ShardsBody
+ReadBody = GetBody | GetsBody | ExistsBody | ScanBody | PagesBody | OutcomeBody | CheckBody | ShardsBody
+
+
+_KEYS_BODIES: dict[int, Callable[[int, int, int, list[bytes]], ReadBody]] = {
+    ReadOp.CHECK: CheckBody,
+    ReadOp.GETS: GetsBody,
+    ReadOp.EXISTS: ExistsBody,
+}
+"""What is asked of several keys."""
 
 
 class ConfigReply(NamedTuple):
@@ -422,7 +455,7 @@ class ConfigReply(NamedTuple):
 
     `controllers` are the present addresses of the controllers. `locations` has those of groups that have left the map
     and have moved since they joined, by gid. The latest map itself names the others at their present addresses.
-    `losses` says what was given up as lost.
+    `losses` says what was given up as lost, and `restore` how far the latest restore of a backup is.
     """
 
     encoded_map: bytes
@@ -433,6 +466,7 @@ class ConfigReply(NamedTuple):
     controllers: tuple[str, ...] = ()
     locations: Mapping[int, tuple[str, ...]] = {}
     losses: Losses = NOTHING_LOST
+    restore: Restore = NO_RESTORE
 
 
 def decode_write_body(body: list[Any]) -> tuple[int, bytes]:
@@ -466,11 +500,11 @@ def decode_read_body(body: list[Any]) -> ReadBody:
     if op == ReadOp.OUTCOME:
         _require(len(rest) == 1 and type(rest[0]) is bytes and len(rest[0]) == ID_BYTES, "READ OUTCOME: bad id", rest)
         return OutcomeBody(config_num, flags, shard, rest[0])
-    if op in (ReadOp.CHECK, ReadOp.GETS):
+    if type(op) is int and op in _KEYS_BODIES:
         keys = rest[0] if len(rest) == 1 else None
         good = type(keys) is list and 0 < len(keys) <= TXN_KEYS_MAX and all(map(_is_key, keys))
         _require(good, "READ: bad keys", rest)
-        return (CheckBody if op == ReadOp.CHECK else GetsBody)(config_num, flags, shard, rest[0])
+        return _KEYS_BODIES[op](config_num, flags, shard, rest[0])
     if op == ReadOp.SHARDS:
         return ShardsBody(config_num, flags, shard)
     raise Malformed(f"READ: unknown operation {show_value(op)}")
@@ -495,9 +529,17 @@ def decode_config_reply(body: Any) -> ConfigReply:
     """
     if type(body) is not list or len(body) < 2 or type(body[0]) is not bytes:
         raise Malformed("not the answer to a CONFIG")
-    left_out: list[Any] = [0, [], [GROUND.number, GROUND.release], [], [], encode_losses(NOTHING_LOST)]
+    left_out: list[Any] = [
+        0,
+        [],
+        [GROUND.number, GROUND.release],
+        [],
+        [],
+        encode_losses(NOTHING_LOST),
+        list(NO_RESTORE),
+    ]
     fields = [*body, *left_out[len(body) - 2 :]]
-    encoded_map, map_time_ms, drains_over, coordinators, level, controllers, locations, losses, *_ = fields
+    encoded_map, map_time_ms, drains_over, coordinators, level, controllers, locations, losses, restore, *_ = fields
     good = _in_range(map_time_ms, 0, NUMBER_MAX) and _in_range(drains_over, 0, NUMBER_MAX)
     _require(good and _are_addresses(controllers), "the answer to a CONFIG is of another form:", body)
     return ConfigReply(
@@ -509,6 +551,7 @@ def decode_config_reply(body: Any) -> ConfigReply:
         tuple(controllers),
         decode_locations(locations),
         decode_losses(losses),
+        decode_restore(restore),
     )
 
 

@@ -1,4 +1,4 @@
-"""A one-way link to a Raft peer: dials until it succeeds, and again when it breaks.
+"""A link to a Raft peer: dials until it succeeds, and again when it breaks.
 
 Messages are sent or dropped, never kept for later, because Raft repeats what matters. A link has no heartbeats of its
 own: TCP notices when the peer is silent. A link must never make memory grow: beyond a limit it drops messages.
@@ -18,6 +18,7 @@ from raftkv.protocol.limits import CONNECT_TIMEOUT_S, PEER_QUEUE_BYTES_MAX, PEER
 from raftkv.protocol.messages import (
     KIND_HELLO_REPLY,
     KIND_REFUSED,
+    RAFT_KINDS,
     Hello,
     decode_hello,
     decode_refused,
@@ -40,7 +41,7 @@ class PeerLink:
     `hello()` returns the hello for each new connection. `on_up(reply)` is called when the peer has answered it, and
     `on_down()` when the connection breaks after that. `on_refused(error)` is called when the peer refuses the hello or
     the connection. The link then goes on trying, but slowly. If `on_up` raises a RaftKVError, the connection is cut and
-    `on_refused` gets the error.
+    `on_refused` gets the error. `on_message(frame)` gets the Raft messages that the peer sends back on the link.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class PeerLink:
         on_up: Callable[[Hello], None],
         on_down: Callable[[], None],
         on_refused: Callable[[RaftKVError], None],
+        on_message: Callable[[list[Any]], None] | None = None,
         ssl: ssl.SSLContext | None = None,
         queue_bytes_max: int = PEER_QUEUE_BYTES_MAX,
     ) -> None:
@@ -65,6 +67,7 @@ class PeerLink:
         self._on_up = on_up
         self._on_down = on_down
         self._on_refused = on_refused
+        self._on_message = on_message
         self._ssl = ssl
         self._queue_bytes_max = queue_bytes_max
         self._connection: Connection | None = None
@@ -178,7 +181,8 @@ class PeerLink:
             connection.abort()
             raise
         finally:
-            was_up = self._connection is not None  # None: `close` was called, and says nothing more
+            # After `close` it isn't, and nobody is told. Compiled code would take `_connection` for still being set.
+            was_up = self.up
             self._connection = None
         if was_up:
             self._on_down()
@@ -189,13 +193,16 @@ class PeerLink:
         )
 
     def _on_frame(self, connection: Connection, frame: list[Any]) -> None:
-        if frame[0] == KIND_REFUSED:
+        if self._on_message is not None and frame[0] in RAFT_KINDS:
+            if connection is self._connection:
+                self._on_message(frame)
+        elif frame[0] == KIND_REFUSED:
             self._refusal = decode_refused(frame)
             connection.close()
         elif frame[0] == KIND_HELLO_REPLY and self._greeting is not None and not self._greeting.done():
             self._greeting.set_result(decode_hello(frame))
         else:
-            raise Malformed("a Raft peer answers nothing but hello on this link")
+            raise Malformed("a Raft peer answers nothing but hello and Raft's messages on this link")
 
     def _connection_lost(self, connection: Connection, error: Exception | None) -> None:
         if self._refusal is None and isinstance(error, RaftKVError):

@@ -20,6 +20,7 @@ from raftkv.protocol.limits import (
     STORE_NUMBER_MAX,
 )
 from raftkv.raft.entry import Entry, EntryKind
+from raftkv.raft.halt import Halt
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 from raftkv.raft.messages import (
@@ -169,6 +170,8 @@ def _entry(encoded: Any) -> Entry:
         entry = Entry.decode(encoded)
         if entry.kind == EntryKind.LEVEL:
             Level.decode(entry.data)
+        elif entry.kind == EntryKind.HALT:
+            Halt.decode(entry.data)
     except ValueError as error:
         raise Malformed(str(error)) from None
     if entry.kind == EntryKind.MEMBERSHIP:

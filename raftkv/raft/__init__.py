@@ -21,7 +21,7 @@ returns a Commit.
     snapshots.py    snapshots in chunks, both sides
     catch_up.py     entries that the leader reads back from disk for a follower that got a snapshot
     transfer.py     handing leadership over
-    log.py, progress.py, quorum.py, config.py, errors.py, entry.py, level.py, membership.py, messages.py:
+    log.py, progress.py, quorum.py, config.py, errors.py, entry.py, level.py, halt.py, membership.py, messages.py:
                     values and data structures that the others use
     invariants.py   what must hold after every step; for tests and the simulator
 

@@ -31,6 +31,8 @@ class EntryKind(IntEnum):
     instance, time out."""
     LEVEL = 4
     """An encoded `Level`. Later entries may use the commands, limits and formats of that level."""
+    HALT = 5
+    """An encoded `Halt`. Until another one ends it, no entry changes the state machine."""
 
 
 @dataclass(slots=True, eq=False)
@@ -59,7 +61,7 @@ class Entry:
         if len(encoded) < ENTRY_HEADER_BYTES:
             raise ValueError(f"entry of {len(encoded)} bytes is shorter than its header")
         term, index, kind, stamp_ms = ENTRY_HEADER.unpack_from(encoded)
-        if kind > EntryKind.LEVEL:
+        if kind > EntryKind.HALT:
             raise ValueError(f"entry {index} has unknown kind {kind}")
         return cls(term, index, kind, stamp_ms, encoded)
 

@@ -6,7 +6,14 @@
     disk        what survives a kill and a power loss; slow, stalled, failing, full and damaged disks
     process     daemons and clients as processes that crash and come back
     cluster     the controllers, groups and clients of one run, and whether all is well at its end
-    workload    users of the store who write a history of what they did and saw (also txn_workload, expiry_workload)
+    workload    the client processes: users, redis_user, script_user, gateway_workload, txn_workload and
+                expiry_workload have what their users do
+    workers     the processes in which the daemons run scripts
+    backup_workload
+                a client that makes backups, each of which counts as a read of every key
+    restore_workload
+                an operator who restores a backup, with breaks, and a client that must see all of it or nothing
+    recorder    writes the history of what users did and saw
     nemesis/    the faults, by kind
     invariants  what must hold after every turn of every daemon's event loop (also txn_invariants)
     probes      whether the rare states were reached

@@ -18,6 +18,7 @@ from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import GroupExists, RaftKVError
+from raftkv.sim.backup_workload import BackupUser
 from raftkv.sim.disk import DiskProfile
 from raftkv.sim.expiry_workload import ExpiryRecorder
 from raftkv.sim.invariants import GroupInvariants, ShardInvariants
@@ -25,11 +26,14 @@ from raftkv.sim.network import Network, NetworkProfile
 from raftkv.sim.next_release import NEXT
 from raftkv.sim.probes import Probes
 from raftkv.sim.process import ClientProcess, DaemonProcess, Process, World
+from raftkv.sim.recorder import Recorder
+from raftkv.sim.redis_user import REDIS_PORT
+from raftkv.sim.restore_workload import RestoreUser
 from raftkv.sim.scenario import Scenario, draw
 from raftkv.sim.scheduler import Scheduler
 from raftkv.sim.txn_invariants import EndInvariant, decisions_differ, locks_left
 from raftkv.sim.txn_workload import TxnRecorder
-from raftkv.sim.workload import Recorder, Workload
+from raftkv.sim.workload import Workload
 from raftkv.storage.engine import StorageEngine
 
 PORT = 7000
@@ -39,6 +43,11 @@ JOIN_TIMEOUT_S = 5.0
 JOIN_AGAIN_S = 0.5
 WATCH_S = 1.0
 """How often the admin process asks daemons for their status, once the groups have joined."""
+
+
+def redis_address(address: str) -> str:
+    """Return where the daemon that listens at `address` serves Redis clients."""
+    return f"{address.partition(':')[0]}:{REDIS_PORT}"
 
 
 class Group:
@@ -165,6 +174,8 @@ class Cluster:
                 options = dataclasses.replace(common, replica=number, listen=address, peers=group.addresses)
                 if group.gid:
                     options = dataclasses.replace(options, role="shardkv", gid=group.gid, controllers=self.controllers)
+                    if scenario.workload.redis:
+                        options = dataclasses.replace(options, redis_listen=redis_address(address))
                 elif group is self.coordinators:
                     options = dataclasses.replace(
                         options, role="coordinator", gid=COORDINATORS_GID, controllers=self.controllers
@@ -195,6 +206,7 @@ class Cluster:
             scenario.workload,
             plan.next_release,
             self.present_controllers,
+            self.gateways,
             self.recorder,
             self.transactions,
             self.expiry,
@@ -204,6 +216,7 @@ class Cluster:
         self._strangers: list[ClientProcess] = []
         self._retired: list[DaemonProcess] = []
         self.joined = False
+        self.restorer: RestoreUser | None = None
         self.on_exit: Callable[[DaemonProcess], None] = lambda process: None
         self.exits: list[tuple[float, str]] = []
 
@@ -224,6 +237,10 @@ class Cluster:
         """Return the addresses that somebody gets who asks by now where the controllers are."""
         return [process.options.address for process in self.groups[0].processes]
 
+    def gateways(self) -> list[str]:
+        """Return the hosts whose daemons may serve Redis clients."""
+        return [process.host for group in self.serving_groups for process in group.processes]
+
     def group_of(self, process: DaemonProcess) -> Group:
         return self._group_of[process]
 
@@ -236,8 +253,33 @@ class Cluster:
         for process in self.daemons:
             self.world.scheduler.after(rng.random() * 0.2, self._start_first, process)
         self.admin.launch(self._join)
-        for number in range(len(self.workload.processes)):
-            self.world.scheduler.after(0.3 + rng.random() * 0.3, self.workload.start, number)
+        if self.scenario.backups.every_s[1]:
+            self._start_backups()
+
+        def start_clients() -> None:
+            self.workload.is_held_back = False
+            for number in range(len(self.workload.processes)):
+                self.world.scheduler.after(0.3 + rng.random() * 0.3, self.workload.start, number)
+
+        if pairs := self.scenario.backups.restored_pairs:
+            restorer = RestoreUser(self.controllers, pairs, self.world.rng("restore"), self.probes, self.violate)
+            self.restorer, self.workload.is_held_back = restorer, True
+            self.stranger(lambda: restorer.main(start_clients))
+        else:
+            start_clients()
+
+    def _start_backups(self) -> None:
+        host = ClientProcess(self.world, "backup", self.failed)
+        self._strangers.append(host)
+        user = BackupUser(
+            host,
+            self.present_controllers,
+            self.scenario.backups,
+            self.transactions,
+            self.workload,
+            self.world.rng("backups"),
+        )
+        host.launch(user.main)
 
     def _start_first(self, process: DaemonProcess) -> None:
         """Start a daemon for the first time, unless the nemesis has done it before."""
@@ -273,6 +315,8 @@ class Cluster:
         host = f"{process.host.partition('n')[0]}n{len(self._retired) + len(self.daemons)}"
         address = f"{host}:{PORT}"
         options = dataclasses.replace(process.options, listen=address, peers={**process.options.peers, place: address})
+        if options.redis_listen is not None:
+            options = dataclasses.replace(options, redis_listen=redis_address(address))
         successor = DaemonProcess(self.world, host, options, self.failed, self._exited)
         successor.after_turn = self._after_turn
         successor.media.on_event = self.probes.hit
@@ -357,6 +401,8 @@ class Cluster:
             problem = group.trouble()
             if problem is not None:
                 return problem
+        if self.restorer is not None and not self.restorer.is_done:
+            return "the restore is not complete"
         return self._unsettled() if self.joined else "the groups could not join"
 
     def _unsettled(self) -> str | None:

@@ -19,7 +19,7 @@ from raftkv.raft.invariants import ClusterChecker, ReplicaChecker, violated
 from raftkv.sim.probes import Probes
 from raftkv.sim.process import DaemonProcess
 
-HELD = (ShardState.SERVING, ShardState.EXPORTING, ShardState.DRAINED)
+HELD = (ShardState.SERVING, ShardState.EXPORTING, ShardState.DRAINED, ShardState.RESTORING)
 """States in which a group has all data of a shard."""
 
 

@@ -23,6 +23,7 @@ from raftkv.sim.loop import Clock, ProcessEnded, SimLoop
 from raftkv.sim.network import Interface, Network
 from raftkv.sim.next_release import NEXT, NextKvMachine, refuse_later_row
 from raftkv.sim.scheduler import Scheduler
+from raftkv.sim.workers import launch_worker
 from raftkv.storage.engine import Range
 from raftkv.storage.errors import StorageError, WriteStall
 from raftkv.storage.memory import MemoryBacking, MemoryEngine
@@ -269,6 +270,7 @@ class DaemonProcess(Process):
             self.failpoints,
             release=NEXT if self.is_next else PRESENT,
             make_kv=NextKvMachine if self.is_next else KvMachine,
+            launch_worker=launch_worker,
         )
         try:
             await daemon.start()

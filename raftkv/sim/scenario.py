@@ -62,6 +62,10 @@ class WorkPlan:
     value_bytes: Range = (0, 120)
     follower_reads: float = 0.3
     """Share of the client processes that read from any replica."""
+    redis: float = 0.0
+    """Share of the client processes whose plain operations go through the Redis gateway."""
+    messages: bool = False
+    """Whether clients also publish, subscribe and flush at the gateway. `redis` must not be 0 then."""
     scans: float = 0.01
     """Share of the operations that are scans; each counts as a read of every key that it covers."""
     mix: dict[str, float] = field(
@@ -79,6 +83,8 @@ class TxnPlan:
     """
 
     users: int = 0
+    script_users: int = 0
+    """How many more run theirs as scripts at the Redis gateway. The workload's `redis` must not be 0 then."""
     lists: int = 8
     elements: int = 10_000
     accounts: int = 6
@@ -103,6 +109,15 @@ class ExpiryPlan:
     ttl_s: Range = (0.2, 6.0)
     think_s: Range = (0.05, 0.3)
     late_s: float = 1.0
+
+
+@dataclass(frozen=True)
+class BackupPlan:
+    """The backups: one begins so long after the one before. At 0 there are none."""
+
+    every_s: Range = (0.0, 0.0)
+    restored_pairs: int = 0
+    """The cluster begins with the restore of a backup that has so many pairs; at 0 it begins empty."""
 
 
 @dataclass(frozen=True)
@@ -150,6 +165,7 @@ class Scenario:
     workload: WorkPlan = field(default_factory=WorkPlan)
     transactions: TxnPlan = field(default_factory=TxnPlan)
     expiry: ExpiryPlan = field(default_factory=ExpiryPlan)
+    backups: BackupPlan = field(default_factory=BackupPlan)
     network: NetworkPlan = field(default_factory=NetworkPlan)
     disk: DiskPlan = field(default_factory=DiskPlan)
     nemesis: NemesisPlan = field(default_factory=NemesisPlan)

@@ -31,7 +31,7 @@ SNAPSHOT_ID_BYTES = 16
 CHECKSUM_BYTES_PER_S = 256 << 20
 """How fast the files of a checkpoint are read for their checksums. The rate is limited because the log needs the disk,
 too."""
-_NAME = re.compile(r"^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$")
+PART_NAME = re.compile(r"^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$")
 _LEFT_OUT = re.compile(r"^(LOG|LOCK$|LOG\.)")
 """Names of files that aren't sent with a snapshot: RocksDB's text logs and its lock, which are no part of the state."""
 
@@ -69,7 +69,7 @@ class Manifest:
         except (ValueError, TypeError, msgpack.UnpackException) as error:
             raise SnapshotDamaged(f"its manifest can't be read: {error}") from error
         for part in manifest.parts:
-            if not _NAME.match(part.name) or part.size_bytes < 0:
+            if not PART_NAME.match(part.name) or part.size_bytes < 0:
                 raise SnapshotDamaged(f"its manifest names a file {part.name!r} of {part.size_bytes} bytes")
         if len({part.name for part in manifest.parts}) != len(manifest.parts):
             raise SnapshotDamaged("its manifest names a file twice")
@@ -92,7 +92,7 @@ class Checkpoint:
         self._disk = disk
         self._directory = directory
         self._head = manifest.encode()
-        self._parts = manifest.parts
+        self.parts = manifest.parts
         self.total_bytes = len(self._head) + manifest.files_bytes
         self._open: tuple[str, DiskFile] | None = None
         self._reading = asyncio.Lock()
@@ -108,7 +108,7 @@ class Checkpoint:
             pieces = [self._head[offset : offset + length]]
             got = len(pieces[0])
             start = len(self._head)
-            for part in self._parts:
+            for part in self.parts:
                 end = start + part.size_bytes
                 if got < length and start <= offset + got < end:
                     file = await self._file(part.name)

@@ -10,7 +10,7 @@ Two more measurements: tables that a range delete covers whole are dropped unrea
 
 A row costs RocksDB about 1 µs, and each log entry writes some rows that the next entry writes again: sessions,
 counters, the applied index. So this engine keeps the latest changes, and gives them to RocksDB together. A crash
-loses them, like the changes that RocksDB itself has only in memory.
+loses them, like the changes that RocksDB itself has only in memory. It also keeps the rows that were read last.
 
 It must never: write with sync (it holds the GIL over an fsync), use another column family (`flush` flushes
 the default one only), or wait in `write` (`no_slowdown`: a stall was measured to freeze every thread).
@@ -48,10 +48,18 @@ such a file, so the number is high."""
 DELETED_SHARE = 0.25
 """RocksDB soon compacts a table in which a larger share of the rows are deletions, without waiting for later writes."""
 LOG_FILE_BYTES_MAX = 1 << 20
+READ_ONLY_FILES_MAX = 32
+"""How many files an engine keeps open that is only read. A restore has one such engine for each group."""
 RECENT_ROWS_MAX = 256
 """How many changed rows this engine keeps before it gives them to RocksDB together, which takes about half a
 millisecond."""
 RECENT_BYTES_MAX = 1 << 18
+READ_BYTES_MAX = 32 << 20
+"""How much memory the rows take, at most, that this engine keeps as they were read. Then it begins anew."""
+READ_ROW_BYTES_MAX = 4096
+"""Longer rows aren't kept: what is saved is the call of RocksDB, which costs about as much for every row."""
+ROW_OVERHEAD_BYTES = 200
+"""What Python takes for a row that is kept, beside its bytes."""
 
 
 class RocksEngine:
@@ -64,11 +72,15 @@ class RocksEngine:
         cache_bytes: int = CACHE_BYTES,
         write_buffer_bytes: int = WRITE_BUFFER_BYTES,
         level0_files_max: int = LEVEL0_FILES_MAX,
+        read_only: bool = False,
     ) -> None:
         self._directory = directory
         self._recent: Changes = {}
         """The latest changes, which this engine keeps in memory and hasn't given to RocksDB yet."""
         self._recent_bytes = 0
+        self._read: dict[bytes, bytes] = {}
+        """Rows as they were last read from RocksDB, which has none that is newer."""
+        self._read_bytes = 0
         self._worker = Worker("rocksdb")
         self._cleaner = Worker("rocksdb-reclaim")
         self._cleaning = False
@@ -78,7 +90,9 @@ class RocksEngine:
         write_options.no_slowdown = True
         try:
             options = _options(cache_bytes, write_buffer_bytes, level0_files_max)
-            self._db = _open(directory, options, AccessType.read_write())
+            if read_only:
+                options.set_max_open_files(READ_ONLY_FILES_MAX)
+            self._db = _open(directory, options, AccessType.read_only(False) if read_only else AccessType.read_write())
             self._db.set_write_options(write_options)
         except Exception as error:  # rocksdict raises bare Exception
             raise EngineUnreadable(directory, _one_line(error)) from error
@@ -87,11 +101,23 @@ class RocksEngine:
         recent = self._recent
         if key in recent:
             return recent[key]
+        known = self._read.get(key)
+        if known is not None:
+            return known
         try:
             value: bytes | None = self._db.get(key)
         except Exception as error:  # a damaged block, for one
             raise EngineFailed(self._directory, _one_line(error)) from error
+        if value is not None and len(value) <= READ_ROW_BYTES_MAX:
+            if self._read_bytes > READ_BYTES_MAX:
+                self._forget_reads()
+            self._read[key] = value
+            self._read_bytes += len(key) + len(value) + ROW_OVERHEAD_BYTES
         return value
+
+    def _forget_reads(self) -> None:
+        self._read = {}
+        self._read_bytes = 0
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         if start >= end:
@@ -159,9 +185,15 @@ class RocksEngine:
 
     def _write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range]) -> None:
         batch = WriteBatch(raw_mode=True)
+        if range_deletes:
+            self._forget_reads()
         for start, end in range_deletes:
             if start < end:
                 batch.delete_range(start, end)
+        read = self._read
+        if read:
+            for key in read.keys() & changes.keys():
+                self._read_bytes -= len(key) + len(read.pop(key)) + ROW_OVERHEAD_BYTES
         for key, value in changes.items():
             if value is None:
                 del batch[key]

@@ -8,9 +8,9 @@
     incoming/     a snapshot being received; start-up removes it
     checkpoints/  snapshots being sent, and in checkpoints/log the log that follows on them; start-up removes all
 
-Three rows of the engine say which state it contains. The applied row is written with every batch of the state machine,
-the rows of the membership and of the group's level with the entries that set them. The log is compacted only up to what
-the engine has flushed.
+Four rows of the engine say which state it contains. The applied row is written with every batch of the state machine,
+the rows of the membership, of the group's level and of its last halt with the entries that set them. The log is
+compacted only up to what the engine has flushed.
 
 It must never: let the log start above the engine's durable state, or use a directory that is not this
 replica's. Keys that begin with a zero byte are the store's own.
@@ -20,12 +20,15 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
+from typing import NamedTuple
 
 from raftkv.protocol.levels import GROUND, MEMBERS_LEVEL, PRESENT, Release
 from raftkv.raft.actions import HardState
 from raftkv.raft.entry import Entry
+from raftkv.raft.halt import Halt
 from raftkv.raft.level import Level
 from raftkv.raft.membership import FIRST_GIVEN, NOBODY, Membership
 from raftkv.storage.boot import Applied, reconcile
@@ -51,10 +54,20 @@ from raftkv.storage.wal_format import LogStart
 from raftkv.storage.wal_recovery import Replay, recover
 
 APPLIED_KEY = b"\x00applied"
+HALT_KEY = b"\x00halt"
 LEVEL_KEY = b"\x00level"
 MEMBERSHIP_KEY = b"\x00membership"
 ROW_VERSION = 1
 _APPLIED_ROW = struct.Struct(">BQQQ")
+
+
+class EngineCopy(NamedTuple):
+    """A copy of the engine in `directory`, and what it says of its state."""
+
+    directory: str
+    applied: Applied
+    membership: Membership
+    halt: Halt
 
 
 class Store:
@@ -87,6 +100,8 @@ class Store:
         self.entries: list[Entry] = log.entries
         self.level = read_level(directory, engine)
         """The group's level (which commands and formats it may use) in the state that the engine contains."""
+        self.halt = read_halt(directory, engine)
+        """The group's last halt, and whether it lasts, in the state that the engine contains."""
         self._disk = disk
         self._directory = directory
         self._engine_factory = engine_factory
@@ -121,10 +136,10 @@ class Store:
             raise DiskFailed.of(error, directory) from error
         try:
             return cls._open_locked(disk, directory, engine_factory, expected_identity, wal_segment_bytes, release)
-        except BaseException as error:
+        except BaseException as problem:
             disk.unlock(join(directory, "LOCK"))
-            if isinstance(error, OSError) and not isinstance(error, StorageError):
-                raise DiskFailed.of(error, directory) from error
+            if isinstance(problem, OSError) and not isinstance(problem, StorageError):
+                raise DiskFailed.of(problem, directory) from problem
             raise
 
     @classmethod
@@ -241,16 +256,19 @@ class Store:
         stamp_ms: int,
         membership: Membership | None = None,
         level: Level | None = None,
+        halt: Halt | None = None,
     ) -> None:
         """Add to `changes` the rows by which the engine will know that it contains the state after entry `index`.
 
-        Give `membership` or `level` if the entry sets it.
+        Give `membership`, `level` or `halt` if the entry sets it.
         """
         changes[APPLIED_KEY] = _APPLIED_ROW.pack(ROW_VERSION, index, term, stamp_ms)
         if membership is not None:
             changes[MEMBERSHIP_KEY] = membership.encode()
         if level is not None:
             changes[LEVEL_KEY] = level.encode()
+        if halt is not None:
+            changes[HALT_KEY] = halt.encode()
 
     def form(self, membership: Membership, hard_state: HardState, done: Callable[[], None]) -> None:
         """Begin the group on this replica: store its first membership, and call `done` when the log has it durably.
@@ -285,21 +303,41 @@ class Store:
 
         Raises EngineFailed, DiskFailed, after removing what there is of it.
         """
+        return await self.checkpoint_of(await self.copy_engine())
+
+    async def copy_engine(self) -> EngineCopy:
+        """Copy the engine as it is at some moment of this call, and read from the copy which state it has. Raises as
+        `make_checkpoint`."""
         self._checkpoints += 1
         directory = join(self._directory, "checkpoints", str(self._checkpoints))
-        try:
+        with self._removed_on_error(directory):
             await self.flush()
-            rows = await self.engine.checkpoint(directory, (APPLIED_KEY, MEMBERSHIP_KEY))
-            applied = _decode_applied(directory, rows[0])
+            rows = await self.engine.checkpoint(directory, (APPLIED_KEY, MEMBERSHIP_KEY, HALT_KEY))
             membership = _decode_membership(directory, rows[1])
             assert membership is not None, "a group that was never formed has nothing to send"
-            manifest = Manifest(applied, membership, await describe(self._disk, directory))
+            return EngineCopy(
+                directory, _decode_applied(directory, rows[0]), membership, _decode_halt(directory, rows[2])
+            )
+
+    async def checkpoint_of(self, copy: EngineCopy) -> Checkpoint:
+        """Make a snapshot of a copy of the engine, all of which this reads. Raises as `make_checkpoint`."""
+        with self._removed_on_error(copy.directory):
+            manifest = Manifest(copy.applied, copy.membership, await describe(self._disk, copy.directory))
+        return Checkpoint(self._disk, copy.directory, self._disk.entropy(SNAPSHOT_ID_BYTES), manifest)
+
+    def remove_copy(self, copy: EngineCopy) -> None:
+        """Remove a copy of the engine from which no snapshot was made."""
+        self._disk.discard([copy.directory])
+
+    @contextmanager
+    def _removed_on_error(self, directory: str) -> Iterator[None]:
+        try:
+            yield
         except BaseException as error:
             self._disk.discard([directory, directory + TEMPORARY_SUFFIX])  # RocksDB makes it under that name
             if isinstance(error, OSError) and not isinstance(error, StorageError):
                 raise DiskFailed.of(error, directory) from error
             raise
-        return Checkpoint(self._disk, directory, self._disk.entropy(SNAPSHOT_ID_BYTES), manifest)
 
     # -- snapshots, receiving -----------------------------------------------------------------
 
@@ -381,7 +419,7 @@ class Store:
             raise DiskFailed.of(error, self._directory) from error
         old_engine, old_number = self.engine, self._engine_number
         self.engine, self._engine_number, self._flushed = engine, number, manifest.applied
-        self.level = level
+        self.level, self.halt = level, read_halt(directory, engine)
         durable = asyncio.get_running_loop().create_future()
 
         def done() -> None:
@@ -446,6 +484,17 @@ def read_level(path: str, engine: StorageEngine) -> Level:
         return Level.decode(row) if row is not None else GROUND
     except ValueError as error:
         raise Corruption(path, 0, f"its row of the level can't be read: {error}") from error
+
+
+def read_halt(path: str, engine: StorageEngine) -> Halt:
+    return _decode_halt(path, engine.get(HALT_KEY))
+
+
+def _decode_halt(path: str, row: bytes | None) -> Halt:
+    try:
+        return Halt.decode(row) if row is not None else Halt()
+    except ValueError as error:
+        raise Corruption(path, 0, f"its row of the last halt can't be read: {error}") from error
 
 
 def _decode_applied(path: str, row: bytes | None) -> Applied:

@@ -25,8 +25,6 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-import pytest
-
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV, Value
 from raftkv.machines.kv import KvMachine
@@ -37,10 +35,9 @@ from raftkv.sim.cluster import ALL_KEYS, Cluster, Group
 from raftkv.sim.network import LATENCY_S_MIN, Pipe, cut_between
 from raftkv.sim.probes import Probes, listening
 from raftkv.sim.process import ClientProcess, DaemonProcess
+from raftkv.sim.recorder import Recorder
 from raftkv.sim.scenario import ClusterPlan, DiskPlan, NetworkPlan, Scenario, WorkPlan
-from raftkv.sim.workload import Recorder
 from tests.acceptance.rigs import (
-    BASE_SEED,
     CLERK_TIMEOUT_S,
     CLIENT_LOSS,
     FORMED_TIMEOUT_S,
@@ -57,13 +54,6 @@ SERVER_LOSS = 0.04
 SLOW_SYNC_S = 0.05
 
 T = TypeVar("T")
-
-
-def seeds(quick: int, long: int) -> pytest.MarkDecorator:
-    """So many seeds in every run, so many more in `make test-all`."""
-    numbers = range(BASE_SEED, BASE_SEED + quick + long)
-    values = [pytest.param(n, marks=pytest.mark.long if i >= quick else ()) for i, n in enumerate(numbers)]
-    return pytest.mark.parametrize("seed", values)
 
 
 class Clerk(BaseClerk):

@@ -37,7 +37,7 @@ from raftkv.protocol.messages import FOLLOWER_OK, Hello, ReadOp, Verb
 from raftkv.sim.check.linearizability import check_linearizability
 from raftkv.sim.cluster import ALL_KEYS
 from raftkv.sim.probes import Probes
-from raftkv.sim.workload import Recorder
+from raftkv.sim.recorder import Recorder
 from raftkv.storage.rocks import RocksEngine
 from tests.acceptance.rigs import (
     BASE_SEED,

@@ -24,7 +24,7 @@ from raftkv.protocol.errors import RaftKVError, VersionMismatch
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.sim.check.history import Kind, Output
-from raftkv.sim.workload import Recorder
+from raftkv.sim.recorder import Recorder
 
 BASE_SEED = int(os.environ.get("RAFTKV_SEED", "0"))
 ELECTION_TIMEOUT_S = 1.0

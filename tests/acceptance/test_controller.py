@@ -16,9 +16,10 @@ from raftkv.client.controllers import Controllers
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import GroupExists, LastGroup, NoSuchGroup
 from raftkv.sim.process import DaemonProcess
-from tests.acceptance.kv_rig import Rig, seeds
+from tests.acceptance.kv_rig import Rig
 from tests.acceptance.rigs import BaseClerk, BaseRig, Task
 from tests.machines.support import addresses_of, check_config
+from tests.seeds import seeds
 
 NEW_LEADER_S = 3.0
 

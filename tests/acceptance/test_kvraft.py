@@ -13,9 +13,10 @@ import pytest
 
 from raftkv.protocol.errors import VersionMismatch
 from raftkv.protocol.messages import ReadOp, Verb
-from tests.acceptance.kv_rig import Rig, seeds
+from tests.acceptance.kv_rig import Rig
 from tests.acceptance.kv_rows import STATE_FACTOR, Appender, Record, Row, Scale, VersionedPutter, run_row, scales
 from tests.acceptance.rigs import ELECTION_TIMEOUT_S, NO_LIMIT, BaseClerk, BaseRig, Raw, Task
+from tests.seeds import seeds
 
 P = TypeVar("P")
 

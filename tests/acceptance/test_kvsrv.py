@@ -25,9 +25,10 @@ from raftkv.sim.loop import SimLoop
 from raftkv.sim.network import Interface, Network, SimTransport
 from raftkv.sim.process import Process, World
 from raftkv.sim.scheduler import Scheduler
-from tests.acceptance.kv_rig import Clerk, Rig, seeds
+from tests.acceptance.kv_rig import Clerk, Rig
 from tests.acceptance.kv_rows import Appender, Record, Row, Scale, run_row, scales
 from tests.acceptance.rigs import BASE_SEED, ELECTION_TIMEOUT_S, BaseClerk, BaseRig, Raw
+from tests.seeds import seeds
 
 MIB = 1024 * 1024
 SESSION_BYTES_MAX = 300

@@ -8,7 +8,6 @@ its term, a leader cut off steps down, and what was replaced must be gone.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 
 import pytest
@@ -19,19 +18,12 @@ from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.invariants import InvariantViolation
 from tests.acceptance.raft_rig import Rig, Started, Steps, Task
 from tests.raft.test_ablation import RANDOM
+from tests.seeds import BASE_SEED, seeds
 
-BASE_SEED = int(os.environ.get("RAFTKV_SEED", "0"))
 ELECTION_TIMEOUT_MS = 1000
 STATE_BYTES_MAX = 2000
 
 Record = Callable[[str, object], None]
-
-
-def seeds(quick: int, long: int) -> pytest.MarkDecorator:
-    """So many seeds in every run, so many more in `make test-all`."""
-    numbers = range(BASE_SEED, BASE_SEED + quick + long)
-    values = [pytest.param(n, marks=pytest.mark.long if i >= quick else ()) for i, n in enumerate(numbers)]
-    return pytest.mark.parametrize("seed", values)
 
 
 # ---- 3A: election

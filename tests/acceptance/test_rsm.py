@@ -14,8 +14,9 @@ import pytest
 
 from raftkv.machines.kv import APPEND
 from raftkv.protocol.errors import NotLeader, OutcomeUnknown, RaftKVError
-from tests.acceptance.kv_rig import Rig, seeds
+from tests.acceptance.kv_rig import Rig
 from tests.acceptance.rigs import BaseClerk, BaseRig, Raw, Task
+from tests.seeds import seeds
 
 COUNTER = b"counter"
 SUBMIT_TIMEOUT_S = 10.0

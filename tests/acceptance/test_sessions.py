@@ -37,9 +37,10 @@ from raftkv.protocol.errors import (
 from raftkv.protocol.messages import Verb
 from raftkv.sim.cluster import Group, shards_of
 from raftkv.sim.process import DaemonProcess
-from tests.acceptance.kv_rig import Clerk, Rig, seeds
+from tests.acceptance.kv_rig import Clerk, Rig
 from tests.acceptance.rigs import Raw, Task
 from tests.machines.support import addresses_of
+from tests.seeds import seeds
 
 KEY = b"k"
 HOUR_S = SESSION_LIFETIME_MS / 1000

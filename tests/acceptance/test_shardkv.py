@@ -18,8 +18,9 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError, Timeout
 from raftkv.sim.cluster import Group, shards_of
 from raftkv.sim.process import DaemonProcess
-from tests.acceptance.kv_rig import Clerk, Rig, seeds
+from tests.acceptance.kv_rig import Clerk, Rig
 from tests.acceptance.rigs import Raw, Task
+from tests.seeds import seeds
 
 SETTLE_S = 20.0
 

@@ -13,6 +13,8 @@ import pytest
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 SCRIPTS = {
+    "backups": (["sums", "--backups", "2"], r"^\d groups, \d+ shards: sum (1000000), (\d+) accounts changed", 2),
+    "sdk": (["--seconds", "0.3"], r"^(?:put|get): (\d+) µs a call; CPU of the client (\d+) µs", 2),
     "durable": (
         ["--seconds", "0.5", "--connections", "2"],
         r"^(?:put|get) +2 connections +([\d,]+)/s +mean +([\d.]+) ms +p99 +([\d.]+) ms",

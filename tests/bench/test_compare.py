@@ -184,7 +184,7 @@ def test_the_tables() -> None:
 
 def test_every_bar_has_a_number_of_connections() -> None:
     aims = {comparison.title: dict(comparison.aims) for comparison in COMPARISONS if comparison.aims}
-    assert [sorted(aim) for aim in aims.values()] == [[1, 64, 256], [1, 64, 256], [1, 64, 256], [64, 256]]
+    assert [sorted(aim) for aim in aims.values()] == 3 * [[1, 64, 256]] + 3 * [[64, 256]]
 
 
 def test_spread_and_percentile() -> None:

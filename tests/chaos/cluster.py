@@ -29,6 +29,7 @@ from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello, Verb
 from tests.chaos.proxy import Network
+from tests.compiled import DAEMONS_ENVIRONMENT
 from tests.system.cluster import Process
 
 COORDINATORS = -1
@@ -54,7 +55,7 @@ class Release:
     environment: Mapping[str, str] = field(default_factory=dict)
 
 
-PRESENT = Release("the present source", __version__)
+PRESENT = Release("the present source", __version__, DAEMONS_ENVIRONMENT)
 
 
 class Daemon(Process):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from io import BytesIO
 from typing import Any, NamedTuple, TypeVar
@@ -86,6 +86,8 @@ class FakeKv:
         expires_ms: int | None = None,
     ) -> int:
         await self._enter("put", key)
+        if if_version is not None and if_version != (self.data[key].version if key in self.data else 0):
+            raise VersionMismatch(self.data[key].version if key in self.data else 0)
         return self._store(key, value, ttl_s, expires_ms)
 
     async def expire(self, key: bytes, ttl_s: float | None) -> int:
@@ -124,6 +126,12 @@ class FakeKv:
                 await self.gates[key].wait()
             yield key, self.data[key]
 
+    async def existing(self, keys: Iterable[bytes]) -> set[bytes]:
+        return set(keys) & self.data.keys()
+
+    async def shard_count(self) -> int:
+        return 4
+
     def transaction(self) -> FakeTransaction:
         return FakeTransaction(self)
 
@@ -155,6 +163,7 @@ class FakeTransaction:
     def __init__(self, kv: FakeKv) -> None:
         self._kv = kv
         self._data: dict[bytes, FakeValue] = {}
+        self._written: set[bytes] = set()
         self.timeout_s = 0.0
         self.txid = b""
         self.phase = TxnPhase.NEW
@@ -178,15 +187,18 @@ class FakeTransaction:
 
     async def put(self, key: bytes, value: bytes, *, ttl_s: float | None = None, expires_ms: int | None = None) -> None:
         await self._enter("put", key)
+        self._written.add(key)
         self._data[key] = FakeValue(value, 0, *expiry(ttl_s, expires_ms))
 
     async def append(self, key: bytes, suffix: bytes) -> None:
         await self._enter("append", key)
         found = self._data.get(key)
+        self._written.add(key)
         self._data[key] = FakeValue((found.value if found else b"") + suffix, 0)
 
     async def delete(self, key: bytes) -> None:
         await self._enter("delete", key)
+        self._written.add(key)
         self._data.pop(key, None)
 
     async def lock(self, *keys: bytes) -> None:
@@ -195,7 +207,10 @@ class FakeTransaction:
 
     async def commit(self) -> None:
         await self._enter("commit", b"commit")
-        self._kv.data = self._data
+        for key in self._written:
+            self._kv.data.pop(key, None)
+            if key in self._data:
+                self._kv.data[key] = self._data[key]
         self._kv.committed.append(self.txid)
         self.phase = TxnPhase.COMMITTED
 
@@ -285,6 +300,9 @@ class Fakes:
     kv_client: FakeKv = field(default_factory=FakeKv)
     controllers_client: FakeControllers = field(default_factory=FakeControllers)
     timeouts_s: list[float] = field(default_factory=list)
+
+    def backups(self, controllers: Sequence[str], timeout_s: float) -> Any:
+        raise AssertionError("backups are tested with real daemons")
 
     def kv(self, controllers: Sequence[str], timeout_s: float) -> FakeKv:
         self.timeouts_s.append(timeout_s)

@@ -10,7 +10,7 @@ import random
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import pytest
 
@@ -53,6 +53,9 @@ CTL_LINES = ("query", "query 1", "join 3:127.0.0.1:1", "leave 1", "move 3 1", "t
 
 class Connector:
     """Clients of the SDK that ask the replicas in the same order every time."""
+
+    def backups(self, controllers: Sequence[str], timeout_s: float) -> Any:
+        raise AssertionError("backups are tested with real daemons")
 
     def kv(self, controllers: Sequence[str], timeout_s: float) -> RaftKV:
         return RaftKV(controllers, timeout_s=timeout_s, rng=random.Random(1))

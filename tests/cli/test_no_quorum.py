@@ -41,7 +41,7 @@ def refused(cluster: LocalCluster, role: str, *arguments: str, stdin: bytes = b"
     """The one line of a command that nobody carried out."""
     ran = in_time(cluster, *arguments, stdin=stdin)
     assert ran.code == 3, ran.err
-    assert ran.err.count("\n") == 1
+    assert len([line for line in ran.err.splitlines() if "a line (tsv)" not in line]) == 1
     assert f"no leader of {role} answered within" in ran.err
     assert "(connection refused)" in ran.err  # who was tried, and what came of it
     return ran.err

@@ -31,7 +31,7 @@ from tests.cli.shell.repl_rig import Rig, at_the_prompt
 from tests.cli.test_script import run as run_script
 
 KV_LINES = (
-    "put new 1", "put greeting 1 --if-version 1", "put greeting 1 -o json",
+    "put new 1", "put greeting 1 --if-version 3", "put greeting 1 -o json",
     "put greeting 1 --ttl 1h", "put greeting 1 --keep-ttl", "put greeting 1 --keep-ttl --if-version 3",
     "get greeting greeting", "get nope binary", "get greeting nope --for-update", "exists greeting nope",
     "incr new", "incr greeting", "delete greeting nope", "delete --prefix gr --yes",

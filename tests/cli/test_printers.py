@@ -216,6 +216,7 @@ def test_unhealthy_is_exit_5_and_says_why() -> None:
                 "lag": None,
                 "left": False,
                 "change": None,
+                "code": None,
             }
         ],
         "shards": [],

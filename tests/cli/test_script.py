@@ -35,6 +35,22 @@ def run(
     return code, shell.out.getvalue()
 
 
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("put a 1\n".encode("utf-16"), "the script is UTF-16: save it as UTF-8"),
+        (b"# a comment\rput a 1\r", "the lines end with carriage returns, as on old Macs"),
+    ],
+)
+def test_scripts_that_can_not_be_read_rightly(
+    text: bytes, why: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shell = Shell()
+    assert run(shell, text, tmp_path)[0] is ExitCode.USAGE
+    assert f"line 1: {why}" in capsys.readouterr().err
+    assert shell.fakes.kv_client.data == {}
+
+
 @pytest.mark.parametrize("window", [1, 16])
 def test_commands_run_in_order(tmp_path: Path, window: int) -> None:
     text = (

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any
 
 import msgpack
@@ -19,6 +20,7 @@ from raftkv.protocol import errors
 from raftkv.protocol.connection import Connection, Server
 from raftkv.protocol.messages import (
     KIND_HELLO,
+    ExistsBody,
     GetBody,
     Hello,
     PagesBody,
@@ -138,6 +140,9 @@ class FakeServer:
                 "gid": self.hello.gid,
                 "replica": self.hello.replica,
                 "state": self.state,
+                "address": self.address,
+                "members": {str(self.hello.replica): self.address},
+                "term": 1,
             }
         if asked.verb == Verb.COORDINATE and asked.body[0] == CoordinateOp.STATUS:
             return self.cluster.coordinate(asked.body)  # any replica may say it
@@ -247,6 +252,9 @@ class FakeCluster:
         if isinstance(read, GetBody):
             value, version = self.data.get(read.key, (None, 0))
             return [value, version]
+        if isinstance(read, ExistsBody):
+            theirs = takewhile(lambda key: self.shard_map.owner(shard_of(key, self.shards)) == gid, read.keys)
+            return [key in self.data for key in theirs]
         if isinstance(read, PagesBody):
             pages = []
             for shard in read.shards:

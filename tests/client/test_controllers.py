@@ -138,7 +138,7 @@ def test_status_of_each_and_of_any_daemon() -> None:
             assert [type(answer) for answer in answers.values()] == [dict, dict, ConnectFailed]
             assert list(answers) == cluster.addresses
             follower = await controllers.status_of(cluster.groups[2][1].address)
-            assert follower == {"role": "shardkv", "gid": 2, "replica": 1, "state": "follower"}
+            assert follower.items() >= {"role": "shardkv", "gid": 2, "replica": 1, "state": "follower"}.items()
             with pytest.raises(BadRequest):
                 await controllers.status_of("nonsense")
 

@@ -82,6 +82,40 @@ def test_every_operation() -> None:
     with_cluster(run)
 
 
+def test_which_of_many_keys_exist() -> None:
+    """Each group is asked once. What it leaves out, or if it doesn't know the request, is read key by key."""
+    keys = [key_of(gid, n) for n in range(20) for gid in (1, 2)]
+    there = set(keys[::3])
+
+    def is_asked(asked: Asked) -> bool:
+        return asked.verb == Verb.READ and asked.body[2] == ReadOp.EXISTS
+
+    def answer_one(asked: Asked) -> bool:
+        if is_asked(asked):
+            asked.reply([asked.body[4][0] in there])
+        return is_asked(asked)
+
+    def know_nothing(asked: Asked) -> bool:
+        return is_asked(asked) and refusing(errors.BadRequest("unknown"))(asked)
+
+    async def run(cluster: FakeCluster) -> None:
+        async with client(cluster) as kv:
+            for key in there:
+                await kv.put(key, b"x")
+            for rule, requests in ((None, 2), (answer_one, 2 + 19 + 19), (know_nothing, 2 + 20 + 20)):
+                if rule is not None:
+                    cluster.everywhere(1, rule)
+                    cluster.everywhere(2, rule)
+                before = len(cluster.asked(Verb.READ))
+                assert await kv.existing([*keys, *keys]) == there
+                assert len(cluster.asked(Verb.READ)) - before == requests
+                for server in cluster.servers:
+                    server.rules.clear()
+            assert await kv.existing([]) == set()
+
+    with_cluster(run)
+
+
 def test_any_bytes() -> None:
     async def run(cluster: FakeCluster) -> None:
         async with client(cluster) as kv:

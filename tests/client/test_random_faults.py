@@ -22,6 +22,7 @@ from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.messages import Verb
 from tests.client.fakes import Asked, FakeCluster, with_cluster
+from tests.seeds import some
 
 KEYS = [b"key%d" % n for n in range(6)]
 
@@ -175,6 +176,6 @@ def test_without_the_same_seq_for_every_attempt_it_is_noticed(monkeypatch: pytes
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(98, 120))
+@pytest.mark.parametrize("seed", some(range(98, 120)))
 def test_each_write_ends_as_the_client_was_told_long(seed: int) -> None:
     run_seed(seed)

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.client.scan import HELD_BYTES_MAX, PAGE_PAIRS_MAX, Page, Pair, merged
+from raftkv.client.values import Value
 from raftkv.protocol.errors import Unavailable
 from tests.client.fakes import run_async
 
@@ -28,7 +29,7 @@ class Pages:
         await asyncio.sleep(0)
         keys = [key for key in self.shards[shard] if after is None or key > after]
         page = keys[: min(self.page_pairs, pairs_max)]
-        shown: list[Pair] = [(key, b"v" + key, shard) for key in page if key not in self.expired]
+        shown: list[Pair] = [(key, Value(b"v" + key, shard)) for key in page if key not in self.expired]
         return Page(shown, page[-1] if len(keys) > len(page) else None)
 
 
@@ -55,8 +56,8 @@ def test_key_order_over_all_shards(
 ) -> None:
     pages = Pages([[key for key, at in keys.items() if at == shard] for shard in range(5)], page_pairs, expired)
     got = all_of(pages, limit)
-    assert [key for key, _, _ in got] == sorted(keys.keys() - expired)[:limit]
-    assert all(keys[key] == shard and value == b"v" + key for key, value, shard in got)
+    assert [key for key, _ in got] == sorted(keys.keys() - expired)[:limit]
+    assert all(value == (b"v" + key, keys[key]) for key, value in got)
 
 
 def test_only_what_is_needed_is_fetched() -> None:
@@ -88,7 +89,7 @@ def test_a_page_that_fails_ends_the_scan_and_nothing_runs_on() -> None:
     got: list[bytes] = []
 
     async def run() -> None:
-        async for key, _, _ in merged(pages.fetch, range(2)):
+        async for key, _ in merged(pages.fetch, range(2)):
             got.append(key)
 
     with pytest.raises(Unavailable):

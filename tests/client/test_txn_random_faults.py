@@ -25,6 +25,7 @@ from raftkv.sim.check.history import Kind, Operation, Status, Step
 from raftkv.sim.check.transactions import check_transactions
 from tests.client.fakes import Asked
 from tests.client.txn_fakes import COORDINATORS, SHARDS, Died, TxnCluster, key_at, with_txn_cluster
+from tests.seeds import some
 
 KEYS = [key_at(shard) for shard in range(SHARDS)] + [key_at(0, 1), key_at(1, 1)]
 WORKERS = 6
@@ -229,6 +230,6 @@ def test_without_the_definiteness_rule_it_is_noticed(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(100, 130))
+@pytest.mark.parametrize("seed", some(range(100, 130)))
 def test_each_transaction_ends_as_its_client_was_told_long(seed: int) -> None:
     run_seed(seed)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.compatibility.opened import OpenedCluster, opened, wait_until
+from tests.system.cluster import Cluster, running
 
 pytestmark = pytest.mark.long
 
@@ -42,6 +44,19 @@ def test_the_move_is_completed(cluster: OpenedCluster) -> None:
     assert cluster.map.query().owners[moving] == target
     wait_until(lambda: holders(cluster, moving) == {target})
     wait_until(lambda: cluster.ctl("status").code == 0)
+
+
+def test_it_is_backed_up_after_an_upgrade_and_restores(cluster: OpenedCluster, tmp_path: Path) -> None:
+    """From here on the cluster is at level 1."""
+    backups = str(tmp_path / "backups")
+    assert "backups need level 1: `raftkv-ctl Upgrade`" in cluster.ctl("backup", backups).err
+    assert cluster.ctl("upgrade", "--timeout", "30").code == 0
+    assert cluster.ctl("backup", backups).code == 0
+    with running(Cluster(tmp_path / "new", replicas=1, controllers=1, shards=3)) as new, new.client() as kv:
+        assert cluster.ctl("restore", backups, "--controllers", new.controller_addresses[0]).code == 0
+        restored = {key: found.value for key, found in kv.scan()}
+    assert restored == {key: value for key, (value, _) in cluster.stored().items()}
+    assert len(restored) == 112
 
 
 def test_writes_go_on_in_every_shard(cluster: OpenedCluster) -> None:

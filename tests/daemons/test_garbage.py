@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import mmap
 from collections.abc import Iterator
 
 import pytest
@@ -56,7 +57,8 @@ def test_garbage_that_was_in_use_for_long_is_found_too() -> None:
 
 def test_memory_that_is_in_use_is_looked_through_once() -> None:
     watch = GrowthWatch()
-    kept = b"x" * (GROWN_BYTES * 2)
-    assert watch.look()
-    assert not watch.look()
-    assert len(kept) > 0
+    with mmap.mmap(-1, GROWN_BYTES * 2) as kept:  # new pages, whatever earlier tests have left free
+        for page in range(0, len(kept), mmap.PAGESIZE):
+            kept[page] = 1
+        assert watch.look()
+        assert not watch.look()

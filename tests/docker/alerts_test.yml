@@ -136,3 +136,35 @@ tests:
             exp_annotations:
               summary: "shards on their way to group 2 can't go on"
               action: "raftkv-ctl status says what they wait for"
+
+  - interval: 1m
+    name: a backup that grows old, beside a controller that hasn't heard of it
+    input_series:
+      - series: raftkv_backup_age_seconds{role="controller", instance="controller-0:9000"}
+        values: 93000+60x30
+      - series: raftkv_backup_age_seconds{role="controller", instance="controller-1:9000"}
+        values: -1x30
+    alert_rule_test:
+      - {eval_time: 10m, alertname: RaftKVBackupTooOld}
+      - eval_time: 20m
+        alertname: RaftKVBackupTooOld
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "the last backup is 1d 2h 10m 0s old"
+              action: "Read the last line of the job that makes backups, or type raftkv-ctl backup"
+
+  - interval: 4m
+    name: no backup for a day
+    input_series:
+      - series: raftkv_backup_age_seconds{role="controller", instance="controller-0:9000"}
+        values: -1x400
+    alert_rule_test:
+      - {eval_time: 25h, alertname: RaftKVNoBackup}
+      - eval_time: 26h10m
+        alertname: RaftKVNoBackup
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "the cluster has never been backed up"
+              action: "Have raftkv-ctl backup run every night"

@@ -52,10 +52,10 @@ class Started:
 
 @pytest.fixture(scope="session")
 def started(engine: None) -> Started:
-    """The cluster is up; its image was made with all packages in the build cache."""
+    """The cluster is up; its image was made with all packages and the compiled code in the build cache."""
     began_s = time.monotonic()
-    stack.out("docker", "build", "--target", "packages", ".", timeout_s=580)
-    print(f"\npackages in the build cache after {time.monotonic() - began_s:.0f} s")
+    stack.out("docker", "build", "--build-arg", "RAFTKV_OPTIMIZE=0", "--target", "build", ".", timeout_s=580)
+    print(f"\npackages and compiled code in the build cache after {time.monotonic() - began_s:.0f} s")
     began_s = time.monotonic()
     stack.compose("up", "--build", "-d", timeout_s=580)
     up_s = time.monotonic() - began_s

@@ -31,6 +31,7 @@ ENVIRONMENT = {
     **{name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "COMPOSE_"))},
     "COMPOSE_PROJECT_NAME": NAME,
     "RAFTKV_IMAGE": NAME,
+    "RAFTKV_OPTIMIZE": "0",
 }
 GROUPS: tuple[tuple[str, int | None], ...] = (
     ("controller", None),

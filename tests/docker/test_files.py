@@ -6,16 +6,25 @@ import re
 import tomllib
 
 from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from tests.docker.stack import ROOT
 
 
-def test_the_lock_file_fits_what_the_project_asks_for() -> None:
-    """If this fails, run the command that stands at the top of requirements.lock."""
-    lock = (ROOT / "requirements.lock").read_text(encoding="utf-8")
+def pins_of(name: str) -> dict[str, str]:
+    """The version of each package in a lock file."""
+    lock = (ROOT / name).read_text(encoding="utf-8")
     pins = dict(re.findall(r"^([a-z0-9-]+)==(\S+)(?: ;.*)? \\\n    --hash=sha256:", lock, re.MULTILINE))
     assert len(pins) == len(re.findall(r"^\S+==", lock, re.MULTILINE)), "every pin has a hash"
+    return pins
+
+
+def test_the_lock_file_fits_what_the_project_asks_for() -> None:
+    """If this fails, run the command that stands at the top of requirements.lock."""
+    pins = pins_of("requirements.lock")
+    assert "mypy" not in pins, "what only compiles isn't needed later"
+    assert "mypy" in pins_of("requirements-build.lock")
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     for text in [*project["project"]["dependencies"], *project["build-system"]["requires"]]:
         wanted = Requirement(text)
-        assert wanted.specifier.contains(pins[wanted.name.replace("_", "-")]), text
+        assert wanted.specifier.contains(pins[canonicalize_name(wanted.name)]), text

@@ -34,6 +34,13 @@ def test_the_schemas_accept_it(group: str) -> None:
         kubernetes_validate.validate(objects["StatefulSet"], VERSIONS[0], strict=True)
 
 
+def test_the_schemas_accept_the_nightly_backup() -> None:
+    objects = manifests("backup")
+    assert set(objects) == {"PersistentVolumeClaim", "CronJob"}
+    for found in objects.values():
+        kubernetes_validate.validate(found, VERSIONS[0], strict=True)
+
+
 def test_the_groups_differ_in_their_names_only() -> None:
     """Or a change was forgotten in one of the files."""
 
@@ -105,6 +112,7 @@ def test_a_lost_volume(everybody: list[Pod]) -> None:
     for pod in everybody:
         pod.wait_for("readinessProbe")
     join()
+    Pod("controller", 0).run("raftkv-ctl upgrade")  # only waits: a new group may serve before it is at level 1
     for lost, place in ((Pod("group-1", 2), "1/2"), (Pod("controller", 1), "controller/1")):
         lost.stop()
         make_volumes(lost)

@@ -65,7 +65,7 @@ class Kv:
     def scan(self) -> list[bytes]:
         page, more = self.replica.machine.scan(self.replica.engine, SHARD, b"", None, 100, 10**6)
         assert not more
-        return [key for key, _, _ in page]
+        return [key for key, *_ in page]
 
     def due(self) -> int | None:
         return self.replica.machine.expiry.next_due()

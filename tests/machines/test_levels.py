@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftkv.machines import commands
-from raftkv.machines.commands import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS, CommandSpec
+from raftkv.machines.commands import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS, SET, CommandSpec
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.formats import FORMATS, LIMITS, NOT_REPLICATED, Since
@@ -31,6 +31,9 @@ COMMANDS = """\
 0 GROUP 5 PUT_EXPIRING … key value if_version ttl_ms expires_ms
 1 GROUP 6 APPEND_IF … key suffix if_version
 1 GROUP 7 EXPIRE_IF … key if_version ttl_ms
+1 GROUP 8 SET shard key value ttl_ms expires_ms
+1 GROUP 9 DELETE_IF … key if_version
+1 GROUP 10 CLEAR … prefix spared
 0 GROUP 32 CONFIG encoded_map
 0 GROUP 33 MAP_TIME map_time_ms
 0 GROUP 34 IMPORT_START shard config_num attempt source_gid list_id
@@ -54,6 +57,9 @@ map_time_ms clock_ms
 0 GROUP 51 TXN_RESOLVE coordinator term
 0 GROUP 52 TXN_LOCK txid age shard keys
 0 GROUP 53 TXN_BEAT txid shards
+1 GROUP 54 RESTORE_CLOSE restore config_num floor_ms
+1 GROUP 55 RESTORE_FILL restore pairs
+1 GROUP 56 RESTORE_OPEN restore is_complete
 0 CONTROLLER 64 INIT cluster_id shards
 0 CONTROLLER 65 JOIN … groups
 0 CONTROLLER 66 LEAVE … gids
@@ -66,6 +72,10 @@ map_time_ms clock_ms
 1 CONTROLLER 73 FOUND … role gid stores
 1 CONTROLLER 74 LOCATE … role gid index seats
 1 CONTROLLER 75 LOSE … role gids config_num shards kept
+1 CONTROLLER 76 RESTORE_BEGIN … backup_id floor_ms
+1 CONTROLLER 77 RESTORE_MARK … restore mark
+1 CONTROLLER 78 RESTORE_END … restore is_complete
+1 CONTROLLER 79 BACKED_UP … map_time_ms
 0 COORDINATOR 33 MAP_TIME map_time_ms
 1 COORDINATOR 46 LOCATED controllers groups
 0 COORDINATOR 80 BEGIN txid digest shards
@@ -167,6 +177,7 @@ def handlers() -> Iterator[tuple[CommandSpec, int, Callable[..., Any]]]:
     tables = (
         (GROUP_COMMANDS, 5, groups._writes),
         (GROUP_COMMANDS, 0, groups._system),
+        (GROUP_COMMANDS, 0, {SET: groups._set}),
         (CONTROLLER_COMMANDS, 0, controllers._system),
         (CONTROLLER_COMMANDS, 5, controllers._others),
         (CONTROLLER_COMMANDS, 5, controllers._changes),

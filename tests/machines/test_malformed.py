@@ -15,7 +15,7 @@ from raftkv.machines import moves as op
 from raftkv.machines.controller import JOIN, LEAVE, MOVE, REGISTER
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.expiry import PURGE
-from raftkv.machines.kv import APPEND, CAS, CONFIG, DELETE, MAP_TIME, PUT, PUT_EXPIRING
+from raftkv.machines.kv import APPEND, CAS, CONFIG, DELETE, MAP_TIME, PUT, PUT_EXPIRING, SET
 from raftkv.machines.machine import decode_command
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import (
@@ -44,6 +44,7 @@ def good_kv_commands(client: Client) -> list[list[Any]]:
         client.command(CAS, b"k", b"v", b"w"),
         client.command(PUT_EXPIRING, b"k", b"v", None, 5, 0),
         client.command(PUT_EXPIRING, b"k", b"v", 3, 0, 99),
+        [SET, K_SHARD, b"k", b"v", 0, 0],
         [PURGE, 3, 10],
         [MAP_TIME, 77],
         [CONFIG, b"\x93\x01"],

@@ -9,6 +9,7 @@ import pytest
 from raftkv.machines import exports
 from raftkv.machines.kv import KvMachine
 from tests.machines.move_world import run_world
+from tests.seeds import some
 
 BOUNDS = [(1_000, 4_000, 1_000_000), (1, 2, 1_000_000), (3, 5, 5), (1, 2, 5)]
 """Limits for the rows of a page, the keys examined for a page, and the keys of a list. With small ones everything has
@@ -25,7 +26,7 @@ def test_worlds(monkeypatch: pytest.MonkeyPatch, bounds: tuple[int, int, int], e
 @pytest.mark.parametrize("bounds", BOUNDS)
 @pytest.mark.parametrize("expiries", [False, True])
 def test_many_worlds(monkeypatch: pytest.MonkeyPatch, bounds: tuple[int, int, int], expiries: bool) -> None:
-    run_some(monkeypatch, bounds, expiries, range(1_000, 1_500))
+    run_some(monkeypatch, bounds, expiries, some(range(1_000, 1_500)))
 
 
 def run_some(

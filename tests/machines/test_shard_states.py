@@ -23,6 +23,8 @@ def test_a_shard_changes_its_state_in_these_ways_only() -> None:
         ("SERVING", "DRAINED"),
         ("DRAINED", "SERVING"),
         ("DRAINED", "ABSENT"),
+        ("SERVING", "RESTORING"),
+        ("RESTORING", "SERVING"),
     }
     assert {before.name for (before, event), _ in TRANSITIONS.items() if event is ShardEvent.GIVEN_UP} == {
         "IMPORTING",
@@ -48,4 +50,5 @@ def test_stored_numbers() -> None:
         ("SERVING", 2),
         ("EXPORTING", 3),
         ("DRAINED", 4),
+        ("RESTORING", 5),
     ]

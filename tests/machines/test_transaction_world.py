@@ -19,6 +19,7 @@ from tests.machines.transaction_rules import (
     reads_not_rechecked,
 )
 from tests.machines.transaction_world import World, run_world
+from tests.seeds import some
 
 
 @pytest.mark.parametrize("block", range(4))
@@ -30,7 +31,7 @@ def test_worlds(block: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("block", range(20))
+@pytest.mark.parametrize("block", some(range(20)))
 def test_many_worlds(block: int) -> None:
     for seed in range(1_000 + 50 * block, 1_000 + 50 * (block + 1)):
         run_world(seed)

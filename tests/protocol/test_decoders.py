@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from hypothesis import assume, given
+from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from raftkv.protocol import messages, move_messages, txn_messages
@@ -52,6 +52,7 @@ BEGINNINGS: list[list[Any]] = [[], *([kind] for kind in (*range(12), *RAFT_KINDS
 
 @pytest.mark.parametrize("decode", DECODERS, ids=lambda decode: decode.__name__)
 @given(beginning=st.sampled_from(BEGINNINGS), rest=st.lists(values, max_size=9))
+@example(beginning=[0], rest=[0, [], 0])  # what can't be looked up in a table stands where the kind should
 def test_any_array_gives_a_message_or_a_typed_error(
     decode: Callable[[list[Any]], Any], beginning: list[Any], rest: list[Any]
 ) -> None:

@@ -14,7 +14,18 @@ from raftkv.protocol.errors import BadVersion, Malformed, NotLeader, WrongPeer
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.levels import GROUND
 from raftkv.protocol.losses import Loss, Losses
-from raftkv.protocol.messages import CheckBody, GetBody, Hello, OutcomeBody, PagesBody, ScanBody, Verb
+from raftkv.protocol.messages import (
+    CheckBody,
+    ExistsBody,
+    GetBody,
+    GetsBody,
+    Hello,
+    OutcomeBody,
+    PagesBody,
+    ScanBody,
+    Verb,
+)
+from raftkv.protocol.restores import Restore
 from raftkv.raft.level import Level
 from tests.protocol.test_frames import values
 
@@ -186,6 +197,8 @@ def test_bodies() -> None:
     txid = b"t" * 16
     assert messages.decode_read_body([3, 0, 3, 9, txid]) == OutcomeBody(3, 0, 9, txid)
     assert messages.decode_read_body([3, 0, 4, 9, [b"a", b""]]) == CheckBody(3, 0, 9, [b"a", b""])
+    assert messages.decode_read_body([3, 0, 6, 9, [b"a"]]) == GetsBody(3, 0, 9, [b"a"])
+    assert messages.decode_read_body([3, 0, 8, 9, [b"a"]]) == ExistsBody(3, 0, 9, [b"a"])
     assert messages.decode_config_body([-1, -1, 2**40]) == (-1, -1, limits.CONFIG_WAIT_MS_MAX)
     assert messages.decode_control_body([b"c"]) == b"c"
     assert messages.decode_transfer_body([-1]) == -1
@@ -235,11 +248,12 @@ def test_bad_bodies(decode: Callable[[list[Any]], Any], body: list[Any]) -> None
 def test_the_answer_to_a_config_of_any_release() -> None:
     lost = [[70, [3], [1, 2], [[4, 1]]], [[3, 9]], [[1, 60]]]
     losses = Losses(Loss(70, [3], [1, 2], [[4, 1]]), {3: 9}, {1: 60})
-    whole = [b"map", 5, 2, [[1, ["t:1", "t:2"]], [7, []]], [3, "0.9.0"], ["c:1"], [[4, ["g:1"]]], lost, "a later field"]
+    whole = [b"map", 5, 2, [[1, ["t:1", "t:2"]], [7, []]], [3, "0.9.0"], ["c:1"], [[4, ["g:1"]]], lost]
+    whole += [[2, b"backup", b"mark", 99, 1, "a later field"], "a later field"]
     groups: dict[int, tuple[str, ...]] = {1: ("t:1", "t:2"), 7: ()}
     reply = messages.ConfigReply
     assert messages.decode_config_reply(whole) == reply(
-        b"map", 5, 2, groups, Level(3, "0.9.0"), ("c:1",), {4: ("g:1",)}, losses
+        b"map", 5, 2, groups, Level(3, "0.9.0"), ("c:1",), {4: ("g:1",)}, losses, Restore(2, b"backup", b"mark", 99, 1)
     )
     assert messages.decode_config_reply(whole[:5]) == reply(b"map", 5, 2, groups, Level(3, "0.9.0"))
     assert messages.decode_config_reply(whole[:4]) == reply(b"map", 5, 2, groups, GROUND)

@@ -14,6 +14,7 @@ from raftkv.raft.membership import FIRST_GIVEN, NOBODY, Membership, Plan, Seat
 from raftkv.raft.snapshots import Stream
 from tests.raft.member_schedules import MemberSchedule, without_vote
 from tests.raft.network import Cluster
+from tests.seeds import some
 
 BASE_SEED = int(os.environ.get("RAFTKV_SEED", "0"))
 PROBES = ("admitted", "machine lost", "newcomer lost", "MembershipChanged", "SnapshotComplete", "deposed")
@@ -265,4 +266,4 @@ def test_members_change_under_faults(record_property: Callable[[str, object], No
 
 @pytest.mark.long
 def test_members_change_under_many_faults(record_property: Callable[[str, object], None]) -> None:
-    run(range(BASE_SEED + 1_000_000, BASE_SEED + 1_003_000), record_property, 90)
+    run(some(range(BASE_SEED + 1_000_000, BASE_SEED + 1_003_000)), record_property, 90)

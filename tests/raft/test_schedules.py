@@ -13,6 +13,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.raft.schedules import Schedule
+from tests.seeds import some
 
 BASE_SEED = int(os.environ.get("RAFTKV_SEED", "0"))
 CHUNKS = 24
@@ -72,7 +73,7 @@ def test_a_seed_is_one_history() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("chunk", range(CHUNKS))
+@pytest.mark.parametrize("chunk", some(range(CHUNKS)))
 def test_many_schedules(chunk: int, record_property: Callable[[str, object], None]) -> None:
     start = BASE_SEED + 1_000_000 + chunk * CHUNK_SEEDS
     probes = run(range(start, start + CHUNK_SEEDS), record_property, 90)

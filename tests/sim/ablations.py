@@ -296,7 +296,6 @@ def damaged_checkpoint_offered_again(patch: pytest.MonkeyPatch) -> None:
 
 CRASHES = {"kill": 4.0, "kill_leader": 4.0, "kill_group": 4.0, "power_loss": 4.0, "power_group": 4.0, "power_all": 1.0}
 CUTS = {"isolate": 4.0, "isolate_leader": 6.0, "reset": 4.0, "kill_leader": 3.0, "pause": 4.0, "half_open": 2.0}
-TORN = {"power_while_writing": 8.0, "power_group": 2.0, "slow_disk": 2.0}
 NOT_LINEARIZABLE = (
     "not-linearizable", "stale-read", "lost-write", "duplicate", "phantom", "fork", "version-conflict", "version-order",
     "order-against-real-time", "future-read",
@@ -319,9 +318,11 @@ ABLATIONS: dict[str, Ablation] = {
     "torn tail kept": Ablation(
         torn_tail_kept,
         scenario(
-            "torn",
-            TORN,
-            workload={"value_bytes": [600, 4000]},
+            "torn values",
+            {"power_loss": 8, "power_while_writing": 2},
+            workload={"value_bytes": [6000, 12000], "think_s": 0.05},
+            disk={"sync_ms": 60},  # so that a write of values is under way whenever the power goes
+            cluster={"snapshot_entries": 1000, "snapshot_kib": 4096, "wal_segment_kib": 512},
         ),
         (*LOG, "UnexpectedException", "UnexpectedExit"),
     ),

@@ -7,13 +7,24 @@ import pytest
 from raftkv.sim.run import Report, run_seed
 from tests.sim import ablations
 from tests.sim.ablations import FORGED_MAPS, Ablation, nothing_refused_before_the_log
+from tests.sim.backup_ablations import BACKUP_ABLATIONS
 from tests.sim.expiry_ablations import EXPIRY_ABLATIONS
 from tests.sim.level_ablations import LEVEL_ABLATIONS
 from tests.sim.member_ablations import MEMBER_ABLATIONS
 from tests.sim.move_ablations import MOVE_ABLATIONS
+from tests.sim.redis_ablations import REDIS_ABLATIONS
 from tests.sim.txn_ablations import TXN_ABLATIONS
 
-ABLATIONS = ablations.ABLATIONS | MOVE_ABLATIONS | TXN_ABLATIONS | EXPIRY_ABLATIONS | LEVEL_ABLATIONS | MEMBER_ABLATIONS
+ABLATIONS = (
+    ablations.ABLATIONS
+    | MOVE_ABLATIONS
+    | TXN_ABLATIONS
+    | EXPIRY_ABLATIONS
+    | LEVEL_ABLATIONS
+    | MEMBER_ABLATIONS
+    | REDIS_ABLATIONS
+    | BACKUP_ABLATIONS
+)
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")
 

@@ -19,6 +19,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
+from raftkv.storage import rocks
 from raftkv.storage.engine import Overlay, Range, StorageEngine, write_through_stalls
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
 from raftkv.storage.memory import MemoryBacking, MemoryEngine
@@ -519,6 +520,36 @@ class Stalled(MemoryEngine):
             self.left -= 1
             raise WriteStall("e")
         super().write(changes, range_deletes)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_rows_that_rocksdb_keeps_after_a_read_are_never_old(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    rng = random.Random(seed)
+    monkeypatch.setattr(rocks, "RECENT_ROWS_MAX", 3)
+    monkeypatch.setattr(rocks, "READ_BYTES_MAX", 6 * rocks.ROW_OVERHEAD_BYTES)
+    engine = RocksEngine(str(tmp_path / "engine"))
+    state: dict[bytes, bytes] = {}
+    kept = 0
+    for turn in range(3_000):
+        key = b"%d" % rng.randrange(12)
+        if rng.random() < 0.7:
+            assert engine.get(key) == state.get(key)
+            kept = max(kept, len(engine._read))
+            assert engine._read_bytes == sum(map(_kept_bytes, engine._read.items()))
+            continue
+        write: Write = ({key: None if rng.random() < 0.3 else b"%d" % turn}, [])
+        if rng.random() < 0.1:
+            write = ({}, [(key, key + b"5")])
+        engine.write(*write)
+        state = apply(state, write)
+    assert 3 <= kept <= 7
+    engine.close()
+
+
+def _kept_bytes(row: tuple[bytes, bytes]) -> int:
+    return len(row[0]) + len(row[1]) + rocks.ROW_OVERHEAD_BYTES
 
 
 def test_a_stall_is_waited_for_by_the_writer_alone() -> None:

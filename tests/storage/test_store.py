@@ -547,7 +547,7 @@ def test_a_snapshot_with_another_label_or_other_rows_is_refused(machine: Machine
         with pytest.raises(SnapshotDamaged, match="label"):
             await receiver.install(checkpoint.id, 13, 1, MEMBERS, HardState(1))
         whole = await checkpoint.read(0, checkpoint.total_bytes)
-        (part,) = (p for p in checkpoint._parts)
+        (part,) = (p for p in checkpoint.parts)
         false = Manifest(Applied(13, 1, 13), MEMBERS, (part,)).encode() + whole[-part.size_bytes :]
         await receiver.receive_chunk(b"x" * 16, len(false), 0, false)
         with pytest.raises(SnapshotDamaged, match="row"):

@@ -20,6 +20,7 @@ from raftkv.storage.boot import Applied
 from raftkv.storage.errors import StorageError
 from raftkv.storage.memory import MemoryEngine
 from raftkv.storage.store import Store
+from tests.seeds import some
 from tests.storage.fake_disk import FakeDisk, PowerLost
 from tests.storage.helpers import MEMBERS, entries, entry, run, settle, survives
 from tests.storage.store_helpers import IDENTITY, Machine, stream
@@ -266,7 +267,7 @@ def test_the_crash_test_notices_a_log_compacted_above_the_flushed_state(monkeypa
 @pytest.mark.parametrize("scenario", ["making", "living", "installing"])
 def test_many_seeds(scenario: str) -> None:
     {
-        "making": lambda: crash_everywhere(nothing, make, check_made, range(100, 140)),
-        "living": lambda: crash_everywhere(nothing, live, Machine.check, range(100, 120)),
-        "installing": lambda: crash_everywhere(prepare_install, install, check_install, range(100, 120)),
+        "making": lambda: crash_everywhere(nothing, make, check_made, some(range(100, 140))),
+        "living": lambda: crash_everywhere(nothing, live, Machine.check, some(range(100, 120))),
+        "installing": lambda: crash_everywhere(prepare_install, install, check_install, some(range(100, 120))),
     }[scenario]()

@@ -23,6 +23,7 @@ from raftkv.storage.wal_format import (
     decode_batch,
     decode_segment_header,
 )
+from tests.seeds import some
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.helpers import (
     DIRECTORY,
@@ -449,7 +450,7 @@ def test_the_crash_test_notices_batches_cut_too_eagerly(monkeypatch: pytest.Monk
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(1000, 1020))
+@pytest.mark.parametrize("seed", some(range(1000, 1020)))
 def test_many_random_crashes_lose_nothing_acknowledged(seed: int) -> None:
     for offset in range(50):
         crash_rounds(seed * 100 + offset, 8)

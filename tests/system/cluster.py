@@ -24,6 +24,7 @@ from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello, Verb
+from tests.compiled import DAEMONS_ENVIRONMENT
 
 _OTHER_PYTHON = os.environ.get("RAFTKV_DAEMON_PYTHON")
 """That of another installation, a compiled one for instance, whose daemons are to be started instead of this one's."""
@@ -70,7 +71,7 @@ class Process:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env={**os.environ, **(environment or {})},
+                env={**os.environ, **DAEMONS_ENVIRONMENT, **(environment or {})},
             )
 
     def wait_ready(self, timeout_s: float = 15.0) -> None:
@@ -115,6 +116,10 @@ class Process:
 
     def log(self) -> str:
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
+
+    def last_words(self) -> str:
+        """Why it has ended. The line that says "ready" is written by another thread, and may come behind this."""
+        return [line for line in self.log().splitlines() if " is ready on " not in line][-1]
 
     def resident_bytes(self) -> int:
         status = Path(f"/proc/{self.pid}/status").read_text()

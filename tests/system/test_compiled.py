@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import sys
-import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
-CAN_COMPILE = shutil.which("cc") and Path(sysconfig.get_path("include"), "Python.h").exists()
+from tests.compiled import CAN_COMPILE
+from tests.compiled import compiled as build
+
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.long,
@@ -26,20 +25,9 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module")
-def compiled(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def compiled() -> Path:
     """A folder with the compiled package, for PYTHONPATH."""
-    folder = tmp_path_factory.mktemp("compiled")
-    source = folder / "source"
-    source.mkdir()
-    shutil.copytree(ROOT / "raftkv", source / "raftkv", ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, source)
-    subprocess.run(
-        [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", folder / "packages", source],
-        env={**os.environ, "RAFTKV_COMPILE": "1", "RAFTKV_OPTIMIZE": "0"},
-        check=True,
-    )
-    return folder / "packages"
+    return build()
 
 
 def raftkv(*arguments: str, packages: Path | None = None, cwd: Path | None = None) -> str:
@@ -50,12 +38,24 @@ def raftkv(*arguments: str, packages: Path | None = None, cwd: Path | None = Non
     ).stdout  # fmt: skip
 
 
-@pytest.mark.parametrize(("scenario", "seed"), [("mix", 1), ("resharding", 2), ("transactions", 3), ("expiry", 4)])
+@pytest.mark.parametrize(
+    ("scenario", "seed"), [("mix", 1), ("resharding", 2), ("transactions", 3), ("expiry", 4), ("members", 600009)]
+)
 def test_a_seed_has_the_same_history(compiled: Path, tmp_path: Path, scenario: str, seed: int) -> None:
     """All that every daemon, client and disk did, to the last message, is in the trace."""
 
     def trace(packages: Path | None) -> str:
-        out = raftkv("sim", "--scenario", scenario, "--seed", str(seed), packages=packages, cwd=tmp_path)
+        out = raftkv(
+            "sim",
+            "--scenario",
+            scenario,
+            "--seed",
+            str(seed),
+            "--virtual-seconds",
+            "15",
+            packages=packages,
+            cwd=tmp_path,
+        )
         return out.splitlines()[0].rpartition("trace ")[2]
 
     assert len(trace(compiled)) == 32

@@ -230,7 +230,7 @@ def test_a_copy_of_a_directory_that_is_in_use_is_refused(folder: Path) -> None:
         twin.start()
         try:
             assert twin.wait(30) == os.EX_CONFIG
-            last_line = twin.log().strip().splitlines()[-1]
+            last_line = twin.last_words()
             assert f"its data directory is a copy of one that is in use: the process at {victim.address}" in last_line
             assert victim.running
         finally:
@@ -255,7 +255,7 @@ def test_an_old_directory_brought_back_is_refused(folder: Path) -> None:
         assert cluster.leader(1) is leader
         victim.start()
         assert victim.wait(60.0) == os.EX_CONFIG
-        assert "must be replaced" in victim.log().strip().splitlines()[-1]
+        assert "must be replaced" in victim.last_words()
 
 
 @pytest.mark.long

@@ -35,6 +35,20 @@ def test_on_time_where_nothing_else_happens(two_groups: Cluster) -> None:
             assert 0.299 <= time.monotonic() - began_s < 0.3 + LATE_S_MAX
 
 
+def test_scans_and_questions_for_many_keys_know_of_expiry(two_groups: Cluster) -> None:
+    keys = [b"soon-%d" % number for number in range(8)]
+    with two_groups.client() as kv:
+        for number, key in enumerate(keys):
+            kv.put(key, b"v", ttl_s=0.3 if number % 2 else 3_600)
+        kv.put(b"soon-x", b"v")
+        gone_after_s(kv, keys[-1])
+        assert kv.existing([*keys, b"soon-x", b"nobody"]) == {*keys[::2], b"soon-x"}
+        found = dict(kv.scan(b"soon-"))
+        assert list(found) == [*keys[::2], b"soon-x"]
+        assert found.pop(b"soon-x").ttl_s is None
+        assert all(3_500 < (value.ttl_s or 0) <= 3_600 for value in found.values())
+
+
 def test_the_remaining_time_moves_and_survives(folder: Path) -> None:
     with running(Cluster(folder, groups=2)) as cluster, cluster.client() as kv, cluster.admin() as admin:
         keys = [b"key-%d" % number for number in range(40)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -20,7 +21,7 @@ SCRIPT = b"put a 1\nbegin\nappend a 2\nput b x\ncommit\nget a\nscan\n"
 
 def lowest(requirement: str) -> str:
     """`name==version` of a requirement's lower bound."""
-    found = re.match(r"([\w-]+)>=([\d.]+)", requirement)
+    found = re.match(r"([\w.-]+)>=([\d.]+)", requirement)
     assert found is not None, f"{requirement} has no lower bound"
     return f"{found[1]}=={found[2]}"
 
@@ -44,7 +45,8 @@ def test_the_lowest_versions_carry_a_cluster(tmp_path: Path) -> None:
 
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", binaries.parent], check=True)
     pip = [sys.executable, "-m", "pip", "--python", str(binaries / "python"), "--quiet", "--disable-pip-version-check"]
-    subprocess.run([*pip, "install", "--constraint", str(constraints), str(ROOT)], check=True)
+    interpreted = {**os.environ, "RAFTKV_COMPILE": "0"}
+    subprocess.run([*pip, "install", "--constraint", str(constraints), str(ROOT)], env=interpreted, check=True)
     run("python", "-m", "tests.protocol.refused_frames", cwd=ROOT)
 
     where = ("--data-dir", str(tmp_path / "cluster"))

@@ -58,6 +58,25 @@ def key_of_group(cluster: Cluster, gid: int, tag: str) -> bytes:
     return next(key for n in range(1000) if owners[shard_of(key := b"%s-%d" % (tag.encode(), n), len(owners))] == gid)
 
 
+def test_a_script_may_use_the_keys_of_its_node_only(cluster: Cluster) -> None:
+    declared, near, far = (key_of_group(cluster, gid, tag) for gid, tag in ((1, "declared"), (1, "near"), (2, "far")))
+    script = "return redis.call('exists', ARGV[1])"
+    with clustered(cluster.leader(2)) as kv:
+        assert kv.eval(script, 1, declared, near) == 0
+        with pytest.raises(redis.ResponseError, match="non local key"):
+            kv.eval(script, 1, declared, far)
+    with Resp(cluster.leader(2).redis_port) as resp:
+        assert str(resp.ask("eval", script, 1, declared)).startswith("MOVED")
+        assert "not allowed in cluster mode" in str(resp.ask("move", far, 1))
+
+
+def test_a_sharded_channel_is_heard_at_any_node(cluster: Cluster) -> None:
+    with Resp(cluster.follower(1).redis_port) as listener, Resp(cluster.leader(2).redis_port) as sender:
+        listener.ask("ssubscribe", "news")
+        sender.ask("spublish", "news", "x")
+        assert listener.reply() == [b"smessage", b"news", b"x"]
+
+
 def test_redis_cluster_of_redis_py(cluster: Cluster) -> None:
     with clustered(nodes_of(cluster)[2]) as kv:
         for number in range(60):

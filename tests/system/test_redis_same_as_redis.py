@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import random
 import shutil
 import socket
 from collections.abc import Iterator
@@ -11,6 +13,7 @@ import hiredis
 import pytest
 
 from tests.system.cluster import Cluster, running
+from tests.system.redis_commands import commands
 from tests.system.resp import Resp, packed, redis_server
 
 pytestmark = [
@@ -492,3 +495,50 @@ def answer_to(port: int, data: bytes, piece: int) -> bytes:
         except OSError:
             pass  # it has said what is wrong, and gone
         return resp.rest()
+
+
+@pytest.mark.parametrize("seed", range(60 if os.environ.get("SEEDS") == "all" else 6))
+def test_random_commands_and_scripts(ports: Ports, seed: int) -> None:
+    real_port, nodes = ports
+    rng = random.Random(seed)
+    with Resp(real_port) as real, Resp(nodes[seed % 3]) as ours:
+        for resp in (real, ours):
+            resp.ask("hello", 2 + seed % 2)
+            assert resp.ask("flushall") == b"OK"
+        for _ in range(150):
+            pipeline = [words for _ in range(rng.choice((1, 1, 8))) for words in commands(rng)]
+            for resp in (real, ours):
+                resp.send(b"".join(packed(*words) for words in pipeline))
+            for words in pipeline:
+                assert shown(ours.reply()) == shown(real.reply()), words
+
+
+@pytest.mark.parametrize(
+    "value", [b"", b"-5", b"300", b"70000", b"word", b"abc" * 9_000, random.Random(1).randbytes(300)], ids=len
+)
+def test_each_restores_what_the_other_has_dumped(ports: Ports, value: bytes) -> None:
+    with Resp(ports[0]) as real, Resp(ports[1][0]) as ours:
+        for source, target in ((real, ours), (ours, real)):
+            source.ask("set", "dumped", value)
+            payload = source.ask("dump", "dumped")
+            assert target.ask("restore", "restored", 900_000, payload, "replace") == b"OK"
+            assert target.ask("get", "restored") == value
+            assert 0 < target.ask("ttl", "restored") <= 900
+            assert str(target.ask("restore", "restored", 0, payload)).startswith("BUSYKEY")
+            assert "checksum are wrong" in str(target.ask("restore", "other", 0, b"\1" + payload[1:]))
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_the_same_bytes_to_a_subscriber(ports: Ports, protocol: int) -> None:
+    lines = (
+        "unsubscribe; subscribe a b a; psubscribe a*; ssubscribe a; ping; ping x; echo x; publish a 1; spublish a 2; "
+        "unsubscribe b c; punsubscribe; sunsubscribe; unsubscribe; ping; subscribe a; reset; publish a 3; "
+        "client reply off; subscribe a; unsubscribe; quit"
+    )
+    received = []
+    for port in (ports[0], ports[1][0]):
+        with Resp(port) as resp:
+            resp.ask("hello", protocol)
+            resp.send(b"".join(packed(*line.split()) for line in lines.split("; ")))
+            received.append(resp.rest())
+    assert received[0] == received[1]

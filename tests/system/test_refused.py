@@ -74,6 +74,7 @@ NATIVE: dict[str, tuple[int, list[object]]] = {
     "a scan": (Verb.READ, [1, 0, ReadOp.SCAN, 0, b"p" * VALUE_BYTES_MAX, None, 10, 10]),
     "keys to check": (Verb.READ, [1, 0, ReadOp.CHECK, 0, MANY]),
     "keys to get": (Verb.READ, [1, 0, ReadOp.GETS, 0, MANY]),
+    "keys to look for": (Verb.READ, [1, 0, ReadOp.EXISTS, 0, MANY]),
     "a command of many words": (Verb.WRITE, [1, command(1, 0, b"c" * 16, 1, 1, 0, *MANY)]),
     "an unknown verb": (99, [LARGE]),
 }

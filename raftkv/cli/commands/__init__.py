@@ -4,10 +4,12 @@
     ranges             Scan, Count, Delete --prefix
     expiry             Ttl, Expire, Persist
     transaction        Begin, Commit, Abort, Lock, Txn
-    bulk               Import and Export; pair_lines are the lines of their files, progress the bar
+    importing          Import, and exporting Export; progress is their bar
+    bulk_writes        stores many pairs fast, for Import
     ctl                Join, Leave, Move, Query and the others on the cluster
     arrival            after a change of the map, waits until the shards are there
     join_check         looks at the addresses of a Join before it is sent
+    backups            Backup and Restore; backing_up and restoring carry them out
     health             Status; past_owners adds who still holds shards that moved away
     losses             Leave --lost
     members            Replace, Add, Remove and Lead

@@ -130,6 +130,8 @@ def _reason(
     gid = latest.owner(shard)
     if gid not in leaders:
         return f"group {gid} has no leader that answers"
+    if [shard, "restoring"] in leaders[gid]["shards"]:
+        return f"group {gid} is closed while a backup is restored"
     row = moving.get(shard)
     if row is None:
         return f"group {gid} has not begun to fetch shard {shard}"

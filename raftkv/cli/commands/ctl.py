@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, Option, check_address, parse_count
+from raftkv.cli.commands.backups import BACKUP, RESTORE
 from raftkv.cli.exit_codes import LocalFailure, UsageError
 from raftkv.cli.forms import CONFIGURATION, HEALTH, MOVES, RELEASES, TRANSACTIONS, ranges
 from raftkv.cli.printers import note
@@ -156,7 +157,7 @@ async def upgrade(session: Session, call: Call) -> Result:
 
     controllers = session.settings.controllers
     if call.options.get("dry_run"):
-        return await upgrading.look(session.controllers(call.options), controllers)
+        return await upgrading.look(session, controllers, call.options)
     return await upgrading.upgrade(session, controllers, call.options)
 
 
@@ -409,6 +410,8 @@ COMMANDS = (
         danger="there is no way back to the earlier release",
         writes=True,
     ),
+    BACKUP,
+    RESTORE,
     Command(
         "Txns",
         "open transactions over several groups, and the locks that transactions hold",

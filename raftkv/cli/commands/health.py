@@ -10,9 +10,11 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.members import admission_text, mistake_text, plan_text
-from raftkv.cli.commands.past_owners import Past, holder_of, look_back, states_of, waiting_moves
+from raftkv.cli.commands.past_owners import holder_of, states_of, waiting_moves
 from raftkv.cli.results import ClusterHealth, MoveHealth, ReplicaHealth, ShardHealth
 from raftkv.client.members import UNFORMED, Answer, Members, View, members_of
+from raftkv.client.past_owners import Past, look_back
+from raftkv.protocol.restores import CLOSED
 
 if TYPE_CHECKING:
     from raftkv.cli.session import ControllersClient
@@ -31,6 +33,7 @@ BEHIND_S_MAX = 10.0
 
 After a restart it may take as long to catch up.
 """
+RESTORING = f"{CLOSED}: after a break the same `raftkv-ctl Restore` goes on, and `Restore --cancel` gives it up"
 
 
 async def cluster_health(client: ControllersClient, controllers: Sequence[str], timeout_s: float) -> ClusterHealth:
@@ -52,6 +55,7 @@ async def cluster_health(client: ControllersClient, controllers: Sequence[str], 
         shard_map = None
         problems.append(f"the shard map can't be read: {error}")
     replicas = replicas_of("controller", None, controllers, answers, problems, notices)
+    note_backups(answers, problems, notices)
     coordinators = coordinators_of(answers)
     shards: list[ShardHealth] = []
     moves: list[MoveHealth] = []
@@ -88,6 +92,16 @@ async def cluster_health(client: ControllersClient, controllers: Sequence[str], 
         )
     notices += levels_of(answers, len(replicas), problems)
     return ClusterHealth(shard_map.num if shard_map else None, replicas, shards, moves, problems, notices)
+
+
+def note_backups(answers: Mapping[str, Answer | None], problems: list[str], notices: list[str]) -> None:
+    """Add what the controllers' `answers` say of the last backup, and of a restore that is under way."""
+    leader = View({address: answer for address, answer in answers.items() if answer}).leader or {}
+    if leader.get("restoring"):
+        problems.append(RESTORING)
+    if leader.get("backup_age_ms") is not None:
+        hours, minutes = divmod(leader["backup_age_ms"] // 60_000, 60)
+        notices.append(f"the last backup is {hours} h {minutes} min old")
 
 
 def levels_of(answers: Mapping[str, Answer | None], daemons: int, problems: list[str]) -> list[str]:
@@ -282,6 +296,7 @@ def replicas_of(
                 lag,
                 has_left,
                 change,
+                answer.get("code") or None,
             )
         )
     if members is not None:
@@ -402,7 +417,7 @@ def shards_of(
             state = "unknown"
         else:
             state = states[gid].get(shard, "absent")
-            if state != "serving":
+            if state != "serving" and not (state == "restoring" and RESTORING in problems):
                 problems.append(f"shard {shard} is {state} at its owner, group {gid}")
         shards.append(ShardHealth(shard, gid, state))
     return shards

@@ -8,8 +8,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_count, parse_lifetime
-from raftkv.cli.commands.bulk import BULK_COMMANDS
 from raftkv.cli.commands.expiry import EXPIRY_COMMANDS, expiry_of, in_one_transaction
+from raftkv.cli.commands.exporting import EXPORT
+from raftkv.cli.commands.importing import IMPORT
 from raftkv.cli.commands.ranges import PREFIX_OPTIONS, RANGE_COMMANDS, delete_prefix
 from raftkv.cli.commands.transaction import TRANSACTION_COMMANDS
 from raftkv.cli.exit_codes import LocalFailure, UsageError
@@ -287,6 +288,7 @@ COMMANDS = (
     ),
     *RANGE_COMMANDS,
     *EXPIRY_COMMANDS,
-    *BULK_COMMANDS,
+    IMPORT,
+    EXPORT,
     *TRANSACTION_COMMANDS,
 )

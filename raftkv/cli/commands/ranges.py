@@ -4,18 +4,32 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_bytes, parse_count
+from raftkv.cli.command_table import (
+    Argument,
+    Call,
+    Command,
+    InTransaction,
+    Option,
+    parse_bytes,
+    parse_choice,
+    parse_count,
+)
+from raftkv.cli.commands.exporting import expiry_in_files
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
-from raftkv.cli.forms import KEYS, PAIRS, one_line_of
+from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, readable
+from raftkv.cli.forms import KEYS, LINES, PAIRS, one_line_of
 from raftkv.cli.printers import note
-from raftkv.cli.results import Done, Nothing, Pairs, Result, count
+from raftkv.cli.results import Done, Lines, Nothing, Pairs, Result, count
 from raftkv.cli.words import show_word
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import KvClient, Session
+    from raftkv.cli.session import KvClient, Session, VersionedValue
+
+    Pair = tuple[bytes, VersionedValue]
 
 DELETED_TOGETHER = 512
 """After so many keys Delete --prefix waits until they are deleted, before it looks for more."""
@@ -26,11 +40,20 @@ SHOWN_EVERY = 1_000
 async def scan(session: Session, call: Call) -> Result:
     """Return the keys that begin with PREFIX, and their values, in key order."""
     prefix = call.words[0] if call.words else b""
-    pairs = _between(session.kv(call.options), prefix, call.options)
-    return Pairs(_first(pairs, call.options.get("limit")))
+    pairs = _first(_between(session.kv(call.options), prefix, call.options), call.options.get("limit"))
+    if call.options.get("format"):
+        return Lines(_as_text(pairs, only_keys=call.options.get("keys", False)))
+    return Pairs((key, found.value) async for key, found in pairs)
 
 
-async def _between(client: KvClient, prefix: bytes, options: Any) -> AsyncIterator[tuple[bytes, bytes]]:
+async def _as_text(pairs: AsyncIterator[Pair], *, only_keys: bool) -> AsyncIterator[bytes]:
+    """Yield the lines of `--format text`, which are those of Export."""
+    yield TEXT_HEADER
+    async for key, found in pairs:
+        yield readable(key) if only_keys else encode_text(key, found.value, expiry_in_files(found))
+
+
+async def _between(client: KvClient, prefix: bytes, options: Any) -> AsyncIterator[Pair]:
     """Yield the pairs with `prefix` from the key --from on, and before the key --to."""
     start: bytes = options.get("from", b"")
     end: bytes | None = options.get("to")
@@ -43,15 +66,15 @@ async def _between(client: KvClient, prefix: bytes, options: Any) -> AsyncIterat
             return
         found = await client.get(start)  # a scan begins behind a key, never with it
         if found is not None:
-            yield start, found.value
+            yield start, found
         after = start
     async for key, found in client.scan(prefix, after=after, limit=limit):
         if end is not None and key >= end:
             return
-        yield key, found.value
+        yield key, found
 
 
-async def _first(pairs: AsyncIterator[tuple[bytes, bytes]], limit: int | None) -> AsyncIterator[tuple[bytes, bytes]]:
+async def _first(pairs: AsyncIterator[Pair], limit: int | None) -> AsyncIterator[Pair]:
     left = limit
     async for pair in pairs:
         yield pair
@@ -156,12 +179,21 @@ RANGE_COMMANDS = (
         (_PREFIX,),
         (
             Option(("--limit",), "at most N pairs", parse_count, "N", variable=False),
+            Option(
+                ("--format",),
+                "text: as Export prints it, exact and readable in every language",
+                partial(parse_choice, choices=("text",)),
+                "FORM",
+                variable=False,
+                choices=("text",),
+                forms=LINES,
+            ),
             Option(("--keys",), "only the keys", variable=False, forms=KEYS),
             Option(("--from",), "begin with KEY, or with the next one", parse_bytes, "KEY", variable=False),
             Option(("--to",), "end before KEY", parse_bytes, "KEY", variable=False),
         ),
         "KEY<TAB>VALUE a line, over all shards, streamed; bytes outside printable ASCII as \\xHH.\n"
-        "`-o json` is exact and reversible. Each shard is read linearizably, not all at one instant.",
+        "`--format text` and `-o json` are exact. Each shard is read linearizably, not all at one instant.",
         ("Scan user: --limit 10", "Scan --keys --from user:100 --to user:200", "Scan -o json"),
         forms=PAIRS,
         in_transaction=InTransaction.REFUSED,

@@ -15,6 +15,8 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.printers import note
 from raftkv.cli.results import ClusterReleases, Done, Result, count
 from raftkv.client.upgrade import Releases, releases
+from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.levels import DATABASES_PREFIX, GATEWAY_LEVEL
 
 if TYPE_CHECKING:
     from raftkv.cli.session import ControllersClient, Session
@@ -24,12 +26,32 @@ POLL_S = 0.2
 GO_ON = "the groups follow by themselves: `raftkv-ctl Upgrade` shows how far they are"
 
 
-async def look(client: ControllersClient, controllers: Sequence[str]) -> ClusterReleases:
+async def look(session: Session, controllers: Sequence[str], options: Mapping[str, Any]) -> ClusterReleases:
     """Return the release of each daemon, what an upgrade would change, and why it would be refused."""
+    client = session.controllers(options)
     found = await releases(client, controllers)
     highest = found.highest
     refusals = found.refusals(highest) if found.ordered < highest.number else []
+    if not refusals and found.ordered < GATEWAY_LEVEL <= highest.number and (await client.query()).groups:
+        refusals = await _prefix_refusals(session, options)
     return ClusterReleases(found, refusals, consequences(found))
+
+
+async def _prefix_refusals(session: Session, options: Mapping[str, Any]) -> list[str]:
+    """Return a refusal if there are keys with the prefix of Redis' databases.
+
+    A shard that nobody serves is none: its group may be lost, and can be given up only after the upgrade.
+    """
+    rule = (
+        f"from level {GATEWAY_LEVEL} on, keys that begin with {DATABASES_PREFIX.decode(errors='backslashreplace')} "
+        "belong to the databases of Redis clients"
+    )
+    try:
+        pairs = session.kv(options).scan(DATABASES_PREFIX, limit=1)
+        return [f"{rule}, and there are such keys: give them other names" async for _ in pairs]
+    except RaftKVError:
+        note(f"{session.settings.program}: {rule}; such keys could not be looked for, since a shard doesn't answer")
+        return []
 
 
 def consequences(found: Releases) -> str:
@@ -56,7 +78,7 @@ async def upgrade(session: Session, controllers: Sequence[str], options: Mapping
     Raises LocalFailure, before anything changes, unless all daemons answer and know that level.
     """
     client = session.controllers(options)
-    seen = await look(client, controllers)
+    seen = await look(session, controllers, options)
     level = seen.found.highest
     if seen.refusals:
         raise LocalFailure(f"Upgrade: {'; '.join(seen.refusals)}; then type it once more. Nothing was changed")

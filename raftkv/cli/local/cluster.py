@@ -143,6 +143,8 @@ def up(
                 coordinators = usual.coordinators
             state = _new_cluster(data_dir, *shape, coordinators, metrics, redis)
         else:
+            if groups is not None and groups > state.groups:
+                _add_groups(data_dir, state, groups, say)
             _check_shape(
                 data_dir,
                 state,
@@ -201,7 +203,13 @@ def start_dead_and_wait(data_dir: Path, state: LocalState, is_new: bool, timeout
                 started[process.name] = _start(data_dir, state, process)
                 process.pid = started[process.name].pid
                 local_state.save(data_dir, state)
-        interrupts.run(wait_until_served(data_dir, state, started, is_new, timeout_s))
+        with _notes(data_dir) as notes:
+            # An `up` that was refused may have noted groups that were never made.
+            joining = [gid for gid in notes.get(local_notes.JOINING, []) if state.addresses_of(gid)]
+        interrupts.run(wait_until_served(data_dir, state, started, is_new, timeout_s, joining))
+        if joining:
+            with _notes(data_dir) as notes:
+                del notes[local_notes.JOINING]
     except NotOurs:
         _end_children(started)
         raise
@@ -221,17 +229,16 @@ def _note_release(data_dir: Path, is_new: bool, say: Say) -> None:
 
     Raises LocalFailure.
     """
-    try:
-        notes = {} if is_new else local_notes.load(data_dir)  # notes of an earlier cluster there don't count
+    with _notes(data_dir) as notes:
+        if is_new:
+            notes.clear()  # those of an earlier cluster there don't count
         last = notes.get(local_notes.RELEASE)
         if local_notes.is_older(__version__, last):
             say(
                 f"this is raftkv {__version__}, and {last} last started this cluster; "
                 f"if a process refuses its data, go back to {last}"
             )
-        local_notes.save(data_dir, {**notes, local_notes.RELEASE: __version__})
-    except (OSError, ValueError) as error:
-        raise LocalFailure(str(error)) from None
+        notes[local_notes.RELEASE] = __version__
 
 
 def _end_children(started: Mapping[str, subprocess.Popen[bytes]]) -> None:
@@ -302,6 +309,28 @@ def _check_stopped(data_dir: Path, state: LocalState, option: str) -> None:
             f"local up: the cluster in {data_dir} runs without {option}; stop it first: "
             f"`raftkv local down --data-dir {shlex.quote(str(data_dir))}`"
         )
+
+
+def _add_groups(data_dir: Path, state: LocalState, groups: int, say: Say) -> None:
+    """Add groups to a cluster, which join it once they serve. Raises UsageError, LocalFailure."""
+    try:
+        added = local_state.add_groups(state, groups)
+    except ValueError as error:
+        raise UsageError(f"local up: {error}") from None
+    say(f"adding {count(len(added), 'group')}, which get their share of the data")
+    with _notes(data_dir) as notes:
+        notes[local_notes.JOINING] = [*notes.get(local_notes.JOINING, []), *added]
+
+
+@contextlib.contextmanager
+def _notes(data_dir: Path) -> Iterator[dict[str, Any]]:
+    """Read the notes, and save them after the block. Raises LocalFailure."""
+    try:
+        notes = local_notes.load(data_dir)
+        yield notes
+        local_notes.save(data_dir, notes)
+    except (OSError, ValueError) as error:
+        raise LocalFailure(str(error)) from None
 
 
 def _addresses(processes: Iterable[LocalProcess]) -> list[str]:

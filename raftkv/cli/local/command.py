@@ -59,7 +59,11 @@ def local() -> None:
 
 
 @local.command()
-@option("--groups", type=click.IntRange(1, 20), help="Groups that serve shards.  [default: 2]")
+@option(
+    "--groups",
+    type=click.IntRange(1, 20),
+    help="Groups that serve shards. A greater number than before adds some.  [default: 2]",
+)
 @option("--replicas", type=click.IntRange(1, 9), help="Replicas of each group.  [default: 3]")
 @option("--shards", type=click.IntRange(1, 16384), help="Shards of a new cluster.  [default: 10]")
 @option(

@@ -57,29 +57,11 @@ def new_process(state: LocalState, place: Place) -> LocalProcess:
     """Add a process for one more replica of a group to `state`, on ports that no other has. Raises UsageError."""
     group = [process for process in state.processes if place_of(process).group == place.group]
     if not group:
-        raise UsageError(f"local add: there is no group {place.group}; a new cluster has more with `up --groups`")
-    last = group[-1]
-    first, number = {
-        "controller": (0, local_state.COORDINATOR_PORTS_FROM),
-        "coordinator": (local_state.COORDINATOR_PORTS_FROM, local_state.COORDINATORS_MAX),
-        "shardkv": (local_state.GROUP_PORTS_FROM, local_state.GROUP_PORTS),
-    }[last.role]
-    process = LocalProcess(last.role, last.gid, place.id, _free_address(state, first, number))
-    if last.metrics is not None:
-        process.metrics = _free_address(state, local_state.METRICS_PORTS_FROM, local_state.METRICS_PORTS)
-    if last.redis is not None:
-        process.redis = _free_address(state, local_state.REDIS_PORTS_FROM, local_state.GROUP_PORTS)
-    state.processes.insert(state.processes.index(last) + 1, process)
-    return process
-
-
-def _free_address(state: LocalState, first: int, number: int) -> str:
-    """Return the first address of a range of ports, counted from the cluster's base, that no process has."""
-    taken = {address for process in state.processes for address in (process.addr, process.metrics, process.redis)}
-    for port in range(state.base_port + first, state.base_port + first + number):
-        if (address := f"{local_state.HOST}:{port}") not in taken:
-            return address
-    raise UsageError(f"local add: all {number} ports that such replicas can have are taken")
+        raise UsageError(f"local add: there is no group {place.group}; `raftkv local up --groups N` makes more")
+    try:
+        return local_state.add_process(state, group[-1], group[-1].gid, place.id)
+    except ValueError as error:
+        raise UsageError(f"local add: {error}") from None
 
 
 def _process_at(state: LocalState, place: Place) -> LocalProcess | None:

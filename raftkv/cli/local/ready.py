@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import subprocess
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -48,9 +48,16 @@ def log_path(data_dir: Path, process: LocalProcess) -> Path:
 
 
 async def wait_until_served(
-    data_dir: Path, state: LocalState, started: Children, is_new: bool, timeout_s: float
+    data_dir: Path,
+    state: LocalState,
+    started: Children,
+    is_new: bool,
+    timeout_s: float,
+    joining: Sequence[int] = (),
 ) -> None:
     """Wait for every process, join the groups of a new cluster, and wait for every shard. Raises LocalFailure.
+
+    The groups `joining` are joined to a cluster that exists.
 
     A replica whose data was lost, or that is one more, is admitted to its group. If a replica can't start the others of
     its group can still serve, and the error is raised at the end. A new cluster needs all of its replicas, because
@@ -84,7 +91,7 @@ async def wait_until_served(
                     "bring its own directory back, or begin anew after `raftkv local down --wipe`"
                 )
         try:
-            await _join_and_read(state, max(2.0, deadline - time.monotonic()))
+            await _join_and_read(state, joining, max(2.0, deadline - time.monotonic()))
             await _wait_for_coordinators(state, controllers, deadline)
         except RaftKVError as error:
             failures |= _ended(data_dir, state, started)
@@ -125,8 +132,8 @@ def _ended(data_dir: Path, state: LocalState, started: Children) -> dict[str, Lo
     }
 
 
-async def _join_and_read(state: LocalState, timeout_s: float) -> None:
-    """Wait until every shard is served: read a key in each. The groups of a new cluster are joined first.
+async def _join_and_read(state: LocalState, joining: Sequence[int], timeout_s: float) -> None:
+    """Wait until every shard is served: read a key in each. Groups that are new are joined first.
 
     Once there is a configuration, the map is up to the user: a group that has left isn't joined again, and shards
     without an owner aren't read.
@@ -142,6 +149,9 @@ async def _join_and_read(state: LocalState, timeout_s: float) -> None:
         if shard_map.num == 0:
             with contextlib.suppress(GroupExists):  # an earlier attempt of this very Join
                 await controllers.join({gid: state.addresses_of(gid) for gid in range(1, state.groups + 1)})
+            shard_map = await controllers.query()
+        elif new := [gid for gid in joining if gid not in shard_map.groups]:
+            await controllers.join({gid: state.addresses_of(gid) for gid in new})
             shard_map = await controllers.query()
     waiting = {shard for shard, gid in enumerate(shard_map.owners) if gid != NO_GROUP}
     number = 0

@@ -142,6 +142,42 @@ def add_redis(state: LocalState) -> None:
         process.redis = f"{HOST}:{state.base_port + REDIS_PORTS_FROM + number}"
 
 
+def add_process(state: LocalState, like: LocalProcess, gid: int | None, replica: int) -> LocalProcess:
+    """Add a process after the process `like`, with the same kinds of ports. Raises ValueError if none is free."""
+    first, number = {
+        "controller": (0, COORDINATOR_PORTS_FROM),
+        "coordinator": (COORDINATOR_PORTS_FROM, COORDINATORS_MAX),
+        "shardkv": (GROUP_PORTS_FROM, GROUP_PORTS),
+    }[like.role]
+    process = LocalProcess(like.role, gid, replica, _free_address(state, first, number))
+    if like.metrics is not None:
+        process.metrics = _free_address(state, METRICS_PORTS_FROM, METRICS_PORTS)
+    if like.redis is not None:
+        process.redis = _free_address(state, REDIS_PORTS_FROM, GROUP_PORTS)
+    state.processes.insert(state.processes.index(like) + 1, process)
+    return process
+
+
+def add_groups(state: LocalState, groups: int) -> list[int]:
+    """Add groups until there are so many, and return their gids. Raises ValueError if there aren't ports for them."""
+    added = list(range(state.groups + 1, groups + 1))
+    last = [process for process in state.processes if process.role == "shardkv"][-1]
+    for gid in added:
+        for replica in range(state.replicas):
+            last = add_process(state, last, gid, replica)
+    state.groups = groups
+    return added
+
+
+def _free_address(state: LocalState, first: int, number: int) -> str:
+    """Return the first address of a range of ports, counted from the cluster's base, that no process has."""
+    taken = {address for process in state.processes for address in (process.addr, process.metrics, process.redis)}
+    for port in range(state.base_port + first, state.base_port + first + number):
+        if (address := f"{HOST}:{port}") not in taken:
+            return address
+    raise ValueError(f"all {number} ports that such replicas can have are taken")
+
+
 def base_ports(data_dir: Path) -> Iterator[int]:
     """Yield the first port of each block that a new cluster may take.
 

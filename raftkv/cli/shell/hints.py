@@ -15,6 +15,9 @@ from prompt_toolkit.layout.processors import ConditionalProcessor, Processor, Tr
 from raftkv.cli.command_table import CommandTable
 from raftkv.cli.shell.typed_line import TypedWord, roles_of, typed_commands
 
+HINT_CHARS_MAX = 56
+"""So that a hint fits behind the prompt and a command in a window of 80 columns."""
+
 
 def hint(table: CommandTable, text: str) -> str:
     """Return what the command at the end of `text` still takes, as in its usage line; empty if nothing is known."""
@@ -48,7 +51,8 @@ def hint(table: CommandTable, text: str) -> str:
     parts += [argument.usage for argument in arguments]
     given = {role.option.key for role in typed.roles if role.option is not None}
     options = [option for option in command.options if option.key not in given]
-    parts += [f"[{option.usage.split(', ')[-1]}]" for option in options]
+    shown = [f"[{option.usage.split(', ')[-1]}]" for option in options]
+    parts += shown if len(" ".join(parts + shown)) <= HINT_CHARS_MAX else ["[options]"]
     return space + " ".join(parts) if parts else ""
 
 

@@ -48,7 +48,7 @@ from raftkv.cli.shell.output import Paged, ShellPipe, Sink, check_shell_command,
 from raftkv.cli.shell.prompt import cluster_name, continuation, line_keys, prompt_pieces
 from raftkv.cli.shell.typed_line import typed_commands
 from raftkv.cli.shell.watcher import CLIENT_TIMEOUT_S, Notice, Watcher
-from raftkv.cli.words import WordError, split_words
+from raftkv.cli.words import WordError, show_word, split_words
 
 PATIENCE_S = 1.0
 """How long the shell waits at its end for the watcher to end, too."""
@@ -215,6 +215,8 @@ class Shell:
         """Run one line, and return whether it went well. Errors are printed; raises LeaveShell and OutputClosed."""
         self.running = None
         try:
+            if any(word.data in (b">", b">>") and not word.quote for word in typed_commands(self.table, line)[0].words):
+                note("> is a word like any other here: `| cat > FILE` writes to a file")
             call, shell_command = self.understand(line, confirmed=True)
             if call is None:
                 return True
@@ -228,7 +230,10 @@ class Shell:
                 return False
             if not call.command.name.startswith("\\"):
                 self.last_line = line
-            return await self._run_interruptibly(call, shell_command)
+            ended = await self._run_interruptibly(call, shell_command)
+            if call.words and call.quoted[-1:] != (True,) and call.words[-1].endswith(b";"):
+                note(f"the ; belongs to {show_word(call.words[-1])}: a command needs none at its end")
+            return ended
         except WordError as error:
             note(str(error))
         except (LeaveShell, OutputClosed):

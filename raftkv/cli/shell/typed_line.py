@@ -225,6 +225,7 @@ def roles_of(table: CommandTable, words: Sequence[TypedWord]) -> list[Role]:
         elif expected is None or _begins_command(expected, word):
             command = table.by_name.get(word.data.decode("utf-8", "replace").lower())
             expected = list(command.arguments) if command is not None else []
+            known.update({name: option for option in (command.options if command else ()) for name in option.names})
             roles.append(Role("command", command))
         elif expected:
             roles.append(Role("argument", command, None, expected[0]))

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.cli.commands.health import ask
+from raftkv.cli.commands.health import all_members, ask
 from raftkv.cli.results import count
 from raftkv.client.members import Answer, members_of
 
@@ -127,6 +127,8 @@ class Watcher:
             answers = await ask(self._client, addresses, LEADER_TIMEOUT_S)
         leader, term = leader_among(answers)
         if leader is None:
+            if gid == CONTROLLERS:  # the user may have named only some of them
+                self._controllers = tuple(all_members(addresses, answers))
             self._silent_looks[gid] = self._silent_looks.get(gid, 0) + 1
             if self._silent_looks[gid] == SILENT_LOOKS and self.connected:
                 await self._tell(Notice(f"{_name(gid)}: no leader answers"))

@@ -197,6 +197,7 @@ class DaemonCollector(Collector):
             owners, groups = (machine.latest.owners, machine.latest.groups) if machine.latest is not None else ((), {})
             return {
                 "raftkv_controller_config_num": machine.config_num,
+                "raftkv_backup_age_seconds": -1 if machine.backup_age_ms is None else machine.backup_age_ms / 1000,
                 "raftkv_controller_shards": {(str(gid),): owners.count(gid) for gid in groups},
                 "raftkv_sessions": machine.sessions_in_memory,
             }
@@ -212,7 +213,9 @@ def _shardkv(role: ShardKvRole) -> dict[str, Any]:
         "raftkv_sessions": machine.sessions_in_memory,
         "raftkv_shards_serving": states.count(ShardState.SERVING),
         "raftkv_shards_importing": states.count(ShardState.IMPORTING),
-        "raftkv_shards_frozen": states.count(ShardState.EXPORTING) + states.count(ShardState.DRAINED),
+        "raftkv_shards_frozen": sum(
+            map(states.count, (ShardState.EXPORTING, ShardState.DRAINED, ShardState.RESTORING))
+        ),
         "raftkv_migrations": len(moves),
         "raftkv_migrations_waiting": sum(move["waits_for"] is not None for move in moves),
         "raftkv_migration_age_seconds": max((move["age_s"] for move in moves), default=0),

@@ -73,6 +73,10 @@ METRICS = (
         "raftkv_config_num", GAUGE, "Number of the latest configuration known here; 0 before the first.",
         roles=("shardkv", "coordinator"),
     ),
+    Metric(
+        "raftkv_backup_age_seconds", GAUGE, "Age of the last complete backup, in map time; -1 if there is none.",
+        roles=("controller",),
+    ),
     Metric("raftkv_controller_config_num", GAUGE, "Number of the latest configuration.", roles=("controller",)),
     Metric(
         "raftkv_controller_shards", GAUGE, "Shards that the latest configuration gives to a group.", ("group",),
@@ -85,7 +89,7 @@ METRICS = (
     Metric("raftkv_shards_serving", GAUGE, "Shards that the group serves.", roles=("shardkv",)),
     Metric("raftkv_shards_importing", GAUGE, "Shards that the group copies from another.", roles=("shardkv",)),
     Metric(
-        "raftkv_shards_frozen", GAUGE, "Shards that the group keeps and doesn't serve: another takes them over.",
+        "raftkv_shards_frozen", GAUGE, "Shards that the group keeps and doesn't serve: moving or being restored.",
         roles=("shardkv",),
     ),
     Metric(

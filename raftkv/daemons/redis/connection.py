@@ -17,16 +17,22 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from typing import TYPE_CHECKING, Any, cast
+from inspect import isawaitable
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftkv.client.patience import Patience
-from raftkv.daemons.redis import control
+from raftkv.daemons.redis import control, pubsub
+from raftkv.daemons.redis.databases import Prefixed
+from raftkv.daemons.redis.keyspace import check_across
 from raftkv.daemons.redis.multi import NEVER_QUEUED, Multi
 from raftkv.daemons.redis.parser import Parser, Request
 from raftkv.daemons.redis.reads import Reads
-from raftkv.daemons.redis.replies import Refusal, encode, error_line, refusal_of
-from raftkv.daemons.redis.routing import Routing
-from raftkv.daemons.redis.table import Kind, Spec, find, unknown
+from raftkv.daemons.redis.replies import Encoded, Refusal, encode, error_line, refusal_of
+from raftkv.daemons.redis.routing import RUN_MAX, Routing
+from raftkv.daemons.redis.scripts import commands as scripts
+from raftkv.daemons.redis.subscriptions import Subscriber
+from raftkv.daemons.redis.table import PLAIN_KINDS, Kind, Spec, find, unknown
 from raftkv.daemons.redis.writes import Writes
 from raftkv.protocol.addresses import format_address
 from raftkv.protocol.connection import keep_alive
@@ -44,22 +50,24 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-HTTP_WORDS = (b"post", b"host:")
+HTTP_WORDS: Final = (b"post", b"host:")
 """Words with which lines of an HTTP request begin. A web page can make a browser send such a request to any port that
 it reaches, with Redis commands in its body. So at such a word the connection is closed, and no command behind it is
 carried out."""
-PATIENCE_S = 4.0
+PATIENCE_S: Final = 4.0
 """How long commands that run together may take to get into a log: less than the 5 s after which clients repeat them."""
-ENDED_PATIENCE_S = 0.5
+ENDED_PATIENCE_S: Final = 0.5
 """How long the commands of a client that has closed its sending side may take to get into a log. Most such clients have
 gone, but some, like `nc`, still read the replies."""
-READ_BYTES = 64 * 1024
+READ_BYTES: Final = 64 * 1024
 """How many bytes are read from one connection before it is another's turn."""
-QUEUE_MAX = 1_024
+QUEUE_MAX: Final = 1_024
 """With this many commands waiting, the connection isn't read from."""
-QUEUE_BYTES_MAX = 4 * 1024 * 1024
+QUEUE_BYTES_MAX: Final = 4 * 1024 * 1024
 """With this many bytes of waiting commands, the connection isn't read from."""
-LOOK_BYTES = 1024 * 1024
+UNREAD_BYTES_MAX: Final = 32 * 1024 * 1024
+"""A subscriber who leaves so many bytes of messages unread is closed."""
+LOOK_BYTES: Final = 1024 * 1024
 """Each time that so many bytes have been received, the size of the queue is counted again. To count it at every request
 would cost too much."""
 
@@ -74,11 +82,14 @@ class RedisConnection(asyncio.Protocol):
     def __init__(self, listener: RedisListener) -> None:
         self.listener = listener
         self.id = listener.next_id()
-        self.peername = ""
+        self.peername = self.sockname = ""
         self.name = b""
         self.library: dict[bytes, bytes] = {}
         self.resp3 = False
         self.is_readonly = False
+        self.subscriber: Subscriber | None = None
+        """The client's subscriptions, while it has any."""
+        self.database = 0
         self.refused_database: str | None = None
         """The database that the last SELECT asked for, if it was refused. A client that goes on all the same believes
         that it uses that one, so its commands on keys are refused, too."""
@@ -95,7 +106,10 @@ class RedisConnection(asyncio.Protocol):
         """The bytes of replies that wait to be written at the end of this turn of the loop."""
         self.is_busy = False
         """Whether commands of the queue are under way. No others begin until a callback brings their results."""
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
+        self.opened_s = self.active_s = self.loop.time()
+        self.last_command = "NULL"
+        self._pause = listener.pause
         self._parser = Parser()
         self._queue_bytes = 0
         """The bytes of the waiting commands when they were last counted; 0 if they were at most LOOK_BYTES."""
@@ -114,15 +128,14 @@ class RedisConnection(asyncio.Protocol):
         self.routing = Routing(self)
         self._reads = Reads(self, self.routing)
         self._writes = Writes(self, self.routing)
-        self._multi = Multi(self)
+        self.multi = Multi(self)
 
     # ---- what the loop calls
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        name = transport.get_extra_info("peername")
-        if isinstance(name, tuple) and len(name) >= 2:
-            self.peername = format_address(name[0], name[1])
+        self.peername = _address(transport.get_extra_info("peername"))
+        self.sockname = _address(transport.get_extra_info("sockname"))
         self.transport.set_write_buffer_limits(high=CLIENT_HIGH_WATER_BYTES, low=CLIENT_LOW_WATER_BYTES)
         keep_alive(transport)
         if hasattr(transport, "max_size"):
@@ -137,12 +150,16 @@ class RedisConnection(asyncio.Protocol):
         self.queue.clear()
         self._out.clear()
         self._parser.forget()
-        self._multi.leave()
+        self.multi.leave()
+        self._unsubscribe()
+        self._pause.waiting.pop(self.id, None)
         self.listener.holdings.note(self, 0)
         self.listener.lost(self)
 
     def eof_received(self) -> bool:
         self._has_ended = True
+        if self.id in self._pause.waiting:
+            return False
         if self.is_busy:
             self.patience.deadline_s -= PATIENCE_S - ENDED_PATIENCE_S
         return self.is_busy or bool(self.queue)
@@ -152,6 +169,8 @@ class RedisConnection(asyncio.Protocol):
         if self.transport is None:
             return
         self.queue += parser.feed(data)
+        if self.database and not self.multi.is_open:
+            self._add_prefixes()
         self._uncounted_bytes += len(data)
         if self._uncounted_bytes > LOOK_BYTES:
             self._count_queue()
@@ -184,22 +203,37 @@ class RedisConnection(asyncio.Protocol):
             self.patience.end()
             self.queue.clear()
             transport.close()
-            self._loop.call_later(CLOSE_TIMEOUT_S, transport.abort)
+            self.loop.call_later(CLOSE_TIMEOUT_S, transport.abort)
 
-    def described(self) -> bytes:
-        """Return this connection's line in the reply to CLIENT LIST."""
-        queued = len(self._multi.queued) if self._multi.is_open else -1
-        library = self.library
-        return b"id=%d addr=%b name=%b db=0 multi=%d watch=%d resp=%d lib-name=%b lib-ver=%b" % (
-            self.id, self.peername.encode(), self.name, queued, len(self._multi.watched), 3 if self.resp3 else 2,
-            library.get(b"LIB-NAME", b""), library.get(b"LIB-VER", b""),
-        )  # fmt: skip
+    def push(self, message: bytes) -> None:
+        """Write a published message to the client, behind the replies that are complete."""
+        if self.transport is not None:
+            if not self._out:
+                self.loop.call_soon(self._flush_between)
+            self._out.append(message)
+            self.out_bytes += len(message)
+
+    def _flush_between(self) -> None:
+        """Write what has come while no command ended. It comes whether the client reads or not."""
+        self._flush()
+        transport = self.transport
+        if transport is not None and self._is_paused:
+            if self.subscriber is not None and transport.get_write_buffer_size() > UNREAD_BYTES_MAX:
+                self.cut_off(Busy("it reads its messages too slowly"))
+            else:
+                self.note_held()
+
+    def _unsubscribe(self) -> None:
+        subscriber, self.subscriber = self.subscriber, None
+        if subscriber is not None:
+            self.listener.bus.subscriptions.remove_all(subscriber)
 
     def reset(self) -> None:
         """Carry out RESET: forget what the client has set, and end its transaction."""
         self.name, self.resp3, self.is_readonly = b"", False, False
-        self.refused_database, self.silent_for = None, 0
-        self._multi.leave()
+        self.database, self.refused_database, self.silent_for = 0, None, 0
+        self._unsubscribe()
+        self.multi.leave()
 
     # ---- the queue
 
@@ -242,50 +276,105 @@ class RedisConnection(asyncio.Protocol):
                 return
             raise unknown(args)
         if not spec.has_arity(args) and spec.name == "exec":
-            self._multi.leave()
+            self.multi.leave()
             raise Refusal("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command")
         spec.check_arity(args)
         kind = spec.kind
-        if self.refused_database is not None and (spec.first or kind is Kind.WALK):
-            self._refuse_without_database(spec)
-        if self._multi.is_open and spec.name not in NEVER_QUEUED:
-            self._multi.add(spec, args)
+        self.last_command, self.active_s = spec.name, self.loop.time()
+        if self.refused_database is not None:
+            self._check_without_database(spec)
+        if self.subscriber is not None and not self.resp3:
+            pubsub.check_for_subscriber(spec.name)
+        if self._pause.holds_writes and self._has_to_pause(spec):
+            self.is_busy = True
+            self._pause.waiting[self.id] = self._end_pause
             return
-        if kind is Kind.NOW:
-            self.answer(control.now(self, spec.name, args))
+        if kind is Kind.ACROSS:
+            check_across(args, self.listener.databases_obstacle)
+        if self.multi.is_open and spec.name not in NEVER_QUEUED:
+            self.multi.add(spec, args)
             return
-        self.patience.deadline_s = self._loop.time() + (ENDED_PATIENCE_S if self._has_ended else PATIENCE_S)
+        self.patience.deadline_s = self.active_s + (ENDED_PATIENCE_S if self._has_ended else PATIENCE_S)
+        if self.database and kind in PLAIN_KINDS and not isinstance(args, Prefixed):
+            self._add_prefixes()
+            args = self.queue[0]
         if kind is Kind.READ:
             self._reads.begin()
         elif kind is Kind.WRITE:
             self._writes.begin_writes(spec, args)
-        elif kind is Kind.WALK:
-            self._walk(spec, args)
-        elif kind is Kind.CONTROL:
-            self._multi.carry_out(spec.name, args)
-        else:
+        elif kind in PLAIN_KINDS:
             self._writes.begin_changes(spec, args)
+        else:
+            self._begin_other(spec, args)
 
-    def _refuse_without_database(self, spec: Spec) -> None:
+    def _begin_other(self, spec: Spec, args: Request) -> None:
+        """Begin a command that doesn't run together with the reads and writes around it."""
         if spec.kind is Kind.CONTROL:
-            self._multi.is_unguarded = True
+            self.multi.carry_out(spec.name, spec.in_database(self.database, args))
+        elif spec.kind is Kind.ACROSS:
+            self.queue[0] = spec.in_database(self.database, args)
+            self._writes.begin_changes(spec, self.queue[0])
+        elif spec.kind is Kind.WALK:
+            if not spec.may_write:
+                self.patience.deadline_s = float("inf")  # each of its pages has a time limit
+            self.wait()
+            self.listener.forward.start(self.listener.walk(self.database, args), self.arrived, None, self.patience)
+        elif scripts.needs_worker(spec, args):
+            self._await_replies(scripts.begin(self, spec, self._alike(spec) if spec.kind is Kind.SCRIPT else [args]))
+        elif spec.name in pubsub.PUBLISHING:
+            self._await_replies([control.now(self, spec.name, each) for each in self._alike(spec)])
+        else:
+            reply = control.now(self, spec.name, args)
+            if self.silent_for and spec.name in pubsub.SUBSCRIBING and isinstance(reply, Encoded):
+                self.push(bytes(reply))  # CLIENT REPLY isn't about what subscribers are told
+            self.arrive_later(reply)
+
+    def _alike(self, spec: Spec) -> list[Request]:
+        """Return the commands at the head of the queue that are of this one kind, as many as may run together."""
+        run: list[Request] = []
+        size_bytes = 0
+        for args in islice(self.queue, RUN_MAX):
+            if find(args[0]) is not spec or not spec.has_arity(args) or size_bytes > LOOK_BYTES:
+                break
+            size_bytes += sum(map(len, args))
+            run.append(args)
+        return run
+
+    def _add_prefixes(self) -> None:
+        """Give the database's prefix to the keys of all commands that may run together with the first one.
+
+        Those behind any other command get theirs later, since that may be a SELECT.
+        """
+        queue = self.queue
+        prefixed: list[Request] = []
+        while queue:
+            spec = find(queue[0][0])
+            if spec is None or spec.kind not in PLAIN_KINDS or not spec.has_arity(queue[0]):
+                break
+            args = queue.popleft()
+            prefixed.append(args if isinstance(args, Prefixed) else spec.in_database(self.database, args))
+        queue.extendleft(reversed(prefixed))
+
+    def _check_without_database(self, spec: Spec) -> None:
+        if spec.name == "watch":
+            self.multi.is_unguarded = True
+        elif spec.kind is Kind.NOW or spec.kind is Kind.CONTROL:
+            return
         raise Refusal(
-            f"ERR SELECT {self.refused_database} was refused, so this connection has no database: there is only 0, "
-            "and SELECT 0 chooses it"
+            f"ERR SELECT {self.refused_database} was refused, so this connection has no database until another SELECT "
+            "chooses one"
         )
 
-    def _walk(self, spec: Spec, args: Request) -> None:
-        """Begin a SCAN, KEYS or DBSIZE: the commands that go through the keys page by page."""
-        scanner = self.listener.scanner
-        if spec.name == "scan":
-            work: Any = scanner.scan(args)
-        elif spec.name == "keys":
-            work = scanner.keys(args[1])
-        else:
-            work = scanner.count()
-        self.patience.deadline_s = float("inf")  # it writes nothing, and each of its pages has a time limit
-        self.wait()
-        self.listener.forward.start(work, self.arrived, None, self.patience)
+    def _has_to_pause(self, spec: Spec) -> bool:
+        if self._pause.holds_all:
+            return spec.name not in ("client", "hello")  # so that somebody can end the pause
+        return spec.may_write or (spec.name == "exec" and any(queued[0].may_write for queued in self.multi.queued))
+
+    def _end_pause(self) -> None:
+        self.is_busy = False
+        if self._has_ended:  # the client has given up, and may have sent the command again
+            self.close()
+        self.pump()
 
     # ---- replies
 
@@ -301,6 +390,28 @@ class RedisConnection(asyncio.Protocol):
         self.answer(refusal_of(result) if isinstance(result, RaftKVError) else result)
         self.pump()
 
+    def arrive_later(self, reply: Any) -> None:
+        """Answer like `arrived`, with a reply that may have to be awaited first."""
+        if isawaitable(reply):
+            self._await_replies([reply])
+        else:
+            self.arrived(None, reply)
+
+    def _await_replies(self, replies: list[Any]) -> None:
+        """Answer the first commands of the queue with these replies, each as soon as it is there."""
+        self.wait()
+        self.listener.settle(replies, self._one_arrived)
+
+    def _one_arrived(self, reply: Any, is_last: bool) -> None:
+        if is_last:
+            self.arrived(None, reply)
+        elif self.transport is not None:
+            if not self._out:
+                self.loop.call_soon(self._flush_between)
+            self.answer(reply)
+            if not self._has_ended:  # a client's time-out begins again with each reply
+                self.patience.deadline_s = self.loop.time() + PATIENCE_S
+
     def answer(self, value: Any) -> None:
         """Take the first command from the queue, and reply to it with `value`."""
         if self.queue:
@@ -310,7 +421,7 @@ class RedisConnection(asyncio.Protocol):
 
     def refuse(self, refusal: Refusal) -> None:
         """Answer the first command of the queue with an error. If a MULTI is open, its EXEC will be refused, too."""
-        self._multi.is_spoilt = True
+        self.multi.is_spoilt = True
         self.answer(refusal)
 
     def send(self, reply: bytes) -> None:
@@ -361,7 +472,9 @@ class RedisConnection(asyncio.Protocol):
         """
         if self.transport is None:
             return
-        held = self._parser.held_bytes + self._queue_bytes + self._multi.held_bytes
+        held = self._parser.held_bytes + self._queue_bytes + self.multi.held_bytes
+        if self.subscriber is not None:
+            held += self.subscriber.held_bytes
         if self._is_paused:
             held += self.transport.get_write_buffer_size()
         was_noted, self._is_noted = self._is_noted, held > NOTED_BYTES_MIN
@@ -369,7 +482,7 @@ class RedisConnection(asyncio.Protocol):
             self.listener.holdings.note(self, held if self._is_noted else 0)
 
     def cut_off(self, error: Busy) -> None:
-        """Close the connection: the daemon's memory for clients is used up, and this one holds the most."""
+        """Close the connection, because it holds too much of the daemon's memory for clients."""
         log.warning("closed the Redis connection from %s: %s", self.peername, error.what)
         transport = self.transport
         if self._is_paused and transport is not None:
@@ -379,9 +492,14 @@ class RedisConnection(asyncio.Protocol):
             self._end(f"ERR {error.what}")
         self._parser = Parser()
         self.queue.clear()
-        self._multi.leave()
+        self.multi.leave()
 
     def _end(self, text: str) -> None:
         """Send the client `text` as a last error, and close."""
         self.send(error_line(text))
         self.close()
+
+
+def _address(name: Any) -> str:
+    """Return one end of a socket as HOST:PORT; nothing if the system doesn't tell it."""
+    return format_address(name[0], name[1]) if isinstance(name, tuple) and len(name) >= 2 else ""

@@ -1,28 +1,27 @@
 """The commands that aren't about keys, such as PING, HELLO, CLIENT, COMMAND, INFO and CLUSTER.
 
-Each is a function of the connection and the command's words. It returns the reply, or raises a Refusal.
+Each is a function of the connection and the command's words. It returns the reply, or raises a Refusal. One that
+has to ask other nodes returns something to be awaited.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv import __version__
-from raftkv.daemons.redis.parser import BULK_BYTES_MAX, Request, parse_int
-from raftkv.daemons.redis.replies import NOT_AN_INT, OK, PONG, SYNTAX, Refusal, Status
-from raftkv.daemons.redis.scanning import Glob
-from raftkv.daemons.redis.table import SPECS, find
+from raftkv.daemons.redis import clients, databases, info, pubsub
+from raftkv.daemons.redis.expiry import time_of_day
+from raftkv.daemons.redis.parser import Request, parse_int
+from raftkv.daemons.redis.replies import OK, PONG, SYNTAX, Encoded, Refusal, Status, encode, refusal_of, shown
+from raftkv.daemons.redis.scripts.commands import script
+from raftkv.daemons.redis.subcommands import SUBCOMMANDS, help_of, subcommand_of
+from raftkv.daemons.redis.table import SPECS, Kind, find
 from raftkv.machines.slots import slot_of
+from raftkv.protocol.errors import RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.daemons.redis.connection import RedisConnection
-
-LIKE_REDIS: Final = "7.0.15"
-"""The release of Redis whose commands and texts this gateway follows. Clients ask for it to see what they may use."""
-NAME_BYTES_MAX = 128
-"""How many bytes the name may have that a client gives itself (CLIENT SETNAME), and how many of a wrong word an error
-shows."""
 
 NO_PASSWORD = (
     "ERR AUTH <password> called without any password configured for the default user. "
@@ -31,15 +30,41 @@ NO_PASSWORD = (
 WRONG_PASSWORD = "WRONGPASS invalid username-password pair or user is disabled."
 NO_CLUSTER = "ERR This instance has cluster support disabled"
 
+_DESCRIBED: Final = {spec: Encoded(encode(spec.described(), False)) for spec in SPECS}
+_ALL_DESCRIBED: Final = Encoded(encode(list(_DESCRIBED.values()), False))
+
 
 def now(connection: RedisConnection, name: str, args: Request) -> Any:
-    """Carry out `name`, a command that needn't wait for anything. Return its reply, or raise Refusal if it is wrong."""
-    return _COMMANDS[name](connection, args)
+    """Carry out the command `name`. Return its reply, which may have to be awaited, or a Refusal if it is wrong."""
+    try:
+        if name in SUBCOMMANDS and len(args) > 1 and subcommand_of(args) == "help":
+            return help_of(args)
+        return _COMMANDS[name](connection, args)
+    except Refusal as refusal:
+        return refusal.with_traceback(None)
+
+
+async def settled(reply: Any) -> Any:
+    """Wait for a reply if it has to be awaited, and return it. An error is returned as a Refusal."""
+    try:
+        while isawaitable(reply):
+            reply = await reply
+    except Refusal as refusal:
+        return refusal.with_traceback(None)
+    except RaftKVError as error:
+        return refusal_of(error)
+    return refusal_of(reply) if isinstance(reply, RaftKVError) else reply
+
+
+async def all_settled(replies: list[Any]) -> list[Any]:
+    return [await settled(reply) for reply in replies]
 
 
 def _ping(connection: RedisConnection, args: Request) -> Any:
     if len(args) > 2:
         raise Refusal("ERR wrong number of arguments for 'ping' command")
+    if connection.subscriber is not None and not connection.resp3:
+        return [b"pong", b"".join(args[1:])]
     return args[1] if len(args) == 2 else PONG
 
 
@@ -49,22 +74,12 @@ def _echo(connection: RedisConnection, args: Request) -> Any:
 
 def _select(connection: RedisConnection, args: Request) -> Any:
     try:
-        _check_database(connection, args)
+        connection.database = databases.selected(args[1], connection.listener.databases_obstacle)
     except Refusal:
-        connection.refused_database = args[1][:NAME_BYTES_MAX].decode("utf-8", "surrogateescape")
+        connection.refused_database = shown(args[1])
         raise
     connection.refused_database = None
     return OK
-
-
-def _check_database(connection: RedisConnection, args: Request) -> None:
-    number = parse_int(args[1])
-    if number is None:
-        raise Refusal(NOT_AN_INT)
-    if number != 0:
-        if connection.listener.is_cluster:
-            raise Refusal("ERR SELECT is not allowed in cluster mode")
-        raise Refusal("ERR DB index is out of range")
 
 
 def _hello(connection: RedisConnection, args: Request) -> Any:
@@ -84,14 +99,14 @@ def _hello(connection: RedisConnection, args: Request) -> Any:
             _check_user(args[at + 1])
             at += 3
         elif option == b"SETNAME" and at + 1 < len(args):
-            name = _checked_name(args[at + 1], "Client names")
+            name = clients.checked_name(args[at + 1], "Client names")
             at += 2
         else:
             raise Refusal(f"ERR Syntax error in HELLO option '{args[at].decode('utf-8', 'surrogateescape')}'")
     connection.resp3, connection.name = resp3, name
     return {
         b"server": b"redis",
-        b"version": LIKE_REDIS.encode(),
+        b"version": info.LIKE_REDIS.encode(),
         b"proto": 3 if resp3 else 2,
         b"id": connection.id,
         b"mode": b"cluster" if connection.listener.is_cluster else b"standalone",
@@ -139,69 +154,12 @@ def _readwrite(connection: RedisConnection, args: Request) -> Any:
     return OK
 
 
-# ---- CLIENT
+def _time(connection: RedisConnection, args: Request) -> Any:
+    return time_of_day()
 
 
-def _client(connection: RedisConnection, args: Request) -> Any:
-    words = [arg.upper() for arg in args[1:3]]
-    match words[0], len(args):
-        case b"ID", 2:
-            return connection.id
-        case b"GETNAME", 2:
-            return connection.name or None
-        case b"SETNAME", 3:
-            connection.name = _checked_name(args[2], "Client names")
-            return OK
-        case b"SETINFO", 4:
-            if words[1] not in (b"LIB-NAME", b"LIB-VER"):
-                raise Refusal(f"ERR Unrecognized option '{args[2].decode('utf-8', 'surrogateescape')}'")
-            connection.library[words[1]] = _checked_name(args[3], args[2].decode("latin-1").lower())
-            return OK
-        case b"INFO", 2:
-            return connection.described() + b"\n"
-        case b"LIST", 2:
-            return b"".join(other.described() + b"\n" for other in connection.listener.connections)
-        case ((b"NO-EVICT" | b"NO-TOUCH"), 3) if words[1] in (b"ON", b"OFF"):
-            return OK
-        case b"REPLY", 3 if words[1] in _SILENCE:
-            connection.silent_for = _SILENCE[words[1]]
-            return OK
-        case b"UNBLOCK", 3:
-            return 0
-    raise _unknown_subcommand(args)
-
-
-_SILENCE: Final = {b"ON": 0, b"OFF": -1, b"SKIP": 2}
-"""How many replies each form of CLIENT REPLY suppresses, its own included; -1 means all from now on. The client doesn't
-expect them: it would take them for the replies to other commands."""
-
-
-def _checked_name(name: bytes, what: str) -> bytes:
-    if len(name) > NAME_BYTES_MAX or any(not 33 <= byte <= 126 for byte in name):
-        raise Refusal(f"ERR {what} cannot contain spaces, newlines or special characters.")
-    return name
-
-
-def _unknown_subcommand(args: Request) -> Refusal:
-    """The error for a subcommand that doesn't exist, or that has the wrong number of words."""
-    command = args[0].decode("latin-1").upper()
-    shown = args[1][:NAME_BYTES_MAX].decode("utf-8", "surrogateescape")
-    known = _SUBCOMMANDS.get(command.lower(), {})
-    if args[1].decode("latin-1").lower() in known:
-        return Refusal(f"ERR wrong number of arguments for '{command.lower()}|{shown.lower()}' command")
-    return Refusal(f"ERR unknown subcommand '{shown}'. Try {command} HELP.")
-
-
-_SUBCOMMANDS: Final = {
-    "client": {
-        "id": 2, "getname": 2, "setname": 3, "setinfo": 4, "info": 2, "list": -2, "no-evict": 3, "no-touch": 3,
-        "reply": 3, "unblock": -3,
-    },
-    "command": {"count": 2, "list": -2, "info": -2, "docs": -2, "getkeys": -3},
-    "config": {"get": -3},
-    "cluster": {"slots": 2, "shards": 2, "nodes": 2, "info": 2, "myid": 2, "keyslot": 3},
-}  # fmt: skip
-"""The subcommands of each command, and how many words each takes, the command's name included; -n: at least n."""
+def _swapdb(connection: RedisConnection, args: Request) -> Any:
+    raise Refusal("ERR SWAPDB is not possible: a database is a prefix of its keys, so each key would have to move")
 
 
 def check_queued(connection: RedisConnection, name: str, args: Request) -> None:
@@ -210,117 +168,56 @@ def check_queued(connection: RedisConnection, name: str, args: Request) -> None:
     It would be too late to find that at EXEC, which carries out the other commands although one of them fails, as in
     Redis.
     """
-    if name == "select":
-        _check_database(connection, args)
+    if name in pubsub.SUBSCRIBING or name in ("flushdb", "flushall"):
+        raise Refusal(f"ERR {name.upper()} is not possible inside MULTI")
     if name == "client" and args[1].upper() == b"REPLY" and args[2:] and args[2].upper() != b"ON":
         raise Refusal("ERR CLIENT REPLY is not possible inside MULTI")
-    if name in _SUBCOMMANDS and len(args) > 1:
-        words = _SUBCOMMANDS[name].get(args[1].decode("latin-1").lower(), 0)
-        if not (len(args) == words or 0 < -words <= len(args)):
-            raise _unknown_subcommand(args)
-
-
-# ---- COMMAND
+    if name == "swapdb":
+        _swapdb(connection, args)
+    if name in pubsub.PUBLISHING:
+        pubsub.check_publish(connection.listener, args)
+    if name in SUBCOMMANDS and len(args) > 1:
+        subcommand_of(args)
 
 
 def _command(connection: RedisConnection, args: Request) -> Any:
-    if len(args) == 1:
-        return [spec.described() for spec in SPECS]
-    match args[1].upper(), len(args):
-        case b"COUNT", 2:
+    match args[1].upper() if len(args) > 1 else b"INFO":
+        case b"COUNT":
             return len(SPECS)
-        case b"LIST", 2:
+        case b"LIST":
             return [spec.name.encode() for spec in SPECS]
-        case b"DOCS", _:
-            return {}
-        case b"INFO", _:
-            wanted = [find(name) for name in args[2:]] if len(args) > 2 else list(SPECS)
-            return [None if spec is None else spec.described() for spec in wanted]
-        case b"GETKEYS", count if count > 3:
-            spec = find(args[2])
-            if spec is None:
-                raise Refusal("ERR Invalid command specified")
-            spec.check_arity(args[2:])
-            if not spec.first:
-                raise Refusal("ERR The command has no key arguments")
-            return spec.keys(args[2:])
-    raise _unknown_subcommand(args)
+        case b"INFO":
+            return [None if spec is None else _DESCRIBED[spec] for spec in map(find, args[2:])] or _ALL_DESCRIBED
+    return _keys_in(args[2:])
 
 
-# ---- CONFIG, INFO
-
-
-def _config(connection: RedisConnection, args: Request) -> Any:
-    if args[1].upper() != b"GET" or len(args) < 3:
-        raise _unknown_subcommand(args)
-    settings = {
-        b"save": b"",
-        b"appendonly": b"yes",
-        b"appendfsync": b"always",
-        b"databases": b"1",
-        b"maxclients": b"%d" % connection.listener.connections_max,
-        b"maxmemory": b"0",
-        b"maxmemory-policy": b"noeviction",
-        b"timeout": b"0",
-        b"proto-max-bulk-len": b"%d" % BULK_BYTES_MAX,
-        b"cluster-enabled": b"yes" if connection.listener.is_cluster else b"no",
-    }
-    wanted = [Glob(pattern.lower()) for pattern in args[2:]]
-    return {name: value for name, value in settings.items() if any(glob.matches(name) for glob in wanted)}
-
-
-def _info(connection: RedisConnection, args: Request) -> Any:
-    listener = connection.listener
-    sections: dict[str, dict[str, Any]] = {
-        "Server": {
-            "redis_version": LIKE_REDIS,
-            "redis_mode": "cluster" if listener.is_cluster else "standalone",
-            "raftkv_version": __version__,
-            "process_id": listener.pid,
-            "tcp_port": listener.port,
-            "uptime_in_seconds": int(listener.uptime_s),
-        },
-        "Clients": {"connected_clients": len(listener.connections), "maxclients": listener.connections_max},
-        "Persistence": {"loading": 0, "aof_enabled": 1, "aof_last_write_status": "ok"},
-        "Stats": {
-            "total_connections_received": listener.connections_received,
-            "total_commands_processed": listener.commands_processed,
-            "rejected_connections": listener.connections_rejected,
-        },
-        "Replication": {"role": "master" if listener.acts_as_master else "slave", "raftkv_state": listener.state},
-        "Cluster": {"cluster_enabled": int(listener.is_cluster)},
-        "Keyspace": {},
-    }
-    wanted = {arg.decode("latin-1").lower() for arg in args[1:]} - {"default", "all", "everything"}
-    return "\r\n".join(
-        f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in values.items())
-        for title, values in sections.items()
-        if not wanted or title.lower() in wanted
-    ).encode()
-
-
-# ---- CLUSTER
+def _keys_in(args: Request) -> Request:
+    spec = find(args[0])
+    if spec is None:
+        raise Refusal("ERR Invalid command specified")
+    spec.check_arity(args)
+    keys = args[spec.key_places(args)]
+    if not keys and spec.kind is not Kind.SCRIPT:
+        raise Refusal("ERR The command has no key arguments")
+    return keys
 
 
 def _cluster(connection: RedisConnection, args: Request) -> Any:
     nodes = connection.listener.nodes
     if nodes is None:
-        known = args[1].decode("latin-1").lower() in _SUBCOMMANDS["cluster"]
-        raise Refusal(NO_CLUSTER) if known else _unknown_subcommand(args)
-    match args[1].upper(), len(args):
-        case b"SLOTS", 2:
+        raise Refusal(NO_CLUSTER)
+    match args[1].upper():
+        case b"SLOTS":
             return nodes.slots()
-        case b"SHARDS", 2:
+        case b"SHARDS":
             return nodes.shards()
-        case b"NODES", 2:
+        case b"NODES":
             return nodes.lines()
-        case b"INFO", 2:
+        case b"INFO":
             return nodes.info()
-        case b"MYID", 2:
+        case b"MYID":
             return nodes.me().id.encode()
-        case b"KEYSLOT", 3:
-            return slot_of(args[2])
-    raise _unknown_subcommand(args)
+    return slot_of(args[2])
 
 
 _COMMANDS: Final[dict[str, Callable[[Any, Request], Any]]] = {
@@ -333,9 +230,16 @@ _COMMANDS: Final[dict[str, Callable[[Any, Request], Any]]] = {
     "reset": _reset,
     "readonly": _readonly,
     "readwrite": _readwrite,
-    "client": _client,
+    "client": clients.client,
     "command": _command,
-    "config": _config,
-    "info": _info,
+    "config": info.config,
+    "info": info.info,
     "cluster": _cluster,
+    "time": _time,
+    "swapdb": _swapdb,
+    "script": script,
+    "pubsub": pubsub.pubsub,
+    **dict.fromkeys(("publish", "spublish"), pubsub.publish),
+    **dict.fromkeys(("subscribe", "psubscribe", "ssubscribe"), pubsub.subscribe),
+    **dict.fromkeys(("unsubscribe", "punsubscribe", "sunsubscribe"), pubsub.unsubscribe),
 }

@@ -3,10 +3,10 @@
 The commands reach the replica as requests of native clients do, by `Replica.submit` and `Replica.read`. Each command
 ends with a call of `deliver(token, result)`.
 
-A write is sent to the log once, and never again. So each write says that the replies to all earlier ones may be
-forgotten, and a shard's session for this daemon never holds more than one reply. If a write was *certainly* not done,
-its result is a `definite` error, and the write may be tried elsewhere. After any other error the outcome is unknown,
-and the client is told so.
+A write is sent to the log once, and never again. So a SET needs no session in its shard. Each of the others says that
+the replies to all earlier ones may be forgotten, and the session never holds more than one. If a write was *certainly*
+not done, its result is a `definite` error, and the write may be tried elsewhere. After any other error the outcome is
+unknown, and the client is told so.
 """
 
 from __future__ import annotations
@@ -15,16 +15,17 @@ import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
 from raftkv.client.patience import Waiting
 from raftkv.daemons.redis.replies import Refusal, waited_enough
 from raftkv.daemons.redis.view import NOT_KEPT, REPLY_BYTES_MAX, Edit, Item, View, state_of
+from raftkv.machines.commands import DELETE_IF
 from raftkv.machines.expiry import Found
 from raftkv.machines.header import CLIENT_ID
-from raftkv.machines.kv import APPEND_IF, DELETE, EXPIRE_IF, PUT, PUT_EXPIRING
+from raftkv.machines.kv import APPEND_IF, DELETE, EXPIRE_IF, PUT, PUT_EXPIRING, SET
 from raftkv.machines.results import CONFLICT, OK, VERSION_MISMATCH
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
@@ -39,27 +40,27 @@ if TYPE_CHECKING:
     from raftkv.daemons.tasks import Tasks
     from raftkv.storage.store import Store
 
-TRIES_MAX = 8
+TRIES_MAX: Final = 8
 """How often a command that reads and writes its keys is tried, if each time others write them in between."""
-PAUSE_S = 0.002
+PAUSE_S: Final = 0.002
 """The longest pause before the third try of a command whose keys others keep writing. It is twice as long before each
 further try."""
-PAUSE_FOR_LEADER_S = 0.05
+PAUSE_FOR_LEADER_S: Final = 0.05
 """How long to wait before a group without a leader is asked again."""
-LOOK_S = 0.5
+LOOK_S: Final = 0.5
 """How often `watch_log` looks whether the log still takes commands."""
-STUCK_MS = 3_000
+STUCK_MS: Final = 3_000
 """For how long the log must have taken no command before those that wait for it are refused. Together with LOOK_S this
 is less than the 4 s that a command may take to get into a log."""
 
 Run = Callable[[View], Any]
 """The work of one command, or of several together: a function that reads and writes a view, and returns the reply."""
 
-LOAD_STEP = 1_024
+LOAD_STEP: Final = 1_024
 """How many keys are read in one turn of the loop, if there are many."""
-LOAD_BYTES = 4 * 1024 * 1024
+LOAD_BYTES: Final = 4 * 1024 * 1024
 """How many bytes of values are read in one turn of the loop, in some milliseconds. The last value may exceed it."""
-LOADS_MAX = 4
+LOADS_MAX: Final = 4
 """How often `load_much` tries to read the keys while others write them. After that it reads them in one turn, if they
 are small."""
 
@@ -68,9 +69,9 @@ class MuchToRead(Exception):
     """The values are too much to be read in one turn of the loop. `load_much` reads them in several."""
 
 
-_OWN = frozenset((PUT, PUT_EXPIRING, DELETE, APPEND_IF, EXPIRE_IF))
+_OWN: Final = frozenset((PUT, PUT_EXPIRING, DELETE, DELETE_IF, APPEND_IF, EXPIRE_IF))
 """The log's commands for writes of Redis clients. (So is TXN_COMMIT, but it has no client id that tells whose it
-is.)"""
+is, and SET, which nobody else sends.)"""
 
 
 class Direct:
@@ -231,6 +232,10 @@ class Direct:
 
         `deliver` gets the command's result array, or an error. It may be called before this returns.
         """
+        if if_version is None and SET not in self._machine.above:
+            value, ttl_ms, expires_ms = item if isinstance(item, list) else (item, 0, 0)
+            self._submit([SET, shard, key, value, ttl_ms, expires_ms], deliver, token)
+            return
         self._seq = seq = self._seq + 1
         map_time_ms = self._role.map_time_ms
         if isinstance(item, list):
@@ -256,12 +261,17 @@ class Direct:
     @property
     def can_edit(self) -> bool:
         """Whether the group's level, the number that says what all its replicas understand, is high enough for the
-        commands that `edit` sends."""
+        commands that `edit` and `delete_if` send."""
         return APPEND_IF not in self._machine.above
 
     def delete(self, shard: int, key: bytes, deliver: Deliver, token: Any) -> None:
         self._seq = seq = self._seq + 1
         self._submit([DELETE, shard, self._client_id, seq, seq, self._role.map_time_ms, key], deliver, token)
+
+    def delete_if(self, shard: int, key: bytes, if_version: int, deliver: Deliver, token: Any) -> None:
+        self._seq = seq = self._seq + 1
+        header = [shard, self._client_id, seq, seq, self._role.map_time_ms]
+        self._submit([DELETE_IF, *header, key, if_version], deliver, token)
 
     def commit(
         self, loaded: Mapping[bytes, Found], changes: Mapping[bytes, Item], deliver: Deliver, token: Any
@@ -304,7 +314,7 @@ class Direct:
         """Whether the command comes from a Redis client, or may do so: commits of native clients look the same. To
         refuse those, too, does no harm: their clients send them again, and they apply once."""
         op = command[0]
-        return op == TXN_COMMIT or (op in _OWN and command[CLIENT_ID] == self._client_id)
+        return op in (SET, TXN_COMMIT) or (op in _OWN and command[CLIENT_ID] == self._client_id)
 
     def _submit(self, command: list[Any], deliver: Deliver, token: Any) -> None:
         replica = self._role.replica
@@ -413,13 +423,15 @@ class _Attempt:
             self.begin(True)
 
     def _write(self, loaded: dict[bytes, Found], changes: dict[bytes, Item], edits: dict[bytes, Edit]) -> None:
-        """Write the changes with the cheapest command of the log: an edit or a put for one key, else a transaction."""
+        """Write the changes with the cheapest command of the log: one for a single key, else a transaction."""
         if len(loaded) == 1:
             ((key, item),) = changes.items()
-            if item is not None:
+            if item is not None or self._direct.can_edit:
                 before, version, *_ = loaded[key]
                 shard = self._direct.shard_here(key)
-                if key in edits and self._direct.can_edit:
+                if item is None:
+                    self._direct.delete_if(shard, key, version, self._written, None)
+                elif key in edits and self._direct.can_edit:
                     self._direct.edit(shard, key, edits[key], version, self._written, None)
                 else:
                     self._direct.put(shard, key, item, 0 if before is None else version, self._written, None)

@@ -27,6 +27,11 @@ def unix_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def time_of_day() -> list[bytes]:
+    """The reply to TIME: the wall clock's seconds since 1970, and its microseconds."""
+    return [b"%d" % part for part in divmod(time.time_ns() // 1_000, 1_000_000)]
+
+
 class Options(NamedTuple):
     """The options of a SET or GETEX.
 

@@ -14,20 +14,18 @@ from collections.abc import Coroutine, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftkv.client.kv import RaftKV, Value
+from raftkv.client.kv import RaftKV
 from raftkv.client.patience import Patience, Waiting, with_patience
-from raftkv.client.tasks import gather_ordered
 from raftkv.client.transactions import Transaction
-from raftkv.daemons.redis import strings
+from raftkv.daemons.redis import remote, strings
 from raftkv.daemons.redis.lanes import Deliver, Lanes, Run
 from raftkv.daemons.redis.parser import Request
 from raftkv.daemons.redis.replies import OK, Refusal, waited_enough
 from raftkv.daemons.redis.table import FastPath, Kind, Spec
-from raftkv.daemons.redis.view import Edit, Item, State, View
+from raftkv.daemons.redis.view import Item, View
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.expiry import Found
 from raftkv.machines.txn_commands import value_of
-from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, ShuttingDown, TooLarge, VersionMismatch
+from raftkv.protocol.errors import Busy, RaftKVError, ShuttingDown, TooLarge, VersionMismatch
 from raftkv.protocol.limits import TXN_KEYS_MAX
 
 if TYPE_CHECKING:
@@ -43,10 +41,6 @@ runs as a transaction."""
 PAUSE_S = 0.005
 """The longest pause after a command's first conditional write that failed, because others had written the key. It is
 twice as long after each further one."""
-READS_AT_ONCE = 16
-"""How many keys of one command are read at a time."""
-LOADED_BYTES_MAX = 256 * 1024 * 1024
-"""How many bytes of values one command may read through the SDK, even if it only asks whether the keys exist."""
 TOGETHER_BYTES_MAX = 4 * 1024 * 1024
 """How many bytes of values the commands that are forwarded as one transaction may return and write. The last command
 may exceed it."""
@@ -121,7 +115,7 @@ class Forward:
 
         `deliver` gets the states in a dict by key, or an error.
         """
-        self.start(self._look(keys), deliver, token, patience)
+        self.start(remote.look(self.kv, keys), deliver, token, patience)
 
     def start(self, work: Coroutine[Any, Any, Any], deliver: Deliver, token: Any, patience: Waiting) -> None:
         """Run `work`, which carries out a command, as a task.
@@ -160,7 +154,7 @@ class Forward:
         return None if found is None else found.value
 
     async def _set(self, key: bytes, item: Item) -> bytes:
-        await _put(self.kv, key, item)
+        await remote.put(self.kv, key, item)
         return OK
 
     async def _delete(self, key: bytes) -> int:
@@ -181,35 +175,18 @@ class Forward:
         if len(keys) == 1:
             for attempt in range(TRIES_MAX):
                 found = await self.kv.get(keys[0])
-                view = View({keys[0]: _found(found)})
+                view = View({keys[0]: remote.found_of(found)})
                 reply = run(view)
-                item = view.changes.get(keys[0])
-                if item is None:
-                    if not view.changes:
-                        return reply
-                    break  # deleting under a condition takes a transaction
-                try:
-                    version = 0 if found is None else found.version
-                    if not await self._edit(keys[0], view.edits.get(keys[0]), version):
-                        await _put(self.kv, keys[0], item, if_version=version)
+                if not view.changes:
                     return reply
+                try:
+                    ((key, item),) = view.changes.items()
+                    if await remote.write_one(self.kv, key, item, view.edits.get(key), view.loaded[key][1]):
+                        return reply
+                    break
                 except VersionMismatch:
                     await asyncio.sleep(PAUSE_S * self._rng.random() * (1 << attempt))
         return await self.kv.run_transaction(partial(self._in_transaction, keys, (), run))
-
-    async def _edit(self, key: bytes, edit: Edit | None, version: int) -> bool:
-        """Append to the value or change its expiry, as `edit` says, without writing the whole value.
-
-        Return False if the whole value has to be written. Raise VersionMismatch if the key no longer has this version.
-        """
-        try:
-            if isinstance(edit, bytes):
-                await self.kv.append(key, edit, if_version=version)
-            elif edit is not None:
-                await self.kv.expire(key, edit / 1000 if edit else None, if_version=version)
-        except BadRequest:
-            return False  # the key's group is at an earlier level, which doesn't have these commands
-        return edit is not None
 
     async def _in_transaction(self, keys: Sequence[bytes], absent: Sequence[bytes], run: Run, txn: Transaction) -> Any:
         """Carry out `run` in `txn`. The keys that WATCH found `absent` are locked first.
@@ -221,17 +198,19 @@ class Forward:
             await txn.lock(*absent)
         if len(keys) > 1:
             await txn.read_ahead(keys)
-        view = View(await _load(txn, keys))
-        view.states = await self._look(absent)
+        view = View(await remote.load(txn, keys))
+        view.states = await remote.look(self.kv, absent)
         reply = run(view)
-        await _write(txn, view)
+        await remote.write(txn, view.changes)
         return reply
 
     async def _together(self, commands: Sequence[tuple[Spec, Request]], txn: Transaction) -> list[Any]:
         """Carry out as many of the commands in `txn` as aren't too much for one transaction. Return their replies."""
-        read = [_keys_read(spec, args) for spec, args in commands]
+        read = [spec.keys_read(args) for spec, args in commands]
         await txn.read_ahead(key for keys in read for key in keys)
-        view = View(await _load(txn, [*read[0], *(key for keys in read[1:] for key in keys if txn.has_read(key))]))
+        view = View(
+            await remote.load(txn, [*read[0], *(key for keys in read[1:] for key in keys if txn.has_read(key))])
+        )
         replies: list[Any] = []
         bytes_left = TOGETHER_BYTES_MAX
         for (spec, args), keys in zip(commands, read, strict=True):
@@ -244,12 +223,8 @@ class Forward:
                 replies.append(refusal.with_traceback(None))
             written = (view.written.get(key) for key in spec.keys(args))
             bytes_left -= view.sent_bytes + sum(len(value_of(item) or b"") for item in written)
-        await _write(txn, view)
+        await remote.write(txn, view.changes)
         return replies
-
-    async def _look(self, keys: Sequence[bytes]) -> dict[bytes, State]:
-        states = await gather_ordered((self.kv.trace(key) for key in keys), READS_AT_ONCE)
-        return dict(zip(keys, states, strict=True))
 
 
 def _refuse(deliver: Deliver, token: Any, error: RaftKVError) -> None:
@@ -259,50 +234,3 @@ def _refuse(deliver: Deliver, token: Any, error: RaftKVError) -> None:
     the one before, until the stack is full.
     """
     asyncio.get_running_loop().call_soon(deliver, token, error)
-
-
-def _keys_read(spec: Spec, args: Request) -> Request:
-    """Return the keys that have to be read before the command can be carried out: none if it just writes."""
-    is_plain = spec.kind_of(args) is Kind.WRITE and spec.fast_path is not FastPath.DELETE
-    return [] if is_plain else spec.keys(args)
-
-
-async def _load(txn: Transaction, keys: Sequence[bytes]) -> dict[bytes, Found]:
-    """Read the keys, for a `View`. Raise Refusal if their values would be too much for this daemon's memory."""
-    loaded_bytes = 0
-
-    async def load(key: bytes) -> tuple[bytes, Found]:
-        nonlocal loaded_bytes
-        found = _found(await txn.get(key))
-        loaded_bytes += len(found[0] or b"")
-        if loaded_bytes > LOADED_BYTES_MAX:
-            raise Refusal(f"ERR the command would read more than {LOADED_BYTES_MAX} bytes from several nodes")
-        return key, found
-
-    return dict(await gather_ordered((load(key) for key in dict.fromkeys(keys)), READS_AT_ONCE))
-
-
-async def _write(txn: Transaction, view: View) -> None:
-    for key, item in view.changes.items():
-        if item is None:
-            await txn.delete(key)
-        else:
-            await _put(txn, key, item)
-
-
-def _found(found: Value | None) -> Found:
-    """Convert a value that the SDK has read to the form in which this replica's own reads return one."""
-    if found is None:
-        return None, 0
-    if found.ttl_s is None:
-        return found.value, found.version
-    return found.value, found.version, round(found.ttl_s * 1000), found.expires_ms
-
-
-async def _put(to: RaftKV | Transaction, key: bytes, item: Item, **condition: int) -> None:
-    if isinstance(item, list):
-        value, ttl_ms, expires_ms = item
-        await to.put(key, value, ttl_s=ttl_ms / 1000 if ttl_ms else None, expires_ms=expires_ms or None, **condition)
-    else:
-        assert item is not None
-        await to.put(key, item, **condition)

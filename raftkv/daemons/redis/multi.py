@@ -3,20 +3,25 @@
 The commands behind MULTI are queued. EXEC reads all their keys, runs the commands on a view of these, and commits on
 condition that nothing it read has changed. So an EXEC is never half done, and serializable with everything else, native
 transactions included. If others write a key in between, it begins again. It gives up only if a watched key has been
-written since WATCH, even one that was absent then and is absent again.
+written since WATCH, even one that was absent then and is absent again. Commands without keys, such as PUBLISH and
+SELECT, take effect after the commit.
 
 A client that goes on after a refused WATCH believes that it watches the key. So its next EXEC is refused.
 """
 
 from __future__ import annotations
 
+from functools import partial
+from inspect import isawaitable
 from typing import TYPE_CHECKING, Any
 
-from raftkv.daemons.redis import control
+from raftkv.daemons.redis import control, databases
 from raftkv.daemons.redis.direct import MuchToRead
 from raftkv.daemons.redis.parser import ARGUMENT_COST_BYTES, Request
 from raftkv.daemons.redis.replies import NO_ARRAY, OK, QUEUED, Refusal, can_go_elsewhere
-from raftkv.daemons.redis.table import Kind, Spec
+from raftkv.daemons.redis.scripts import commands as scripts
+from raftkv.daemons.redis.scripts.messages import Step
+from raftkv.daemons.redis.table import COSTLY_MAX, Kind, Spec
 from raftkv.daemons.redis.view import State, View, check_key
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.holdings import NOTED_BYTES_MIN
@@ -54,7 +59,9 @@ class Multi:
         self.is_open = False
         self.is_spoilt = False
         self.is_unguarded = False
-        self.queued: list[tuple[Spec, Request]] = []
+        self.queued: list[tuple[Spec, int, Request]] = []
+        """The commands, each with the database that counts for it. Their keys have no prefix yet."""
+        self._database = 0
         self.watched: dict[bytes, State] = {}
         self._slot_keys: Request = []
         self._queued_bytes = self._queued_words = 0
@@ -64,11 +71,10 @@ class Multi:
 
     def add(self, spec: Spec, args: Request) -> None:
         """Queue the command, and answer it with QUEUED. Raise Refusal if it is wrong, or if the queue is full."""
-        if spec.kind is Kind.WALK:
-            raise Refusal(f"ERR {spec.name.upper()} is not possible inside MULTI")
-        if spec.kind is Kind.NOW:
-            control.check_queued(self._connection, spec.name, args)
-        keys = spec.keys(args)
+        control.check_queued(self._connection, spec.name, args)
+        if spec.name == "select":
+            self._database = databases.selected(args[1], self._connection.listener.databases_obstacle)
+        keys = spec.keys(spec.in_database(self._database, args))
         self._connection.routing.check_place([*self._slot_keys, *keys])
         for key in keys:
             check_key(key)
@@ -79,7 +85,7 @@ class Multi:
             raise Refusal(f"ERR a MULTI holds at most {QUEUED_MAX} commands, of {QUEUED_BYTES_MAX} bytes")
         if self._queued_words > QUEUED_WORDS_MAX:
             raise Refusal(f"ERR a MULTI holds at most {QUEUED_WORDS_MAX} words")
-        self.queued.append((spec, args))
+        self.queued.append((spec, self._database, args))
         self.held_bytes += sum(map(len, args)) + len(args) * ARGUMENT_COST_BYTES
         if self.held_bytes > NOTED_BYTES_MIN:
             self._connection.note_held()
@@ -100,6 +106,7 @@ class Multi:
             self._connection.answer(Refusal("ERR MULTI calls can not be nested"))  # as in Redis, this spoils nothing
             return
         self.is_open, self.is_spoilt = True, False
+        self._database = self._connection.database
         self._connection.answer(OK)
 
     def _discard(self, args: Request) -> None:
@@ -188,12 +195,19 @@ class Multi:
         keys = self._keys()
         self._connection.wait()
         direct = self._connection.listener.direct
-        if not keys:
+        if self._needs_worker():
+            self._exec_in_worker()
+        elif not keys:
             self._exec_done(False, self._run(View({})))
         elif self._absent() or not direct.all_here(keys):
             self._exec_elsewhere()  # the SDK also does it if a watched key was absent, because that takes a lock
         else:
             direct.transact(keys, self._run, self._exec_done, True, self._connection.patience)
+
+    def _needs_worker(self) -> bool:
+        if sum(spec.is_costly for spec, _, _ in self.queued) > COSTLY_MAX:
+            return True
+        return any(spec.kind is Kind.WALK or scripts.needs_worker(spec, args) for spec, _, args in self.queued)
 
     def _absent(self) -> list[bytes]:
         """The watched keys that didn't exist at their WATCH."""
@@ -201,7 +215,7 @@ class Multi:
 
     def _keys(self) -> list[bytes]:
         """All keys of the transaction: the watched ones, and those of its commands."""
-        queued = (key for spec, args in self.queued for key in spec.keys(args))
+        queued = (key for spec, database, args in self.queued for key in spec.keys(spec.in_database(database, args)))
         return list(dict.fromkeys((*self.watched, *queued)))
 
     def _exec_elsewhere(self) -> None:
@@ -213,13 +227,16 @@ class Multi:
             forward.transact(self._keys(), self._run, self._exec_done, False, patience)
 
     def _exec_done(self, was_here: bool, result: Any) -> None:
-        if self._connection.is_gone:
-            return
-        if was_here and can_go_elsewhere(result):
+        connection = self._connection
+        if was_here and can_go_elsewhere(result) and not connection.is_gone:
             self._exec_elsewhere()
             return
         self.leave()
-        self._connection.arrived(None, result)
+        if isinstance(result, list):
+            result = [reply() if isinstance(reply, partial) else reply for reply in result]
+            if any(map(isawaitable, result)):
+                result = control.all_settled(result)
+        connection.arrive_later(result)
 
     def _run(self, view: View) -> Any:
         """Run the queued commands on a view of all keys. Return their replies; NO_ARRAY if a watched key has changed.
@@ -230,14 +247,45 @@ class Multi:
         if any(view.state(key) != state for key, state in self.watched.items()):
             return NO_ARRAY
         replies: list[Any] = []
-        for spec, args in self.queued:
+        for spec, database, args in self.queued:
             try:
-                if spec.run is not None:
-                    replies.append(spec.run(view, args))
-                elif spec.kind is Kind.CONTROL:
-                    replies.append(OK)  # an UNWATCH: the watched keys have been checked already
+                if spec.run is None:
+                    replies.append(self._after_commit(spec, args))
                 else:
-                    replies.append(control.now(self._connection, spec.name, args))
+                    replies.append(spec.run(view, spec.in_database(database, args)))
             except Refusal as refusal:
                 replies.append(refusal)
         return replies
+
+    def _after_commit(self, spec: Spec, args: Request) -> Any:
+        """Return a function in place of the reply to a command without keys. A PUBLISH must not leave with each try."""
+        if spec.kind is Kind.CONTROL:
+            return OK  # an UNWATCH: the watched keys have been checked already
+        return partial(control.now, self._connection, spec.name, args)
+
+    def _exec_in_worker(self) -> None:
+        """Have a worker process run the commands, because one of them may take long, or has to wait."""
+        connection = self._connection
+        replies: list[Any] = []
+        steps: dict[int, Step] = {}
+        sources: dict[bytes, bytes] = {}
+        for position, (spec, database, args) in enumerate(self.queued):
+            replies.append(self._after_commit(spec, args))
+            if spec.run is not None or scripts.needs_worker(spec, args) or spec.kind is Kind.WALK:
+                try:
+                    steps[position] = step = scripts.step_of(connection.listener.sources, sources, database, args)
+                except Refusal as refusal:
+                    replies[position] = refusal.with_traceback(None)
+                else:
+                    sources |= {step.sha: step.source} if step.sha else {}
+
+        def done(result: Any) -> None:
+            if isinstance(result, list):
+                for (position, step), effect in zip(steps.items(), result, strict=True):
+                    replies[position] = partial(scripts.take_effect, connection, step, effect)
+                result = replies
+            self._exec_done(False, result)
+
+        connection.listener.runner.lanes.submit(
+            [scripts.order_of(connection, list(steps.values()), self.watched, done)]
+        )

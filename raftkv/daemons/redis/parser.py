@@ -12,45 +12,46 @@ There are three ways to parse them, which give the same commands:
 from __future__ import annotations
 
 import re
+from typing import Final
 
 import hiredis
 
-BULK_BYTES_MAX = 16 * 1024 * 1024
+BULK_BYTES_MAX: Final = 16 * 1024 * 1024
 """How long one argument may be: far more than a value may. So a command can refuse a value that is too large, and the
 connection goes on. An argument above this limit is an error of the protocol, which ends the connection."""
-REQUEST_BYTES_MAX = 32 * 1024 * 1024
+REQUEST_BYTES_MAX: Final = 32 * 1024 * 1024
 """How much memory one request may take: its bytes, and ARGUMENT_COST_BYTES for each argument."""
-ARGUMENTS_MAX = 128 * 1024
+ARGUMENTS_MAX: Final = 128 * 1024
 """How many arguments a request may have. No command needs more: to read so many keys takes a tenth of a second."""
-INLINE_BYTES_MAX = 64 * 1024
-HEADER_BYTES_MAX = 64 * 1024
-ARGUMENT_COST_BYTES = 48
+INLINE_BYTES_MAX: Final = 64 * 1024
+HEADER_BYTES_MAX: Final = 64 * 1024
+ARGUMENT_COST_BYTES: Final = 48
 """How much memory Python needs for an argument besides its bytes."""
 
-CHUNK_BYTES_MAX = 16 * 1024
+CHUNK_BYTES_MAX: Final = 16 * 1024
 """Received bytes up to this number are likely to end with a whole request, so `_quick` gets all of them. Of more bytes
 it gets those before the last request, which is probably cut off."""
 
-LONE_BYTES_MAX = 512
+LONE_BYTES_MAX: Final = 512
 """Fewer received bytes than this are first tried as a single plain request, by `_lone`, which is the fastest way."""
-_BULKS = [b"$%d" % length for length in range(LONE_BYTES_MAX)]
+_BULKS: Final = [b"$%d" % length for length in range(LONE_BYTES_MAX)]
 """The line before an argument, by the argument's length: `$3` for 3 bytes."""
-_SHORT = {line: length for length, line in enumerate(_BULKS)}
+_SHORT: Final = {line: length for length, line in enumerate(_BULKS)}
 """The argument's length, by the line before it: the reverse of `_BULKS`."""
-_ARRAYS = [b"*%d" % count for count in range(LONE_BYTES_MAX)]
+_ARRAYS: Final = [b"*%d" % count for count in range(LONE_BYTES_MAX)]
 """The first line of a request, by the number of its arguments: `*2` for GET and a key."""
 
-_ODD = re.compile(rb"\n(?:[^$*a-zA-Z0-9]|\*(?:[^0-9]|[0-9]{4})|\$-)")
+_ODD: Final = re.compile(rb"\n(?:[^$*a-zA-Z0-9]|\*(?:[^0-9]|[0-9]{4})|\$-)")
 """Line beginnings that hiredis might accept though Redis doesn't, or allocate much memory for. Some harmless values
 match, too; they only cost the time of `_strict`."""
-_BOUNDARY = b"+boundary\r\n"
+_BOUNDARY: Final = b"+boundary\r\n"
 """A reply that hiredis gets behind the received bytes, as a mark. If it comes out last, they have ended with a whole
 request."""
-_AT_BOUNDARY = b"boundary"
+_AT_BOUNDARY: Final = b"boundary"
 
-_BLANK = b" \t\n\r\x0b\x0c\x00"
-_ESCAPES = {ord("n"): 10, ord("r"): 13, ord("t"): 9, ord("b"): 8, ord("a"): 7}
-_HEX = b"0123456789abcdefABCDEF"
+_BLANK: Final = b" \t\n\r\x0b\x0c\x00"
+_ESCAPES: Final = {ord("n"): 10, ord("r"): 13, ord("t"): 9, ord("b"): 8, ord("a"): 7}
+_HEX: Final = b"0123456789abcdefABCDEF"
 
 Request = list[bytes]
 
@@ -253,7 +254,7 @@ def _header(data: bytes, start: int, what: str, invalid: str, most: int) -> tupl
     return number, end + 2
 
 
-_INT = re.compile(rb"-?[1-9][0-9]{0,18}|0")
+_INT: Final = re.compile(rb"-?[1-9][0-9]{0,18}|0")
 
 
 def parse_int(text: bytes) -> int | None:

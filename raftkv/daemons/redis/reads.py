@@ -6,7 +6,6 @@ key isn't served here, or is locked by a transaction, is forwarded.
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.redis.direct import LOAD_BYTES, LOAD_STEP, MuchToRead
@@ -48,15 +47,17 @@ class Reads:
                 self._read_much(queue[0])
                 return
             words = 0
-            for args in islice(queue, RUN_MAX):
+            for args in queue:
                 spec = find(args[0])
-                if spec is None or spec.kind is not Kind.READ or not spec.has_arity(args):
+                if spec is None or spec.kind is not Kind.READ or not spec.has_arity(args) or count == RUN_MAX:
                     break
                 words += len(args)
                 if words > LOAD_STEP and count:
                     break
-                keys = args[1:2] if spec.last == 1 else spec.keys(args)
-                if any(direct.shard_here(key) < 0 for key in keys):
+                if spec.last == 1:
+                    if direct.shard_here(args[1]) < 0:
+                        break
+                elif any(direct.shard_here(key) < 0 for key in spec.keys(args)):
                     break
                 count += 1
         if count == 0:

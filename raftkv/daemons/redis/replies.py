@@ -1,11 +1,13 @@
 """Encodes replies and errors, in RESP2 and RESP3.
 
-A reply is a Python value: bytes (a bulk string), Status (a simple string), int, bool, None (nil), a list, a dict (a map
-in RESP3, a flat array in RESP2), NO_ARRAY (the nil of EXEC), or a Refusal.
+A reply is a Python value: bytes (a bulk string), Status (a simple string), int, None (nil), a list, NO_ARRAY (the nil
+of EXEC), a Refusal, or bytes that are Encoded already. A dict is a map, and a Push is news that nobody has asked for;
+in RESP2 both are flat arrays.
 """
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
 from raftkv.protocol.errors import (
@@ -21,10 +23,19 @@ from raftkv.protocol.errors import (
     Unavailable,
     WrongGroup,
 )
+from raftkv.protocol.levels import DATABASES_PREFIX
 
 
 class Status(bytes):
     """A simple string: one line without data, such as OK."""
+
+
+class Encoded(bytes):
+    """A reply, or several, as they are written to the client."""
+
+
+class Push(list[Any]):
+    """What a subscriber is told: a message, or a change of his subscriptions."""
 
 
 class Refusal(Exception):
@@ -40,6 +51,11 @@ QUEUED: Final = Status(b"QUEUED")
 
 SYNTAX: Final = "ERR syntax error"
 NOT_AN_INT: Final = "ERR value is not an integer or out of range"
+
+SHOWN_BYTES: Final = 128
+"""How many bytes of a client's words an error shows."""
+_PREFIX_SHOWN: Final = re.compile(re.escape(DATABASES_PREFIX.decode(errors="backslashreplace")) + r"\d+:")
+"""The prefix of a database in the text of an error. Redis clients know the key without it."""
 
 OK_BYTES: Final = b"+OK\r\n"
 NIL_BYTES: Final = {False: b"$-1\r\n", True: b"_\r\n"}
@@ -61,8 +77,10 @@ def _encode(value: Any, resp3: bool, put: Any) -> None:
         put(b":%d\r\n" % value)
     elif type(value) is Status:
         put(b"+%b\r\n" % bytes(value))
+    elif type(value) is Encoded:
+        put(bytes(value))
     elif isinstance(value, (list, tuple)):
-        put(b"*%d\r\n" % len(value))
+        put((b">%d\r\n" if resp3 and type(value) is Push else b"*%d\r\n") % len(value))
         for item in value:
             _encode(item, resp3, put)
     elif type(value) is dict:
@@ -87,22 +105,28 @@ def error_line(text: str) -> bytes:
 _ONE_LINE = bytes(32 if byte in b"\r\n\0" else byte for byte in range(256))
 
 
+def shown(word: bytes) -> str:
+    """Return a client's word, or its beginning, for the text of an error."""
+    return word[:SHOWN_BYTES].decode("utf-8", "surrogateescape")
+
+
 def refusal_of(error: RaftKVError) -> Refusal:
     """Return the error reply for one of RaftKV's errors.
 
     It begins with the error code of Redis that comes nearest, so that clients treat it as they would treat that one.
     """
+    text = _PREFIX_SHOWN.sub("", str(error))
     if not error.definite:
         return Refusal(
-            f"ERR outcome unknown: it may have been done, or may still be; read before a second try ({error})"
+            f"ERR outcome unknown: it may have been done, or may still be; read before a second try ({text})"
         )
     if isinstance(error, Busy):
-        return Refusal(f"BUSY {error}")
+        return Refusal(f"BUSY {text}")
     if isinstance(error, (Locked, Conflict, Aborted)):
-        return Refusal(f"TRYAGAIN {error}")
+        return Refusal(f"TRYAGAIN {text}")
     if isinstance(error, (Unavailable, NotLeader, WrongGroup, Expired)):
-        return Refusal(f"CLUSTERDOWN {error}")
-    return Refusal(f"ERR {error}")
+        return Refusal(f"CLUSTERDOWN {text}")
+    return Refusal(f"ERR {text}")
 
 
 def waited_enough() -> RaftKVError:

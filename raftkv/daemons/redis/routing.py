@@ -8,12 +8,12 @@ forwarded together, as one transaction, so that they take effect in their order.
 from __future__ import annotations
 
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.daemons.redis import strings
 from raftkv.daemons.redis.parser import Request
 from raftkv.daemons.redis.replies import Refusal, refusal_of
-from raftkv.daemons.redis.table import FastPath, Kind, Spec, find, spec_of
+from raftkv.daemons.redis.table import COSTLY_MAX, PLAIN_KINDS, FastPath, Kind, Spec, find, spec_of
 from raftkv.daemons.redis.view import check_key, check_value
 from raftkv.machines.slots import slot_of
 from raftkv.protocol.errors import RaftKVError
@@ -22,15 +22,12 @@ from raftkv.protocol.limits import KEY_BYTES_MAX
 if TYPE_CHECKING:
     from raftkv.daemons.redis.connection import RedisConnection
 
-RUN_MAX = 1_024
+RUN_MAX: Final = 1_024
 """How many commands of one connection are carried out together, as one run."""
-RUN_BYTES_MAX = 4 * 1024 * 1024
+RUN_BYTES_MAX: Final = 4 * 1024 * 1024
 """How many bytes the words of writes that run together may have; the last write may exceed it."""
-RUN_WORDS_MAX = 4 * RUN_MAX
+RUN_WORDS_MAX: Final = 4 * RUN_MAX
 """How many words writes that run together may have: some large MSETs are as much work for the log as many SETs."""
-
-_TOGETHER = frozenset((Kind.READ, Kind.WRITE, Kind.CHANGE, Kind.TRANSACTION))
-"""The kinds of commands that can be forwarded as parts of one transaction."""
 
 
 class Routing:
@@ -105,11 +102,13 @@ class Routing:
         words = size_bytes = 0
         for args in islice(queue, RUN_MAX):
             spec = find(args[0])
-            if spec is None or not spec.has_arity(args) or spec.kind not in _TOGETHER:
+            if spec is None or not spec.has_arity(args) or spec.kind not in PLAIN_KINDS:
+                break
+            if spec.may_write and self._connection.listener.pause.holds_writes:
                 break
             words += len(args)
             size_bytes += sum(map(len, args))
-            if words > RUN_WORDS_MAX or size_bytes > RUN_BYTES_MAX:
+            if words > RUN_WORDS_MAX or size_bytes > RUN_BYTES_MAX or (spec.is_costly and len(run) >= COSTLY_MAX):
                 break
             if any(len(key) > KEY_BYTES_MAX for key in spec.keys(args)):
                 break

@@ -1,4 +1,4 @@
-"""SCAN, KEYS and DBSIZE, which go through the keys of the shards, page by page.
+"""The commands that go through the shards, one by one: SCAN, KEYS, DBSIZE, RANDOMKEY, FLUSHDB and FLUSHALL.
 
 To a Redis client a cursor is a number. Here it stands for a place: a shard, and a key in it. This daemon remembers the
 places of the latest cursors that it gave out. A cursor that it doesn't know (any more), or that another node made, is
@@ -13,21 +13,21 @@ from __future__ import annotations
 
 import asyncio
 import random
-import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.kv import RaftKV
-from raftkv.daemons.redis.parser import Request, parse_int
-from raftkv.daemons.redis.replies import NOT_AN_INT, SYNTAX, Refusal
+from raftkv.client.scan import Pair
+from raftkv.client.tasks import gather_ordered
+from raftkv.daemons.redis.globs import Glob, scan_options
+from raftkv.daemons.redis.parser import Request
+from raftkv.daemons.redis.replies import OK, SYNTAX, Refusal, Status, refusal_of
+from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.limits import KEY_BYTES_MAX, SHARDS_MAX
 
 CURSORS_MAX = 4_096
 """How many cursors are remembered, with a key each. The oldest are forgotten first."""
 CURSOR_BITS = 63
-COUNT_DEFAULT = 10
-"""How many keys a SCAN without COUNT looks at, as in Redis."""
-COUNT_MAX = 10_000
-"""How many keys a SCAN looks at at most, whatever COUNT says."""
 PAGES_MAX = 64
 """How many pages of keys one SCAN reads, even if it finds too few keys: many shards may be empty, or full of expired
 keys."""
@@ -35,19 +35,13 @@ KEYS_MAX = 100_000
 """How many keys KEYS and DBSIZE go through. If there are more, the command is refused."""
 KEYS_PAGE = 2_000
 """How many keys KEYS and DBSIZE read at a time."""
-PATTERN_BYTES_MAX = 16 * 1024
-"""How long a pattern may be: twice the longest key."""
-WILD_BYTES_MAX = 256
-"""How long a part of a pattern between two stars may be, if ? or [ is in it. The time to find such a part grows with
-its length multiplied by that of the key."""
-SLOW_BYTES = 16
-"""If a part with ? or [ is longer than this, the pattern is slow to match: others are served before each key that is
-compared with it."""
 AHEAD_MAX = 256
 """How many shards are asked for their first pages together. A SCAN does that once it has found a shard empty, because
 others are likely to be so, too."""
 KEYS_BYTES_MAX = 16 * 1024 * 1024
 """How many bytes of keys KEYS may answer with."""
+RANDOM_AMONG = 100
+"""Among how many keys RANDOMKEY picks one."""
 
 _TOO_MANY = f"ERR there are more than {KEYS_MAX} keys to go through: use SCAN"
 
@@ -62,6 +56,23 @@ ShardsHere = Callable[[float], Awaitable[tuple[int, int]]]
 a set, where bit n is shard n."""
 
 T = TypeVar("T")
+
+
+class Scope(NamedTuple):
+    """The keys of a database: those that begin with `prefix`, but not with `hidden`, unless that is empty."""
+
+    prefix: bytes = b""
+    hidden: bytes = b""
+
+    def start(self, name: bytes) -> bytes:
+        """Return how the store's keys begin whose names begin with `name`."""
+        return (self.prefix + name)[:KEY_BYTES_MAX]
+
+    def hides(self, key: bytes) -> bool:
+        return bool(self.hidden) and key.startswith(self.hidden)
+
+
+EVERYTHING = Scope()
 
 
 class ScanPosition(NamedTuple):
@@ -93,7 +104,7 @@ class ScanPosition(NamedTuple):
 
 
 class Scanner:
-    """Carries out SCAN, KEYS and DBSIZE for one daemon, and remembers the cursors of its SCANs.
+    """Carries out these commands for one daemon, and remembers the cursors of its SCANs.
 
     `rng` makes random cursors, so that a cursor of another daemon is never taken for one of this daemon's. `here` tells
     for which shards this node answers; None stands for all shards, wherever they are.
@@ -104,13 +115,15 @@ class Scanner:
         self._rng = rng
         self._here = here
         self._places: dict[int, ScanPosition] = {}
+        self._rounds: dict[Scope, ScanPosition | None] = {}
+        """Where the next RANDOMKEY of each database goes on."""
 
-    async def scan(self, args: Request) -> list[Any]:
+    async def scan(self, args: Request, scope: Scope = EVERYTHING) -> list[Any]:
         """Carry out a SCAN, and return [the next cursor, the keys found]. Raise Refusal or a RaftKVError."""
         cursor = int(args[1]) if args[1].isdigit() and len(args[1]) <= 20 else None
         if cursor is None:
             raise Refusal("ERR invalid cursor")
-        pattern, count, kind = _options(args)
+        pattern, count, kind = scan_options(args)
         if cursor == 0:
             place = ScanPosition()
         elif cursor in self._places:
@@ -118,40 +131,27 @@ class Scanner:
             self._places[cursor] = place  # now it is the last to be forgotten
         else:
             raise Refusal("ERR the cursor isn't known here (any more): begin again with 0, and go on at the same node")
-        glob = Glob(pattern)
-        place = await self._with_shards_here(place)
-        found: list[bytes] = []
-        pages = 0
-        ahead: dict[int, Any] = {}
-        is_sparse = False
-        while count > 0 and place.left and pages < PAGES_MAX:
-            shard = place.next_shard()
-            if is_sparse and not ahead and place.after is None:
-                ahead = await self._kv.scan_shards(_lowest(place.left, AHEAD_MAX), glob.prefix, limit=count)
-                pages += 1
-            if place.after is None and shard in ahead:
-                page, after = ahead.pop(shard)
-            else:
-                page, after = await self._kv.scan_shard(shard, glob.prefix, after=place.after, limit=count)
-                pages += 1
-            place = place.then(shard, after)
-            is_sparse = not page
-            count -= len(page)
-            found += [key for key, _ in page if await _matches(glob, key)]
-        if not place.left:  # the SCAN is over, unless another shard has come meanwhile
-            place = await self._with_shards_here(place)
-        if kind not in (None, b"string"):
-            found = []
-        return [b"%d" % (self._remember(place) if place.left else 0), found]
+        place, found = await self._step(scope, place, Glob(pattern), count)
+        return [b"%d" % (self._remember(place) if place.left else 0), found if kind in (None, b"string") else []]
 
-    async def keys(self, pattern: bytes) -> list[bytes]:
+    async def random_key(self, scope: Scope) -> bytes | None:
+        """Carry out RANDOMKEY: take the next step of a scan that goes round for ever, and pick one of its keys."""
+        for place in (self._rounds.get(scope), ScanPosition()):
+            while place is not None:
+                behind, found = await self._step(scope, place, Glob(b"*"), RANDOM_AMONG)
+                place = self._rounds[scope] = behind if behind.left else None
+                if found:
+                    return self._rng.choice(found)
+        return None
+
+    async def keys(self, pattern: bytes, scope: Scope = EVERYTHING) -> list[bytes]:
         """Carry out KEYS: return all keys that match. Raise Refusal if there are too many keys, or a RaftKVError."""
         glob = Glob(pattern)
 
         async def matching(shards: int) -> list[bytes]:
             found: list[bytes] = []
             found_bytes = 0
-            async for key in self._all(glob.prefix, shards):
+            async for key in self._all(shards, scope, glob.prefix):
                 if await _matches(glob, key):
                     found.append(key)
                     found_bytes += len(key)
@@ -161,16 +161,76 @@ class Scanner:
 
         return await self._of_one_moment(matching)
 
-    async def count(self) -> int:
+    async def count(self, scope: Scope = EVERYTHING) -> int:
         """Carry out DBSIZE: return the number of keys. Raise Refusal if there are too many, or a RaftKVError."""
 
         async def counted(shards: int) -> int:
-            count = 0
-            async for _ in self._all(b"", shards):
-                count += 1
-            return count
+            return sum([1 async for _ in self._all(shards, scope, b"")])
 
         return await self._of_one_moment(counted)
+
+    async def flush(self, args: Request, scope: Scope) -> Status:
+        """Carry out FLUSHDB or FLUSHALL, shard by shard. Raise Refusal or a RaftKVError."""
+        if [word.upper() for word in args[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
+            raise Refusal(SYNTAX)
+        shards = _lowest(await self.shards(), SHARDS_MAX)
+        try:
+            clearing = (self._kv.clear_shard(shard, scope.prefix, spared=scope.hidden) for shard in shards)
+            await gather_ordered(clearing, AHEAD_MAX)
+        except RaftKVError as error:
+            raise Refusal(f"ERR some shards may have been emptied, and others not ({refusal_of(error)})") from None
+        return OK
+
+    async def shards(self) -> int:
+        """Return the shards for which this node answers, as a set."""
+        return (await self._with_shards_here(ScanPosition())).wanted
+
+    async def pages(self, shards: int, scope: Scope = EVERYTHING, prefix: bytes = b"") -> AsyncIterator[list[Pair]]:
+        """Yield all keys of these shards whose names begin with `prefix`, page by page. Their values may be empty."""
+        place = ScanPosition(shards)
+        ahead: dict[int, Any] = {}
+        while place.left:
+            if not ahead and place.after is None:
+                ahead = await self._first_pages(scope, place, prefix, KEYS_PAGE)
+            place, page = await self._next_page(scope, place, prefix, KEYS_PAGE, ahead)
+            yield page
+
+    async def _step(self, scope: Scope, place: ScanPosition, glob: Glob, count: int) -> tuple[ScanPosition, Request]:
+        """Look at about `count` keys. Return where to go on, and the names that match."""
+        place = await self._with_shards_here(place)
+        found: list[bytes] = []
+        requests = 0
+        ahead: dict[int, Any] = {}
+        is_sparse = False
+        while count > 0 and place.left and requests < PAGES_MAX:
+            if is_sparse and not ahead and place.after is None:
+                ahead = await self._first_pages(scope, place, glob.prefix, count)
+                requests += 1
+            requests += place.next_shard() not in ahead
+            place, page = await self._next_page(scope, place, glob.prefix, count, ahead)
+            is_sparse = not page
+            count -= len(page)
+            found += [key for key, _ in page if await _matches(glob, key)]
+        if not place.left:  # the SCAN is over, unless another shard has come meanwhile
+            place = await self._with_shards_here(place)
+        return place, found
+
+    async def _first_pages(self, scope: Scope, place: ScanPosition, prefix: bytes, limit: int) -> dict[int, Any]:
+        shards = _lowest(place.left, AHEAD_MAX)
+        return await self._kv.scan_shards(shards, scope.start(prefix), limit=limit, keys_only=True)
+
+    async def _next_page(
+        self, scope: Scope, place: ScanPosition, prefix: bytes, limit: int, ahead: dict[int, Any]
+    ) -> tuple[ScanPosition, list[Pair]]:
+        """Return the position behind the next page, and that page. It is taken from `ahead` if it is there."""
+        shard = place.next_shard()
+        page, after = ahead.pop(shard, None) or await self._kv.scan_shard(
+            shard, scope.start(prefix), after=place.after, limit=limit, keys_only=True
+        )
+        if after is not None and scope.hides(after):
+            after = max(after, scope.hidden + b"\xff")
+        skipped = len(scope.prefix)
+        return place.then(shard, after), [(key[skipped:], value) for key, value in page if not scope.hides(key)]
 
     async def _with_shards_here(self, place: ScanPosition) -> ScanPosition:
         """Return `place` with the shards for which this node answers at present added to `wanted`: some may have come
@@ -199,28 +259,15 @@ class Scanner:
                 raise Refusal("TRYAGAIN shards are moving to this node, or away from it")
             await asyncio.sleep(MOVES_PAUSE_S)
 
-    async def _all(self, prefix: bytes, shards: int) -> AsyncIterator[bytes]:
-        """Yield all keys of these shards that begin with `prefix`. Raise Refusal if there are more than KEYS_MAX."""
+    async def _all(self, shards: int, scope: Scope, prefix: bytes) -> AsyncIterator[bytes]:
+        """Yield the names of `pages`. Raise Refusal if there are more than KEYS_MAX."""
         seen = 0
-        ahead: dict[int, Any] = {}
-        while shards:
-            (shard,) = _lowest(shards, 1)
-            if not ahead:
-                ahead = await self._kv.scan_shards(_lowest(shards, AHEAD_MAX), prefix, limit=KEYS_PAGE)
-            shards &= shards - 1
-            after: bytes | None = None
-            while True:
-                if after is None and shard in ahead:
-                    page, after = ahead.pop(shard)
-                else:
-                    page, after = await self._kv.scan_shard(shard, prefix, after=after, limit=KEYS_PAGE)
-                seen += len(page)
-                if seen > KEYS_MAX:
-                    raise Refusal(_TOO_MANY)
-                for key, _ in page:
-                    yield key
-                if after is None:
-                    break
+        async for page in self.pages(shards, scope, prefix):
+            seen += len(page)
+            if seen > KEYS_MAX:
+                raise Refusal(_TOO_MANY)
+            for key, _ in page:
+                yield key
 
     def _remember(self, place: ScanPosition) -> int:
         if len(self._places) >= CURSORS_MAX:
@@ -239,162 +286,7 @@ def _lowest(shards: int, count: int) -> list[int]:
     return found
 
 
-def _options(args: Request) -> tuple[bytes, int, bytes | None]:
-    """Parse the options of a SCAN: return (pattern, count, type). Raise Refusal if they are wrong."""
-    pattern, count, kind = b"*", COUNT_DEFAULT, None
-    if len(args) % 2:
-        raise Refusal(SYNTAX)
-    for option, value in zip(args[2::2], args[3::2], strict=True):
-        match option.upper():
-            case b"MATCH":
-                pattern = value
-            case b"TYPE":
-                kind = value.lower()
-            case b"COUNT":
-                number = parse_int(value)
-                if number is None:
-                    raise Refusal(NOT_AN_INT)
-                if number < 1:
-                    raise Refusal(SYNTAX)
-                count = min(number, COUNT_MAX)
-            case _:
-                raise Refusal(SYNTAX)
-    return pattern, count, kind
-
-
 async def _matches(glob: Glob, key: bytes) -> bool:
     if glob.is_slow:
         await asyncio.sleep(0)  # others are served meanwhile
     return glob.matches(key)
-
-
-class Glob:
-    """A pattern in Redis' form: * ? [a-z] [^x], and \\ before a character that is meant literally.
-
-    The parts between the stars are searched for one after the other, each as early in the key as possible. The search
-    for a literal part takes time in proportion to the key's length. For a part with ? or [ that time is multiplied by
-    the part's length, so the length is limited.
-    """
-
-    def __init__(self, pattern: bytes) -> None:
-        """Parse `pattern`. Raise Refusal if it, or a part of it with ? or [, is too long."""
-        if len(pattern) > PATTERN_BYTES_MAX:
-            raise Refusal(f"ERR the pattern is longer than {PATTERN_BYTES_MAX} bytes")
-        self._parts = _parts(pattern)
-        first = self._parts[0]
-        self.prefix = first.literal
-        """All matching keys begin with this."""
-        self.is_slow = any(part.pattern is not None and part.size > SLOW_BYTES for part in self._parts)
-        """Whether it may take a millisecond to match one key with the pattern."""
-
-    def matches(self, key: bytes) -> bool:
-        first, *between = self._parts
-        if not first.stands_at(key, 0):
-            return False
-        if not between:
-            return len(key) == first.size
-        *between, last = between
-        at = first.size
-        for part in between:
-            start = part.find(key, at)
-            if start < 0:
-                return False
-            at = start + part.size
-        start = len(key) - last.size
-        return start >= at and last.stands_at(key, start)
-
-
-class Part(NamedTuple):
-    """A part of a pattern between two stars, which matches strings of `size` bytes.
-
-    `literal` is its beginning up to the first ? or [. `pattern` is the regular expression for all of it, or None if the
-    part has neither ? nor [.
-    """
-
-    size: int
-    literal: bytes
-    pattern: re.Pattern[bytes] | None
-
-    def stands_at(self, key: bytes, start: int) -> bool:
-        if self.pattern is None:
-            return key.startswith(self.literal, start)
-        return self.pattern.match(key, start) is not None
-
-    def find(self, key: bytes, start: int) -> int:
-        """The first position from `start` on where the part matches; -1 if there is none."""
-        if self.pattern is None:
-            return key.find(self.literal, start)
-        found = self.pattern.search(key, start)
-        return -1 if found is None else found.start()
-
-
-def _parts(pattern: bytes) -> list[Part]:
-    """Split a pattern at its stars. Raise Refusal if a part has ? or [ and is too long."""
-    parts: list[Part] = []
-    expressions: list[bytes] = []
-    literal = bytearray()
-    is_literal = True
-    at, size = 0, len(pattern)
-
-    def end_part() -> None:
-        if not is_literal and len(expressions) > WILD_BYTES_MAX:
-            raise Refusal(f"ERR a pattern with ? or [ has at most {WILD_BYTES_MAX} characters between two stars")
-        compiled = None if is_literal else re.compile(b"".join(expressions), re.DOTALL)
-        parts.append(Part(len(expressions), bytes(literal), compiled))
-
-    while at < size:
-        byte = pattern[at : at + 1]
-        at += 1
-        if byte == b"*":
-            if not parts or expressions:
-                end_part()
-            expressions.clear()
-            literal.clear()
-            is_literal = True
-        elif byte == b"?":
-            expressions.append(b".")
-            is_literal = False
-        elif byte == b"[":
-            members, at = _set(pattern, at)
-            expressions.append(members)
-            is_literal = False
-        else:
-            if byte == b"\\" and at < size:
-                byte = pattern[at : at + 1]
-                at += 1
-            expressions.append(_literal(byte[0]))
-            if is_literal:
-                literal += byte
-    end_part()
-    return parts
-
-
-def _set(pattern: bytes, at: int) -> tuple[bytes, int]:
-    """Parse a set of bytes in brackets; `at` is the position behind the opening one. The closing one may be missing, as
-    in Redis.
-
-    Return (the regular expression for the set, the position behind it).
-    """
-    size = len(pattern)
-    negated = at < size and pattern[at] == ord("^")
-    at += negated
-    members: set[int] = set()
-    while at < size and pattern[at] != ord("]"):
-        if pattern[at] == ord("\\") and at + 1 < size:
-            members.add(pattern[at + 1])
-            at += 2
-        elif at + 2 < size and pattern[at + 1] == ord("-"):
-            low, high = sorted((pattern[at], pattern[at + 2]))
-            members.update(range(low, high + 1))
-            at += 3
-        else:
-            members.add(pattern[at])
-            at += 1
-    if negated:
-        members = set(range(256)) - members
-    expression = b"".join(map(_literal, sorted(members)))
-    return b"[%b]" % expression if expression else b"(?!)", min(at + 1, size)
-
-
-def _literal(byte: int) -> bytes:
-    return b"\\x%02x" % byte

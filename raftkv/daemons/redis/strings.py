@@ -66,7 +66,8 @@ def _setex_ms(args: Request) -> int:
     return left_ms("psetex" if is_short else "setex", args[2], 1 if is_short else 1000, False, least=1)
 
 
-def _int(text: bytes) -> int:
+def integer(text: bytes) -> int:
+    """Return the number that a word or a value is. Raise Refusal if Redis takes it for none."""
     number = parse_int(text)
     if number is None:
         raise Refusal(NOT_AN_INT)
@@ -136,7 +137,7 @@ def strlen(view: View, args: Request) -> int:
 
 def _add(view: View, key: bytes, delta: int, overflow: str = "increment or decrement would overflow") -> int:
     before = view.get(key)
-    number = (0 if before is None else _int(before)) + delta
+    number = (0 if before is None else integer(before)) + delta
     if not INT_MIN <= number <= INT_MAX:
         raise Refusal(f"ERR {overflow}")
     view.put(key, b"%d" % number, view.term(key))
@@ -152,11 +153,11 @@ def decr(view: View, args: Request) -> int:
 
 
 def incrby(view: View, args: Request) -> int:
-    return _add(view, args[1], _int(args[2]))
+    return _add(view, args[1], integer(args[2]))
 
 
 def decrby(view: View, args: Request) -> int:
-    delta = _int(args[2])
+    delta = integer(args[2])
     if delta == INT_MIN:
         raise Refusal("ERR decrement would overflow")
     return _add(view, args[1], -delta)

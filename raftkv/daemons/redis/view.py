@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from raftkv.daemons.redis.databases import split
 from raftkv.daemons.redis.replies import Refusal
 from raftkv.machines.expiry import Found
 from raftkv.machines.txn_commands import value_of
@@ -65,7 +66,7 @@ class View:
             return value_of(self.written[key])
         value: bytes | None = self.loaded[key][0]
         if value is NOT_KEPT:
-            raise _too_much()
+            raise too_much()
         return value
 
     def has(self, key: bytes) -> bool:
@@ -119,6 +120,15 @@ class View:
         self.written[key] = [value, ttl_ms, 0] if ttl_ms > 0 else None
         self.edits.pop(key, None)
 
+    def copy(self, source: bytes, target: bytes) -> None:
+        """Let `target` hold all that `source` holds, which must exist.
+
+        It gets the remaining time, and not the `term`: that is a time by the clock of the source's shard.
+        """
+        value = self.get(source)
+        assert value is not None
+        self.put(target, value, (self.left_ms(source) or 0, 0))
+
     def delete(self, key: bytes) -> None:
         self.written[key] = None
         self.edits.pop(key, None)
@@ -127,10 +137,14 @@ class View:
         """Return the value like `get`, and count its bytes for the reply. Raise Refusal if the reply gets too large."""
         value = self.get(key)
         if value is not None:
-            self.sent_bytes += len(value)
-            if self.sent_bytes > REPLY_BYTES_MAX:
-                raise _too_much()
+            self.count_sent(len(value))
         return value
+
+    def count_sent(self, size_bytes: int) -> None:
+        """Count bytes of a value for the reply. Raise Refusal if the reply gets too large."""
+        self.sent_bytes += size_bytes
+        if self.sent_bytes > REPLY_BYTES_MAX:
+            raise too_much()
 
     def state(self, key: bytes) -> State:
         """Return the key's `State` as it was read, whatever the command has written since: WATCH compares it."""
@@ -150,7 +164,7 @@ class View:
         }
 
 
-def _too_much() -> Refusal:
+def too_much() -> Refusal:
     return Refusal(f"ERR the reply would have more than {REPLY_BYTES_MAX} bytes")
 
 
@@ -163,7 +177,9 @@ def state_of(found: Found) -> State:
 def check_key(key: bytes) -> None:
     """Raise Refusal if the key is too long."""
     if len(key) > KEY_BYTES_MAX:
-        raise Refusal(KEY_TOO_LONG)
+        database, name = split(key)
+        room = f": database {database} takes {len(key) - len(name)} of them for its prefix" if database else ""
+        raise Refusal(KEY_TOO_LONG + room)
 
 
 def check_value(value: bytes) -> None:

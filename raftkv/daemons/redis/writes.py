@@ -19,7 +19,7 @@ from raftkv.daemons.redis import strings
 from raftkv.daemons.redis.parser import Request
 from raftkv.daemons.redis.replies import OK, OK_BYTES, Refusal, can_go_elsewhere, encode, refusal_of
 from raftkv.daemons.redis.routing import RUN_BYTES_MAX, RUN_MAX, RUN_WORDS_MAX, Routing
-from raftkv.daemons.redis.table import FastPath, Kind, Spec, find, spec_of
+from raftkv.daemons.redis.table import COSTLY_MAX, FastPath, Kind, Spec, find, spec_of
 from raftkv.daemons.redis.view import Item
 from raftkv.machines.results import OK as DONE
 from raftkv.protocol.errors import RaftKVError, TooLarge, from_result
@@ -149,7 +149,7 @@ class Writes:
             spec = find(args[0])
             if spec is None or not spec.has_arity(args) or spec.kind_of(args) is not Kind.CHANGE:
                 break
-            if direct.shard_here(args[1]) < 0:
+            if direct.shard_here(args[1]) < 0 or (spec.is_costly and len(todo) >= COSTLY_MAX):
                 break
             todo.append((args[1], spec.bound(args)))
         self._start(len(todo))

@@ -9,6 +9,8 @@
     peers         the links to the other replicas, and the check of who they are
     formation     how the first replicas of a group agree on its membership
     members       changes of the membership that operators ask for
+    halts         how the group stands still for a moment, for a backup
+    backups       the copy of the replica's state that is made then
     snapshots     how a replica that is far behind gets the whole state
     catch_up      how that replica gets what was logged meanwhile and is no longer in memory
     compaction    when old log entries are dropped, and when the disk space of deleted data is freed

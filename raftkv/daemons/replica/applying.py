@@ -1,5 +1,8 @@
 """Takes committed entries through the state machine, in order, and writes their effects to the engine.
 
+While the group is halted for a backup the machine sees no entry. A command that stands in the log all the same is
+answered with `Busy`, as one that had no effect.
+
 The effects of an entry, and the note that it is applied, are one write of the engine: after a crash both are there or
 neither is. An engine that stalls refuses a write, and gets it again a little later. Nothing else is applied or read
 until it is done, because the machine's caches are ahead of the engine's rows until then.
@@ -16,8 +19,9 @@ from typing import Any
 from raftkv.daemons.last_words import ForGood
 from raftkv.machines.leveled import UnknownCommand
 from raftkv.machines.machine import Machine
-from raftkv.machines.results import OK
+from raftkv.machines.results import BUSY, OK, Result
 from raftkv.raft.entry import Entry, EntryKind
+from raftkv.raft.halt import Halt
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 from raftkv.storage.engine import Overlay, Range
@@ -29,6 +33,7 @@ log = logging.getLogger("raftkv.daemons.replica")
 APPLY_SLICE_S = 0.005
 """How long entries may be applied without a pause. Then other events of the loop get a turn."""
 STALL_RETRY_S = 0.01
+HALTED: Result = [BUSY, "the group is halted for a backup"]
 
 
 class Applier:
@@ -75,12 +80,24 @@ class Applier:
         """Since when something committed waits to be applied, in loop time; None if nothing does."""
         self.too_early: frozenset[int] = frozenset()
         """Numbers of the commands that are refused, because the group's level doesn't have them yet."""
+        self.stays_at: set[int] = set()
+        """The numbers of the halts at which nothing more is applied, because their state is to be copied."""
         self._load()
 
     @property
     def is_stalled(self) -> bool:
         """Whether the engine has refused a write for now. Until it accepts it, nothing can be read or written."""
         return self._stalled is not None
+
+    @property
+    def is_halted(self) -> bool:
+        """Whether entries have no effect on the state machine, by the last one that was applied."""
+        return self._store.halt.is_on
+
+    @property
+    def is_staying(self) -> bool:
+        """Whether the state is that of a halt in `stays_at`."""
+        return self._store.halt.is_on and self._store.halt.number in self.stays_at
 
     @property
     def idle_ms(self) -> int:
@@ -97,7 +114,7 @@ class Applier:
         self._loop.call_soon(self._later)
 
     def resume(self) -> None:
-        """Go on applying after the installation of a snapshot: entries may have been committed before or meanwhile."""
+        """Go on applying after a snapshot was installed or a copy made: entries may have been committed meanwhile."""
         if (self._queue or self._stalled is not None) and not self.is_scheduled:
             self.schedule()
 
@@ -112,7 +129,7 @@ class Applier:
         slice_end_s = self._applied_s + APPLY_SLICE_S
         if self._stalled is not None and not self._write(*self._stalled):
             return
-        while queue:
+        while queue and not (self.stays_at and self.is_staying):
             if not self._apply(queue.popleft()):
                 break
             if queue and self._loop.time() > slice_end_s:
@@ -131,7 +148,8 @@ class Applier:
         assert entry.index == self.index + 1, (entry.index, self.index)
         view = Overlay(self._store.engine)
         commands: Any = ()
-        membership = level = None
+        membership = level = halt = None
+        is_halted = self.is_halted
         if entry.kind == EntryKind.COMMANDS:
             memo = entry.memo
             commands = self._machine.decode(entry.data) if memo is None else memo
@@ -139,19 +157,23 @@ class Applier:
             membership = Membership.decode(entry.data)
         elif entry.kind == EntryKind.LEVEL:
             level = self._level_reached(Level.decode(entry.data))
+        elif entry.kind == EntryKind.HALT:
+            halt = self._halt_or_go_on(Halt.decode(entry.data))
         try:
-            results = self._machine.apply(view, entry, commands)
+            results = [HALTED] * len(commands) if is_halted else self._machine.apply(view, entry, commands)
         except UnknownCommand as command:
             text = f"{self._name}: entry {entry.index} can't be applied: {command}; start the release that wrote it"
             self._fatal(ForGood(text))
             raise
         if entry.kind == EntryKind.LEVEL:
             results = [[OK, self._store.level.number]]
+        elif entry.kind == EntryKind.HALT:
+            results = [[OK, halt is not None]]
         elif entry.kind == EntryKind.MEMBERSHIP:
             results = [[OK, entry.index]]
             self._loop.call_soon(self._membership_applied)
         entry.memo = None  # the log keeps the entry for long, and its bytes are enough
-        self._store.meta_changes(view.changes, entry.index, entry.term, entry.stamp_ms, membership, level)
+        self._store.meta_changes(view.changes, entry.index, entry.term, entry.stamp_ms, membership, level, halt)
         return self._write(entry, view, results)
 
     def _write(self, entry: Entry, view: Overlay, results: list[list[Any]]) -> bool:
@@ -185,6 +207,12 @@ class Applier:
         self._set_level()
         log.info("%s: the group is at %s", self._name, level)
         return level
+
+    def _halt_or_go_on(self, wanted: Halt) -> Halt | None:
+        """Halt the group or let it go on, from the next entry on. Return the new state, or None if nothing changes."""
+        before = self._store.halt
+        self._store.halt = before.then(wanted)
+        return None if self._store.halt == before else self._store.halt
 
     def _load(self) -> None:
         """Have the machine fill its caches from the engine."""

@@ -1,9 +1,10 @@
 """The links between this replica and the others of its group, and the check of who is at the other end.
 
-Each replica dials every other one and sends its own messages on that link. What the others send comes on the links
-that they have dialled. Every link begins with a hello both ways. A hello is checked against this replica's identity
-and, once the group is formed, against the store ids of its membership: nothing that a foreign or wiped replica says
-ever reaches the core.
+Each replica dials every other one and sends its own messages on that link. Only a follower answers its leader on the
+leader's link: then each message carries TCP's acknowledgement of the one before, which halves the packets.
+
+Every link begins with a hello both ways. A hello is checked against this replica's identity and, once the group is
+formed, against the store ids of its membership: nothing that a foreign or wiped replica says ever reaches the core.
 
 The log says who the members are and where they live. But only a *committed* removal sends a replica away, and one that
 was admitted later than this replica knows of is heard: this replica may be behind, and the others may need its vote. A
@@ -101,6 +102,8 @@ class Peers:
         self._waiting: dict[bytes, Waiting] = {}
         """The daemons that ask to be admitted, by store id."""
         self._inbound: dict[int, tuple[Connection, Hello]] = {}
+        self._admitted: dict[int, Hello] = {}
+        """The hello of each peer's process that was admitted last, even if its connection has been lost since."""
         self.claims = Claims()
         self._up: dict[int, bytes] = {}
         """The links that are up: by the peer's number, the `boot` of the process at the other end."""
@@ -117,6 +120,7 @@ class Peers:
             on_up=partial(self._link_up, peer),
             on_down=partial(self._link_down, peer),
             on_refused=partial(self._link_refused, peer),
+            on_message=partial(self._answered, peer),
             ssl=self._options.client_ssl,
         )
 
@@ -177,6 +181,7 @@ class Peers:
         assert self.replica is not None
         membership, committed = self.replica.raft.membership, self.replica.raft.committed_membership
         self._hellos = {number: hello for number, hello in self._hellos.items() if self._has(number, hello)}
+        self._admitted = {number: hello for number, hello in self._admitted.items() if self._has(number, hello)}
         wanted = {*membership.members, *committed.members, *self._hellos}
         wanted.discard(self.number)
         for number in sorted(self._links.keys() - wanted):
@@ -309,8 +314,15 @@ class Peers:
 
     def send(self, peer: int, frame: bytes) -> None:
         """Send a frame to `peer`, or drop it if there is no link: Raft copes with loss."""
-        if peer in self._up:
-            self._links[peer].send(frame)
+        boot = self._up.get(peer)
+        if boot is None:
+            return
+        if boot and self.replica is not None and self.replica.raft.leader == peer:  # release 0.1.0 has no `boot`
+            inbound = self._inbound.get(peer)
+            if inbound is not None and inbound[1].boot == boot and not inbound[0].congested:
+                inbound[0].send_now(frame)
+                return
+        self._links[peer].send(frame)
 
     # ---- levels
 
@@ -426,6 +438,7 @@ class Peers:
                     log.error("%s: %s", self._options.name, doubled)
             previous[0].close()
         self._inbound[number] = connection, hello
+        self._admitted[number] = hello
         connection.send(encode_hello_reply(self.hello_to_peer(number)))
         admitted(number)
         self._heard(number, hello)
@@ -448,9 +461,19 @@ class Peers:
         if self.replica is not None:
             self.replica.step(message)
 
+    def _answered(self, peer: int, frame: list[Any]) -> None:
+        """Take a frame that has come back on this replica's own link, if the process there is the admitted one.
+
+        To be dialled isn't enough: only `admit` finds out whether a process runs on a copy of a directory.
+        """
+        admitted = self._admitted.get(peer)
+        if admitted is not None and admitted.boot == self._up.get(peer):
+            self.on_frame(peer, frame)
+
     def regressed(self, peer: int, reason: str) -> None:
         """Refuse `peer` from now on, and tell it why: it has lost entries that it had acknowledged."""
         self._regressed[peer] = f"{self._options.place(self.place_of(peer))} must be replaced: {reason}"
+        self._admitted.pop(peer, None)
         connection, _ = self._inbound.pop(peer, (None, None))
         if connection is not None:
             connection.refuse(ReplicaMustBeReplaced(self._regressed[peer]))

@@ -25,6 +25,7 @@ from raftkv.daemons.last_words import last_words
 from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.catch_up import CatchUp
 from raftkv.daemons.replica.compaction import Compaction
+from raftkv.daemons.replica.halts import Halts
 from raftkv.daemons.replica.reads import ReadQueue
 from raftkv.daemons.replica.snapshots import SnapshotTransfers
 from raftkv.daemons.replica.waiting import Deliver
@@ -114,6 +115,7 @@ class Replica:
         self.catch_up = CatchUp(self, tasks)
         self.writes = WriteQueue(raft, self.now_ms, self.not_leader)
         self.reads = ReadQueue(raft, self.now_ms, self.not_leader)
+        self.halts = Halts(self)
         self.applier = Applier(
             name,
             store,
@@ -241,6 +243,8 @@ class Replica:
 
     def propose_tick(self) -> None:
         """Log an entry without commands, which only advances replicated time. Do nothing if this replica can't."""
+        if self.writes.is_held:
+            return
         try:
             self.raft.propose(b"", self.now_ms(), kind=EntryKind.TICK, reserved=True)
         except refusal.RaftRefusal:
@@ -259,8 +263,8 @@ class Replica:
         except (refusal.ChangeTooEarly, refusal.Transferring) as error:
             self._wake()
             raise Busy(str(error)) from None
-        except refusal.RaftRefusal as error:
-            raise BadRequest(f"{self.name}: {error}") from None
+        except refusal.RaftRefusal as refused:
+            raise BadRequest(f"{self.name}: {refused}") from None
         self.writes.wait(entry, deliver, token)
         self._wake()
 
@@ -340,7 +344,10 @@ class Replica:
         self._in_turn = True
         try:
             if self.writes.commands:
-                self.writes.propose()
+                if not self.writes.gathers():
+                    self.writes.propose()
+                elif not self._turn_scheduled:
+                    self._wake()
             if self.reads.own and (later or not self._leases):
                 self.reads.begin_round()
             if self.reads.forwarded:
@@ -431,7 +438,7 @@ class Replica:
         if applier.is_scheduled or applier.is_stalled:
             return
         if self.raft.role == "leader":
-            if not (writes.commands and writes.may_propose()):
+            if writes.are_few or not writes.may_propose():
                 applier.apply_some()
                 return
             writes.propose()
@@ -447,6 +454,8 @@ class Replica:
     def _applied(self) -> None:
         self.raft.applied(self.applier.index)
         self.compaction.consider()
+        if self.halts.are_watched:
+            self.halts.applied()
         self.on_applied()
         if self.writes.commands:
             self.wake()
@@ -478,6 +487,7 @@ class Replica:
         leader = None if action.leader is None else self._address_of(action.leader)
         log.info("%s: %s in term %d, leader %s", self.name, action.role, action.term, leader or "unknown")
         if action.role == "leader":
+            self.halts.leads()
             self._refuse_waiters(self.not_leader(), below_term=action.term)
         else:
             self._refuse_waiters(self.not_leader(), below_term=None)

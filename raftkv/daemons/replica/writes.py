@@ -1,8 +1,8 @@
 """The queue of writes: commands that wait for a place in the log, and callers who wait until theirs is applied.
 
-All commands that are waiting when an entry is proposed go into it together. While several are on their way already,
-further ones wait a few milliseconds to share the next entry: each entry costs every replica a write, a sync and two
-messages, whatever is in it.
+All commands that are waiting when an entry is proposed go into it together. Each entry costs every replica a write, a
+sync and two messages, whatever is in it. So while one is under way, further commands wait a few milliseconds to share
+the next, and a few commands also wait for those that are just arriving.
 
 It must never answer a caller before the entry with the command is applied.
 """
@@ -27,11 +27,13 @@ PENDING_COMMANDS_MAX = 65_536
 PENDING_BYTES_MAX = 64 * 1024 * 1024
 ENTRIES_IN_FLIGHT_MAX = 4
 """While this many entries of this leader are proposed and not yet applied, further commands wait."""
-COMMANDS_TO_SHARE = 8
-"""While this many commands are logged here and not yet committed, further ones wait to share the next entry."""
+FEW_COMMANDS = 8
 SHARE_MS = 5
-"""How long after an entry was proposed further commands wait to share the next one. If entries take longer to be
-committed, several are therefore under way at once."""
+SHARE_WITH_FEW_MS = 2
+"""How long after an entry was proposed further commands wait to share the next one; it is less while only a few are
+under way. If entries take longer to be committed, several are therefore under way at once."""
+GATHERED_MAX = 32
+"""Fewer commands wait for others while these keep arriving: the clients that were just answered, usually."""
 
 
 def array_header(count: int) -> bytes:
@@ -39,6 +41,10 @@ def array_header(count: int) -> bytes:
     if count < 16:
         return bytes((0x90 | count,))
     return b"\xdc" + count.to_bytes(2, "big")
+
+
+def _share_ms(uncommitted: int) -> int:
+    return SHARE_WITH_FEW_MS if uncommitted < FEW_COMMANDS else SHARE_MS
 
 
 class WriteQueue:
@@ -59,6 +65,11 @@ class WriteQueue:
         """For each entry of this leader that isn't applied yet, by its index: its term, and who waits for its
         results."""
         self._proposed_ms = 0
+        self._held_ms = 0
+        self._last_count = 0  # how many commands the latest entry has
+        self._seen = 0  # how many commands were queued when `gathers` was asked
+        self.is_held = False
+        """Whether commands wait although the log could take them, because the group is halted (`halts.py`)."""
         self.failed = 0
         """The number of commands that were not logged, or whose outcome is unknown here."""
 
@@ -78,18 +89,43 @@ class WriteQueue:
         """Give a caller the error that says why the command isn't logged."""
         self._fail([(deliver, token)], error)
 
+    def hold(self) -> None:
+        """Keep commands out of the log until `is_held` is reset. The time before doesn't count for `stuck_ms`."""
+        self.is_held = True
+        self._held_ms = self._now_ms()
+
     def may_propose(self) -> bool:
         """Whether the queued commands may go to the log now. If not, they wait to share an entry."""
+        if self.is_held:
+            return False
         under_way = self._logged
         if not under_way:
             return True
-        committed = self._raft.commit_index
+        uncommitted = self._uncommitted()
         return len(under_way) < ENTRIES_IN_FLIGHT_MAX and (
-            sum(len(waiters) for index, (_, waiters) in under_way.items() if index > committed) < COMMANDS_TO_SHARE
+            uncommitted == 0
             or len(self._encoded) >= BATCH_COMMANDS_MAX
             or self._pending_bytes >= BATCH_BYTES_MAX
-            or self._now_ms() - self._proposed_ms >= SHARE_MS
+            or self._now_ms() - self._proposed_ms >= _share_ms(uncommitted)
         )
+
+    def _uncommitted(self) -> int:
+        """How many commands of this leader are in the log and not known to be committed."""
+        committed = self._raft.commit_index
+        return sum(len(waiters) for index, (_, waiters) in self._logged.items() if index > committed)
+
+    @property
+    def are_few(self) -> bool:
+        """Whether the queued commands are so few that they should wait for those who are about to be answered."""
+        return len(self._encoded) < GATHERED_MAX
+
+    def gathers(self) -> bool:
+        """Whether the queued commands wait for others, which keep arriving. Ask this once a turn.
+
+        A command waits for nobody if the one before it had an entry for itself.
+        """
+        before, self._seen = self._seen, len(self._encoded)
+        return self._last_count > 1 and before < self._seen < GATHERED_MAX
 
     def propose(self) -> None:
         """Propose the queued commands, in as many entries as they need and as may be under way."""
@@ -97,6 +133,7 @@ class WriteQueue:
             count = len(self._encoded)
             if count > BATCH_COMMANDS_MAX or self._pending_bytes > BATCH_BYTES_MAX:
                 count = self._fitting()
+            self._last_count, self._seen = count, 0
             encoded, self._encoded = self._encoded[:count], self._encoded[count:]
             commands, self.commands = self.commands[:count], self.commands[count:]
             waiters, self._callers = self._callers[:count], self._callers[count:]
@@ -127,14 +164,15 @@ class WriteQueue:
 
     def deadline_ms(self, latest_ms: int) -> int:
         """When to call `propose` again: at `latest_ms`, or earlier if queued commands may then go to the log."""
-        if self._encoded and len(self._logged) < ENTRIES_IN_FLIGHT_MAX:
-            return min(latest_ms, self._proposed_ms + SHARE_MS)
+        if self._encoded and not self.is_held and len(self._logged) < ENTRIES_IN_FLIGHT_MAX:
+            return min(latest_ms, self._proposed_ms + _share_ms(self._uncommitted()))
         return latest_ms
 
     @property
     def stuck_ms(self) -> int:
         """For how long the log has taken no command although some wait, because its disks are stalled, for instance."""
-        return self._now_ms() - self._proposed_ms if self._encoded and not self.may_propose() else 0
+        since_ms = max(self._proposed_ms, self._held_ms)
+        return self._now_ms() - since_ms if self._encoded and not self.may_propose() else 0
 
     def take_back(self, is_meant: Callable[[list[Any]], bool]) -> None:
         """Refuse queued commands, because the log takes none at present: those for which `is_meant(command)` is true.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -27,11 +27,12 @@ from raftkv.daemons.shardkv.moves import Moves
 from raftkv.daemons.shardkv.purges import Purges
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines import moves as op
-from raftkv.machines.commands import STOP_SERVING
+from raftkv.machines.commands import CLEAR, GROUP_COMMANDS, RESTORE_CLOSE, RESTORE_FILL, STOP_SERVING
 from raftkv.machines.expiry import Found
 from raftkv.machines.header import KEY, SHARD
 from raftkv.machines.kv import MAP_TIME, KvMachine
 from raftkv.machines.machine import Command, decode_command
+from raftkv.machines.restores import refuse_backup_fields
 from raftkv.machines.results import ABORTED, CONFLICT, LOCKED, OK, raise_if_refused
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
@@ -45,11 +46,13 @@ from raftkv.machines.txn_commands import (
     refuse_txn_shape,
 )
 from raftkv.protocol import messages
-from raftkv.protocol.errors import BadRequest, Locked, RaftKVError, Unavailable, WrongGroup
+from raftkv.protocol.errors import BadRequest, Busy, Locked, RaftKVError, Unavailable, WrongGroup
 from raftkv.protocol.limits import SCAN_BYTES_MAX
 from raftkv.protocol.messages import (
     FOLLOWER_OK,
+    KEYS_ONLY,
     CheckBody,
+    ExistsBody,
     GetBody,
     GetsBody,
     OutcomeBody,
@@ -57,11 +60,13 @@ from raftkv.protocol.messages import (
     ReadBody,
     ScanBody,
     ShardsBody,
+    decode_control_body,
     decode_drain_body,
     decode_read_body,
     decode_write_body,
 )
 from raftkv.protocol.move_messages import ShardBody, ShardOp, decode_shard_body
+from raftkv.protocol.restores import CLOSED
 from raftkv.protocol.txn_messages import State, decode_txn_body
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.store import Store
@@ -120,6 +125,7 @@ class ShardKvRole:
             messages.Verb.SHARD: self._shard,
             messages.Verb.DRAIN: self._drain,
             messages.Verb.TXN: self._txn,
+            messages.Verb.RESTORE: self._restore,
         }
 
     def attach(self, replica: Replica) -> None:
@@ -187,23 +193,28 @@ class ShardKvRole:
         value, version, left_ms, expires_ms = found
         return value, version, max(1, left_ms - self._ready().applier.idle_ms), expires_ms
 
-    def _look_up_all(self, keys: Sequence[bytes]) -> list[Found]:
-        """Look the keys up in order, up to one that is locked or not served here, or until the reply is full.
+    def _look_up_all(self, keys: Sequence[bytes]) -> Iterator[Found]:
+        """Look the keys up in order, up to one that is locked or not served here.
 
         Raise WrongGroup if the first key isn't served here.
         """
         shards = self.machine.shard_count or 1
+        for number, key in enumerate(keys):
+            try:
+                found = self.look_up(shard_of(key, shards), key)
+            except Locked:
+                return
+            except WrongGroup:
+                if number:
+                    return
+                raise
+            yield found
+
+    def _values_of(self, keys: Sequence[bytes]) -> list[Found]:
+        """Return what the keys hold, until the reply is full."""
         found: list[Found] = []
         bytes_left = SCAN_BYTES_MAX
-        for key in keys:
-            try:
-                one = self.look_up(shard_of(key, shards), key)
-            except Locked:
-                break
-            except WrongGroup:
-                if found:
-                    break
-                raise
+        for one in self._look_up_all(keys):
             found.append(one)
             bytes_left -= len(one[0] or b"")
             if bytes_left < 0:
@@ -264,7 +275,7 @@ class ShardKvRole:
         self.machine.validate(command)
         shard = command[SHARD]
         if not self.machine.serves(shard):
-            raise self.machine.wrong_group(shard)
+            raise self._explained(self.machine.wrong_group(shard))
         writing = (client, request_id, raw, command, 0.0)
         if self._waits and self._waits.has_queue((shard, command[KEY])):
             self._wait_to_write(writing, None)  # behind those that came before
@@ -272,7 +283,7 @@ class ShardKvRole:
             replica.submit(raw, command, self._written, writing)
 
     def _written(self, writing: Writing, result: Any) -> None:
-        if type(result) is list and result[0] == LOCKED:
+        if type(result) is list and result[0] == LOCKED and writing[3][0] != CLEAR:  # which has no key to wait for
             self._wait_to_write(writing, result[1])
         else:
             writing[0].deliver(writing[1], result)
@@ -376,7 +387,7 @@ class ShardKvRole:
         shards = _shards_of(command)
         elsewhere = [shard for shard in shards if not self.machine.serves(shard)]
         if elsewhere and (command[0] != TXN_DECIDE or len(elsewhere) == len(shards)):
-            raise self.machine.wrong_group(elsewhere[0])
+            raise self._explained(self.machine.wrong_group(elsewhere[0]))
 
     def _lock_answered(self, writing: Writing, result: Any) -> None:
         """Answer a TXN_LOCK, or let it wait if another transaction holds one of its keys.
@@ -443,6 +454,20 @@ class ShardKvRole:
         command = [STOP_SERVING, *decode_drain_body(body)]
         replica.submit(msgpack.packb(command), command, client.deliver, request_id)
 
+    def _restore(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+        """Log a command that closes the shards for a restore, or fills them."""
+        raw = decode_control_body(body)
+        command = decode_command(raw)
+        number = command[0] if command and type(command[0]) is int else 0
+        if number not in (RESTORE_CLOSE, RESTORE_FILL) or len(command) != GROUP_COMMANDS[number].items:
+            raise BadRequest("the command is not one of a restore")
+        raise_if_refused(refuse_backup_fields(number, command[1:]))
+        self._ready().submit(raw, command, client.deliver, request_id)
+
+    def _explained(self, refusal: WrongGroup) -> RaftKVError:
+        """Return what a client is told of a shard that isn't served here. During a restore nobody else serves it."""
+        return Busy(CLOSED) if self.machine.restore_num else refusal
+
     def _page(self, token: tuple[ClientConnection, int, ShardBody], error: RaftKVError | None) -> None:
         client, request_id, _ = token
         if error is not None:
@@ -490,13 +515,17 @@ class ShardKvRole:
             if type(request) is GetBody:
                 answer: Any = self.look_up(request.shard, request.key)
             elif type(request) is GetsBody:
-                answer = self._look_up_all(request.keys)
+                answer = self._values_of(request.keys)
+            elif type(request) is ExistsBody:
+                answer = [value is not None for value, *_ in self._look_up_all(request.keys)]
             else:
                 answer = _LOOKUPS[type(request)](self.machine, self._store.engine, request)
         except Locked as refusal:
             self._wait_to_read(reading, refusal)
-        except RaftKVError as refusal:
-            client.refuse(request_id, refusal)
+        except WrongGroup as elsewhere:
+            client.refuse(request_id, self._explained(elsewhere))
+        except RaftKVError as problem:
+            client.refuse(request_id, problem)
         else:
             client.reply(request_id, answer)
 
@@ -527,7 +556,7 @@ def _shards_of(command: Command) -> list[int]:
 
 
 def _scan(machine: KvMachine, engine: StorageEngine, request: ScanBody) -> Any:
-    return machine.scan(
+    page, more = machine.scan(
         engine,
         request.shard,
         request.prefix,
@@ -535,6 +564,11 @@ def _scan(machine: KvMachine, engine: StorageEngine, request: ScanBody) -> Any:
         request.max_pairs,
         request.max_bytes,
     )
+    return _as_asked(page, request.flags), more
+
+
+def _as_asked(page: list[list[Any]], flags: int) -> list[list[Any]]:
+    return [[key, b"", *rest] for key, _, *rest in page] if flags & KEYS_ONLY else page
 
 
 def _pages(machine: KvMachine, engine: StorageEngine, request: PagesBody) -> Any:
@@ -553,8 +587,8 @@ def _pages(machine: KvMachine, engine: StorageEngine, request: PagesBody) -> Any
             )
         except (Locked, WrongGroup):
             continue
-        pages.append([shard, page, more])
-        bytes_left -= sum(len(key) + len(value) for key, value, _ in page)
+        pages.append([shard, _as_asked(page, request.flags), more])
+        bytes_left -= sum(len(key) + len(value) for key, value, *_ in page)
         if bytes_left <= 0 or type(more) is bytes:  # the scan has passed over many expired keys, which takes time too
             break
     return pages

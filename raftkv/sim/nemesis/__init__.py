@@ -12,6 +12,7 @@ the file of its kind:
     members      disks that die for good, and operators who replace, add and remove replicas
     moves        changes of the shard map, and faults in the midst of a shard's move
     failpoints   deaths and stalls at certain steps of a transaction
+    halts        deaths and stalls while a backup has halted the groups
     releases     daemons that change to another release
     clocks       at another rate, or jumping
 
@@ -28,6 +29,7 @@ from raftkv.sim.nemesis import (
     corruption,
     disks,
     failpoints,
+    halts,
     members,
     moves,
     partitions,
@@ -51,6 +53,7 @@ __all__ = [
     "disks",
     "failpoints",
     "fault",
+    "halts",
     "machine",
     "members",
     "moves",

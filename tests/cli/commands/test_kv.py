@@ -80,10 +80,11 @@ def test_keys_live_as_long_as_they_are_told(level: int) -> None:
         ("expire a 1.5m", "90"),
         ("persist a", "-"),
         ("expire a 7d", "604800"),
-        ("put a 4 --keep-ttl --if-version 1", "604800"),
+        ("put a 4 --keep-ttl --if-version {version}", "604800"),
         ("set a 5", "-"),
     ):
-        assert run(shell, line)[0] == 0, line
+        version = shell.fakes.kv_client.data[b"a"].version
+        assert run(shell, line.format(version=version))[0] == 0, line
         assert run(shell, "ttl a") == (0, f"{ttl}\n"), line
     assert run(shell, "cas a 4 5 --keep-ttl")[0] == ExitCode.REFUSED
     assert run(shell, "get a") == (0, "5\n")

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from raftkv.cli.commands.health import cluster_health
-from raftkv.cli.commands.past_owners import LOOK_BACK_MAX, look_back
 from raftkv.cli.results import ClusterHealth
+from raftkv.client.past_owners import LOOK_BACK_MAX, look_back
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import NoSuchConfig
 from tests.cli.commands.test_arrival import leader

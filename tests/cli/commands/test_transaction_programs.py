@@ -116,6 +116,9 @@ def test_several_groups_without_coordinators(store: Store) -> None:
 
 @pytest.mark.long
 def test_the_shell(store: Store, tmp_path: Path) -> None:
+    for leader in store.cluster.leaders.values():
+        assert leader is not None
+        leader.state = "leader"  # or the shell says, some time, that no leader answers
     shell = Terminal("raftkv-kv", controllers=store.controllers, state_home=tmp_path)
     plain = shell.prompt
 

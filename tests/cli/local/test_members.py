@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from raftkv.cli.commands.members import Place
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.local.members import new_process
-from raftkv.cli.local.state import add_metrics, add_redis, new_state
+from raftkv.cli.local.state import add_groups, add_metrics, add_redis, new_state
 from tests.cli.clusters import LocalCluster, Ran, run
 
 
@@ -31,6 +32,19 @@ def test_one_more_process_gets_ports_that_are_free() -> None:
         new_process(state, Place("coordinator", 9))
     with pytest.raises(UsageError, match="there is no group 3"):
         new_process(state, Place("3", 0))
+
+
+def test_one_more_group_gets_ports_that_are_free() -> None:
+    state = new_state(2, 3, 10, 20_000)
+    add_redis(state)
+    new_process(state, Place("1", 3))
+    assert add_groups(state, 4) == [3, 4]
+    assert state.groups == 4
+    assert [process.name for process in state.processes][10:16] == [f"group-{g}-{n}" for g in (3, 4) for n in range(3)]
+    assert state.addresses_of(4) == ["127.0.0.1:20030", "127.0.0.1:20031", "127.0.0.1:20032"]
+    assert len({process.redis for process in state.processes if process.gid}) == 13
+    with pytest.raises(ValueError, match="all 60 ports"):
+        add_groups(state, 40)
 
 
 @pytest.fixture(scope="module")
@@ -114,3 +128,25 @@ def test_a_group_without_a_majority_is_not_begun_anew(cluster: LocalCluster) -> 
     assert "has lost its data, and too few others of its group have theirs: bring its own" in failed.err
     sick = cluster.ctl("status")
     assert (sick.code, b"nobody can admit it without a majority" in sick.out) == (5, True)
+
+
+@pytest.mark.long
+def test_more_groups_join_a_running_cluster(tmp_path: Path) -> None:
+    cluster = LocalCluster(tmp_path, ("--groups", "1", "--replicas", "1", "--coordinators", "0"))
+    try:
+        cluster.up()
+        assert cluster.kv("put", "k", "v").code == 0
+        assert local(cluster, "up", "--groups", "3", "--base-port", "1024").code == 2
+        assert local(cluster, "up").code == 0, "what was refused is forgotten"
+        grown = local(cluster, "up", "--groups", "3")
+        assert grown.code == 0, grown.err
+        assert "adding 2 groups, which get" in grown.err
+        assert b"Groups:map[1:[" in cluster.ctl("query", "-o", "plain").out
+        assert b" 3:[" in cluster.ctl("query", "-o", "plain").out
+        assert cluster.kv("get", "k").out == b"v\n"
+        assert local(cluster, "up", "--groups", "3").err == ""
+        assert cluster.ctl("leave", "3").code == 0
+        assert local(cluster, "up").code == 0
+        assert b" 3:[" not in cluster.ctl("query", "-o", "plain").out, "a group that has left stays away"
+    finally:
+        cluster.down("--wipe")

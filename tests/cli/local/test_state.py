@@ -248,8 +248,8 @@ def test_without_a_base_port_a_free_block_is_taken(tmp_path: Path) -> None:
 
 def test_an_existing_cluster_keeps_its_shape(tmp_path: Path) -> None:
     save(tmp_path, new_state(2, 3, 10, 20_000))
-    with pytest.raises(UsageError, match="has --groups 2, not 3; leave the option out"):
-        up(tmp_path, groups=3)
+    with pytest.raises(UsageError, match="has --groups 2, not 1; leave the option out"):
+        up(tmp_path, groups=1)
     with pytest.raises(UsageError, match="has --base-port 20000, not 30000"):
         up(tmp_path, base_port=30_000)
 

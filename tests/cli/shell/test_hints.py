@@ -9,7 +9,7 @@ from prompt_toolkit.history import InMemoryHistory
 
 from raftkv.cli.command_table import CommandTable
 from raftkv.cli.programs import command_table
-from raftkv.cli.shell.hints import SuggestEarlierLines, hint
+from raftkv.cli.shell.hints import HINT_CHARS_MAX, SuggestEarlierLines, hint
 
 KV, CTL = command_table("raftkv-kv"), command_table("raftkv-ctl")
 
@@ -39,7 +39,7 @@ KV, CTL = command_table("raftkv-kv"), command_table("raftkv-ctl")
         ("lock ", "KEY …"),
         ("lock a", " [KEY …]"),
         ("lock a b ", "[KEY …]"),
-        ("scan", " [PREFIX] [--limit N] [--keys] [--from KEY] [--to KEY]"),
+        ("scan", " [PREFIX] [options]"),
         ("begin", ""),
         ("# put", ""),
         ("frobnicate ", ""),
@@ -50,10 +50,13 @@ def test_hints(line: str, shown: str) -> None:
 
 
 @pytest.mark.parametrize("table", [KV, CTL])
-def test_the_hint_is_the_usage_line(table: CommandTable) -> None:
+def test_the_hint_is_the_usage_line_if_there_is_room(table: CommandTable) -> None:
     for command in table.commands:
-        assert command.name + hint(table, command.name.lower()) == command.usage
-        assert f"{command.name} {hint(table, command.name + ' ')}".rstrip() == command.usage
+        shown = hint(table, command.name.lower())
+        short = " ".join([command.name, *(argument.usage for argument in command.arguments), "[options]"])
+        assert command.name + shown in (command.usage, short)
+        assert len(shown) <= HINT_CHARS_MAX + 1
+        assert f"{command.name} {hint(table, command.name + ' ')}".rstrip() == command.name + shown
 
 
 def test_earlier_lines_are_suggested_while_a_word_is_typed() -> None:

@@ -101,6 +101,16 @@ def test_pasted_lines_run_one_by_one_up_to_the_first_error(tmp_path: Path) -> No
     play(tmp_path, dialogue)
 
 
+def test_a_semicolon_is_part_of_the_word_and_a_hint_says_so(tmp_path: Path) -> None:
+    async def dialogue(rig: Rig) -> None:
+        assert await rig.ask("put k 1;") == ["OK", "the ; belongs to 1;: a command needs none at its end"]
+        assert await rig.ask('put k "1;"') == ["OK"]
+        assert (await rig.ask("scan > f"))[0] == "> is a word like any other here: `| cat > FILE` writes to a file"
+        assert await rig.ask("get k") == ["1;"]
+
+    play(tmp_path, dialogue)
+
+
 def test_ctrl_c_clears_the_line_and_ctrl_d_leaves(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         rig.type("put typed 1" + CTRL_C)

@@ -24,7 +24,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def says(state: str, term: int = 1) -> dict[str, Any]:
-    return {"state": state, "term": term, "members": {"0": "g:1"}}
+    return {"state": state, "term": term, "members": {"0": "g:1"}, "gid": 0, "address": "g:1"}
 
 
 class World:
@@ -164,3 +164,17 @@ def test_changes_in_words() -> None:
 def test_the_leader_of_the_highest_term() -> None:
     assert leader_among({"a": says("leader", 2), "b": says("leader", 3), "c": says("follower", 4)}) == ("b", 3)
     assert leader_among({"a": says("follower"), "b": None}) == (None, 0)
+
+
+def test_a_leader_is_found_among_controllers_that_the_user_has_not_named() -> None:
+    async def story(world: World) -> None:
+        members = {"members": {"0": "c:1", "1": "c:2"}}
+        world.client.statuses = {
+            **world.client.statuses,
+            "c:1": says("follower") | members,
+            "c:2": says("leader", 2) | members,
+        }
+        await world.looks()
+        assert world.said == ["the controllers: c:2 leads now"]
+
+    watch(story)

@@ -161,7 +161,9 @@ def test_a_bug_leaves_one_line_and_a_terminal_that_works(cluster: LocalCluster) 
     top = Top(cluster, "-c", code, program=sys.executable)
     assert top.wait_for_end() == 1
     assert not top.cursor_hidden
-    assert "raftkv: this is a bug: ZeroDivisionError: division by zero; RAFTKV_TRACEBACK=1 shows where" in top.written
+    assert "raftkv: this is a bug: ZeroDivisionError: division by zero; RAFTKV_TRACEBACK=1 shows where" in " ".join(
+        top.written.split()
+    )
     assert "Traceback" not in top.written
 
 

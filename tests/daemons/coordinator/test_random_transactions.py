@@ -22,8 +22,8 @@ from raftkv.sim.check.history import Kind, Operation, Status, Step
 from raftkv.sim.check.transactions import check_transactions
 from raftkv.sim.cluster import shards_of
 from raftkv.sim.process import DaemonProcess
-from tests.acceptance.kv_rig import seeds
 from tests.daemons.coordinator.rig import AGAIN, TxnClient, TxnRig
+from tests.seeds import seeds
 
 CLIENTS = 6
 KEYS = 6

@@ -9,6 +9,7 @@ from typing import Any
 from raftkv.daemons.redis.connection import RedisConnection
 from raftkv.daemons.redis.direct import Direct
 from raftkv.daemons.redis.lanes import Lanes
+from raftkv.daemons.redis.pauses import Pause
 from raftkv.daemons.redis.replies import Refusal
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import RaftKVError
@@ -139,6 +140,7 @@ class FakeListener:
     nodes = None
     is_cluster = False
     connections_max = 5
+    databases_obstacle = None
 
     def __init__(self, rig: Rig) -> None:
         self.role = FakeRole(rig)
@@ -147,6 +149,7 @@ class FakeListener:
         self.forward = FakeForward(self.direct)
         self.commands_processed = 0
         self.holdings = Holdings()
+        self.pause = Pause()
         self.connections: dict[Any, None] = {}
         self._ids = 0
 

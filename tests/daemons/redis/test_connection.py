@@ -551,10 +551,22 @@ def test_exec_after_a_refused_watch_is_refused() -> None:
     on_a_leader(script)
 
 
+def test_commands_that_come_while_others_wait_are_in_the_right_database() -> None:
+    async def script(rig: RedisRig) -> None:
+        connection, transport = rig.connect()
+        for command in ("SELECT 1", "GET a", "SET a 1", "INCR a", "SELECT 0", "GET a", "SELECT 1", "GET a"):
+            connection.data_received(many(command))
+        for _ in range(5):
+            await settle(rig)
+        assert transport.drain() == b"+OK\r\n$-1\r\n+OK\r\n:2\r\n+OK\r\n$-1\r\n+OK\r\n$1\r\n2\r\n"
+
+    on_a_leader(script)
+
+
 def test_after_a_refused_select_no_data_is_touched() -> None:
     async def script(rig: RedisRig) -> None:
         connection, transport = rig.connect()
-        for index in ("1", "x", "-1"):
+        for index in ("16", "x", "-1"):
             connection.data_received(many(f"SELECT {index}", "PING"))
             assert transport.sent.startswith(b"-ERR") and transport.drain().endswith(b"+PONG\r\n")
             for command in (
@@ -567,6 +579,8 @@ def test_after_a_refused_select_no_data_is_touched() -> None:
                 "KEYS *",
                 "DBSIZE",
                 "WATCH a",
+                "FLUSHDB",
+                "EVAL return 0",
             ):
                 connection.data_received(many(command))
                 await settle(rig)
@@ -577,10 +591,10 @@ def test_after_a_refused_select_no_data_is_touched() -> None:
         connection.data_received(many("SELECT 0", "GET a", "SET a 1"))
         await settle(rig)
         assert transport.drain() == b"+OK\r\n$-1\r\n+OK\r\n"
-        connection.data_received(many("MULTI", "SELECT 1", "SET a 2", "EXEC", "GET a"))
+        connection.data_received(many("MULTI", "SELECT 16", "SET a 2", "EXEC", "GET a"))
         await settle(rig)
         assert b"-EXECABORT" in transport.sent and transport.drain().endswith(b"$1\r\n1\r\n")
-        connection.data_received(many("SELECT 1", "RESET", "GET a"))
+        connection.data_received(many("SELECT 16", "RESET", "GET a"))
         await settle(rig)
         assert transport.drain().endswith(b"+RESET\r\n$1\r\n1\r\n")
 

@@ -19,9 +19,10 @@ from raftkv.client.patience import Patience, Waiting
 from raftkv.daemons.redis import scanning, strings
 from raftkv.daemons.redis import view as views
 from raftkv.daemons.redis.forward import Forward
+from raftkv.daemons.redis.globs import Glob
 from raftkv.daemons.redis.lanes import BATCH_MAX, Lanes
 from raftkv.daemons.redis.replies import NO_ARRAY, OK, Refusal, Status, encode, refusal_of
-from raftkv.daemons.redis.scanning import Glob, Scanner
+from raftkv.daemons.redis.scanning import Scanner
 from raftkv.daemons.redis.table import SPECS, Kind, find, unknown
 from raftkv.daemons.redis.view import View
 from raftkv.daemons.tasks import Tasks
@@ -88,7 +89,7 @@ def test_where_keys_are() -> None:
 
 def test_every_command_on_keys_says_what_it_does() -> None:
     for spec in SPECS:
-        on_keys = spec.kind in (Kind.READ, Kind.WRITE, Kind.CHANGE, Kind.TRANSACTION)
+        on_keys = spec.kind in (Kind.READ, Kind.WRITE, Kind.CHANGE, Kind.TRANSACTION, Kind.ACROSS, Kind.LONG)
         assert (spec.run is not None) is on_keys, spec.name
         assert spec.step or not spec.first
         encode(spec.described(), True)
@@ -312,12 +313,14 @@ class Shards:
     async def shard_count(self) -> int:
         return 3
 
-    async def scan_shard(self, shard: int, prefix: bytes, *, after: bytes | None, limit: int) -> Any:
+    async def scan_shard(
+        self, shard: int, prefix: bytes, *, after: bytes | None, limit: int, keys_only: bool = True
+    ) -> Any:
         keys = [key for key in self.keys[shard] if key.startswith(prefix) and (after is None or key > after)]
         shown = [(key, None) for key in keys[:limit] if not key.endswith(b"expired")]
         return shown, keys[limit - 1] if len(keys) > limit else None
 
-    async def scan_shards(self, shards: list[int], prefix: bytes, *, limit: int) -> Any:
+    async def scan_shards(self, shards: list[int], prefix: bytes, *, limit: int, keys_only: bool) -> Any:
         """Not of the first: as if that were too much."""
         return {shard: await self.scan_shard(shard, prefix, after=None, limit=limit) for shard in shards[1:]}
 

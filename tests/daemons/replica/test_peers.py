@@ -73,10 +73,12 @@ class Connection:
     """A connection that notes with what it was refused."""
 
     peername = "h:9"
-    closing = False
+    closing = congested = False
 
     def __init__(self) -> None:
         self.admitted_as: list[int] = []
+        self.sent_back: list[bytes] = []
+        self.send_now = self.sent_back.append
         self.refusals: list[RaftKVError] = []
 
     def send(self, frame: bytes) -> None: ...
@@ -189,3 +191,33 @@ def test_of_two_empty_daemons_for_one_place_the_second_is_told_of_the_first(monk
     assert [str(refusal) for refusal in connection.refusals] == [
         str(WrongPeer("the daemon at first:2 is controller/2, too: stop one of them"))
     ]
+
+
+@pytest.mark.parametrize(
+    ("leader", "boot", "sent_back"),
+    [(2, STORES[2][1][:8], [b"frame"]), (1, STORES[2][1][:8], []), (2, b"an older", []), (2, b"", [])],
+)
+def test_only_its_leader_is_answered_on_the_leaders_link(leader: int, boot: bytes, sent_back: list[bytes]) -> None:
+    group = Group(FOUNDED)
+    connection = group.hears(2, STORES[2][1], 2)
+    group.raft.leader, group.peers._up[2] = leader, boot
+    group.peers.send(2, b"frame")
+    assert connection.sent_back == sent_back
+    assert group.peers._links[2].dropped == 1 - len(sent_back)
+
+
+def test_only_an_admitted_process_is_heard_on_a_link(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Group(FOUNDED)
+    peers, boot = group.peers, STORES[2][1][:8]
+    heard: list[str] = []
+    monkeypatch.setattr(peers, "on_frame", lambda peer, frame: heard.extend(frame))
+    peers._up[2] = boot
+    peers._answered(2, ["before it has dialled"])
+    peers.inbound_lost(2, cast(Any, group.hears(2, STORES[2][1], 2)))
+    peers._answered(2, ["admitted, though its own link is lost"])
+    peers._up[2] = b"its copy"
+    peers._answered(2, ["of another process"])
+    peers._up[2] = boot
+    peers.regressed(2, "it has lost entries")
+    peers._answered(2, ["refused"])
+    assert heard == ["admitted, though its own link is lost"]

@@ -192,7 +192,7 @@ def test_commands_share_an_entry_but_wait_for_company_no_longer_than_they_should
         rig = await (await Rig(3).start()).lead()
         raft = rig.replica.raft
         before = raft.last_index
-        for seq in range(1, 1 + writes.COMMANDS_TO_SHARE):
+        for seq in range(1, 1 + writes.FEW_COMMANDS):
             rig.put(seq)
         await rig.until(lambda: raft.last_index == before + 1)
         proposed_ms = rig.replica.writes._proposed_ms
@@ -222,15 +222,46 @@ def test_the_next_entry_leaves_before_the_last_one_is_applied() -> None:
                 answered[message.entries[-1].index] = len(rig.answers)
 
         rig.replica._send = send
-        for seq in range(1, 1 + writes.COMMANDS_TO_SHARE):
+        for seq in range(1, 1 + writes.FEW_COMMANDS):
             rig.put(seq)
         await rig.until(lambda: raft.last_index == first)
-        rig.put(100)  # waits for company
+        for seq in range(100, 100 + writes.GATHERED_MAX):
+            rig.put(seq)  # they wait for company
         rig.replica.step(AppendReply(raft.term, 1, True, first, 0, 0, first, 0, 0))
-        await rig.until(lambda: len(rig.answers) == writes.COMMANDS_TO_SHARE)
+        await rig.until(lambda: len(rig.answers) == writes.FEW_COMMANDS)
         assert answered == {first: 0, first + 1: 0}
         await rig.commit_all()
-        await rig.until(lambda: len(rig.answers) == writes.COMMANDS_TO_SHARE + 1)
+        await rig.until(lambda: len(rig.answers) == writes.FEW_COMMANDS + writes.GATHERED_MAX)
+
+    run(scenario())
+
+
+def test_a_few_commands_wait_for_those_that_are_arriving() -> None:
+    """Clients that were answered together send their next requests one after another: these share an entry."""
+
+    async def scenario() -> None:
+        rig = await (await Rig(3).start()).lead()
+        raft = rig.replica.raft
+        for first in (1, 10):
+            before = raft.last_index
+            for seq in range(first, first + 4):
+                rig.put(seq)
+                if first > 1:  # the entry before this one had several commands
+                    await asyncio.sleep(0)
+            await rig.until(lambda: raft.last_index > before)  # noqa: B023
+            assert len(rig.replica.writes._logged[before + 1][1]) == 4
+            await rig.commit_all()
+            await rig.until(lambda: rig.replica.writes.is_empty)
+        for seq in (20, 21):
+            before = raft.last_index
+            rig.put(seq)
+            if seq == 21:  # the one before it was alone, too: it waits for nobody
+                await asyncio.sleep(0)
+                await asyncio.sleep(0)
+                assert raft.last_index == before + 1
+            await rig.until(lambda: raft.last_index > before)  # noqa: B023
+            await rig.commit_all()
+            await rig.until(lambda: rig.replica.writes.is_empty)
 
     run(scenario())
 

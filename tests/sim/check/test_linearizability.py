@@ -12,6 +12,7 @@ from raftkv.sim.check.history import Kind, Operation
 from raftkv.sim.check.linearizability import check_linearizability
 from raftkv.sim.check.one_key import Mode, by_key, check_key
 from raftkv.sim.check.verdict import Deadline, Result
+from tests.seeds import some
 from tests.sim.check import generate
 from tests.sim.check.build import OPEN, append, cas, cas_refused, delete, failed, get, put, put_refused
 from tests.sim.check.generate import Shape, random_history
@@ -173,7 +174,7 @@ def test_all_modes_agree_with_the_exhaustive_checker() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", range(10_000, 90_000, 20_000))
+@pytest.mark.parametrize("first", some(range(10_000, 90_000, 20_000)))
 def test_all_modes_agree_with_the_exhaustive_checker_on_many(first: int) -> None:
     counts = agree(range(first, first + 20_000))
     assert counts[False] >= 3_000, counts

@@ -12,6 +12,7 @@ from raftkv.sim.check.graph import Edge, Graph, Label
 from raftkv.sim.check.history import Operation, Status, Step
 from raftkv.sim.check.transactions import check_transactions
 from raftkv.sim.check.verdict import Result
+from tests.seeds import some
 from tests.sim.check.build import OPEN, txn
 from tests.sim.check.generate import random_transactions
 from tests.sim.check.naive import naive_serializable
@@ -113,7 +114,7 @@ def test_it_agrees_with_the_exhaustive_checker() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", range(10_000, 90_000, 20_000))
+@pytest.mark.parametrize("first", some(range(10_000, 90_000, 20_000)))
 def test_it_agrees_with_the_exhaustive_checker_on_many(first: int) -> None:
     counts, names = agree(range(first, first + 20_000))
     assert counts[False] >= 2_000, counts

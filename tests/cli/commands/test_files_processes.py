@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import re
 import subprocess
@@ -10,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.commands.pair_lines import ENCODERS
+from raftkv.cli.files.dialects import encode_tsv
 from tests.cli.clusters import BIN, LocalCluster, clean_environment
 from tests.cli.screen import Screen
 
@@ -39,7 +40,7 @@ def pairs(rng: random.Random) -> Iterator[tuple[bytes, bytes]]:
 @pytest.mark.long
 def test_pairs_go_in_and_out_and_an_interrupted_import_goes_on(cluster: LocalCluster, tmp_path: Path) -> None:
     source = tmp_path / "pairs.tsv"
-    source.write_bytes(b"".join(ENCODERS["tsv"](*pair) + b"\n" for pair in pairs(random.Random(1))))
+    source.write_bytes(b"".join(encode_tsv(*pair) + b"\n" for pair in pairs(random.Random(1))))
 
     screen = Screen(
         "raftkv-kv", "import", "pairs.tsv", columns=200, cwd=tmp_path, RAFTKV_CONTROLLERS=cluster.controllers
@@ -48,10 +49,11 @@ def test_pairs_go_in_and_out_and_an_interrupted_import_goes_on(cluster: LocalClu
     screen.child.sendintr()
     assert screen.wait_for_end() == 130
     said = screen.text.strip()
-    found = re.fullmatch(
-        r"raftkv-kv: Import pairs.tsv: interrupted; the lines up to (\d+) are in, others may be: "
-        r"the same command with --from-line (\d+) goes on",
+    found = re.search(
+        r"^raftkv-kv: Import pairs.tsv: interrupted; the lines up to (\d+) are in, others may be: "
+        r"the same command with --from-line (\d+) goes on\Z",
         said,
+        re.MULTILINE,
     )
     assert found is not None, said
     assert 0 < int(found[1]) < PAIRS
@@ -62,8 +64,10 @@ def test_pairs_go_in_and_out_and_an_interrupted_import_goes_on(cluster: LocalClu
     assert (so_far.code, so_far.err) == (0, "")
     assert int(found[1]) <= so_far.out.count(b"\n") < PAIRS
     ran = cluster.kv("import", str(source), "--from-line", found[2], "-o", "json")
-    assert (ran.code, ran.err) == (0, "")
-    assert ran.out == b'{"ok": true, "pairs": %d, "lines": %d}\n' % (PAIRS - int(found[1]), PAIRS)
+    assert ran.code == 0, ran.err
+    done = json.loads(ran.out)
+    assert (done["pairs"], done["lines"]) == (PAIRS - int(found[1]), PAIRS)
+    assert done["new"] + done["replaced"] == done["pairs"]
     assert cluster.kv("export").out == source.read_bytes()
 
 

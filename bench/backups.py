@@ -1,0 +1,182 @@
+"""What backups cost a cluster and its clients, and whether each is one instant.
+
+    python -m bench.backups sums [--backups 50]
+    python -m bench.backups size [--gb 1] [--backups 10]
+
+Both start a cluster of three groups of three replicas on loopback.
+
+`sums`: 64 clients transfer money between accounts in different groups, as fast as they can, while backups are made.
+Each is restored into a new cluster with another number of groups and shards, whose accounts must have the right sum.
+
+`size`: fills the cluster with random values of 1,000 bytes, and backs it up while 63 connections put. Then again and
+again 1 % of the values are changed, and it is backed up into the same directory. The last backup is restored into two
+groups of three. Beside the longest put during each backup stands the longest in the seconds before it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import random
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from bench.common import LoadPlan, fill, loading, map_of, memory_of, wait_calm
+from bench.durable import KEY_BYTES, key_of
+from raftkv.client.kv import RaftKV
+from raftkv.client.tasks import gather_ordered
+from raftkv.client.transactions import Transaction
+from raftkv.machines.slots import shard_of
+from raftkv.protocol.errors import RaftKVError
+from tests.system.cluster import Cluster, running
+
+CLIENTS = 64
+ACCOUNTS = [b"account:%d" % number for number in range(1_000)]
+BALANCE = 1_000
+VALUE_BYTES = 1_000
+LOADED_KEYS = 1_000
+QUIET_S = 2.0
+
+
+def ctl(cluster: Cluster, *words: object) -> Any:
+    controllers = ",".join(cluster.controller_addresses)
+    command = [sys.executable, "-m", "raftkv", "ctl", "--controllers", controllers, "-o", "json", *map(str, words)]
+    return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+
+
+async def back_up_beside_transfers(cluster: Cluster, owners: tuple[int, ...], folder: Path, backups: int) -> list[Any]:
+    made: list[Any] = []
+    transfers = 0
+    by_group = [[key for key in ACCOUNTS if owners[shard_of(key, len(owners))] == gid] for gid in cluster.groups]
+
+    async def transfer(txn: Transaction) -> None:
+        keys = [random.choice(accounts) for accounts in random.sample(by_group, 2)]
+        amount = random.randint(1, 99)
+        for key, change in zip(keys, (-amount, amount), strict=True):
+            found = await txn.get(key)
+            assert found is not None
+            await txn.put(key, b"%d" % (int(found.value) + change))
+
+    async def client() -> None:
+        nonlocal transfers
+        while len(made) < backups:
+            with suppress(RaftKVError):
+                await kv.run_transaction(transfer)
+                transfers += 1
+
+    async def operator() -> None:
+        while len(made) < backups:
+            made.append(await asyncio.to_thread(ctl, cluster, "backup", folder))
+
+    async with RaftKV(cluster.controller_addresses) as kv:
+        await gather_ordered((kv.put(key, b"%d" % BALANCE) for key in ACCOUNTS), CLIENTS)
+        await gather_ordered([operator(), *(client() for _ in range(CLIENTS))], 1 + CLIENTS)
+    print(f"{transfers} transfers; {halts(made)}", flush=True)
+    return made
+
+
+def halts(made: list[Any]) -> str:
+    halted_ms = [each["halted_ms"] for each in made]
+    return f"halted for a median of {statistics.median(halted_ms):.0f} ms, at most {max(halted_ms):.0f}"
+
+
+def sums(folder: Path, backups: int) -> None:
+    with running(Cluster(folder / "source", groups=3, coordinators=3)) as cluster:
+        made = asyncio.run(back_up_beside_transfers(cluster, map_of(cluster).owners, folder / "backups", backups))
+    for number, backup in enumerate(made):
+        groups, shards = (1, 2, 1, 2, 4)[number % 5], 11 + number
+        with (
+            tempfile.TemporaryDirectory(dir=folder) as own,
+            running(Cluster(Path(own), groups=groups, replicas=1, controllers=1, shards=shards)) as target,
+            target.client() as kv,
+        ):
+            ctl(target, "restore", backup["manifest"])
+            balances = [int(found.value) for _, found in kv.scan()]
+        changed = sum(balance != BALANCE for balance in balances)
+        print(f"{groups} groups, {shards} shards: sum {sum(balances)}, {changed} accounts changed", flush=True)
+        if (len(balances), sum(balances)) != (len(ACCOUNTS), len(ACCOUNTS) * BALANCE):
+            sys.exit("that is not the sum of the accounts")
+
+
+async def change(cluster: Cluster, keys: int) -> None:
+    async with RaftKV(cluster.controller_addresses, timeout_s=60) as kv:
+        chosen = random.sample(range(keys), keys // 100)
+        await gather_ordered((kv.put(key_of(n, KEY_BYTES), random.randbytes(VALUE_BYTES)) for n in chosen), 256)
+
+
+def back_up_beside_puts(cluster: Cluster, folder: Path, run: int) -> Any:
+    latest = map_of(cluster)
+    plans = [
+        LoadPlan(
+            cluster.leader(gid).address, "put", CLIENTS // len(cluster.groups), latest.shards, latest.num, LOADED_KEYS,
+            run, KEY_BYTES, owned=frozenset(latest.shards_of(gid)), first_client=gid * CLIENTS,
+        )
+        for gid in cluster.groups
+    ]  # fmt: skip
+    with loading(plans) as loads:
+        time.sleep(1.5 * QUIET_S)
+        began_s = time.perf_counter()
+        made = ctl(cluster, "backup", folder, "--keep", 7)
+        ended_s = time.perf_counter()
+    before_ms, during_ms = (
+        1000 * max(one.latency_s for one in loads.records.due(*window))
+        for window in ((began_s - QUIET_S, began_s), (began_s, ended_s))
+    )
+    on_disk = sum(path.stat().st_size for path in folder.glob("files/*/*"))
+    print(
+        f"backup {run}: {made['sent_bytes'] / 1e6:.1f} of {made['bytes'] / 1e6:.1f} MB sent "
+        f"in {ended_s - began_s:.1f} s, halted {made['halted_ms']:.0f} ms, "
+        f"longest put {during_ms:.0f} ms (before {before_ms:.0f}), "
+        f"errors {loads.records.errors.total()}, {memory(cluster)}, directory {on_disk / 1e6:.0f} MB",
+        flush=True,
+    )
+    return made
+
+
+def memory(cluster: Cluster) -> str:
+    found = [memory_of(process) for process in cluster.processes]
+    return f"largest daemon {max(m.resident_mb for m in found):.0f} MB (peak {max(m.peak_mb for m in found):.0f})"
+
+
+def size(folder: Path, keys: int, backups: int) -> None:
+    with running(Cluster(folder / "source", groups=3)) as cluster:
+        fill(cluster, keys, KEY_BYTES, VALUE_BYTES)
+        wait_calm(cluster.processes, 30)
+        print(f"filled; {memory(cluster)}", flush=True)
+        made = [back_up_beside_puts(cluster, folder / "backups", 1)]
+        for run in range(2, 2 + backups):
+            asyncio.run(change(cluster, keys))
+            made.append(back_up_beside_puts(cluster, folder / "backups", run))
+    print(halts(made), flush=True)
+    with running(Cluster(folder / "target", groups=2, shards=16)) as target:
+        began_s = time.perf_counter()
+        restored = ctl(target, "restore", folder / "backups")["keys"]
+        took_s = time.perf_counter() - began_s
+        print(
+            f"{restored} restored in {took_s:.1f} s, {keys * VALUE_BYTES / took_s / 1e6:.1f} MB/s; {memory(target)}"
+        )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("what", choices=("sums", "size"))
+    parser.add_argument("--backups", type=int)
+    parser.add_argument("--gb", type=float, default=1.0, help="of values, 10^9 bytes each")
+    parser.add_argument("--data-dir", help="on the disk to be measured; a temporary folder by default")
+    arguments = parser.parse_args()
+    with tempfile.TemporaryDirectory(dir=arguments.data_dir) as folder:
+        if arguments.what == "sums":
+            sums(Path(folder), arguments.backups or 50)
+        else:
+            size(Path(folder), round(arguments.gb * 1e9 / VALUE_BYTES), arguments.backups or 10)
+
+
+if __name__ == "__main__":
+    main()

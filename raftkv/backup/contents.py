@@ -1,0 +1,52 @@
+"""What the copies of all groups hold together: each key of the cluster once, with transactions whole.
+
+A transaction that is prepared in a shard is committed if the coordinators' copy says so, and aborted otherwise: at the
+instant of the copies nobody had been told that it is committed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from raftkv.backup.manifest import Manifest
+from raftkv.machines.coordinator import CoordinatorMachine, TxnState
+from raftkv.machines.kv import KvMachine
+from raftkv.machines.kv_reads import Pair
+from raftkv.storage.engine import StorageEngine
+from raftkv.storage.store import read_level
+
+
+class Contents:
+    """The pairs of a backup. `engines` has the opened copy of each of the manifest's groups, in their order."""
+
+    def __init__(self, manifest: Manifest, engines: Sequence[StorageEngine]) -> None:
+        self.manifest = manifest
+        self._machines: dict[int, tuple[KvMachine, StorageEngine]] = {}
+        self._coordinators: dict[int, tuple[CoordinatorMachine, StorageEngine]] = {}
+        for group, engine in zip(manifest.groups, engines, strict=True):
+            machine = KvMachine(group.gid) if group.role == "shardkv" else CoordinatorMachine()
+            machine.load(engine)
+            machine.set_level(read_level(f"{group.role} {group.gid}", engine).number)
+            if isinstance(machine, KvMachine):
+                self._machines[group.gid] = machine, engine
+            else:
+                self._coordinators[group.gid] = machine, engine
+
+    def pairs(self, prefix: bytes = b"", start: tuple[int, bytes] = (0, b"")) -> Iterator[tuple[int, Pair]]:
+        """Yield the pairs whose keys begin with `prefix`, each with its shard. Raise StorageError.
+
+        They come in the order of (shard, key), from `start` on.
+        """
+        for shard, gid in enumerate(self.manifest.places):
+            if gid and shard >= start[0]:
+                machine, engine = self._machines[gid]
+                _, first_key = max((shard, prefix), start)
+                for pair in machine.pairs_at_rest(engine, shard, self._is_committed, first_key):
+                    if not pair.key.startswith(prefix):
+                        break
+                    yield shard, pair
+
+    def _is_committed(self, coordinator: int, txid: bytes) -> bool:
+        known = self._coordinators.get(coordinator)
+        record = None if known is None else known[0].record(known[1], txid)
+        return record is not None and record.state == TxnState.COMMITTED

@@ -1,0 +1,262 @@
+"""The backups of one cluster in a directory. They share the files that haven't changed between them.
+
+    backup-000007.json    the manifest of a backup, which is written last: without it there is no backup
+    files/STORE/NAME      the files of the groups' copies (`GroupFiles.path_of`)
+    writing.lock          held by the one backup that is being made
+    reading.lock          shared by all restores; nothing is removed while one of them has it
+
+Methods raise BackupError and OSError. Nothing here may remove a file that a manifest names, or that isn't ours.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import re
+import shutil
+import tempfile
+import zlib
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
+from pathlib import Path
+
+from raftkv.backup.contents import Contents
+from raftkv.backup.errors import BackupError
+from raftkv.backup.fetching import Fetcher
+from raftkv.backup.manifest import FILES, MANIFEST_BYTES_MAX, GroupFiles, Manifest, decode_manifest
+from raftkv.client.tasks import gather_ordered
+from raftkv.storage.checkpoint import Part
+from raftkv.storage.disk import FILL_BYTES, TEMPORARY_SUFFIX, OsDisk
+from raftkv.storage.errors import EngineFailed, EngineUnreadable
+from raftkv.storage.rocks import RocksEngine
+
+GROUPS_AT_ONCE = 8
+SYNC_BYTES = 4 << 20
+"""A file is synced after so many bytes. One sync of all would hold up the log of a replica on the same disk."""
+LOCK_POLL_S = 0.05
+_MANIFESTS = "[!.]*.json"
+_FILE = re.compile(rf"{FILES}/[0-9a-f]{{32}}/[0-9]+-[0-9a-f]{{8}}-[^/]+")
+
+Advance = Callable[[int], None]
+"""A function that is told of each number of bytes that are done."""
+
+
+class Directory:
+    """A directory of backups, which may not exist yet."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._disk = OsDisk()
+
+    @property
+    def free_bytes(self) -> int:
+        return self._disk.free_bytes(str(self.path))
+
+    def manifests(self) -> dict[Path, Manifest]:
+        """Return all manifests, the oldest first. Raise BackupError if one can't be read."""
+        found = {path: read_manifest(path) for path in sorted(self.path.glob(_MANIFESTS))}
+        return dict(sorted(found.items(), key=lambda item: item[1].halt))
+
+    def latest(self) -> Manifest:
+        """Return the manifest of the latest backup. Raise BackupError if it isn't certain which one that is."""
+        try:
+            manifests = list(self.manifests().values())
+        except BackupError as error:
+            raise BackupError(f"{error}; name the manifest of another backup instead of the directory") from None
+        if not manifests:
+            raise BackupError(f"{self.path} has no manifest: no backup into this directory has been completed")
+        if len({manifest.cluster_id for manifest in manifests}) > 1:
+            raise BackupError(f"{self.path} has backups of several clusters: name a manifest instead of the directory")
+        return manifests[-1]
+
+    def _readable_manifests(self) -> Iterator[Manifest]:
+        for path in self.path.glob(_MANIFESTS):
+            with suppress(BackupError):
+                yield read_manifest(path)
+
+    # ---- making a backup
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Make the directory if it is missing, and keep other backups out of it during the block."""
+        if self.path.exists() and not self.path.is_dir():
+            raise BackupError(f"{self.path} is no directory: name one, or write a file by `backup - > FILE`")
+        self._disk.make_directory(str(self.path))
+        with self._lock_file("writing.lock", os.O_RDWR) as lock, self._lock_file("reading.lock", os.O_RDWR):
+            if not _try_lock(lock, fcntl.LOCK_EX):
+                raise BackupError(f"another backup is being written into {self.path}: wait until it has ended")
+            yield
+
+    def stores(self) -> list[str]:
+        """Return the ids of the stores that have sent files, first the one that did so last."""
+        paths = sorted(self.path.glob(f"{FILES}/*/*"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
+        return list(dict.fromkeys(path.parent.name for path in paths))
+
+    async def fetch(self, fetcher: Fetcher, advance: Advance) -> None:
+        """Fetch the files that are missing or damaged. Those that failed backups have left make room first."""
+        manifest = fetcher.manifest
+        with suppress(BackupError):
+            self.prune(None, also_needed=manifest.files)
+
+        async def fetch(group: GroupFiles) -> None:
+            for part in group.parts:
+                name = group.path_of(part)
+                if await self._problem(name, part, lambda _: None) is None:
+                    advance(part.size_bytes)
+                else:
+                    await self.store(name, fetcher.chunks(name), advance)
+            self._disk.sync_directory(str(self.path / FILES / group.store))
+
+        await gather_ordered(map(fetch, manifest.groups), GROUPS_AT_ONCE)
+
+    def complete(self, manifest: Manifest) -> Path:
+        """Write the manifest of a backup whose files are there, with the next number. Return its path."""
+        number = max((earlier.number for earlier in self._readable_manifests()), default=0) + 1
+        while (path := self.path / manifest._replace(number=number).file_name).exists():
+            number += 1
+        self._disk.write_durably(str(path), manifest._replace(number=number).encode())
+        return path
+
+    async def store(self, name: str, chunks: AsyncIterator[bytes], advance: Advance) -> None:
+        """Write a file. It gets its name when all of its bytes are durable."""
+        path = self.path / name
+        temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
+        self._disk.make_directory(str(path.parent))
+        try:
+            with closing(self._disk.open_file(str(temporary), new=True)) as file:
+                written = synced = 0
+                async for chunk in chunks:
+                    file.write(written, chunk)
+                    written += len(chunk)
+                    advance(len(chunk))
+                    if written - synced >= SYNC_BYTES:
+                        file.sync()
+                        synced = written
+                file.sync()
+            temporary.replace(path)
+        finally:
+            temporary.unlink(missing_ok=True)
+
+    def prune(self, keep: int | None, also_needed: Iterable[str] = ()) -> int:
+        """Remove all backups but the last `keep`, and the files that no backup needs. Return how many backups went.
+
+        A backup whose manifest was renamed stays. Raise BackupError, and remove nothing, while a restore runs, or if a
+        manifest can't be read.
+        """
+        with self._lock_file("reading.lock", os.O_RDWR) as lock:
+            if not _try_lock(lock, fcntl.LOCK_EX):
+                raise BackupError(f"a restore is reading {self.path}")
+            manifests = self.manifests()
+            numbered = [path for path, each in manifests.items() if each.number and each.file_name == path.name]
+            old = numbered[:-keep] if keep else []
+            needed = {name for path, each in manifests.items() if path not in old for name in each.files}
+            needed.update(also_needed)
+            for path in old:
+                path.unlink()
+            self._disk.sync_directory(str(self.path))
+            for path in sorted(self.path.glob(f"{FILES}/*/*")):
+                name = path.relative_to(self.path).as_posix()
+                if _FILE.fullmatch(name) and name not in needed:
+                    path.unlink()
+                    with suppress(OSError):  # it goes with its last file
+                        path.parent.rmdir()
+            return len(old)
+
+    def check_cluster(self, cluster_id: str) -> None:
+        """Refuse another cluster's directory: backups of a new, empty cluster must not push out those of a lost one."""
+        for other in {manifest.cluster_id for manifest in self._readable_manifests()} - {cluster_id}:
+            raise BackupError(f"{self.path} has the backups of another cluster, {other}: name another directory")
+
+    # ---- reading one
+
+    @asynccontextmanager
+    async def reading(self) -> AsyncIterator[None]:
+        """Keep backups from removing anything during the block."""
+        with ExitStack() as stack:
+            with suppress(OSError):  # a copy without that file, on a medium that can't be written
+                lock = stack.enter_context(self._lock_file("reading.lock", os.O_RDONLY))
+                while not _try_lock(lock, fcntl.LOCK_SH):  # noqa: ASYNC110
+                    await asyncio.sleep(LOCK_POLL_S)
+            yield
+
+    async def verify(self, manifest: Manifest, advance: Advance) -> None:
+        """Read all files of a backup. Raise BackupError at the first one that isn't as the manifest says."""
+        for name, part in manifest.files.items():
+            problem = await self._problem(name, part, advance)
+            if problem is not None:
+                raise BackupError(f"{self.path / name} {problem}: bring that file back, or name another backup")
+
+    @contextmanager
+    def contents(self, manifest: Manifest) -> Iterator[Contents]:
+        """Open the copies of a backup whose files are as the manifest says."""
+        with scratch_directory() as root, ExitStack() as stack:
+            groups = {root / f"{group.role}-{group.gid}": group for group in manifest.groups}
+            try:
+                engines = [stack.enter_context(closing(self._engine(group, path))) for path, group in groups.items()]
+                yield Contents(manifest, engines)
+            except (EngineFailed, EngineUnreadable) as error:
+                group = groups[Path(error.path)]
+                raise BackupError(
+                    f"the files of {group.role} {group.gid} can't be read as replica {group.replica} has sent them "
+                    f"({error.reason.replace(f'{error.path}/', '')}): replace that replica, whose disk has damaged "
+                    "them, and rely on earlier backups until then"
+                ) from None
+
+    def _engine(self, group: GroupFiles, directory: Path) -> RocksEngine:
+        directory.mkdir()
+        for part in group.parts:
+            source = (self.path / group.path_of(part)).absolute()
+            if part.name.endswith(".sst"):
+                (directory / part.name).symlink_to(source)
+            else:  # the engine may write these small files, even if it only reads
+                shutil.copyfile(source, directory / part.name)
+        return RocksEngine(str(directory), cache_bytes=FILL_BYTES, read_only=True)
+
+    async def _problem(self, name: str, part: Part, advance: Advance) -> str | None:
+        """Return what is wrong with a file, or None."""
+        size_bytes = crc = 0
+        try:
+            for chunk in _chunks_of(self.path / name):
+                size_bytes, crc = size_bytes + len(chunk), zlib.crc32(chunk, crc)
+                advance(len(chunk))
+                await asyncio.sleep(0)
+        except FileNotFoundError:
+            return "is missing"
+        if size_bytes != part.size_bytes:
+            return f"has {size_bytes} bytes instead of {part.size_bytes}"
+        return None if crc == part.crc else "has been changed"
+
+    @contextmanager
+    def _lock_file(self, name: str, mode: int) -> Iterator[int]:
+        descriptor = os.open(self.path / name, mode | os.O_CREAT, 0o644)
+        try:
+            yield descriptor
+        finally:
+            os.close(descriptor)
+
+
+@contextmanager
+def scratch_directory() -> Iterator[Path]:
+    """Make a directory for the block. If $TMPDIR can't be used, that is an error: the data must not go elsewhere."""
+    with tempfile.TemporaryDirectory(prefix="raftkv-backup-", dir=os.environ.get("TMPDIR") or None) as name:
+        yield Path(name)
+
+
+def read_manifest(path: Path) -> Manifest:
+    with path.open("rb") as file:
+        return decode_manifest(file.read(MANIFEST_BYTES_MAX), str(path))
+
+
+def _chunks_of(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        while chunk := file.read(FILL_BYTES):
+            yield chunk
+
+
+def _try_lock(descriptor: int, kind: int) -> bool:
+    try:
+        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

@@ -1,0 +1,287 @@
+"""Halts all groups of a cluster for a moment, and has one replica of each copy its state as it was then.
+
+Between the last answer to a HALT and the first GO_ON no group changes. So the copies are the whole cluster at that
+instant, without any clock. It counts only if every GO_ON finds its group still halted. Otherwise all begins again,
+after a rest in which applications work. The controllers are halted, too, so that no group joins; they aren't copied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, NamedTuple
+
+from raftkv.backup.errors import BackupError
+from raftkv.backup.manifest import GroupFiles, Manifest, parts_of
+from raftkv.backup.requests import BackupClient
+from raftkv.client.cluster import bad_reply
+from raftkv.client.members import Group, View, groups_of, look
+from raftkv.client.past_owners import look_back
+from raftkv.client.tasks import gather_ordered
+from raftkv.machines.shard_map import NO_GROUP, ShardMap
+from raftkv.machines.shard_states import ShardState
+from raftkv.protocol.backup_messages import IDLE_S, BackupOp
+from raftkv.protocol.errors import BadRequest, Expired, RaftKVError, Unavailable
+from raftkv.protocol.levels import BACKUP_LEVEL, PRESENT
+from raftkv.protocol.messages import ConfigReply
+from raftkv.protocol.restores import CLOSED
+
+TRIES_MAX = 5
+REST = 10
+"""Before another try, applications work for at least so many times as long as they have been held up."""
+REST_S_MIN = 0.5
+ANSWER_S = 0.8
+"""How long a leader may take to halt its group, or to let it go on. The others wait meanwhile."""
+BEHIND_S_MAX = 0.5
+"""A follower that its leader hasn't heard for this time, or that has been behind for so long, makes no copy."""
+MAKING_S_MAX = 3600.0
+"""How long a replica may take to read its copy for the checksums."""
+
+
+class Copy(NamedTuple):
+    """The copy of a group's state that the replica at `address` has. Its files begin at `offset` of its stream.
+
+    `held` has the state and the partner of each shard there, by its number. The partner is the gid of the group at the
+    other end, if the shard is on its way.
+    """
+
+    files: GroupFiles
+    address: str
+    offset: int
+    held: dict[int, tuple[int, int]]
+
+
+class Instant(NamedTuple):
+    """The cluster at one instant: the copies of all groups. No group was halted for longer than `halted_s`."""
+
+    manifest: Manifest
+    copies: tuple[Copy, ...]
+    halted_s: float
+
+
+@asynccontextmanager
+async def take(client: BackupClient, clock: Callable[[], float], stores: Sequence[str] = ()) -> AsyncIterator[Instant]:
+    """Have all groups copied at one instant. The replicas keep the copies until the end of the block.
+
+    `clock()` is the time of day. `stores` are the ids of the replicas that should make the copies if they can, the best
+    first. Raise BackupError, or Unavailable with the last reason if all tries fail.
+    """
+    check_level(await client.standing())
+    left: dict[int, tuple[str, ...]] = {}
+    for number in range(1, TRIES_MAX + 1):
+        attempt = _Attempt(client, clock, left)
+        keeping = asyncio.ensure_future(attempt.keep_copies())
+        try:
+            instant = await attempt.run(stores, spared=max(0, number - 2))
+        except BadRequest:
+            raise
+        except RaftKVError as error:
+            reason = error.reason if isinstance(error, Expired) else str(error)
+        else:
+            yield instant
+            return
+        finally:
+            keeping.cancel()
+            await attempt.drop_copies()
+        if number < TRIES_MAX:
+            await asyncio.sleep(max(REST * attempt.halted_s, REST_S_MIN * number))
+    raise Unavailable(f"the groups could not be copied at one instant, in {TRIES_MAX} tries: {reason}")
+
+
+def check_level(standing: ConfigReply) -> None:
+    """Raise BackupError unless the cluster's level has backups, and this release knows that level."""
+    if standing.level.number < BACKUP_LEVEL:
+        raise BackupError(
+            f"the cluster is at level {standing.level.number}, and backups need level {BACKUP_LEVEL}: "
+            "`raftkv-ctl Upgrade` raises it once all daemons run a release that knows it"
+        )
+    if standing.level.number > PRESENT.highest:
+        raise BackupError(f"the cluster is at {standing.level}: use release {standing.level.release} or a later one")
+
+
+class _Attempt:
+    """One try to copy all groups at one instant.
+
+    `left` has the addresses of groups that may hold shards, though they have left the map. A try that misses a shard
+    adds to it, for the next one.
+    """
+
+    def __init__(self, client: BackupClient, clock: Callable[[], float], left: dict[int, tuple[str, ...]]) -> None:
+        self._client = client
+        self._clock = clock
+        self._left = left
+        self._loop = asyncio.get_running_loop()
+        self._leaders: dict[Group, str] = {}
+        self._copiers: dict[Group, str] = {}
+        self._halted: list[str] = []
+        """The leaders that have been asked to halt."""
+        self._halted_since_s: float | None = None
+        self._number = 0
+        self.halted_s = 0.0
+
+    async def run(self, stores: Sequence[str], spared: int) -> Instant:
+        """Raise RaftKVError if this try fails. The best `spared` replicas of each group make no copy, if others can."""
+        views = await self._look()
+        controllers, *others = views
+        answers = [answer for view in views.values() for answer in view.answers.values()]
+        self._number = self._client.number_above(max(int(answer.get("halt", 0)) for answer in answers))
+        for group in others:
+            able = _able_to_copy(views[group], stores)
+            self._copiers[group] = able[spared % len(able)]
+        await gather_ordered([self._ask(at, BackupOp.PREPARE) for at in self._copiers.values()], len(views))
+        try:
+            standing = await self._halt_all(controllers, others)
+            made_ms = int(self._clock() * 1000)
+        finally:
+            were_halted = await self._go_on()
+        if not were_halted:
+            raise Unavailable("a group has lost its leader, or has gone on before all were halted")
+        copies = tuple(await gather_ordered([self._described(group, views[group]) for group in others], len(views)))
+        places = await self._places(ShardMap.decode(standing.encoded_map), copies)
+        cluster_id = views[controllers].answers[self._leaders[controllers]]["cluster_id"]
+        files = tuple(copy.files for copy in copies)
+        manifest = Manifest(
+            cluster_id, standing.level.number, self._number, standing.map_time_ms, made_ms, places, files
+        )
+        return Instant(manifest, copies, self.halted_s)
+
+    async def keep_copies(self) -> None:
+        """Ask about the copies now and then, until cancelled: the last one may wait long for its turn to be read."""
+        while True:
+            await asyncio.sleep(IDLE_S / 6)
+            await self._tell(list(self._copiers.values()), BackupOp.DESCRIBE)
+
+    async def drop_copies(self) -> None:
+        await self._tell(list(self._copiers.values()), BackupOp.DROP)
+
+    async def _look(self) -> dict[Group, View]:
+        """Return the groups that take part, the controllers first, and note their leaders."""
+        needed = await groups_of(self._client, self._client.addresses)
+        known = {group.gid for group in needed if group.role == "shardkv"}
+        left = [Group(str(gid), "shardkv", gid, at) for gid, at in sorted(self._left.items()) if gid not in known]
+        groups = [*needed, *left]
+        seen = await gather_ordered([look(self._client, group.addresses) for group in groups], len(groups))
+        views = {}
+        for group, anybody in zip(groups, seen, strict=True):
+            # Another group's daemons may live at the addresses of one that has left.
+            view = View(
+                {
+                    at: said
+                    for at, said in anybody.answers.items()
+                    if (said["role"], said["gid"]) == (group.role, group.gid)
+                }
+            )
+            if view.leader_address is not None:
+                views[group], self._leaders[group] = view, view.leader_address
+            elif group in needed:
+                raise Unavailable(f"no leader of {group} answers")
+        return views
+
+    async def _halt_all(self, controllers: Group, others: Sequence[Group]) -> ConfigReply:
+        """Halt the controllers, so that the list of the groups can't change, and then all others at once."""
+        await self._halt(controllers)
+        standing = await self._client.standing()
+        if standing.restore.is_on:
+            raise BackupError(f"{CLOSED}: back it up when that is complete")
+        present = {group.gid for group in others if group.role == "shardkv"}
+        deciding = {group.gid for group in others if group.role == "coordinator"}
+        joined = ShardMap.decode(standing.encoded_map).groups
+        if not present >= joined.keys() or not deciding >= standing.coordinators.keys():
+            raise Unavailable("groups have just joined")
+        self._halted_since_s = self._loop.time()
+        await gather_ordered(map(self._halt, others), len(others))
+        return standing
+
+    async def _halt(self, group: Group) -> None:
+        self._halted.append(self._leaders[group])
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                answer = await self._ask(self._leaders[group], BackupOp.HALT)
+        except TimeoutError:
+            raise Unavailable(f"{group} did not halt within {ANSWER_S:g} s") from None
+        if answer != [0, True]:
+            raise Unavailable(f"another backup has halted {group}")
+
+    async def _go_on(self) -> bool:
+        """Let all groups go on. Return whether all were halted until then."""
+        answers = await self._tell(self._halted[::-1], BackupOp.GO_ON)
+        if self._halted_since_s is not None:
+            self.halted_s = self._loop.time() - self._halted_since_s
+        return all(answer == [0, True] for answer in answers)
+
+    async def _described(self, group: Group, view: View) -> Copy:
+        """Wait until a group's copy is made."""
+        address, deadline_s = self._copiers[group], self._loop.time() + MAKING_S_MAX
+        while not (answer := await self._ask(address, BackupOp.DESCRIBE)):
+            if self._loop.time() > deadline_s:
+                raise Unavailable(f"the copy of {group} at {address} is not made after {MAKING_S_MAX:g} s")
+        try:
+            held, store_id, total_bytes, rows, *_ = answer
+            files = GroupFiles(
+                group.role, group.gid, view.answers[address]["replica"], bytes(store_id).hex(), parts_of(rows)
+            )
+            offset = total_bytes - sum(part.size_bytes for part in files.parts)
+            return Copy(files, address, offset, {shard: (state, gid) for shard, state, gid, _ in held})
+        except (ValueError, TypeError):
+            raise bad_reply("a question for its copy") from None
+
+    async def _places(self, latest: ShardMap, copies: Sequence[Copy]) -> tuple[int, ...]:
+        places = places_of({copy.files.gid: copy.held for copy in copies if copy.files.role == "shardkv"})
+        missing = [shard for shard, owner in enumerate(latest.owners) if owner and shard not in places]
+        if missing:
+            self._left |= (await look_back(self._client, latest, missing)).addresses
+            self._left |= await self._client.moved_away()
+            raise Unavailable(f"shard {missing[0]} is at none of the groups that answer")
+        return tuple(places.get(shard, NO_GROUP) for shard in range(latest.shards))
+
+    async def _ask(self, address: str, op: BackupOp) -> list[Any]:
+        return await self._client.backup(address, op, self._number)
+
+    async def _tell(self, addresses: Sequence[str], op: BackupOp) -> list[list[Any] | None]:
+        """Ask all these daemons at once, and return their answers; None for each that refuses or isn't quick."""
+
+        async def one(address: str) -> list[Any] | None:
+            try:
+                async with asyncio.timeout(ANSWER_S):
+                    return await self._ask(address, op)
+            except (RaftKVError, TimeoutError):
+                return None
+
+        return await gather_ordered(map(one, addresses), len(addresses))
+
+
+def _able_to_copy(view: View, stores: Sequence[str]) -> list[str]:
+    """Return the addresses of the replicas that can make a group's copy, the best first.
+
+    Best is one of the `stores`, since the backup has most of its files. A follower is better than the leader, whose
+    clients have to wait until the copy is made.
+    """
+    assert view.leader is not None and view.leader_address is not None
+    keeping_up = {
+        peer["addr"]
+        for peer in view.leader["peers"].values()
+        if max(peer["last_heard_ms_ago"], peer.get("behind_ms", 0)) <= BEHIND_S_MAX * 1000
+    }
+    followers = [
+        at for at, said in view.answers.items() if said["state"] == "follower" and said["address"] in keeping_up
+    ]
+    rank = {store: position for position, store in enumerate(stores)}
+    return sorted([*followers, view.leader_address], key=lambda at: rank.get(view.answers[at]["store_id"], len(rank)))
+
+
+def places_of(held: Mapping[int, Mapping[int, tuple[int, int]]]) -> dict[int, int]:
+    """Return which group has each shard: the one that serves it, or else the one from which its next owner copies it.
+
+    `held` has the shards of each group, by gid, as in `Copy`.
+    """
+    places = {}
+    for gid, shards in held.items():
+        for shard, (state, _) in shards.items():
+            if state in (ShardState.SERVING, ShardState.DRAINED):
+                places[shard] = gid
+    for shards in held.values():
+        for shard, (state, source) in shards.items():
+            if state == ShardState.IMPORTING and shard not in places and shard in held.get(source, {}):
+                places[shard] = source
+    return places

@@ -1,0 +1,127 @@
+"""What a backup consists of: the files of each group's copy, and which copy has which shard.
+
+A manifest is a JSON object with `format`, `release`, `sha256` and `backup`. The checksum is that of `backup`, written
+with sorted names and without blanks, so that line ends and indentation don't matter. Every later release reads it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
+
+from raftkv import __version__
+from raftkv.backup.errors import BackupError
+from raftkv.protocol.levels import PRESENT
+from raftkv.storage.checkpoint import PART_NAME, Part
+
+FORMAT = 1
+MANIFEST_BYTES_MAX = 64 << 20
+FILES = "files"
+
+
+class GroupFiles(NamedTuple):
+    """The copy of one group's engine. `replica` is the place that it came from, and `store` that one's id in hex."""
+
+    role: str
+    gid: int
+    replica: int
+    store: str
+    parts: tuple[Part, ...]
+
+    def path_of(self, part: Part) -> str:
+        """Return where a file lies in a directory of backups. Two files have the same path only if they are equal."""
+        return f"{FILES}/{self.store}/{part.size_bytes}-{part.crc:08x}-{part.name}"
+
+
+class Manifest(NamedTuple):
+    """One backup: the cluster during halt number `halt`, at `map_time_ms`.
+
+    `made_ms` is that moment in Unix time, by the clock of the machine that made the backup. `places` says for each
+    shard which group's copy has it; 0 if no group has ever had the shard. `number` counts the backups in a directory,
+    and is 0 in a stream.
+    """
+
+    cluster_id: str
+    level: int
+    halt: int
+    map_time_ms: int
+    made_ms: int
+    places: tuple[int, ...]
+    groups: tuple[GroupFiles, ...]
+    number: int = 0
+
+    @property
+    def id(self) -> bytes:
+        """16 bytes that no other backup has."""
+        return hashlib.sha256(f"{self.cluster_id}/{self.halt}".encode()).digest()[:16]
+
+    @property
+    def made(self) -> str:
+        return datetime.fromtimestamp(self.made_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+    @property
+    def file_name(self) -> str:
+        return f"backup-{self.number:06}.json" if self.number else f"stream-{self.made.replace(':', '')}.json"
+
+    @property
+    def files(self) -> dict[str, Part]:
+        """All files, by their paths in a directory of backups."""
+        return {group.path_of(part): part for group in self.groups for part in group.parts}
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(part.size_bytes for group in self.groups for part in group.parts)
+
+    def encode(self) -> bytes:
+        backup = {**self._asdict(), "groups": [group._asdict() for group in self.groups]}
+        document = {"format": FORMAT, "release": __version__, "sha256": checksum_of(backup), "backup": backup}
+        return json.dumps(document).encode() + b"\n"
+
+
+def decode_manifest(encoded: bytes, where: str) -> Manifest:
+    """Return the manifest in a file, which errors call `where`. Raise BackupError."""
+    try:
+        document = json.loads(encoded)
+        if document["format"] > FORMAT or document["backup"]["level"] > PRESENT.highest:
+            raise BackupError(
+                f"{where} was written by release {document['release']}, and release {__version__} can't read it: "
+                "use that release or a later one"
+            )
+        backup = document["backup"]
+        if checksum_of(backup) != document["sha256"]:
+            raise BackupError(f"{where} has been changed: its checksum doesn't fit")
+        return Manifest(
+            str(backup["cluster_id"]),
+            int(backup["level"]),
+            int(backup["halt"]),
+            int(backup["map_time_ms"]),
+            int(backup["made_ms"]),
+            tuple(map(int, backup["places"])),
+            tuple(
+                GroupFiles(
+                    str(each["role"]),
+                    int(each["gid"]),
+                    int(each["replica"]),
+                    bytes.fromhex(each["store"]).hex(),
+                    parts_of(each["parts"]),
+                )
+                for each in backup["groups"]
+            ),
+            int(backup["number"]),
+        )
+    except (ValueError, TypeError, KeyError, RecursionError):
+        raise BackupError(f"{where} is not the manifest of a backup, or it is damaged") from None
+
+
+def parts_of(rows: Any) -> tuple[Part, ...]:
+    """Return the files that rows of [name, size, crc32] name. Raise ValueError or TypeError if one can't be a file."""
+    parts = tuple(Part(str(name), int(size_bytes), int(crc)) for name, size_bytes, crc in rows)
+    if not all(PART_NAME.fullmatch(part.name) and part.size_bytes >= 0 and part.crc >= 0 for part in parts):
+        raise ValueError("not a file of an engine")
+    return parts
+
+
+def checksum_of(backup: Any) -> str:
+    return hashlib.sha256(json.dumps(backup, sort_keys=True, separators=(",", ":")).encode()).hexdigest()

@@ -1,0 +1,87 @@
+"""The requests that only backups and restores make. `machines/restores.py` says what those of a restore do."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from raftkv.client.calls import Route
+from raftkv.client.cluster import bad_reply, result_of
+from raftkv.client.controllers import Controllers
+from raftkv.client.retry import Call
+from raftkv.client.routing import LATEST
+from raftkv.machines.commands import BACKED_UP, RESTORE_BEGIN, RESTORE_CLOSE, RESTORE_END, RESTORE_FILL, RESTORE_MARK
+from raftkv.machines.kv_reads import Pair
+from raftkv.machines.shard_map import ShardMap
+from raftkv.protocol.backup_messages import BackupOp
+from raftkv.protocol.errors import OutcomeUnknown
+from raftkv.protocol.frames import encode_body
+from raftkv.protocol.messages import ConfigReply, Verb, decode_config_reply
+from raftkv.protocol.restores import Restore
+
+NUMBER_STEP_MAX = 1 << 24
+
+
+class BackupClient(Controllers):
+    """A client of the controllers that can also halt, copy and fill the groups."""
+
+    @property
+    def addresses(self) -> Sequence[str]:
+        return self._cluster.addresses
+
+    @property
+    def timeout_s(self) -> float:
+        return self._cluster.timeout_s
+
+    def number_above(self, number: int) -> int:
+        """Return the number for a halt. It is random, so that two backups that begin together have different ones."""
+        return number + self._cluster.rng.randint(1, NUMBER_STEP_MAX)
+
+    async def standing(self) -> ConfigReply:
+        """Return all that the controllers tell with the latest shard map."""
+        cluster = self._cluster
+        route = cluster.router.controllers_route
+        return await cluster.caller.ask(cluster.call("query"), route, Verb.CONFIG, [LATEST, -1, 0], decode_config_reply)
+
+    async def backup(self, address: str, op: BackupOp, number: int, *arguments: int) -> list[Any]:
+        """Send a BACKUP request to the daemon at `address`, once, and return its answer. `BackupOp` describes both."""
+        answer = await self._ask_one(self._cluster.call("backup"), address, Verb.BACKUP, [int(op), number, *arguments])
+        if type(answer) is not list:
+            raise bad_reply("a backup request")
+        return answer
+
+    async def backed_up(self, map_time_ms: int) -> None:
+        """Tell the controllers that the backup of this map time is complete."""
+        await self._change("note of the backup", BACKED_UP, map_time_ms=map_time_ms)
+
+    async def begin_restore(self, backup_id: bytes, floor_ms: int) -> int:
+        return await self._change("start of the restore", RESTORE_BEGIN, backup_id=backup_id, floor_ms=floor_ms)
+
+    async def mark_restore(self, number: int, mark: bytes) -> None:
+        await self._change("note of the restore's progress", RESTORE_MARK, restore=number, mark=mark)
+
+    async def end_restore(self, number: int, *, is_complete: bool) -> bool:
+        """Complete or cancel a restore, unless it is over. Return whether it is complete."""
+        name = "end of the restore"
+        with suppress(OutcomeUnknown):  # map time jumps with it, so an attempt that is sent again has expired
+            return number == await self._change(name, RESTORE_END, restore=number, is_complete=is_complete)
+        return number == await self._change(name, RESTORE_END, restore=number, is_complete=is_complete)
+
+    async def close_group(self, shard_map: ShardMap, gid: int, restore: Restore) -> bool:
+        """Close the shards of a group, unless they hold data. Return whether they are closed."""
+        command = [RESTORE_CLOSE, restore.number, shard_map.num, restore.floor_ms]
+        return bool(await self._log_at(shard_map, gid, command, bool))
+
+    async def fill_group(self, shard_map: ShardMap, gid: int, number: int, pairs: list[Pair]) -> None:
+        await self._log_at(shard_map, gid, [RESTORE_FILL, number, pairs], int)
+
+    async def _log_at(self, shard_map: ShardMap, gid: int, command: list[Any], result_type: type[int]) -> int:
+        """Have a group carry out a command that may be repeated, so that no outcome is ever unknown."""
+        cluster = self._cluster
+
+        async def route_of(call: Call) -> Route:
+            return Route(shard_map.num, cluster.router.replicas(shard_map, gid))
+
+        call = cluster.call(f"restore of group {gid}")
+        return await cluster.caller.ask(call, route_of, Verb.RESTORE, [encode_body(command)], result_of(result_type))

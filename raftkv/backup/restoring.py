@@ -1,0 +1,184 @@
+"""Puts the pairs of a backup into a cluster: all of them into an empty one, or some into one that is in use.
+
+`raftkv/machines/restores.py` has the steps of a whole restore. Each may be repeated, by anybody who has the backup, so
+a restore that was interrupted is simply begun again. Errors are BackupError and RaftKVError.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
+
+import msgpack
+
+from raftkv.backup.errors import BackupError
+from raftkv.backup.instant import check_level
+from raftkv.backup.manifest import Manifest
+from raftkv.backup.requests import BackupClient
+from raftkv.backup.throttle import Throttle
+from raftkv.client.kv import RaftKV
+from raftkv.client.tasks import gather_ordered
+from raftkv.machines.kv_reads import Pair
+from raftkv.machines.shard_map import ShardMap
+from raftkv.machines.shard_states import ShardState
+from raftkv.machines.slots import shard_of
+from raftkv.protocol.errors import Unavailable, VersionMismatch
+from raftkv.protocol.restores import Restore
+
+GAP_MS = 1 << 30
+"""How far the restored cluster's map time is above the backup's, at least. Its versions are 2^40 above by that."""
+BATCH_PAIRS = 1_000
+BATCH_BYTES = 256 * 1024
+BATCHES_AT_ONCE = 6
+MARK_S = 1.0
+"""How often the controllers are told how far the restore is."""
+OPEN_POLL_S = 0.05
+PUTS_AT_ONCE = 64
+NOT_EMPTY = (
+    "the cluster is not empty, and nothing was changed: restore into a new one, or bring keys back into this one with "
+    "--only PREFIX"
+)
+
+
+class Mark(NamedTuple):
+    """How far a restore is: the first `pairs` are stored, which are all before `key` in `shard` of the backup."""
+
+    shard: int = 0
+    key: bytes = b""
+    pairs: int = 0
+
+
+def floor_of(manifest: Manifest, now_ms: int) -> int:
+    """Return the map time at which a cluster opens that is restored at Unix time `now_ms`.
+
+    The cluster that was backed up may have gone on, and so may one that was restored from the same backup before.
+    Neither can be asked. But their map time is no faster than the time of day, so the backup's age leads above both.
+    The second GAP_MS is for a clock by which the backup has yet to be made.
+    """
+    return manifest.map_time_ms + GAP_MS + max(0, GAP_MS + now_ms - manifest.made_ms)
+
+
+class Restoring:
+    """A restore that has begun, so that the shard map can't change. `mark` says where its pairs go on."""
+
+    def __init__(self, client: BackupClient, shard_map: ShardMap, restore: Restore) -> None:
+        self._client = client
+        self._map = shard_map
+        self._restore = restore
+        self.mark = Mark(*msgpack.unpackb(restore.mark)) if restore.mark else Mark()
+
+    @classmethod
+    async def begin(cls, client: BackupClient, backup_id: bytes, floor_ms: int) -> Restoring:
+        """Close the cluster for a backup, unless it is closed for that one. Raise BackupError if a group has data."""
+        number = await client.begin_restore(backup_id, floor_ms)
+        standing = await client.standing()
+        shard_map, restore = ShardMap.decode(standing.encoded_map), standing.restore
+        if restore.is_over(number):
+            raise BackupError("somebody else has just completed or cancelled the restore")
+        closing = [client.close_group(shard_map, gid, restore) for gid in shard_map.groups]
+        if not all(await gather_ordered(closing, len(closing))):
+            await client.end_restore(number, is_complete=False)
+            raise BackupError(NOT_EMPTY)
+        return cls(client, shard_map, restore)
+
+    async def fill(self, pairs: Iterable[tuple[int, Pair]], throttle: Throttle, show: Callable[[Mark], None]) -> None:
+        """Store the backup's `pairs`, which are those from `mark` on, each with its shard in the backup."""
+        loop = asyncio.get_running_loop()
+        under_way: deque[asyncio.Task[Mark]] = deque()
+        marked_s = loop.time()
+        try:
+            for batch, size_bytes, mark in _batches(pairs, self.mark.pairs):
+                await throttle.wait(size_bytes)
+                under_way.append(loop.create_task(self._store(batch, mark)))
+                await asyncio.sleep(0)
+                while under_way and (len(under_way) >= BATCHES_AT_ONCE or under_way[0].done()):
+                    self.mark = await under_way.popleft()
+                    show(self.mark)
+                if loop.time() - marked_s >= MARK_S:
+                    await self._client.mark_restore(self._restore.number, msgpack.packb(self.mark))
+                    marked_s = loop.time()
+            while under_way:
+                self.mark = await under_way.popleft()
+        finally:
+            for task in under_way:
+                task.cancel()
+            await asyncio.gather(*under_way, return_exceptions=True)
+
+    async def complete(self) -> None:
+        """Tell the controllers that all pairs are there. The groups then open by themselves."""
+        if not await self._client.end_restore(self._restore.number, is_complete=True):
+            raise BackupError("somebody else has cancelled the restore")
+
+    async def _store(self, batch: list[Pair], mark: Mark) -> Mark:
+        owners = self._map.owners
+        of_group: dict[int, list[Pair]] = {}
+        for pair in batch:
+            of_group.setdefault(owners[shard_of(pair.key, len(owners))], []).append(pair)
+        fills = [self._client.fill_group(self._map, gid, self._restore.number, some) for gid, some in of_group.items()]
+        await gather_ordered(fills, len(fills))
+        return mark
+
+
+def _batches(pairs: Iterable[tuple[int, Pair]], before: int) -> Iterator[tuple[list[Pair], int, Mark]]:
+    """Yield the pairs in batches, each with its size and with the mark behind it. `before` pairs are stored already."""
+    batch: list[Pair] = []
+    size_bytes = 0
+    for shard, pair in pairs:
+        batch.append(pair)
+        size_bytes += len(pair.key) + len(pair.value)
+        if len(batch) >= BATCH_PAIRS or size_bytes >= BATCH_BYTES:
+            before += len(batch)
+            yield batch, size_bytes, Mark(shard, pair.key + b"\0", before)
+            batch, size_bytes = [], 0
+    if batch:
+        yield batch, size_bytes, Mark(shard, pair.key + b"\0", before + len(batch))
+
+
+async def check_target(client: BackupClient, kv: RaftKV) -> None:
+    """Refuse a cluster that is in use, by reads alone: to begin a restore would close its empty groups for a moment."""
+    standing = await client.standing()
+    check_level(standing)
+    if (
+        not standing.restore.is_on
+        and ShardMap.decode(standing.encoded_map).groups
+        and [_ async for _ in kv.scan(limit=1)]
+    ):
+        raise BackupError(NOT_EMPTY)
+
+
+async def cancel(client: BackupClient) -> None:
+    """End the restore that is under way. The groups then drop what they have of it, and open by themselves."""
+    restore = (await client.standing()).restore
+    if not restore.is_on or await client.end_restore(restore.number, is_complete=False):
+        raise BackupError("no restore is under way, and nothing was changed")
+
+
+async def wait_until_open(client: BackupClient) -> None:
+    """Wait until all groups have heard that the restore is over."""
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + client.timeout_s
+    for gid, addresses in (await client.query()).groups.items():
+        while any(held.state is ShardState.RESTORING for held in (await client.held_shards(gid, addresses)).shards):
+            if loop.time() > deadline_s:
+                raise Unavailable(f"group {gid} has not heard of the controllers for {client.timeout_s:g} s")
+            await asyncio.sleep(OPEN_POLL_S)
+
+
+async def bring_back(
+    kv: RaftKV, pairs: Iterator[Pair], throttle: Throttle, done: Callable[[bool], None], *, overwrite: bool
+) -> None:
+    """Store pairs by ordinary writes. `done` is told for each whether it was stored, or its key was there and stays."""
+
+    async def put_some() -> None:
+        for key, value, left_ms in pairs:
+            await throttle.wait(len(key) + len(value))
+            try:
+                await kv.put(key, value, if_version=None if overwrite else 0, ttl_s=left_ms / 1000 or None)
+            except VersionMismatch:
+                done(False)
+            else:
+                done(True)
+
+    await gather_ordered([put_some() for _ in range(PUTS_AT_ONCE)], PUTS_AT_ONCE)

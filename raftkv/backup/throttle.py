@@ -1,0 +1,23 @@
+"""Limits the rate at which several tasks move bytes together."""
+
+from __future__ import annotations
+
+import asyncio
+
+CREDIT_S = 0.1
+"""After a pause, the bytes of so much time may pass at once."""
+
+
+class Throttle:
+    """Lets `bytes_per_s` pass, or any number if that is 0."""
+
+    def __init__(self, bytes_per_s: int = 0) -> None:
+        self._bytes_per_s = bytes_per_s
+        self._free_s = float("-inf")
+
+    async def wait(self, size_bytes: int) -> None:
+        """Wait until so many more bytes may pass."""
+        if self._bytes_per_s:
+            now_s = asyncio.get_running_loop().time()
+            self._free_s = max(self._free_s, now_s - CREDIT_S) + size_bytes / self._bytes_per_s
+            await asyncio.sleep(self._free_s - now_s)

@@ -1,0 +1,194 @@
+"""Carries out `raftkv-ctl Backup`. `Restore` shares the way in which it shows progress and errors."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, TextIO
+
+from raftkv.backup.contents import Contents
+from raftkv.backup.directory import Advance, Directory
+from raftkv.backup.errors import BackupError
+from raftkv.backup.fetching import Fetcher
+from raftkv.backup.instant import Instant, take
+from raftkv.backup.requests import BackupClient
+from raftkv.backup.stream import write_stream
+from raftkv.backup.throttle import Throttle
+from raftkv.cli.command_table import Call
+from raftkv.cli.commands.backups import BACKUP_BYTES_PER_S
+from raftkv.cli.commands.progress import progress
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
+from raftkv.cli.printers import note
+from raftkv.cli.results import Done, Nothing, Result, count
+from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
+from raftkv.storage.errors import StorageError
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session
+
+SHOWN_EVERY = 1_024
+
+Stand = Callable[[str], None]
+"""A function that is told how things stand if the command ends from then on, and how to go on."""
+
+
+async def back_up(session: Session, call: Call) -> Result:
+    throttle = Throttle(call.options.get("rate", BACKUP_BYTES_PER_S))
+    write = _to_stream if call.words[0] == b"-" else _to_directory
+    async with session.own_backup_client(call.options) as client:
+        return await write(session, call, client, throttle)
+
+
+async def _to_directory(session: Session, call: Call, client: BackupClient, throttle: Throttle) -> Result:
+    directory = Directory(path_in(call))
+    with explained(session, call, str(directory.path)) as stand, directory.writing():
+        async with take(client, time.time, directory.stores()) as instant:
+            directory.check_cluster(instant.manifest.cluster_id)
+            stand("no backup was made; the same command goes on with the files that are missing")
+            fetcher = Fetcher(client, instant, throttle)
+            with bytes_bar("Backup", instant.manifest.size_bytes) as advance:
+                await directory.fetch(fetcher, advance)
+        # A file's checksum is made when it is sent. Only the engine's own show what a disk has done to it before.
+        stand("no backup was made")
+        with directory.contents(instant.manifest) as contents:
+            keys, _, _ = await tally(contents)
+        path = directory.complete(instant.manifest)
+        stand(f"{path} is complete")
+        await _tell_controllers(session, call, client, instant)
+        try:
+            removed = directory.prune(call.options.get("keep"))
+        except BackupError as error:
+            note(f"{session.settings.program}: {call}: nothing old is removed: {error}")
+            removed = 0
+    fields = _fields(instant, fetcher)
+    summary = f"{shown(path)}: {count(keys, 'key')} {fields['summary']}"
+    summary += f", {count(removed, 'old backup')} removed" if removed else ""
+    return Done({**fields, "summary": summary, "manifest": shown(path), "keys": keys, "removed": removed})
+
+
+async def _to_stream(session: Session, call: Call, client: BackupClient, throttle: Throttle) -> Result:
+    if "keep" in call.options:
+        raise UsageError("Backup: --keep is for a directory, and - is standard output")
+    descriptor = pipe_of(session, call, sys.stdout, "standard output")
+    with explained(session, call, "standard output") as stand:
+        async with take(client, time.time) as instant:
+            stand("what was written is no backup: begin again")
+            fetcher = Fetcher(client, instant, throttle)
+            with bytes_bar("Backup", instant.manifest.size_bytes) as advance:
+                await write_stream(fetcher, descriptor, advance)
+            stand("the backup is complete")
+        await _tell_controllers(session, call, client, instant)
+    fields = _fields(instant, fetcher)
+    as_json = call.options.get("output", session.settings.output) == "json"
+    note(json.dumps({"ok": True, **fields}) if as_json else f"OK {fields['summary']}")
+    return Nothing()
+
+
+async def _tell_controllers(session: Session, call: Call, client: BackupClient, instant: Instant) -> None:
+    try:
+        await client.backed_up(instant.manifest.map_time_ms)
+    except RaftKVError as error:
+        note(f"{session.settings.program}: {call}: it is complete, but the controllers don't know: {describe(error)}")
+
+
+def _fields(instant: Instant, fetcher: Fetcher) -> dict[str, object]:
+    made, size_bytes, sent_bytes = instant.manifest.made, instant.manifest.size_bytes, fetcher.sent_bytes
+    halted_ms = round(instant.halted_s * 1000)
+    summary = f"as of {made}, {size_text(size_bytes)}, {size_text(sent_bytes)} sent, halted for {halted_ms} ms"
+    return {"summary": summary, "made": made, "bytes": size_bytes, "sent_bytes": sent_bytes, "halted_ms": halted_ms}
+
+
+async def tally(contents: Contents, prefix: bytes = b"") -> tuple[int, int, int]:
+    """Read the pairs of a backup. Return how many there are, how many of them expire, and their bytes."""
+    keys = expiring = size_bytes = 0
+    with progress("Checking", len(contents.manifest.places), counted=False) as show:
+        for keys, (shard, pair) in enumerate(contents.pairs(prefix), 1):
+            expiring += bool(pair.left_ms)
+            size_bytes += len(pair.key) + len(pair.value)
+            if keys % SHOWN_EVERY == 0:
+                show(shard, count(keys, "key"))
+                await asyncio.sleep(0)
+    return keys, expiring, size_bytes
+
+
+def path_in(call: Call) -> Path:
+    """Return the path that is the command's argument. Raises UsageError."""
+    name = os.fsdecode(call.words[0])
+    if not name or "\0" in name:
+        raise UsageError(f"{call.command.name}: that is no name of a directory; is a variable not set?")
+    if "://" in name:
+        raise UsageError(f"{call}: name a directory, or - for a pipe to or from a program that reaches that storage")
+    return Path(os.path.expanduser(name))  # noqa: PTH111 - Path's own fails for a user that there isn't
+
+
+def shown(path: Path) -> str:
+    return os.fsencode(path).decode(errors="backslashreplace")
+
+
+def pipe_of(session: Session, call: Call, stream: TextIO | None, name: str) -> int:
+    """Return the descriptor of a standard stream that is to carry a backup. Raises UsageError if it can't."""
+    if not session.one_shot:
+        raise UsageError(f"{call}: - is {name}, which other commands use, too: name a directory")
+    if stream is None or stream.isatty():
+        raise UsageError(f"{call}: - is {name}, which has to be a pipe or a file, and no terminal")
+    return stream.fileno()
+
+
+@contextmanager
+def explained(session: Session, call: Call, where: str) -> Iterator[Stand]:
+    """Make one line of any error in the block, which ends with how things stand. So does the line after Ctrl-C.
+
+    `where` is what the block writes to, for errors that name no file.
+    """
+    standing = ""
+
+    def stand(text: str) -> None:
+        nonlocal standing
+        standing = text
+
+    on_sigterm = signal.getsignal(signal.SIGTERM)
+    if session.one_shot:  # as after Ctrl-C, groups are told to go on, and what was unpacked is removed
+        signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
+    try:
+        yield stand
+    except asyncio.CancelledError:
+        session.go_on = standing or None
+        raise
+    except (BackupError, StorageError, OSError, RaftKVError) as error:
+        text, code = str(error), exit_code_of(error)
+        if isinstance(error, OutcomeUnknown):  # all of it may be repeated
+            text, code = f"no answer to the {error.request}", ExitCode.UNAVAILABLE
+        elif isinstance(error, RaftKVError):
+            text = describe(error, controllers=session.settings.controllers, command=call.command.name)
+        elif isinstance(error, OSError) and error.strerror:
+            advice = ": make room there" if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
+            text = f"{error.filename or where}: {error.strerror}{advice}"
+        raise LocalFailure(f"{call}: {'; '.join(filter(None, (text, standing)))}", code) from None
+    finally:
+        signal.signal(signal.SIGTERM, on_sigterm)
+
+
+@contextmanager
+def bytes_bar(what: str, total_bytes: int) -> Iterator[Advance]:
+    """Show a progress bar for so many bytes."""
+    done_bytes = 0
+    with progress(what, total_bytes, counted=False) as show:
+
+        def advance(size_bytes: int) -> None:
+            nonlocal done_bytes
+            done_bytes += size_bytes
+            show(done_bytes, f"{size_text(done_bytes)} of {size_text(total_bytes)}")
+
+        yield advance
+
+
+def size_text(size_bytes: int) -> str:
+    return f"{size_bytes / 1e6:.1f} MB" if size_bytes >= 1_000_000 else f"{size_bytes / 1e3:.1f} kB"

@@ -1,0 +1,99 @@
+"""The rows of `Backup` and `Restore` in the command table. Their handlers load RocksDB, so they are imported late."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+from raftkv.cli.command_table import Argument, Call, Command, Option, parse_bytes, parse_count
+from raftkv.cli.forms import Forms
+from raftkv.cli.results import Result
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session
+
+BACKUP_BYTES_PER_S = 64 << 20
+RATE_MIN = 64 << 10
+_RATE = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,3})?) ?(?:([kmg])i?)?b?(?:/s)?", re.ASCII | re.IGNORECASE)
+_UNITS = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
+
+_SUMMARY = Forms(
+    plain=lambda done: [f"OK {done.fields['summary']}"] if done.fields else ["OK"],
+    json=lambda done: {"ok": True, **done.fields},
+)
+
+
+def parse_rate(text: str) -> int:
+    """Convert a rate such as `500k`, `20M` or `1G` to bytes a second; 0 stands for no limit. Raises ValueError."""
+    found = _RATE.fullmatch(text)
+    rate = float(found[1]) * _UNITS[(found[2] or "").lower()] if found else -1
+    if rate != 0 and rate < RATE_MIN:
+        raise ValueError(f"{text!r} is no rate; write bytes a second from 64k on, such as 20M, or 0 for no limit")
+    return int(rate)
+
+
+async def _back_up(session: Session, call: Call) -> Result:
+    from raftkv.cli.commands.backing_up import back_up
+
+    return await back_up(session, call)
+
+
+async def _restore(session: Session, call: Call) -> Result:
+    from raftkv.cli.commands.restoring import restore
+
+    return await restore(session, call)
+
+
+def _rate(default: str) -> Option:
+    return Option(
+        ("--rate",), "bytes a second, such as 20M; 0 for no limit", parse_rate, "RATE", default, variable=False
+    )
+
+
+BACKUP = Command(
+    "Backup",
+    "save all keys as they are at one instant, into a directory, or with - to standard output",
+    _back_up,
+    (Argument("DIR", completes="files"),),
+    (
+        Option(("--keep",), "afterwards remove all backups in DIR but the last N", parse_count, "N", variable=False),
+        _rate("64M"),
+    ),
+    "Reads go on, and writes wait for a moment. Only files that DIR doesn't have are sent, so the same command goes\n"
+    "on after a break. A stream is always whole: set -o pipefail; raftkv-ctl backup - | zstd > all.tar.zst",
+    ("Backup /backups/kv", "Backup /backups/kv --keep 7 --rate 20M"),
+    forms=_SUMMARY,
+)
+
+RESTORE = Command(
+    "Restore",
+    "fill an empty cluster of any shape from a backup, or bring some keys back into one that is in use",
+    _restore,
+    (Argument("BACKUP", required=False, completes="files"),),
+    (
+        Option(("--check",), "only read all of the backup, and say what is in it; needs no cluster", variable=False),
+        Option(
+            ("--only",),
+            "store only keys that begin with PREFIX, by ordinary writes",
+            parse_bytes,
+            "PREFIX",
+            variable=False,
+        ),
+        Option(
+            ("--into",), "with --only: put this PREFIX in the place of that one", parse_bytes, "PREFIX", variable=False
+        ),
+        Option(("--overwrite",), "with --only: replace keys that are there; otherwise they stay", variable=False),
+        Option(("--cancel",), "give up a restore that isn't complete, and open the cluster, empty", variable=False),
+        _rate("0"),
+    ),
+    "BACKUP is a directory, for its latest backup; a backup-NUMBER.json in one; a file that `Backup -` has written;\n"
+    "or - for standard input. The cluster is closed until all is there, and the same command goes on after a break.\n"
+    "A stream is unpacked in $TMPDIR first.",
+    (
+        "Restore /backups/kv",
+        "Restore /backups/kv/backup-000007.json --check",
+        "Restore /backups/kv --only user:7: --into old:user:7:",
+    ),
+    writes=True,
+    forms=_SUMMARY,
+)

@@ -1,0 +1,126 @@
+"""`Export` prints pairs as lines that Import reads. Scan prints the same with `--format text`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+import sys
+import time
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import TYPE_CHECKING, TextIO
+
+from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_choice
+from raftkv.cli.commands.progress import progress
+from raftkv.cli.exit_codes import LocalFailure, describe, exit_code_of
+from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, encode_tsv
+from raftkv.cli.files.json_pairs import encode_jsonl
+from raftkv.cli.forms import LINES
+from raftkv.cli.printers import note
+from raftkv.cli.results import Lines, Result, count
+from raftkv.cli.words import escape_exactly, unescape
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session, VersionedValue
+
+ENCODERS = {"tsv": encode_tsv, "text": encode_text, "jsonl": encode_jsonl}
+_FORM_OF_OUTPUT = {"plain": "tsv", "json": "jsonl", "table": "tsv"}
+"""The format of exported lines for each output form. An Export without --format uses it."""
+SHOWN_EVERY = 64
+
+
+async def export(session: Session, call: Call) -> Result:
+    """Return the pairs whose keys begin with PREFIX, as lines that Import reads."""
+    prefix = call.words[0] if call.words else b""
+    output = call.options.get("output", session.settings.output)
+    form = call.options.get("format") or _FORM_OF_OUTPUT[output]
+    return Lines(_exported(session, call, prefix, form))
+
+
+async def _exported(session: Session, call: Call, prefix: bytes, form: str) -> AsyncIterator[bytes]:
+    from raftkv.protocol.errors import RaftKVError
+
+    encode = ENCODERS[form]
+    last: bytes | None = call.options.get("after")
+    number = size_bytes = expiring = 0
+    if form == "text":
+        yield TEXT_HEADER
+    with progress(str(call), None, counted=False, wanted=_is_file(sys.stdout)) as show:
+        try:
+            async for key, found in session.kv(call.options).scan(prefix, after=last):
+                expires_ms = expiry_in_files(found)
+                line = encode(key, found.value, expires_ms)
+                yield line
+                last, number, size_bytes = key, number + 1, size_bytes + len(line) + 1
+                expiring += expires_ms is not None
+                if number % SHOWN_EVERY == 0:
+                    show(size_bytes, f"{count(number, 'pair')}, {size_bytes / 1e6:.1f} MB")
+        except asyncio.CancelledError:
+            session.go_on = _go_on_after(last)
+            raise
+        except RaftKVError as error:
+            text = describe(error, controllers=session.settings.controllers)
+            raise LocalFailure(f"{call}: {text}; {_go_on_after(last)}", exit_code_of(error)) from None
+    if expiring and form == "tsv":
+        note(
+            f"{session.settings.program}: {call}: {count(expiring, 'key')} will expire, and a tsv can't say when; "
+            "--format text or jsonl does"
+        )
+
+
+def expiry_in_files(found: VersionedValue) -> int | None:
+    """Return when a value expires, as files have it: in Unix time, by this machine's clock."""
+    return None if found.ttl_s is None else round((time.time() + found.ttl_s) * 1000)
+
+
+def _is_file(stream: TextIO | None) -> bool:
+    """Return whether the output goes to a regular file, so that Export may show a progress bar.
+
+    At the end of a pipe there may be a pager, whose screen the bar would spoil.
+    """
+    try:
+        return stream is not None and stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
+    except (OSError, ValueError):
+        return False
+
+
+def _go_on_after(last: bytes | None) -> str:
+    import shlex
+
+    if last is None:
+        return "no pair was read: start again"
+    after = shlex.quote(escape_exactly(last).decode("ascii").replace("'", "\\x27"))
+    return f"the same command with --after {after}, its output appended (>>), goes on"
+
+
+def _parse_key(text: str) -> bytes:
+    return unescape(text.encode("utf-8", "surrogateescape"))
+
+
+EXPORT = Command(
+    "Export",
+    "print keys that begin with PREFIX and their values as lines that Import reads",
+    export,
+    (Argument("PREFIX", required=False, completes="keys"),),
+    (
+        Option(
+            ("--format",),
+            "tsv (if nothing is said), text or jsonl",
+            partial(parse_choice, choices=tuple(ENCODERS)),
+            "FORM",
+            variable=False,
+            choices=tuple(ENCODERS),
+        ),
+        Option(("--after",), "only keys after KEY, written as in a tsv", _parse_key, "KEY", variable=False),
+    ),
+    "All formats are exact for any bytes:\n"
+    "tsv is KEY<TAB>VALUE in ASCII, where \\\\ \\n \\r \\t \\0 \\xHH stand for other bytes;\n"
+    "text is the same, but letters of every language stay readable; it also says when keys expire, and so does\n"
+    'jsonl: {"key": …, "value": …}, where what isn\'t UTF-8 is {"b64": "…"}.\n'
+    "In key order over all shards, streamed; each shard is read linearizably, not all at one instant.\n"
+    "From a shell: raftkv-kv export --format text > all.txt",
+    ("Export", "Export user: --format text", "Export --after user:4711"),
+    forms=LINES,
+    in_transaction=InTransaction.REFUSED,
+)

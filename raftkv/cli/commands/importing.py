@@ -1,0 +1,294 @@
+"""`Import` stores the key-value pairs in a file.
+
+Nothing is stored before the first part of the file has made sense. An import ends at the first line that can't be read
+or written, and says how many lines from the start of the file are stored. The next one can continue behind these lines.
+It may also begin anew, since each line just stores its value again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+import sys
+import time
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_choice, parse_count
+from raftkv.cli.commands.bulk_writes import BulkWrites
+from raftkv.cli.commands.progress import Show, progress
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
+from raftkv.cli.files.encodings import check_encoding
+from raftkv.cli.files.pair_file import PairFile
+from raftkv.cli.files.recognition import FORMATS, Stated
+from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.files.tables import SEPARATORS
+from raftkv.cli.forms import PAIRS
+from raftkv.cli.printers import note
+from raftkv.cli.results import Done, Pairs, Result, count
+from raftkv.cli.words import show_word
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session
+
+SHOWN_PAIRS = 10
+"""--dry-run prints so many pairs."""
+STDIN = 0
+PATH_MAX = 4096
+PAUSE_S = 0.01
+"""If nothing more of the file has arrived by then, what has arrived is stored meanwhile."""
+
+
+class Import:
+    """Stores the pairs of one file.
+
+    It has left out `absent` pairs for which the file has no value, and `expired` ones. `writes` knows what is stored.
+    """
+
+    def __init__(self, file: PairFile, writes: BulkWrites, from_line: int, show: Show) -> None:
+        self.writes = writes
+        self.absent = self.expired = 0
+        self.has_begun = False
+        self._file = file
+        self._from_line = from_line
+        self._show = show
+
+    async def run(self) -> None:
+        """Store the pairs of the file, which is open.
+
+        Raises Unreadable for a line that is no pair, the SDK's error for the first line that can't be written, OSError
+        if the file can't be read, and UsageError if the file ends before the line of --from-line.
+        """
+        try:
+            while (records := await self._more()) is not None:
+                try:
+                    for record in records:
+                        await self._take(record)
+                except Unreadable as error:
+                    await self.writes.finish()  # those before it; an error of theirs is the first one
+                    raise error from None
+                self.writes.settle()
+                if self.writes.last is not None:
+                    self._show(self._file.position_of(self.writes.last), count(self.pairs, "pair"))
+            await self.writes.finish()
+            if self._file.line < self._from_line - 1:
+                raise UsageError(f"--from-line {self._from_line}: the file has {count(self._file.line, 'line')} only")
+        finally:
+            await self.writes.cancel()
+
+    @property
+    def pairs(self) -> int:
+        """How many pairs this run has stored."""
+        return self.writes.new + self.writes.replaced
+
+    async def _more(self) -> Iterator[Record] | None:
+        """Wait until more of the file can be read, and return its records; None at the end.
+
+        Also raises the error of a write that fails meanwhile.
+        """
+        reading = asyncio.get_running_loop().create_task(self._file.more())
+        try:
+            await asyncio.wait([reading], timeout=PAUSE_S)
+            while not reading.done():
+                self.writes.send()
+                self.writes.settle()
+                first = self.writes.first_waiting
+                await asyncio.wait([reading, *([first] if first else [])], return_when=asyncio.FIRST_COMPLETED)
+            return reading.result()
+        finally:
+            reading.cancel()
+            await asyncio.gather(reading, return_exceptions=True)
+
+    async def _take(self, record: Record) -> None:
+        if record.value is None:
+            self.absent += 1
+        elif _has_expired(record):
+            self.expired += 1
+        else:
+            self.has_begun = True
+            await self.writes.add(record)
+
+
+def _has_expired(record: Record) -> bool:
+    return record.expires_ms is not None and record.expires_ms <= time.time() * 1000
+
+
+async def import_file(session: Session, call: Call) -> Result:
+    """Store the pairs in a file, or in standard input, and return how many there were."""
+    if call.options.get("dry_run"):
+        return Pairs(_first_pairs(session, call))
+    client = session.kv(call.options)
+    from_line = call.options.get("from_line", 1)
+    descriptor = _open(session, call.words[0])
+    try:
+        file = PairFile(descriptor, _stated(call), from_line)
+        size = os.fstat(descriptor)
+        total = size.st_size if stat.S_ISREG(size.st_mode) else None
+        await _recognise(session, call, file)
+        with progress(str(call), total, counted=False) as show:
+            writes = BulkWrites(client, await client.shard_count(), from_line - 1)
+            run = Import(file, writes, from_line, show)
+            try:
+                await run.run()
+            except asyncio.CancelledError:
+                session.go_on = _go_on(run)
+                raise
+            except UsageError:
+                raise
+            except Exception as error:
+                raise _failure(session, call, run, error) from None
+    finally:
+        if descriptor != STDIN:
+            os.close(descriptor)
+    note(f"{session.settings.program}: {call}: {_summary(run)}")
+    return Done({"pairs": run.pairs, "lines": writes.lines, "new": writes.new, "replaced": writes.replaced})
+
+
+async def _first_pairs(session: Session, call: Call) -> AsyncIterator[tuple[bytes, bytes]]:
+    """Yield the first pairs of the file, and read all others. Then say how many there are."""
+    number = 0
+    descriptor = _open(session, call.words[0])
+    try:
+        file = PairFile(descriptor, _stated(call), call.options.get("from_line", 1))
+        await _recognise(session, call, file)
+        while (records := await file.more()) is not None:
+            for record in records:
+                if record.value is not None and not _has_expired(record):
+                    number += 1
+                    if number <= SHOWN_PAIRS:
+                        yield record.key, record.value
+    except (Unreadable, OSError) as error:
+        raise _unreadable(call, error, f"there are {count(number, 'pair')} before it") from None
+    finally:
+        if descriptor != STDIN:
+            os.close(descriptor)
+    note(f"{session.settings.program}: {call}: {count(number, 'pair')}; nothing was stored")
+
+
+async def _recognise(session: Session, call: Call, file: PairFile) -> None:
+    """Read the first part of the file, and tell the user how it is read. Raises LocalFailure if it makes no sense."""
+    try:
+        await file.open()
+    except (Unreadable, OSError) as error:
+        raise _unreadable(call, error, "nothing was stored") from None
+    note(f"{session.settings.program}: {call}: {file.how}")
+
+
+def _stated(call: Call) -> Stated:
+    """Return what the options say about the file."""
+    options = call.options
+    if options.get("header") and options.get("no_header"):
+        raise UsageError("Import takes --header or --no-header, not both")
+    header = True if options.get("header") else False if options.get("no_header") else None
+    names = options.get("key", ""), options.get("value", "")
+    return Stated(options.get("format"), options.get("encoding"), options.get("separator"), *names, header)
+
+
+def _open(session: Session, name: bytes) -> int:
+    """Return a descriptor of the file to import; the name `-` is standard input.
+
+    Raises UsageError if it can't be read.
+    """
+    if name == b"-":
+        if not session.one_shot:
+            raise UsageError("Import: - is standard input, where this line came from: give a file")
+        if sys.stdin is None:
+            raise UsageError("Import: standard input is closed: give a file")
+        return STDIN
+    try:
+        descriptor = os.open(os.fsdecode(name), os.O_RDONLY | os.O_CLOEXEC)
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else str(error)
+        raise UsageError(f"Import: can't read {show_word(name, PATH_MAX)}: {reason}; - is standard input") from None
+    if stat.S_ISDIR(os.fstat(descriptor).st_mode):
+        os.close(descriptor)
+        raise UsageError(f"Import: {show_word(name, PATH_MAX)} is a directory: give a file, or - for standard input")
+    return descriptor
+
+
+def _failure(session: Session, call: Call, run: Import, error: Exception) -> LocalFailure:
+    """Return the error that says at which line the import ended, why, and how to continue it."""
+    if isinstance(error, Unreadable | OSError):
+        return _unreadable(call, error, _go_on(run))
+    text = describe(error, controllers=session.settings.controllers)
+    return LocalFailure(f"{call}: line {run.writes.failed_line}: {text}; {_go_on(run)}", exit_code_of(error))
+
+
+def _unreadable(call: Call, error: Unreadable | OSError, rest: str) -> LocalFailure:
+    if isinstance(error, OSError):
+        return LocalFailure(f"{call}: can't read it: {error.strerror}; {rest}")
+    where = f"{call}: line {error.line}" if error.line else str(call)
+    return LocalFailure(f"{where}: {error}; {rest}", ExitCode.USAGE)
+
+
+def _go_on(run: Import) -> str:
+    """Return the advice on how to continue the import: the same command with another --from-line.
+
+    It doesn't repeat the command's other options, since their texts may hold anything.
+    """
+    if not run.has_begun:
+        return "nothing was stored"
+    lines = run.writes.lines
+    if lines == 0:
+        return "no line is known to be in: start again"
+    return f"the lines up to {lines} are in, others may be: the same command with --from-line {lines + 1} goes on"
+
+
+def _summary(run: Import) -> str:
+    """Return what an import has done with the pairs of its file."""
+    parts = [f"{count(run.pairs, 'pair')} stored: {run.writes.new} new, {run.writes.replaced} replaced"]
+    if run.absent:
+        parts.append(f"{run.absent} without a value left out")
+    if run.expired:
+        parts.append(f"{run.expired} that have expired left out")
+    return "; ".join(parts)
+
+
+def _parse_separator(text: str) -> str:
+    found = SEPARATORS.get(text.lower(), text)
+    if found not in SEPARATORS.values():
+        raise ValueError(f"{text!r} is not one of {', '.join(SEPARATORS)}")
+    return found
+
+
+IMPORT = Command(
+    "Import",
+    "store the pairs of FILE (- is standard input)",
+    import_file,
+    (Argument("FILE", completes="files"),),
+    (
+        Option(("--dry-run",), "print the first pairs, count them all, and store nothing", variable=False, forms=PAIRS),
+        Option(
+            ("--format",),
+            "what the file is: " + ", ".join(FORMATS),
+            partial(parse_choice, choices=FORMATS),
+            "FORM",
+            "recognised",
+            variable=False,
+            choices=FORMATS,
+        ),
+        Option(("--key",), "the column or JSON member with the keys", str, "NAME", variable=False),
+        Option(("--value",), "the one with the values", str, "NAME", variable=False),
+        Option(("--header",), "the first row of a table names its columns", variable=False),
+        Option(("--no-header",), "it is a pair", variable=False),
+        Option(("--separator",), "what ends the fields of a table", _parse_separator, "CHAR", variable=False),
+        Option(
+            ("--encoding",),
+            "such as windows-1252; raw takes all bytes as they are",
+            check_encoding,
+            "NAME",
+            "utf-8",
+            variable=False,
+        ),
+        Option(("--from-line",), "begin there: the first is 1", parse_count, "N", variable=False),
+    ),
+    "What Export and Scan have written, CSV and tab-separated tables, JSON lines, a JSON object or array; also\n"
+    "compressed with gzip or zstd. It says how it reads the file, and stores nothing before the first part is right.\n"
+    "It stores as Put does, over whatever is there, many pairs at a time, those of one key in order. If it ends\n"
+    "early it says how it goes on; to do lines again does no harm, unless somebody else has written meanwhile.",
+    ("Import pairs.tsv", "Import users.csv --key id --value email", "Import dump.jsonl.gz --dry-run", "Import -"),
+    writes=True,
+    in_transaction=InTransaction.REFUSED,
+)

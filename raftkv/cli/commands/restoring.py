@@ -1,0 +1,180 @@
+"""Carries out `raftkv-ctl Restore`: of the whole cluster, of some keys (`--only`), or just a check of the backup."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections import Counter
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from raftkv.backup.contents import Contents
+from raftkv.backup.directory import Directory, read_manifest, scratch_directory
+from raftkv.backup.errors import BackupError
+from raftkv.backup.manifest import Manifest
+from raftkv.backup.restoring import Restoring, bring_back, cancel, check_target, floor_of, wait_until_open
+from raftkv.backup.stream import StreamReader, open_stream
+from raftkv.backup.throttle import Throttle
+from raftkv.cli.command_table import Call
+from raftkv.cli.commands.backing_up import Stand, bytes_bar, explained, path_in, pipe_of, size_text, tally
+from raftkv.cli.commands.progress import progress
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
+from raftkv.cli.printers import note
+from raftkv.cli.results import Done, Result, count
+from raftkv.cli.words import show_word
+from raftkv.client.kv import RaftKV
+from raftkv.protocol.errors import BadRequest
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session
+
+CLOSED = "the cluster stays closed: the same command goes on, and `raftkv-ctl Restore --cancel` opens it, empty"
+OPENING = "the restore is over, and each group opens when it hears of that"
+
+
+class _Source(NamedTuple):
+    """A backup that is found. Its files are in `directory`, or have yet to come there from `stream`."""
+
+    manifest: Manifest
+    directory: Directory
+    stream: StreamReader | None
+    cleanup: AsyncExitStack
+
+    async def open(self) -> Contents:
+        """Read all files, and open them if they are as the manifest says."""
+        with bytes_bar("Reading", self.manifest.size_bytes) as advance:
+            if self.stream is None:
+                await self.directory.verify(self.manifest, advance)
+            else:
+                await self.stream.unpack(self.manifest, self.directory, advance)
+        return self.cleanup.enter_context(self.directory.contents(self.manifest))
+
+
+async def restore(session: Session, call: Call) -> Result:
+    _check_options(call)
+    with explained(session, call, "the directory of $TMPDIR") as stand:
+        if call.options.get("cancel"):
+            return await _cancel(session, call, stand)
+        async with AsyncExitStack() as cleanup:
+            source = await _find(session, call, cleanup)
+            if call.options.get("check"):
+                return await _check(await source.open(), call.options.get("only", b""))
+            if "only" in call.options:
+                return await _some_keys(session, call, await source.open(), stand)
+            return await _whole(session, call, source, stand)
+
+
+def _check_options(call: Call) -> None:
+    given = {option.key for option in call.command.options} & call.options.keys()
+    if "cancel" in given and len(given) > 1:
+        raise UsageError("Restore: --cancel goes with no other option")
+    if "cancel" not in given and not call.words:
+        raise UsageError("Restore: name the backup: its directory, or - for standard input")
+    if given & {"into", "overwrite"} and "only" not in given:
+        raise UsageError('Restore: --into and --overwrite need --only PREFIX; --only "" stands for all keys')
+
+
+async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Source:
+    """Read the manifest of the backup that the command names."""
+    path = path_in(call)
+    if call.words[0] == b"-":
+        stream = StreamReader(pipe_of(session, call, sys.stdin, "standard input"), "standard input")
+    elif path.is_dir():
+        directory = Directory(path)
+        directory.latest()  # where there is no backup, no lock is to be left
+        await cleanup.enter_async_context(directory.reading())
+        return _Source(directory.latest(), directory, None, cleanup)
+    elif path.suffix == ".json":
+        manifest, directory = read_manifest(path), Directory(path.resolve().parent)
+        await cleanup.enter_async_context(directory.reading())
+        return _Source(manifest, directory, None, cleanup)
+    else:
+        descriptor = await open_stream(path)
+        cleanup.callback(os.close, descriptor)
+        stream = StreamReader(descriptor, str(path))
+    manifest = await stream.announced()
+    unpacked = Directory(cleanup.enter_context(scratch_directory()))
+    if unpacked.free_bytes < manifest.size_bytes:
+        raise BackupError(
+            f"a stream is unpacked first, and {unpacked.path.parent} has no room for {size_text(manifest.size_bytes)}: "
+            "name another directory by TMPDIR"
+        )
+    return _Source(manifest, unpacked, stream, cleanup)
+
+
+async def _check(contents: Contents, prefix: bytes) -> Result:
+    manifest = contents.manifest
+    keys, expiring, size_bytes = await tally(contents, prefix)
+    summary = (
+        f"{count(keys, 'key')} ({expiring} expiring, {size_text(size_bytes)}) as of {manifest.made}, "
+        f"of cluster {manifest.cluster_id}"
+    )
+    found = {"keys": keys, "expiring": expiring, "bytes": size_bytes}
+    return Done({"summary": summary, "made": manifest.made, "cluster_id": manifest.cluster_id, **found})
+
+
+async def _whole(session: Session, call: Call, source: _Source, stand: Stand) -> Result:
+    manifest = source.manifest
+    async with session.own_backup_client(call.options) as client:
+        await check_target(client, _kv(session, call))
+        # A damaged directory changes nothing. A stream may take hours, in which nobody should begin to use the cluster.
+        verified = await source.open() if source.stream is None else None
+        try:
+            stand(CLOSED)
+            restoring = await Restoring.begin(client, manifest.id, floor_of(manifest, int(time.time() * 1000)))
+        except (BackupError, BadRequest):
+            stand("")
+            raise
+        contents = verified or await source.open()
+        shard, key, before = restoring.mark
+        if before:
+            note(f"{session.settings.program}: {call}: goes on behind {count(before, 'key')}")
+        throttle = Throttle(call.options.get("rate", 0))
+        try:
+            with progress("Restore", len(manifest.places), counted=False) as show:
+                pairs = contents.pairs(start=(shard, key))
+                await restoring.fill(pairs, throttle, lambda mark: show(mark.shard, count(mark.pairs, "key")))
+            stand("all keys are there; if `raftkv-ctl Status` says that the cluster is closed, type the command again")
+            await restoring.complete()
+        except (BackupError, BadRequest):  # somebody else has ended it
+            stand("")
+            raise
+        stand(OPENING)
+        await wait_until_open(client)
+    keys = restoring.mark.pairs
+    return Done({"summary": f"{count(keys, 'key')} as of {manifest.made}", "made": manifest.made, "keys": keys})
+
+
+async def _some_keys(session: Session, call: Call, contents: Contents, stand: Stand) -> Result:
+    only: bytes = call.options["only"]
+    into: bytes = call.options.get("into", only)
+    pairs = (pair._replace(key=into + pair.key[len(only) :]) for _, pair in contents.pairs(only))
+    stored: Counter[bool] = Counter()
+    stand("some keys may be stored, and the command may be repeated")
+    with progress("Restore", None, counted=False) as show:
+
+        def done(is_stored: bool) -> None:
+            stored[is_stored] += 1
+            show(stored.total(), count(stored.total(), "key"))
+
+        throttle = Throttle(call.options.get("rate", 0))
+        await bring_back(_kv(session, call), pairs, throttle, done, overwrite="overwrite" in call.options)
+    made = contents.manifest.made
+    if not stored:
+        raise LocalFailure(f"{call}: no key of the backup of {made} begins with {show_word(only)}", ExitCode.NOT_FOUND)
+    kept = f"; {count(stored[False], 'key')} left as found, which --overwrite replaces" if stored[False] else ""
+    summary = f"{count(stored[True], 'key')} as of {made}{kept}"
+    return Done({"summary": summary, "made": made, "keys": stored[True], "kept": stored[False]})
+
+
+async def _cancel(session: Session, call: Call, stand: Stand) -> Result:
+    async with session.own_backup_client(call.options) as client:
+        await cancel(client)
+        stand(OPENING)
+        await wait_until_open(client)
+    return Done()
+
+
+def _kv(session: Session, call: Call) -> RaftKV:
+    return cast(RaftKV, session.kv(call.options))

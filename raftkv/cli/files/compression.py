@@ -1,0 +1,95 @@
+"""Decompresses what `gzip` and `zstd` write, in parts that are never large, however much a few bytes unpack to."""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from collections.abc import Iterator
+from typing import Protocol
+
+from raftkv.cli.files.records import Unreadable
+
+PART_BYTES_MAX = 1 << 20
+
+_GZIP = b"\x1f\x8b"
+_ZSTD = b"\x28\xb5\x2f\xfd"
+_OTHERS = {
+    b"PK\x03\x04": "it is a zip archive or an Excel workbook: save the sheet as CSV, or unpack it",
+    b"BZh": "it is compressed with bzip2: bzcat FILE | raftkv-kv import -",
+    b"\xfd7zXZ": "it is compressed with xz: xzcat FILE | raftkv-kv import -",
+    b"SQLite format 3\0": "it is an SQLite database: export its table as CSV",
+}
+
+
+class Decompressor(Protocol):
+    """Turns the parts of a compressed file into its content. `end` raises Unreadable if a part is missing."""
+
+    def feed(self, data: bytes) -> Iterator[bytes]: ...
+    def end(self) -> None: ...
+
+
+def decompressor_of(start: bytes) -> Decompressor | None:
+    """Return what decompresses a file that begins with `start`; None if it isn't compressed.
+
+    Raises Unreadable if the file is known to hold no text.
+    """
+    if start.startswith(_GZIP):
+        return _Gzip()
+    if start.startswith(_ZSTD):
+        return _Zstd()
+    for mark, problem in _OTHERS.items():
+        if start.startswith(mark) and not start.isascii():  # a key may begin so, too
+            raise Unreadable(problem)
+    return None
+
+
+class _Gzip:
+    """A file may hold several members one after another, as `cat a.gz b.gz` makes it."""
+
+    def __init__(self) -> None:
+        self._member = zlib.decompressobj(wbits=31)
+        self._is_between = False
+
+    def feed(self, data: bytes) -> Iterator[bytes]:
+        while data:
+            if self._is_between:
+                data = data.lstrip(b"\0")  # padding, as tapes have it
+                if not data:
+                    return
+                self._member, self._is_between = zlib.decompressobj(wbits=31), False
+            try:
+                yield self._member.decompress(data, PART_BYTES_MAX)
+            except zlib.error as error:
+                raise Unreadable(f"its gzip data is damaged: {error}") from None
+            self._is_between = self._member.eof
+            data = self._member.unused_data if self._is_between else self._member.unconsumed_tail
+
+    def end(self) -> None:
+        if not self._is_between:
+            raise Unreadable("its gzip data ends too early")
+
+
+class _Zstd:
+    """A file may hold several frames one after another."""
+
+    def __init__(self) -> None:
+        if sys.version_info >= (3, 14):
+            from compression import zstd
+        else:
+            from backports import zstd
+        self._zstd = zstd
+        self._frame = zstd.ZstdDecompressor()
+
+    def feed(self, data: bytes) -> Iterator[bytes]:
+        try:
+            while data or not (self._frame.needs_input or self._frame.eof):
+                if self._frame.eof:
+                    self._frame = self._zstd.ZstdDecompressor()
+                yield self._frame.decompress(data, PART_BYTES_MAX)
+                data = self._frame.unused_data if self._frame.eof else b""
+        except self._zstd.ZstdError as error:
+            raise Unreadable(f"its zstd data is damaged: {error}") from None
+
+    def end(self) -> None:
+        if not self._frame.eof:
+            raise Unreadable("its zstd data ends too early")

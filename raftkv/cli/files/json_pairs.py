@@ -1,0 +1,284 @@
+"""Pairs in JSON: objects one after another, an array of objects, or one object whose members are the pairs.
+
+Export and `-o json` write the first, one object a line: `{"key": …, "value": …}`. Text is a string there, and what
+isn't UTF-8 is `{"b64": "…"}`. `expires_unix_ms` is when the pair expires. Other members are ignored.
+
+In other programs' files a number, true, false, an array or an object is stored as the text that the file has. Null says
+that there is no value.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import codecs
+import json
+import re
+from collections.abc import Generator, Iterator
+from enum import Enum
+from typing import Any
+
+from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.forms import json_bytes
+from raftkv.cli.lines import LINE_BYTES_MAX
+from raftkv.cli.words import show_word
+
+EXPIRES = "expires_unix_ms"
+
+
+class Shape(Enum):
+    """How the pairs are arranged."""
+
+    OBJECTS = "one JSON object a pair"
+    ARRAY = "an array with one JSON object a pair"
+    MEMBERS = "one JSON object, each member a pair"
+
+
+def encode_jsonl(key: bytes, value: bytes, expires_ms: int | None = None) -> bytes:
+    """Return a pair as a line of JSON."""
+    pair: dict[str, Any] = {"key": json_bytes(key), "value": json_bytes(value)}
+    if expires_ms is not None:
+        pair[EXPIRES] = expires_ms
+    return json.dumps(pair, ensure_ascii=False).encode()
+
+
+def _refuse_constant(name: str) -> None:
+    raise ValueError(f"{name} is no value")
+
+
+_DECODER = json.JSONDecoder(parse_int=lambda text: 0, parse_float=lambda text: 0, parse_constant=_refuse_constant)
+"""Numbers aren't converted, since their text is what counts."""
+_SPACE = re.compile(r"[ \t\r\n]*")
+_REST_OF_NUMBER = re.compile(r"[-+.eE0-9]*\Z")
+"""What may still belong to a number, if more text is to come. Behind any other value it only matches nothing."""
+_LINE_ENDS = re.compile(r"[ \t\r]*,?[ \t\r]*(?:\n|\Z)")
+_LONGEST_TOKEN = 16
+"""An error so near to the end of the text may be a token of which a part has arrived, such as `fal` or `\\u00`."""
+_LONG_CHARS = 1 << 20
+"""A value of which more has arrived is parsed again only when it is twice as long."""
+
+Steps = Generator[None, None, Any]
+"""A part of the parser. It yields when more text has to arrive, and returns what it has read."""
+
+
+class JsonRecords:
+    """Reads pairs from JSON of one `shape`.
+
+    `key` and `value` name the members that hold them in an object. Pairs that begin before `from_line` are left out.
+    """
+
+    def __init__(self, shape: Shape, key: str = "key", value: str = "value", from_line: int = 1) -> None:
+        self.line = 1
+        self._names = key, value
+        self._from_line = from_line
+        self._decoder = codecs.getincrementaldecoder("utf-8")()
+        self._text = ""
+        self._at = 0
+        self._passed = 0  # characters before the present text
+        self._is_last = False
+        self._steps = self._objects() if shape is Shape.OBJECTS else self._document(shape)
+
+    def feed(self, text: bytes) -> Iterator[Record]:
+        return self._records(text, False)
+
+    def end(self) -> Iterator[Record]:
+        return self._records(b"", True)
+
+    def _records(self, text: bytes, is_last: bool) -> Iterator[Record]:
+        try:
+            more = self._decoder.decode(text, is_last)
+        except UnicodeDecodeError:
+            raise Unreadable("it is not JSON, which is always UTF-8", self.line) from None
+        self._passed += self._at
+        self._text, self._at, self._is_last = self._text[self._at :] + more, 0, is_last
+        try:
+            for record in self._steps:
+                if record is None:
+                    return
+                if record.line >= self._from_line:
+                    yield record
+        except Unreadable as error:
+            error.line = error.line or self.line
+            raise
+
+    # ---- The parser. It runs until it has no more text, and goes on with the next `feed`.
+
+    def _objects(self) -> Iterator[Record | None]:
+        """Read objects one after another."""
+        while self.line < self._from_line:  # these lines may hold anything
+            end = self._text.find("\n", self._at) + 1
+            self._at = end or len(self._text)
+            if end:
+                self.line += 1
+            elif self._is_last:
+                return
+            else:
+                yield None
+        while (yield from self._next_char()):
+            line = self.line
+            yield self._record(line, *self._pair(line, *(yield from self._value())))
+
+    def _document(self, shape: Shape) -> Iterator[Record | None]:
+        """Read an array of objects, or an object whose members are the pairs."""
+        opens, closes = "[]" if shape is Shape.ARRAY else "{}"
+        if (yield from self._next_char()) != opens:
+            raise self._error(f"it doesn't begin with {opens}")
+        self._at += 1
+        is_first = True
+        while (yield from self._goes_on(closes, is_first)):
+            is_first, line = False, self.line
+            if shape is Shape.ARRAY:
+                yield self._record(line, *self._pair(line, *(yield from self._value())))
+                continue
+            name, text = yield from self._value()
+            if type(name) is not str or (yield from self._next_char()) != ":":
+                raise self._error("a member has no name")
+            self._at += 1
+            yield from self._next_char()
+            value, text = yield from self._value()
+            yield self._record(line, _encoded(name, "a name"), _bytes_of(value, text, f'"{name}"'), None, len(text))
+        if (yield from self._next_char()):
+            raise self._error("something follows its end")
+
+    def _next_char(self) -> Steps:
+        """Go to the next character that is no space, and return it; an empty string at the end of the text."""
+        while True:
+            match = _SPACE.match(self._text, self._at)
+            assert match is not None
+            self.line += self._text.count("\n", self._at, match.end())
+            self._at = match.end()
+            if self._at < len(self._text):
+                return self._text[self._at]
+            if self._is_last:
+                return ""
+            yield
+
+    def _goes_on(self, closes: str, is_first: bool) -> Steps:
+        """Go to the next pair of a document. Return False if it closes instead."""
+        char = yield from self._next_char()
+        if char == "," and not is_first:
+            self._at += 1
+            char = yield from self._next_char()
+            if char == closes:
+                raise self._error("a comma stands after the last pair")
+        elif char != closes and char and not is_first:
+            raise self._error("a comma is missing")
+        if not char:
+            raise self._error("it ends too early")
+        self._at += char == closes
+        return char != closes
+
+    def _value(self) -> Steps:
+        """Read the value at the present position, and return it with its text."""
+        while True:
+            try:
+                value, end = _DECODER.raw_decode(self._text, self._at)
+            except json.JSONDecodeError as error:
+                is_cut = error.msg.startswith("Unterminated") or error.pos + _LONGEST_TOKEN > len(self._text)
+                if self._is_last or not is_cut:
+                    position = min(error.pos, len(self._text.rstrip()))
+                    self.line += self._text.count("\n", self._at, position)
+                    self._at = position
+                    raise self._error(error.msg) from None
+            except (ValueError, RecursionError) as error:
+                raise self._error(str(error)) from None
+            else:
+                if self._is_last or not _REST_OF_NUMBER.match(self._text, end):
+                    text = self._text[self._at : end]
+                    self.line += text.count("\n")
+                    self._at = end
+                    return value, text
+            arrived = len(self._text) - self._at
+            if arrived > LINE_BYTES_MAX:
+                raise Unreadable(f"a value is longer than {LINE_BYTES_MAX} bytes", self.line)
+            yield
+            while arrived > _LONG_CHARS and len(self._text) < 2 * arrived and not self._is_last:
+                yield
+
+    # ---- from values to pairs
+
+    def _pair(self, line: int, found: Any, text: str) -> tuple[bytes, bytes | None, int | None, int]:
+        """Return key, value, expiry and size of the pair in an object that begins on `line`. Raises Unreadable."""
+        try:
+            return self._pair_in(found, text)
+        except Unreadable as error:
+            raise Unreadable(str(error), line) from None
+
+    def _pair_in(self, found: Any, text: str) -> tuple[bytes, bytes | None, int | None, int]:
+        if type(found) is not dict:
+            raise Unreadable(f"it is not a JSON object: {show_word(text.encode(errors='replace'))}")
+        key_name, value_name = self._names
+        for name in self._names:
+            if name not in found:
+                raise Unreadable(
+                    f'there is no "{name}" among the members {", ".join(found) or "(none)"}; '
+                    "--key NAME and --value NAME say which ones to store"
+                )
+        key, value = found[key_name], found[value_name]
+        if type(key) is not str or type(value) is not str:
+            texts = dict(_members(text))
+            key = _bytes_of(key, texts[key_name], f'"{key_name}"', is_key=True)
+            value = _bytes_of(value, texts[value_name], f'"{value_name}"')
+        else:
+            key, value = _encoded(key, f'"{key_name}"'), _encoded(value, f'"{value_name}"')
+        if EXPIRES not in found:
+            return key, value, None, len(text)
+        expires = dict(_members(text))[EXPIRES]
+        if not expires.isdecimal():
+            raise Unreadable(f'"{EXPIRES}" is no whole number: {expires}')
+        return key, value, int(expires), len(text)
+
+    def _record(self, line: int, key: bytes, value: bytes | None, expires_ms: int | None, size: int) -> Record:
+        ends = _LINE_ENDS.match(self._text, self._at)
+        is_over = ends is not None and (self._is_last or ends[0].endswith("\n"))
+        return Record(key, value, line, self.line if is_over else line - 1, size, self._passed + self._at, expires_ms)
+
+    def _error(self, why: str) -> Unreadable:
+        near = self._text[self._at : self._at + 40].partition("\n")[0]
+        return Unreadable(f"it is not JSON: {why}" + (f" at {near!r}" if near else ""), self.line)
+
+
+def _members(text: str) -> Iterator[tuple[str, str]]:
+    """Yield the name and the text of each member of an object, whose own `text` must be right."""
+    at = 1
+    while (at := _after_space(text, at)) < len(text) - 1:
+        name, at = _DECODER.raw_decode(text, at)
+        at = _after_space(text, _after_space(text, at) + 1)  # behind the colon
+        _, end = _DECODER.raw_decode(text, at)
+        yield name, text[at:end]
+        at = _after_space(text, end) + 1  # behind the comma
+
+
+def _after_space(text: str, at: int) -> int:
+    match = _SPACE.match(text, at)
+    assert match is not None
+    return match.end()
+
+
+def _bytes_of(value: Any, text: str, what: str, *, is_key: bool = False) -> bytes | None:
+    """Return what to store for a JSON value with this `text`; None for null. Raises Unreadable."""
+    if type(value) is str:
+        return _encoded(value, what)
+    if type(value) is dict and list(value) == ["b64"]:
+        try:
+            return base64.b64decode(value["b64"], validate=True)
+        except (TypeError, ValueError, binascii.Error):
+            raise Unreadable(f'{what} is not {{"b64": "…"}} with base64 in it') from None
+    if is_key and type(value) is dict and len(value) == 1:
+        ((name, inner),) = value.items()
+        if name.startswith("$") and type(inner) is str:  # {"$oid": "…"}, as MongoDB writes it
+            return _encoded(inner, what)
+    if is_key and (value is None or type(value) in (dict, list)):
+        raise Unreadable(f"{what} is no key: {show_word(text.encode(errors='replace'))}")
+    return None if value is None else _encoded(text, what)
+
+
+def _encoded(text: str, what: str) -> bytes:
+    try:
+        return text.encode()
+    except UnicodeEncodeError:
+        raise Unreadable(f"{what} has half of a character: \\u{ord(_lone(text)):04x}") from None
+
+
+def _lone(text: str) -> str:
+    return next(char for char in text if "\ud800" <= char <= "\udfff")

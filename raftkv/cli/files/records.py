@@ -1,0 +1,45 @@
+"""What a file of pairs is read into, and why it can't be read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple, Protocol
+
+
+class Record(NamedTuple):
+    """A key and its value as a file has them.
+
+    The `value` is None if the file says that there is none. The record begins on `line`, and with it everything is read
+    that stands on the lines up to `lines_read`. `end` is about how many bytes of text have been read by then.
+    `expires_ms` is when the pair expires, in Unix time, or None.
+    """
+
+    key: bytes
+    value: bytes | None
+    line: int
+    lines_read: int
+    size_bytes: int
+    end: int
+    expires_ms: int | None = None
+
+
+class Unreadable(Exception):
+    """A file, or one `line` of it, can't be read as pairs; str() says why. Line 0 stands for the whole file."""
+
+    def __init__(self, why: str, line: int = 0) -> None:
+        super().__init__(why)
+        self.line = line
+
+
+class RecordReader(Protocol):
+    """Reads records from text in UTF-8 that arrives in parts.
+
+    Both methods yield the records that are complete, and raise Unreadable where a line is none.
+    """
+
+    @property
+    def line(self) -> int:
+        """The number of the last line that has been looked at."""
+
+    def feed(self, text: bytes) -> Iterator[Record]: ...
+    def end(self) -> Iterator[Record]: ...

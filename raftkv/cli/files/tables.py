@@ -1,0 +1,294 @@
+"""Tables as spreadsheets and databases save them: CSV, and the same with tabs, semicolons or `|` between the fields.
+
+A field in double quotes may hold separators and line ends, and `""` stands for a quote in it (RFC 4180). `Layout` says
+where a table has its keys and values. `layout_of` finds that out from the first rows.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.lines import LINE_BYTES_MAX, LineBuffer, LineTooLong
+from raftkv.cli.results import count
+from raftkv.cli.words import show_word
+
+csv.field_size_limit(LINE_BYTES_MAX)
+
+SEPARATORS = {"comma": ",", "semicolon": ";", "tab": "\t", "pipe": "|"}
+USUAL_NAMES = frozenset({
+    "address", "body", "category", "city", "code", "color", "colour", "comment", "content", "count", "country",
+    "created", "currency", "data", "date", "description", "e-mail", "email", "firstname", "host", "id", "ip", "key",
+    "label", "language", "lastname", "link", "login", "mail", "message", "name", "note", "number", "owner", "path",
+    "phone", "price", "quantity", "size", "sku", "slug", "state", "status", "street", "tag", "text", "time",
+    "timestamp", "title", "token", "type", "updated", "url", "user", "username", "uuid", "value", "version", "zip",
+})  # fmt: skip
+"""Names of columns. Two of these in the first row are hardly a pair."""
+TITLES_MAX = 10
+"""A header may stand below so many rows, such as a title."""
+
+
+class Row(NamedTuple):
+    """The fields of one row, which stands on the lines from `line` to `last_line`, and ends at byte `end`."""
+
+    fields: list[str]
+    line: int
+    last_line: int
+    size_bytes: int
+    end: int
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether the row has nothing but separators and spaces."""
+        return not any(field.strip() for field in self.fields)
+
+
+class Rows:
+    """Splits a table into rows, as its text arrives. `skips_spaces` drops those after a separator."""
+
+    def __init__(self, separator: str, *, skips_spaces: bool = False) -> None:
+        self.line = 0
+        self._lines = LineBuffer()
+        self._separator = separator
+        self._skips_spaces = skips_spaces
+        self._open: list[str] = []  # the lines of a row with a quote that is still open
+        self._open_bytes = 0
+        self._is_last = False
+
+    def feed(self, text: bytes) -> Iterator[Row]:
+        self._lines.feed(text)
+        return self._rows()
+
+    def end(self) -> Iterator[Row]:
+        self._lines.end()
+        self._is_last = True
+        return self._rows()
+
+    def _rows(self) -> Iterator[Row]:
+        while (line := self._next_line()) is not None:
+            text = line.decode("utf-8", "surrogateescape")
+            self._open.append(text)
+            self._open_bytes += len(line)
+            if len(self._open) > 1 and text.count('"') % 2 == 0:
+                continue  # no open quote ends here
+            first = self.line - len(self._open) + 1
+            try:
+                fields = self._fields()
+            except csv.Error as error:
+                if "unexpected end" in str(error):
+                    continue
+                raise Unreadable(f"{error} in {show_word(text.strip().encode(errors='replace'))}", first) from None
+            size_bytes, self._open_bytes = self._open_bytes, 0
+            self._open.clear()
+            yield Row(fields, first, self.line, size_bytes, self._lines.passed_bytes)
+        if self._open and self._is_last:
+            raise Unreadable("a quote that opens here is never closed", self.line - len(self._open) + 1)
+
+    def _next_line(self) -> bytes | None:
+        try:
+            line = self._lines.next()
+        except LineTooLong as error:
+            raise Unreadable(str(error), self.line + 1) from None
+        if line is not None:
+            self.line += 1
+            if self._open_bytes > LINE_BYTES_MAX:
+                raise Unreadable(f"a row is longer than {LINE_BYTES_MAX} bytes", self.line - len(self._open))
+        return line
+
+    def _fields(self) -> list[str]:
+        """Return the fields of the lines that are open. Raises csv.Error."""
+        rows = csv.reader(self._open, delimiter=self._separator, skipinitialspace=self._skips_spaces, strict=True)
+        return next(rows, [])
+
+
+class Layout(NamedTuple):
+    """Where the pairs of a table are.
+
+    `key` and `value` are the positions of their columns. Only the first `width` columns have anything. The rows up to
+    `header_line` hold no pairs, and `names` are the fields of the header, if there is one.
+    """
+
+    separator: str
+    key: int = 0
+    value: int = 1
+    width: int = 2
+    header_line: int = 0
+    names: tuple[str, ...] = ()
+    skips_spaces: bool = False
+
+
+class TableRecords:
+    """Reads the pairs of a table. Blank rows are skipped, and those that begin before `from_line`."""
+
+    def __init__(self, layout: Layout, from_line: int = 1) -> None:
+        self._layout = layout
+        self._first_line = max(from_line, layout.header_line + 1)
+        self._rows = Rows(layout.separator, skips_spaces=layout.skips_spaces)
+
+    @property
+    def line(self) -> int:
+        return self._rows.line
+
+    def feed(self, text: bytes) -> Iterator[Record]:
+        return self._records(self._rows.feed(text))
+
+    def end(self) -> Iterator[Record]:
+        return self._records(self._rows.end())
+
+    def _records(self, rows: Iterator[Row]) -> Iterator[Record]:
+        layout = self._layout
+        for row in rows:
+            if row.line < self._first_line or row.is_blank:
+                continue
+            if len(row.fields) <= max(layout.key, layout.value) or any(row.fields[layout.width :]):
+                advice = f"one that holds {name_of(layout.separator)}s must be in double quotes"
+                if len(row.fields) == 1:
+                    advice = f"if it is no pair, --from-line {row.last_line + 1} begins below it"
+                raise Unreadable(
+                    f"it has {count(len(row.fields), 'field')}, and the table {layout.width}; {advice}", row.line
+                )
+            key, value = (row.fields[at].encode("utf-8", "surrogateescape") for at in (layout.key, layout.value))
+            yield Record(key, value, row.line, row.last_line, row.size_bytes, row.end)
+
+
+def name_of(separator: str) -> str:
+    """Return what a separator is called, such as `comma`."""
+    return next(name for name, char in SEPARATORS.items() if char == separator)
+
+
+def layout_of(
+    rows: Sequence[Row], separator: str, *, key: str = "", value: str = "", header: bool | None = None
+) -> Layout:
+    """Find out where a table that begins with these rows has its pairs.
+
+    `key` and `value` are the columns that were asked for: a name, or a number from 1 on. `header` says whether there is
+    a header; if nobody said so, it is recognised. Raises Unreadable if it can't be told which columns to take.
+    """
+    title = _title(rows)
+    filled = [row for row in rows if not row.is_blank and row.line > title]
+    if not filled:
+        return Layout(separator)
+    usual = Counter(len(row.fields) for row in filled).most_common(1)[0][0]
+    whole = [row for row in filled if len(row.fields) == usual]
+    width = max(2, *(at + 1 for row in whole for at, field in enumerate(row.fields) if field.strip()))
+    head = _header(filled, width, [name for name in (key, value) if name and not name.isdecimal()], header)
+    names = tuple(field.strip() for field in head.fields) if head else ()
+    columns = [_column(name, names, width) for name in (key, value)]
+    if columns == [None, None] and {"key", "value"} <= set(map(str.casefold, names)):
+        columns = [_column(name, names, width) for name in ("key", "value")]
+    if width == 2 and None in columns:  # the other one, or both in their order
+        given = next((column for column in columns if column is not None), None)
+        columns = [0, 1] if given is None else [1 - given if column is None else column for column in columns]
+    if columns[0] is None or columns[1] is None:
+        shown = ", ".join(names[:width] or filled[0].fields[:width])
+        raise Unreadable(f"it has {width} columns ({shown}): say which to store, such as --key 1 --value 2, or by name")
+    return Layout(separator, columns[0], columns[1], width, head.last_line if head else title, names)
+
+
+def _column(wanted: str, names: Sequence[str], width: int) -> int | None:
+    """Return the position of a column; None if no column is wanted. Raises Unreadable if there is none like this."""
+    if not wanted:
+        return None
+    for same in (str, str.casefold):
+        if same(wanted.strip()) in [same(name) for name in names]:
+            return [same(name) for name in names].index(same(wanted.strip()))
+    if wanted.isdecimal() and 0 < int(wanted) <= width:
+        return int(wanted) - 1
+    shown = f"only {', '.join(name for name in names if name)}" if names else f"{width} columns without names"
+    raise Unreadable(f"there is no column {show_word(wanted.encode())}, {shown}")
+
+
+def _title(rows: Sequence[Row]) -> int:
+    """Return the last line of a title: rows with one field that has anything, and then a blank one. 0 is none."""
+    for number, row in enumerate(rows[:TITLES_MAX]):
+        if row.is_blank:
+            return row.last_line if number else 0
+        if sum(bool(field.strip()) for field in row.fields) > 1:
+            return 0
+    return 0
+
+
+def _header(filled: Sequence[Row], width: int, wanted: Sequence[str], stated: bool | None) -> Row | None:
+    """Return the row with the columns' names, if there is one.
+
+    That is a row with the `wanted` names, or with `key` and `value`; the rows above it are a title. Otherwise the first
+    row is a header if it has usual names only, or if there are numbers below a name. Raises Unreadable if the wanted
+    names aren't there.
+    """
+    if stated is False:
+        return None
+    for row in filled[:TITLES_MAX]:
+        names = {field.strip().casefold() for field in row.fields}
+        if {name.strip().casefold() for name in wanted or ("key", "value")} <= names:
+            return row
+    first, others = filled[0], filled[1:]
+    there = {field.strip().casefold() for field in first.fields}
+    for name in wanted:
+        if name.strip().casefold() not in there:
+            shown = ", ".join(field for field in first.fields if field.strip())
+            raise Unreadable(f"there is no column {show_word(name.encode())} in its first row: {shown}")
+    names = {field.strip() for field in first.fields[:width]}
+    is_named = len(names) == width and "" not in names and not any(map(_is_number, names))
+    has_numbers = len(others) > 1 and any(
+        all(at < len(row.fields) and _is_number(row.fields[at]) for row in others) for at in range(width)
+    )
+    is_usual = {name.casefold() for name in names} <= USUAL_NAMES and bool(others)
+    return first if stated or (is_named and (has_numbers or is_usual)) else None
+
+
+def _is_number(text: str) -> bool:
+    try:
+        float(text.replace(",", "."))
+    except ValueError:
+        return False
+    return True
+
+
+def separator_of(text: bytes, *, is_whole: bool) -> str | None:
+    """Return what separates the fields of a table that begins with `text`; None if nothing.
+
+    It is what gives most rows the same number of fields. Raises Unreadable if several do so equally well.
+    """
+    scores: dict[str, float] = {}
+    for separator in SEPARATORS.values():
+        rows, _ = first_rows(text, separator, is_whole=is_whole)
+        counts = Counter(len(row.fields) for row in rows if not row.is_blank)
+        usual, number = counts.most_common(1)[0] if counts else (1, 0)
+        if usual > 1:
+            scores[separator] = number / counts.total()
+    if not scores:
+        return None
+    best = [separator for separator, score in scores.items() if score == max(scores.values())]
+    if len(best) > 1:
+        names = " or ".join(f"--separator {name_of(separator)}" for separator in best)
+        raise Unreadable(f"its fields could end at different characters: say {names}")
+    return best[0]
+
+
+_QUOTED = re.compile(rb'"[^"]*"')
+
+
+def has_spaces_after(text: bytes, separator: str) -> bool:
+    """Whether a space follows every separator that isn't in quotes or before them, as people type `a, b`."""
+    mark, rest = separator.encode(), _QUOTED.sub(b'"', text)
+    return 0 < rest.count(mark) - rest.count(mark + b'"') == rest.count(mark + b" ")
+
+
+def first_rows(text: bytes, separator: str, *, is_whole: bool) -> tuple[list[Row], bool]:
+    """Return the complete rows of a table's beginning, and whether all of it can be read.
+
+    If a row can't be read, those before it are returned.
+    """
+    rows, found = Rows(separator), []
+    try:
+        for row in rows.feed(text):
+            found.append(row)
+        for row in rows.end() if is_whole else ():
+            found.append(row)
+    except Unreadable:
+        return found, False
+    return found, True

@@ -1,0 +1,179 @@
+"""This replica's part in backups of the cluster: it copies its engine as it is while its group is halted.
+
+A replica that is to make a copy stops applying at the halt, until the copy is made. It goes on logging, so the halt
+needn't wait for it. A copy proves by itself that it is the state of the halt: it contains the row that says that the
+halt lasts, and while that is so nothing else changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.service import ClientConnection
+from raftkv.daemons.tasks import Tasks
+from raftkv.protocol.backup_messages import (
+    DESCRIBE_WAIT_S,
+    IDLE_S,
+    READ_BYTES_MAX,
+    BackupBody,
+    BackupOp,
+    decode_backup_body,
+)
+from raftkv.protocol.errors import Busy, Expired, RaftKVError, Unavailable
+from raftkv.raft.halt import Halt
+from raftkv.storage.checkpoint import Checkpoint
+from raftkv.storage.errors import StorageError
+from raftkv.storage.store import EngineCopy, Store
+
+log = logging.getLogger("raftkv.daemons.replica")
+
+WAIT_S = 30.0
+"""How long a replica waits for the halt whose state it is to copy."""
+FREE_BYTES_MIN = 128 << 20
+"""With less room a replica makes no copy: that begins with a flush, and an engine whose flush has failed ends."""
+COPIES_MAX = 4
+"""How many copies a replica keeps. For one more, it drops the one that nobody has asked about for the longest time."""
+
+
+class _Copy:
+    """The copy for one halt, from when it is asked for until it is removed."""
+
+    def __init__(self) -> None:
+        self.held: list[list[int]] = []
+        self.outcome: asyncio.Future[Checkpoint | RaftKVError] = asyncio.get_running_loop().create_future()
+        self.dropped = asyncio.Event()
+        self.reading = asyncio.Lock()
+        self.idle: asyncio.TimerHandle | None = None
+
+
+class Backups:
+    """Carries out the BACKUP requests of one replica.
+
+    `held()` returns the shards that the replica has, and `free_bytes()` the room on its disk.
+    """
+
+    def __init__(
+        self, name: str, store: Store, tasks: Tasks, held: Callable[[], list[list[int]]], free_bytes: Callable[[], int]
+    ) -> None:
+        self._name = name
+        self._store = store
+        self._tasks = tasks
+        self._held = held
+        self._free_bytes = free_bytes
+        self._copies: dict[int, _Copy] = {}
+        """The copies by the numbers of their halts; the one that was asked about last comes last."""
+        self.replica: Replica | None = None
+
+    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+        """Handle a BACKUP request."""
+        request = decode_backup_body(body)
+        replica = self.replica
+        if replica is None:
+            raise Unavailable("the group is not formed yet")
+        replica.halts.check_level()
+        if request.op in (BackupOp.HALT, BackupOp.GO_ON):
+            wanted = Halt(request.number, request.op is BackupOp.HALT)
+            replica.halts.propose(wanted, client.deliver, request_id)
+        elif request.op is BackupOp.DROP:
+            self._drop(request.number)
+            client.reply(request_id, [])
+        else:
+            self._tasks.start(self._answer(client, request_id, replica, request), "backup")
+
+    async def _answer(self, client: ClientConnection, request_id: int, replica: Replica, request: BackupBody) -> None:
+        try:
+            if request.op is BackupOp.PREPARE:
+                answer = await self._prepare(replica, request.number)
+            elif request.op is BackupOp.DESCRIBE:
+                answer = await self._describe(request.number)
+            else:
+                answer = await self._read(client, request)
+        except RaftKVError as error:
+            client.refuse(request_id, error)
+        except (StorageError, OSError) as error:
+            log.warning("%s: a backup fails: %s", self._name, error)
+            client.refuse(request_id, Unavailable(f"{self._name}: {error}"))
+        else:
+            client.reply(request_id, answer)
+
+    async def _prepare(self, replica: Replica, number: int) -> list[Any]:
+        replica.check_readable()
+        if self._free_bytes() < FREE_BYTES_MIN:
+            raise Unavailable(
+                f"{self._name} has less than {FREE_BYTES_MIN >> 20} MiB free on its disk: make room there"
+            )
+        if number not in self._copies:
+            if len(self._copies) >= COPIES_MAX:
+                self._drop(next(iter(self._copies)))
+            self._copies[number] = _Copy()
+            self._tasks.start(self._keep(replica, number, self._use(number)), "backup-copy")
+        await self._store.flush()
+        return []
+
+    async def _keep(self, replica: Replica, number: int, copy: _Copy) -> None:
+        """Make the copy, and remove it when it has been dropped and nobody reads it."""
+        try:
+            checkpoint = await self._store.checkpoint_of(await self._make(replica, number, copy))
+        except (RaftKVError, StorageError, OSError) as error:
+            copy.outcome.set_result(Unavailable(f"{self._name} has made no copy: {error}"))
+            return
+        copy.outcome.set_result(checkpoint)
+        await copy.dropped.wait()
+        async with copy.reading:
+            checkpoint.release()
+
+    async def _make(self, replica: Replica, number: int, copy: _Copy) -> EngineCopy:
+        """Copy the engine as it is in halt `number`. Raise Unavailable if that doesn't come, or is missed."""
+        async with replica.halts.stay_at(number, WAIT_S):
+            replica.check_readable()
+            copy.held = self._held()
+            made = await self._store.copy_engine()
+        if made.halt != Halt(number, True):
+            self._store.remove_copy(made)
+            raise Unavailable("its disk was too slow")
+        return made
+
+    async def _describe(self, number: int) -> list[Any]:
+        copy = self._use(number)
+        await asyncio.wait([copy.outcome], timeout=DESCRIBE_WAIT_S)
+        if not copy.outcome.done():
+            return []
+        checkpoint = _checkpoint_of(copy)
+        return [copy.held, self._store.identity.store_id, checkpoint.total_bytes, checkpoint.parts]
+
+    async def _read(self, client: ClientConnection, request: BackupBody) -> list[Any]:
+        copy = self._use(request.number)
+        async with copy.reading:
+            await client.connection.drained()
+            return [await _checkpoint_of(copy).read(request.offset, min(request.length, READ_BYTES_MAX))]
+
+    def _use(self, number: int) -> _Copy:
+        """Return a copy, and keep it for another IDLE_S. Raise Expired if there is none."""
+        copy = self._copies.pop(number, None)
+        if copy is None:
+            raise Expired(f"{self._name} doesn't have its copy any more")
+        self._copies[number] = copy
+        if copy.idle is not None:
+            copy.idle.cancel()
+        copy.idle = asyncio.get_running_loop().call_later(IDLE_S, self._drop, number)
+        return copy
+
+    def _drop(self, number: int) -> None:
+        copy = self._copies.pop(number, None)
+        if copy is not None:
+            assert copy.idle is not None
+            copy.idle.cancel()
+            copy.dropped.set()
+
+
+def _checkpoint_of(copy: _Copy) -> Checkpoint:
+    if not copy.outcome.done():
+        raise Busy("the copy isn't made yet")
+    outcome = copy.outcome.result()
+    if isinstance(outcome, RaftKVError):
+        raise outcome
+    return outcome

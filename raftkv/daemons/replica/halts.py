@@ -1,0 +1,140 @@
+"""Halts a group for a backup, and keeps commands out of its log until it may go on.
+
+The leader holds its clients' commands back from the moment it logs the halt. A new leader holds them until it has
+applied what its log has: only then does it know whether the group is halted. (A command that got into the log all the
+same would have no effect, by the rule in `applying.py`.) Raft and linearizable reads go on.
+
+Whoever halts a group may die before he lets it go on. So the leader ends a halt by itself after HALT_S_MAX.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any
+
+from raftkv.daemons.replica.waiting import Deliver
+from raftkv.protocol.errors import BadRequest, RaftKVError, Unavailable
+from raftkv.protocol.levels import BACKUP_LEVEL
+from raftkv.raft import errors as refusal
+from raftkv.raft.entry import EntryKind
+from raftkv.raft.halt import Halt
+
+if TYPE_CHECKING:
+    from raftkv.daemons.replica.replica import Replica
+
+log = logging.getLogger("raftkv.daemons.replica")
+
+HALT_S_MAX = 1.0
+"""How long a group is halted at most, while it has a leader."""
+STAY_S_MAX = 5.0
+"""How long a follower applies nothing, at most, while it copies its state."""
+
+
+class Halts:
+    """The halts of one replica's group, as far as this replica leads it."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._known_from = 0
+        """The entry that has to be applied before this leader knows whether the group is halted."""
+        self._timed = 0
+        """The halt that a timer is going to end."""
+        self._awaited: dict[int, asyncio.Future[bool]] = {}
+        """Who waits for a halt, by its number."""
+
+    def check_level(self) -> None:
+        """Raise BadRequest if the group's level has no halts."""
+        level = self._replica.store.level
+        if level.number < BACKUP_LEVEL:
+            raise BadRequest(
+                f"{self._replica.name} is at {level}, and backups need level {BACKUP_LEVEL}: `raftkv-ctl upgrade` "
+                "raises it once all daemons run a release that knows it"
+            )
+
+    def propose(self, wanted: Halt, deliver: Deliver, token: Any) -> None:
+        """Log that a halt begins or ends. `deliver` gets [0, whether that has changed anything], or an error.
+
+        Raise NotLeader.
+        """
+        replica = self._replica
+        try:
+            entry = replica.raft.propose(wanted.encode(), replica.now_ms(), kind=EntryKind.HALT, reserved=True)
+        except refusal.RaftRefusal:
+            raise replica.not_leader() from None
+        replica.writes.wait(entry, deliver, token)
+        if wanted.is_on:
+            self._hold_until_applied(entry.index)
+        replica.wake()
+
+    def leads(self) -> None:
+        """This replica has begun to lead: its log may have a halt that it hasn't applied yet."""
+        self._hold_until_applied(self._replica.raft.last_index)
+
+    @asynccontextmanager
+    async def stay_at(self, number: int, timeout_s: float) -> AsyncIterator[None]:
+        """Wait until this replica's state is that of halt `number`, and keep it so during the block.
+
+        That isn't promised: the replica goes on after STAY_S_MAX, and as the leader when the halt lapses. Raise
+        Unavailable if the halt is over, or doesn't come in time.
+        """
+        loop = asyncio.get_running_loop()
+        begun = self._awaited.setdefault(number, loop.create_future())
+        self._replica.applier.stays_at.add(number)
+        self._tell()
+        try:
+            await asyncio.wait([begun], timeout=timeout_s)
+            if not begun.done() or not begun.result():
+                raise Unavailable("it has missed the halt")
+            loop.call_later(STAY_S_MAX, self._leave, number)
+            yield
+        finally:
+            self._awaited.pop(number, None)
+            self._leave(number)
+
+    def _leave(self, number: int) -> None:
+        self._replica.applier.stays_at.discard(number)
+        self._replica.applier.resume()
+
+    def _tell(self) -> None:
+        """Tell those who wait for the present halt, or for an earlier one."""
+        halt = self._replica.store.halt
+        for number, begun in self._awaited.items():
+            if halt.number >= number and not begun.done():
+                begun.set_result(halt == Halt(number, True))
+
+    @property
+    def are_watched(self) -> bool:
+        """Whether `applied` has to be called."""
+        return bool(self._replica.writes.is_held or self._replica.store.halt.is_on or self._awaited)
+
+    def _hold_until_applied(self, index: int) -> None:
+        self._known_from = index
+        self._replica.writes.hold()
+
+    def applied(self) -> None:
+        """Entries have been applied: hold commands back, or go on, as the state says."""
+        self._tell()
+        replica = self._replica
+        halt = replica.store.halt
+        if halt.is_on and replica.is_leader and self._timed != halt.number:
+            self._timed = halt.number
+            asyncio.get_running_loop().call_later(HALT_S_MAX, self._lapse, halt.number)
+        replica.writes.is_held = halt.is_on or replica.applied_index < self._known_from
+
+    def _lapse(self, number: int) -> None:
+        """End a halt that has lasted too long. A later leader ends it if this one can't any more."""
+        replica = self._replica
+        if self._timed == number:
+            self._timed = 0
+        if not replica.is_leader or replica.store.halt != Halt(number, True):
+            return
+        self._leave(number)
+        log.warning("%s: halt %d has lasted too long: the group goes on", replica.name, number)
+        try:
+            self.propose(Halt(number), lambda *_: None, None)
+        except RaftKVError:  # it is handing its leadership over
+            pass
+        self.applied()

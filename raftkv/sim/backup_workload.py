@@ -1,0 +1,105 @@
+"""A client that makes backups. What it finds in one counts as a read of every key at one instant.
+
+So the checkers of histories judge a backup like any other reads: the plain keys as reads at the same time, the lists as
+one transaction that reads all of them, the accounts and the ring by their sum and form.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from raftkv.backup.contents import Contents
+from raftkv.backup.errors import BackupError
+from raftkv.backup.fetching import Fetcher
+from raftkv.backup.instant import take
+from raftkv.backup.requests import BackupClient
+from raftkv.backup.throttle import Throttle
+from raftkv.machines.shard_states import ShardState
+from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.levels import BACKUP_LEVEL
+from raftkv.sim.check.history import Operation, Output, Status, Step
+from raftkv.sim.disk import Media, SimDisk
+from raftkv.sim.process import ClientProcess
+from raftkv.sim.scenario import BackupPlan, draw
+from raftkv.sim.txn_workload import START_BALANCE, TxnRecorder, elements_of
+from raftkv.sim.workload import Workload
+from raftkv.storage.disk import join
+from raftkv.storage.memory import MemoryEngine
+
+
+class BackupUser:
+    """Makes backups one after the other, as long as the users of `workload` work."""
+
+    def __init__(
+        self,
+        process: ClientProcess,
+        controllers: Callable[[], Sequence[str]],
+        plan: BackupPlan,
+        transactions: TxnRecorder,
+        workload: Workload,
+        rng: random.Random,
+    ) -> None:
+        self._process = process
+        self._controllers = controllers
+        self._plan = plan
+        self._transactions = transactions
+        self._recorder = transactions.recorder
+        self._workload = workload
+        self._rng = rng
+        self._stores: list[str] = []
+
+    async def main(self) -> None:
+        while not self._workload.stopping:
+            await asyncio.sleep(draw(self._rng, self._plan.every_s))
+            async with BackupClient(self._controllers(), timeout_s=3.0, rng=self._rng) as client:
+                try:
+                    await self._back_up(client)
+                except RaftKVError:
+                    self._recorder.probes.hit("backup failed")
+                except BackupError:  # the controllers were founded at level 0, since one of them was late
+                    with suppress(RaftKVError):
+                        await client.raise_level(BACKUP_LEVEL)
+
+    async def _back_up(self, client: BackupClient) -> None:
+        loop = self._process.loop
+        assert loop is not None
+        disk = SimDisk(Media(self._rng, self._process.world.disk_profile), loop, lambda: None)
+        engines = []
+        began_ns = self._recorder.now_ns()
+        async with take(client, loop.time, self._stores) as instant:
+            ended_ns = self._recorder.now_ns()
+            fetcher = Fetcher(client, instant, Throttle())
+            for group in instant.manifest.groups:
+                disk.make_directory(group.store)
+                for part in group.parts:
+                    chunks = [chunk async for chunk in fetcher.chunks(group.path_of(part))]
+                    disk.write_durably(join(group.store, part.name), b"".join(chunks))
+                engines.append(MemoryEngine(disk, group.store))
+        self._stores = [group.store for group in instant.manifest.groups]
+        self._check(Contents(instant.manifest, engines), began_ns, ended_ns)
+        self._recorder.probes.hit("backup read")
+        if any(state != ShardState.SERVING for copy in instant.copies for state, _ in copy.held.values()):
+            self._recorder.probes.hit("backup of a moving shard")
+
+    def _check(self, contents: Contents, began_ns: int, ended_ns: int) -> None:
+        found: dict[bytes, bytes] = {}
+        for _, pair in contents.pairs():
+            if pair.key in found:
+                self._transactions.violate(f"BackupHasKeysOnce: {pair.key!r} is there twice")
+            found[pair.key] = pair.value
+        recorder, transactions = self._recorder, self._transactions
+        host = self._process.host
+        for key in self._workload.keys:
+            read = Operation.get(recorder.name(host), key, Output.read(found.get(key)), began_ns, ended_ns)
+            recorder.history.add(read)
+        plan = transactions.plan
+        if not plan.users:
+            return
+        lists = [*transactions.full, *transactions.lists]
+        steps = [Step.read(key, elements_of(found.get(key, b""))) for key in lists]
+        recorder.history.add(Operation.txn(recorder.name(host), steps, began_ns, ended_ns, Status.OK))
+        transactions.check_bank([int(found.get(b"b%d" % number, START_BALANCE)) for number in range(plan.accounts)])
+        transactions.check_ring([int(found.get(b"r%d" % i, (i + 1) % plan.ring)) for i in range(plan.ring)])

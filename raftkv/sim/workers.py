@@ -1,0 +1,66 @@
+"""The workers in which the scripts of simulated daemons run.
+
+They are real processes, and the whole simulation waits while one computes, so no virtual time passes. No batch leaves a
+trace in its process. So all daemons of all seeds share a few, and a history doesn't depend on which one it gets.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections import defaultdict
+from contextlib import ExitStack
+from typing import Any
+
+from raftkv.daemons.redis.scripts.messages import Done, Failed, framed, read_message
+from raftkv.daemons.redis.scripts.pool import Worker, spawn
+
+
+class _Process:
+    """A worker's process. It ends when nobody has it any more, as after the crash of a simulated daemon."""
+
+    def __init__(self) -> None:
+        process, self.socket = spawn()
+        self.incoming = self.socket.makefile("rb")
+        ending = ExitStack()
+        for end in (process.wait, process.kill, self.socket.close, self.incoming.close):
+            ending.callback(end)
+        weakref.finalize(self, ending.close)
+        read_message(self.incoming)
+
+
+_idle: defaultdict[int, list[_Process]] = defaultdict(list)
+"""The processes that have no batch, by the id of their parent: the child of a fork needs its own."""
+
+
+class SimWorker:
+    """A worker that has a process only while it runs a batch."""
+
+    def __init__(self) -> None:
+        self.is_alive = True
+        self._process: _Process | None = None
+
+    def send(self, message: Any) -> None:
+        if self._process is None:
+            idle = _idle[os.getpid()]
+            self._process = idle.pop() if idle else _Process()
+        self._process.socket.sendall(framed(message))
+
+    async def receive(self) -> Any:
+        assert self._process is not None
+        try:
+            message = read_message(self._process.incoming)
+        except EOFError:
+            return Failed("its process has ended")
+        if isinstance(message, Done):
+            _idle[os.getpid()].append(self._process)
+            self._process = None
+        return message
+
+    def kill(self) -> None:
+        self.is_alive = False
+        self._process = None
+
+
+async def launch_worker() -> Worker:
+    return SimWorker()

@@ -1,0 +1,205 @@
+"""Directories, streams and manifests: whatever is missing or changed is noticed, and nothing needed is removed."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+import json
+import tarfile
+import zlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.backup.directory import Directory
+from raftkv.backup.errors import BackupError
+from raftkv.backup.manifest import GroupFiles, Manifest, decode_manifest
+from raftkv.backup.restoring import floor_of
+from raftkv.backup.stream import StreamReader, write_stream
+from raftkv.machines.losses import revision_after
+from raftkv.storage.checkpoint import Part
+
+HALTS = itertools.count(1)
+
+
+class Files:
+    """Stands for a `Fetcher` of one group with these files. It fails in the middle of the one that is `failing`."""
+
+    def __init__(self, *names: str, failing: str = "") -> None:
+        self.sent: list[str] = []
+        self._failing = failing
+        parts = tuple(Part(name, 700 * len(name), zlib.crc32(name.encode() * 700)) for name in names)
+        self.manifest = Manifest(
+            "c" * 32, 1, next(HALTS), 1_000, 1_800_000_000_000, (1,), (GroupFiles("shardkv", 1, 0, "5" * 32, parts),)
+        )
+
+    async def chunks(self, path: str) -> AsyncIterator[bytes]:
+        name = self.manifest.files[path].name
+        yield name.encode() * 300
+        if name == self._failing:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        yield name.encode() * 400
+        self.sent.append(name)
+
+
+def unseen(_: int) -> None: ...
+
+
+def add(directory: Directory, files: Any) -> list[str]:
+    with directory.writing():
+        asyncio.run(directory.fetch(files, unseen))
+        directory.complete(files.manifest)
+    return list(files.sent)
+
+
+def names(directory: Directory) -> list[str]:
+    return sorted(path.name.rpartition("-")[2] for path in directory.path.glob("files/*/*"))
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Directory:
+    return Directory(tmp_path / "new" / "backups")
+
+
+def test_only_what_is_missing_or_damaged_is_sent(directory: Directory) -> None:
+    with pytest.raises(OSError, match="No space"):
+        add(directory, Files("a", "b", failing="b"))
+    assert (directory.manifests(), names(directory), directory.stores()) == ({}, ["a"], ["5" * 32])
+    assert add(directory, Files("a", "b")) == ["b"]
+    next(directory.path.glob("files/*/*-a")).write_bytes(b"x" * 700)
+    assert add(directory, Files("a", "b", "c")) == ["a", "c"]
+    assert directory.path.stat().st_mode & 0o077 == 0
+
+
+def test_what_failed_backups_have_left_makes_room(directory: Directory) -> None:
+    for files in ("az", "bz", "cz"):
+        with pytest.raises(OSError, match="No space"):
+            add(directory, Files(*files, failing="z"))
+    assert names(directory) == ["c"]
+
+
+def test_the_last_ones_stay_whole(directory: Directory) -> None:
+    for files in ("ab", "bc", "cd", "de", "ef"):
+        add(directory, Files(*files))
+    (directory.path / "backup-000001.json").rename(directory.path / "backup-20261225.json")
+    (directory.path / "files" / ("5" * 32) / "notes").touch()
+    assert (directory.prune(None), directory.prune(9), directory.prune(2)) == (0, 0, 2)
+    assert ([each.number for each in directory.manifests().values()], names(directory)) == (
+        [1, 4, 5],
+        [*"abdef", "notes"],
+    )
+    assert directory.latest().number == 5
+
+
+def test_nothing_goes_under_a_restore_or_beside_a_damaged_manifest(directory: Directory) -> None:
+    for name in "abc":
+        add(directory, Files(name))
+
+    async def prune_under_a_restore() -> None:
+        async with Directory(directory.path).reading():
+            directory.prune(1)
+
+    with pytest.raises(BackupError, match="a restore is reading"):
+        asyncio.run(prune_under_a_restore())
+    (directory.path / "backup-000002.json").rename(directory.path / "for-ever.json").write_text("{")
+    with pytest.raises(BackupError, match="damaged"):
+        directory.prune(2)
+    assert names(directory) == [*"abc"]
+    with pytest.raises(BackupError, match="name the manifest of another backup"):
+        directory.latest()
+
+
+def test_a_directory_is_for_one_cluster_and_one_backup_at_a_time(directory: Directory) -> None:
+    add(directory, Files("a"))
+    directory.check_cluster("c" * 32)
+    with pytest.raises(BackupError, match="another cluster"):
+        directory.check_cluster("d" * 32)
+    with directory.writing(), pytest.raises(BackupError, match="another backup is being written"):
+        add(Directory(directory.path), Files("b"))
+
+
+@pytest.mark.parametrize(
+    ("content", "text"), [(None, "is missing"), (b"a", "1 bytes instead of 700"), (b"b" * 700, "changed")], ids=range(3)
+)
+def test_a_bad_part_is_named(directory: Directory, content: bytes | None, text: str) -> None:
+    add(directory, files := Files("a"))
+    (path,) = directory.path.glob("files/*/*")
+    path.unlink() if content is None else path.write_bytes(content)
+    with pytest.raises(BackupError, match=f"{path.name} .*{text}"):
+        asyncio.run(directory.verify(files.manifest, unseen))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_manifest_that_an_editor_has_saved_is_the_same(encoding: str) -> None:
+    manifest = Files("a").manifest
+    text = json.dumps(json.loads(manifest.encode()), indent=2, sort_keys=True).replace("\n", "\r\n")
+    assert decode_manifest(text.encode(encoding), "m") == manifest
+
+
+@pytest.mark.parametrize(
+    ("encoded", "text"),
+    [
+        (b'{"format": 2, "release": "9.0"}', "written by release 9.0"),
+        (Files("a").manifest._replace(level=99).encode(), "written by release"),
+        (Files("a").manifest.encode().replace(b'"places": [1]', b'"places": [0]'), "has been changed"),
+        (Files("../a").manifest.encode(), "not the manifest"),
+        (b"[]", "not the manifest"),
+        (b"\xff", "not the manifest"),
+    ],
+    ids=range(6),
+)
+def test_a_bad_manifest_is_refused(encoded: bytes, text: str) -> None:
+    with pytest.raises(BackupError, match=text):
+        decode_manifest(encoded, "m")
+
+
+def test_versions_begin_above_those_of_the_old_cluster_and_of_an_earlier_restore() -> None:
+    manifest = Files().manifest
+    assert revision_after(floor_of(manifest, 0)) == revision_after(manifest.map_time_ms) + (1 << 40)
+    for first_ms in (manifest.made_ms - 86_400_000, manifest.made_ms, manifest.made_ms + 10**11):
+        assert floor_of(manifest, first_ms + 5_000) == floor_of(manifest, first_ms) + 5_000
+
+
+@pytest.fixture
+def stream(tmp_path: Path) -> Path:
+    files: Any = Files("a", "bb")
+    with (tmp_path / "stream").open("wb") as file:
+        asyncio.run(write_stream(files, file.fileno(), unseen))
+    return tmp_path / "stream"
+
+
+async def unpack(stream: Path, content: bytes, directory: Directory) -> None:
+    stream.write_bytes(content)
+    with stream.open("rb") as file:
+        reader = StreamReader(file.fileno(), "it")
+        manifest = await reader.announced()
+        await reader.unpack(manifest, directory, unseen)
+
+
+def test_a_stream_is_a_directory_in_a_tar_archive(stream: Path, directory: Directory) -> None:
+    asyncio.run(unpack(stream, stream.read_bytes() + bytes(4096), directory))
+    with tarfile.open(stream) as archive:
+        _, *files, last = archive.getmembers()
+        archive.extract(last, directory.path)
+    manifest = directory.latest()
+    assert [member.name for member in files] == list(manifest.files)
+    asyncio.run(directory.verify(manifest, unseen))
+
+
+def test_a_stream_that_is_torn_anywhere_or_changed_is_refused(stream: Path, directory: Directory) -> None:
+    whole = stream.read_bytes()
+    bad = {whole[:length]: "it is torn" for length in range(256, len(whole), 256)}
+    bad |= {
+        b"": "is empty",
+        b"key\tvalue\n": "is not what",
+        b"\x28\xb5\x2f\xfd" + whole: "zstd -dc",
+        whole + whole: "one at a time",
+        whole.replace(b"b" * 99, b"c" * 99, 1): "has been changed",
+        whole.replace(b"\n", b"\r\n"): "docker exec -t",
+    }
+    for content, text in bad.items():
+        with pytest.raises(BackupError, match=text):
+            asyncio.run(unpack(stream, content, directory))

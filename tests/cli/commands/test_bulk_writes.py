@@ -1,0 +1,52 @@
+"""Many records on their way to the servers: how much at once, and what is known to be stored."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv.cli.commands import bulk_writes
+from raftkv.cli.commands.bulk_writes import BulkWrites
+from raftkv.cli.files.records import Record
+from tests.cli.fakes import FakeKv
+
+
+def record(number: int, size_bytes: int = 10) -> Record:
+    return Record(b"k%d" % number, b"v", number + 1, number + 1, size_bytes, 0)
+
+
+@pytest.mark.parametrize(("name", "size_bytes"), [("IN_FLIGHT", 1), ("IN_FLIGHT_BYTES", 100)])
+def test_it_waits_while_too_much_is_under_way(name: str, size_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bulk_writes, name, 20 * size_bytes)
+
+    async def run() -> None:
+        client = FakeKv(gates={b"k0": asyncio.Event()})
+        writes = BulkWrites(client, 4, 0)
+        taken = 0
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.05):
+                while True:
+                    await writes.add(record(taken, size_bytes))
+                    taken += 1
+        assert 20 <= taken <= 21
+        assert (writes.lines, writes.last) == (0, None)
+        client.gates[b"k0"].set()
+        await writes.finish()
+        assert writes.lines == taken
+        assert writes.new == len(client.data) == taken
+
+    asyncio.run(run())
+
+
+def test_new_keys_and_replaced_values() -> None:
+    async def run() -> None:
+        client = FakeKv()
+        await client.put(b"k1", b"old")
+        writes = BulkWrites(client, 4, 0)
+        for number in (0, 1, 2, 2):
+            await writes.add(record(number))
+        await writes.finish()
+        assert (writes.new, writes.replaced) == (2, 2)
+
+    asyncio.run(run())

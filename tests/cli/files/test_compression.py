@@ -1,0 +1,63 @@
+"""gzip and zstd: several members, damage, and little memory for what unpacks to much."""
+
+from __future__ import annotations
+
+import gzip
+import sys
+from collections.abc import Callable
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.cli.files.compression import PART_BYTES_MAX, decompressor_of
+from raftkv.cli.files.records import Unreadable
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
+COMPRESS: dict[str, Callable[[bytes], bytes]] = {"gzip": gzip.compress, "zstd": zstd.compress}
+
+
+def unpacked(data: bytes, part_bytes: int = 1 << 30) -> bytes:
+    decompressor = decompressor_of(data)
+    assert decompressor is not None
+    found = b"".join(
+        text for at in range(0, len(data), part_bytes) for text in decompressor.feed(data[at : at + part_bytes])
+    )
+    decompressor.end()
+    return found
+
+
+@pytest.mark.parametrize("kind", COMPRESS)
+@given(parts=st.lists(st.binary(max_size=50), min_size=1, max_size=3), part_bytes=st.integers(1, 100))
+def test_members_one_after_another(kind: str, parts: list[bytes], part_bytes: int) -> None:
+    assert unpacked(b"".join(map(COMPRESS[kind], parts)), part_bytes) == b"".join(parts)
+
+
+@pytest.mark.parametrize("kind", COMPRESS)
+def test_little_that_unpacks_to_much_comes_in_parts(kind: str) -> None:
+    data = COMPRESS[kind](bytes(20 * PART_BYTES_MAX))
+    decompressor = decompressor_of(data)
+    assert decompressor is not None
+    sizes = [len(text) for text in decompressor.feed(data)]
+    assert sum(sizes) == 20 * PART_BYTES_MAX
+    assert max(sizes) <= PART_BYTES_MAX
+
+
+@pytest.mark.parametrize("kind", COMPRESS)
+def test_damage_is_named(kind: str) -> None:
+    data = COMPRESS[kind](b"some text that is long enough " * 20)
+    with pytest.raises(Unreadable, match=f"its {kind} data ends too early"):
+        unpacked(data[:-3])
+    with pytest.raises(Unreadable, match=f"its {kind} data is damaged"):
+        unpacked(data[:10] + b"\xff" * 30 + data[40:])
+
+
+def test_what_is_no_text_at_all() -> None:
+    assert decompressor_of(b"BZh\t1\n") is None
+    for start, why in ((b"PK\x03\x04\xff", "an Excel workbook"), (b"BZh91AY&SY\xff", "bzcat")):
+        with pytest.raises(Unreadable, match=why):
+            decompressor_of(start)

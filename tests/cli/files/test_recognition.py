@@ -1,0 +1,192 @@
+"""What a file is, by its first part: what RaftKV writes is read as such, and what could be two things is asked for."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, encode_tsv
+from raftkv.cli.files.json_pairs import encode_jsonl
+from raftkv.cli.files.recognition import FirstPart, Stated, recognise
+from raftkv.cli.files.records import Unreadable
+from raftkv.cli.forms import PAIRS
+from tests.cli.files.test_dialects import ANY
+
+Found = list[tuple[bytes, bytes | None]]
+
+
+def read(text: bytes, stated: Stated = Stated(), *, has_mark: bool = False) -> tuple[Found, str]:  # noqa: B008
+    reader, how = recognise(FirstPart(text, True, has_mark), stated)
+    return [record[:2] for record in [*reader.feed(text), *reader.end()]], how
+
+
+STORES = st.dictionaries(ANY, ANY, max_size=5)
+
+
+@settings(max_examples=500)
+@given(store=STORES)
+def test_text_and_jsonl_are_always_recognised(store: dict[bytes, bytes]) -> None:
+    pairs = sorted(store.items())
+    text = b"".join(line + b"\n" for line in [TEXT_HEADER, *(encode_text(*pair) for pair in pairs)])
+    assert read(text)[0] == pairs
+    assert read(b"".join(encode_jsonl(*pair) + b"\n" for pair in pairs))[0] == pairs
+
+
+@settings(max_examples=2000)
+@given(store=STORES)
+def test_a_tsv_of_export_is_read_as_ever_or_asked_for(store: dict[bytes, bytes]) -> None:
+    pairs = sorted(store.items())
+    lines = b"".join(encode_tsv(*pair) + b"\n" for pair in pairs)
+    assert read(lines, Stated("tsv"))[0] == pairs
+    try:
+        assert read(lines)[0] == pairs
+    except Unreadable as error:
+        assert "--format tsv" in str(error)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        b'"a JSON string"',
+        b'{"a": "b"}',
+        b"line 1\nline 2",
+        b"C:\\new\\table",
+        b"\\\\server\\new",
+        b'"',
+        b'say "hi"',
+        b'""',
+    ],
+)
+def test_exports_of_what_people_store(value: bytes) -> None:
+    assert read(encode_tsv(b"a", b"1") + b"\n" + encode_tsv(b"k", value) + b"\n")[0] == [(b"a", b"1"), (b"k", value)]
+
+
+@pytest.mark.parametrize(
+    "value", [b"C:\\Users\\ada", b"\\d+\\s", b"a\\nb\x00", "Zoë".encode(), b"\xff", b"", b"\n", b"{\\b}"]
+)
+def test_output_of_scan(value: bytes) -> None:
+    (line,) = PAIRS.lines((b"k", value), "plain")
+    assert read(line + b"\n")[0] == [(b"k", value)]
+
+
+@pytest.mark.parametrize(
+    ("text", "options"),
+    [
+        (b"p\tC:\\new\\table\n", ("--format tsv", "--format scan")),
+        (b"p\t\\\\server\\new\n", ("--format tsv", "--format scan")),
+        (b"p\tC:\\Users\nq\tline 1\\nline 2\n", ("--format tsv", "--format scan")),  # an export that somebody edited
+        (b'b\t"hello, world"\na\tx\n', ("--format tsv", "--format csv")),
+        (b'"a"\t1\n"b"\t2\n', ("--format tsv", "--format csv")),
+        (b"a;1,5\nb;2,5\n", ("--separator comma", "--separator semicolon")),
+        (b"app\tD:\\x86\\Setup\n", ("--format scan", "--format csv")),
+        (b"p\tC:\\new\nq\ta\\nb\n", ("--format tsv", "--format scan")),
+    ],
+)
+def test_what_could_be_two_things_is_asked_for(text: bytes, options: tuple[str, str]) -> None:
+    with pytest.raises(Unreadable) as caught:
+        read(text)
+    assert all(option in str(caught.value) for option in options)
+
+
+AB: Found = [(b"a", b"x, 1"), (b"b", b'say "hi"')]
+
+
+@pytest.mark.parametrize(
+    ("text", "pairs", "how"),
+    [
+        (b"p\tC:\\Users\nq\tD:\\new\n", [(b"p", b"C:\\Users"), (b"q", b"D:\\new")], "(scan)"),
+        (b"p\tA:\\new\nq\ta\\\\b\n", [(b"p", b"A:\new"), (b"q", b"a\\b")], "--format scan keeps"),
+        (b'd\t{"t":"1\\n2","re":"\\\\d"}\n', [(b"d", b'{"t":"1\\n2","re":"\\\\d"}')], "(scan)"),
+        (b"k\tv\texpires_unix_ms=1893456000000\n", [(b"k", b"v")], "(text)"),
+        (b'a\t"x, 1"\r\nb\t"say ""hi"""\r\n', AB, "a table with tabs (csv)"),
+        (b'b\t"x\n1"\n', [(b"b", b"x\n1")], "a table with tabs (csv)"),
+        (b'"b"\t"say ""hi"""\n"a"\t"x, 1"\n', AB[::-1], "--format tsv keeps the quotes"),
+        (b'a\t"x"\nb\ty\n', [(b"a", b'"x"'), (b"b", b"y")], "--format csv takes off the quotes"),
+        (b'a,"x, 1"\nb,"say ""hi"""\n', AB, "a table with commas (csv)"),
+        (b'sep=;\na;"x, 1"\nb;"say ""hi"""\n', AB, "a table with semicolons (csv)"),
+        (b"key\tvalue\nb\t2\na\t1\n", [(b"key", b"value"), (b"b", b"2"), (b"a", b"1")], "--header takes it as names"),
+        (b"a\t1\n\t\nb\t2\n", [(b"a", b"1"), (b"b", b"2")], "a table"),
+        (b'{"a": "x, 1", "b": "say \\"hi\\""}', AB, "each member a pair"),
+        (b'[{"key": "a", "value": "x, 1"}, {"key": "b", "value": "say \\"hi\\""}]', AB, "an array"),
+        (b'{"key": "a", "value": "1"}\n', [(b"a", b"1")], "(jsonl)"),
+        (b"{user1}:a\t1\n", [(b"{user1}:a", b"1")], "(tsv)"),
+        (b"{user1}:a,1\n", [(b"{user1}:a", b"1")], "commas"),
+        (b"[a]\t1\n", [(b"[a]", b"1")], "(tsv)"),
+        (b"", [], ""),
+        (b"\n \n", [], ""),
+    ],
+)
+def test_files_of_others(text: bytes, pairs: Found, how: str) -> None:
+    found, said = read(text)
+    assert found == pairs
+    assert how in said
+
+
+def test_a_mark_before_quotes_is_a_spreadsheets() -> None:
+    assert read(b'b\t"hello, world"\na\tx\n', has_mark=True)[0] == [(b"b", b"hello, world"), (b"a", b"x")]
+
+
+def test_what_was_said_counts() -> None:
+    assert read(b'a\t"x"\n', Stated("csv"))[0] == [(b"a", b"x")]
+    assert read(b"a\t\\n\n", Stated("scan"))[0] == [(b"a", b"\\n")]
+    assert read(b"a;1,5\nb;2,5\n", Stated(separator=";"))[0] == [(b"a", b"1,5"), (b"b", b"2,5")]
+    assert read(b'{"a": 1, "b": 2}', Stated(key="a", value="b"))[0] == [(b"1", b"2")]
+    assert read(b'{"key": "a", "value": "b"}', Stated("json"))[0] == [(b"key", b"a"), (b"value", b"b")]
+    assert read(b"id\tmail\n1\ta@b\n", Stated(key="id", value="mail"))[0] == [(b"1", b"a@b")]
+    assert read(b"id\tmail\n1\ta@b\n", Stated(header=True))[0] == [(b"1", b"a@b")]
+
+
+def test_options_that_do_not_fit_the_format_are_refused() -> None:
+    for text, stated in (
+        (b"a\t1\n", Stated("tsv", header=True)),
+        (b"a\t1\n", Stated("scan", key="a")),
+        (b"{}", Stated(header=False)),
+    ):
+        with pytest.raises(Unreadable, match="header"):
+            read(text, stated)
+
+
+@pytest.mark.parametrize(
+    ("line", "option"),
+    [
+        (b"dir\tC:\\new\n", "--format scan"),
+        (b"dir\tC:\\Users\n", "--format scan"),
+        (b'a\t"say ""hi"""\n', "--format csv"),
+        (b'a\t"one\n', "--format csv"),
+    ],
+)
+def test_the_first_backslash_or_quote_of_a_long_file_may_come_late(line: bytes, option: str) -> None:
+    reader, _ = recognise(FirstPart(b"a\t1\nb\t2\n", False), Stated())
+    assert len(list(reader.feed(b"a\t1\nb\t2\n"))) == 2
+    with pytest.raises(Unreadable) as caught:
+        list(reader.feed(line))
+    assert option in str(caught.value)
+    reader, _ = recognise(FirstPart(b"a\t1\n", False), Stated())
+    assert [record.value for record in reader.feed(b'a\tone\\ntwo\nb\t"JSON"\n')] == [b"one\ntwo", b'"JSON"']
+
+
+def test_a_quoted_code_block_is_named() -> None:
+    with pytest.raises(Unreadable, match="remove the lines"):
+        read(b"```\na\t1\n```\n")
+
+
+@pytest.mark.timeout(20)
+def test_a_stray_quote_costs_no_time() -> None:
+    lines = b"".join(b"key:%06d\tsome text\n" % number for number in range(100_000))
+    assert len(read(b'a\t"open\n' + lines)[0]) == 100_001
+    assert len(read(b'a\t"open\n' + lines.replace(b"text", b'5" text'))[0]) == 100_001
+
+
+def test_a_first_part_that_ends_inside_a_line() -> None:
+    part = FirstPart(b"a\t1\nb\t2\nc", False)
+    assert recognise(part, Stated())[1].startswith("KEY<TAB>VALUE")
+    part = FirstPart(b'{"a": "1", "b": "' + b"x" * 100, False)
+    assert "each member a pair" in recognise(part, Stated())[1]
+    part = FirstPart(b"a\t" + b"x" * 1000, False)
+    assert recognise(part, Stated())[1].startswith("KEY<TAB>VALUE")
+
+
+def test_an_empty_file_has_no_columns() -> None:
+    with pytest.raises(Unreadable, match="it is empty"):
+        read(b"", Stated(key="id", value="name"))

@@ -1,0 +1,75 @@
+"""SET: what a PUT does, for the Redis gateway, which never sends a command twice; so no reply is kept."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from raftkv.machines.kv import PUT, PUT_EXPIRING, SET
+from raftkv.machines.rows import KIND_SESSION
+from raftkv.machines.slots import shard_of
+from raftkv.machines.txn_commands import TXN_PREPARE, make_txid
+from raftkv.protocol import errors
+from raftkv.protocol.levels import PRESENT
+from tests.machines.support import Client, kv_replica, one_group
+
+KEY = b"k"
+SHARD = shard_of(KEY, 10)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_set_leaves_what_a_put_leaves_but_for_the_session(seed: int) -> None:
+    rng = random.Random(seed)
+    by_set, by_put, client = kv_replica(), kv_replica(), Client(1)
+    by_set.machine.set_level(PRESENT.highest)
+    for turn in range(60):
+        key, value, ttl_ms = b"%d" % rng.randrange(9), b"%d" % turn, rng.choice([0, 0, 50])
+        shard = shard_of(key, 10)
+        put = (
+            client.command(PUT_EXPIRING, key, value, None, ttl_ms, 0)
+            if ttl_ms
+            else client.command(PUT, key, value, None)
+        )
+        assert by_set.run_one([SET, shard, key, value, ttl_ms, 0]) == by_put.run_one(put)
+        if turn % 7 == 0:
+            by_set.tick(20)
+            by_put.tick(20)
+    sessions = {row for row in by_put.engine.rows if client.client_id in row}
+    assert sessions
+    assert all(KIND_SESSION in row for row in sessions)
+    assert by_set.engine.rows == {key: row for key, row in by_put.engine.rows.items() if key not in sessions}
+
+
+def test_a_group_below_its_level_refuses_it_and_so_does_every_group_from_a_client() -> None:
+    replica = kv_replica()
+    command = [SET, SHARD, KEY, b"v", 0, 0]
+    assert replica.run_one(command)[0] == errors.BadRequest.code
+    replica.machine.set_level(PRESENT.highest)
+    with pytest.raises(errors.BadRequest, match="clients may not send"):
+        replica.machine.validate(command)
+    assert replica.run_one(command) == [0, 1]
+
+
+def test_it_waits_for_transactions_and_for_its_shard() -> None:
+    replica = kv_replica()
+    replica.machine.set_level(PRESENT.highest)
+    txid = make_txid(5, b"entropy8")
+    assert replica.run_one([TXN_PREPARE, txid, 1, 1, [[SHARD, [], [[KEY, b"t"]]]]])[0] == 0
+    assert replica.run_one([SET, SHARD, KEY, b"v", 0, 0]) == [errors.Locked.code, txid]
+    elsewhere = kv_replica(2, config=one_group(1))
+    elsewhere.machine.set_level(PRESENT.highest)
+    assert elsewhere.run_one([SET, SHARD, KEY, b"v", 0, 0]) == [errors.WrongGroup.code, 1, 1]
+
+
+@pytest.mark.parametrize(
+    "spoilt",
+    [[SHARD, KEY, b"v", 0], [SHARD, KEY, b"v", 5, 5], [SHARD, KEY, b"v", None, 0], [SHARD, KEY, b"v", 0, -1],
+     [SHARD, KEY, "v", 0, 0], [SHARD + 1, KEY, b"v", 0, 0], [None, KEY, b"v", 0, 0], [SHARD, None, b"v", 0, 0]],
+)  # fmt: skip
+def test_spoilt_ones_change_nothing(spoilt: list[object]) -> None:
+    replica = kv_replica()
+    replica.machine.set_level(PRESENT.highest)
+    rows = dict(replica.engine.rows)
+    assert replica.run_one([SET, *spoilt])[0] == errors.BadRequest.code
+    assert replica.engine.rows == rows

@@ -1,0 +1,157 @@
+"""Rules of backups, each with a way to switch it off in the real daemons or in the client."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftkv.backup import instant
+from raftkv.backup.contents import Contents
+from raftkv.client.members import Group, look
+from raftkv.daemons.replica import backups
+from raftkv.daemons.replica.applying import Applier
+from raftkv.daemons.replica.backups import Backups
+from raftkv.daemons.replica.halts import Halts
+from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.replica.writes import WriteQueue
+from raftkv.machines.restores import Refill, RestoreBook
+from raftkv.machines.shard_states import ShardState
+from raftkv.sim.scenario import load
+from raftkv.storage.store import EngineCopy
+from tests.sim.ablations import Ablation
+
+BACKUPS = load("backups")
+RESTORES = replace(load("restores"), virtual_seconds=8, operations_min=0, faults_min=0)
+BUSY = replace(
+    BACKUPS,
+    name="backups, transfers",
+    virtual_seconds=6,
+    operations_min=0,
+    faults_min=0,
+    transactions=replace(BACKUPS.transactions, users=3, think_s=(0.05, 0.1), mix={"transfer": 1, "swap": 1}),
+    backups=replace(BACKUPS.backups, every_s=(0.05, 0.2)),
+    nemesis=replace(BACKUPS.nemesis, faults={"reset": 1.0}),
+)
+MOVES = replace(
+    BUSY,
+    name="backups, moves",
+    transactions=BACKUPS.transactions,
+    nemesis=replace(BACKUPS.nemesis, start_s=(2, 2), every_s=(0.05, 0.2), faults={"move": 1.0}),
+)
+
+
+def slow_client(patch: pytest.MonkeyPatch) -> None:
+    """Who makes a backup halts the groups at different moments. That takes longer, and does no harm."""
+    halt = instant._Attempt._halt
+
+    async def slowly(self: instant._Attempt, group: Group) -> None:
+        await asyncio.sleep(0.1 * (group.gid % 4))
+        await halt(self, group)
+
+    patch.setattr(instant._Attempt, "_halt", slowly)
+
+
+def halted_groups_write(patch: pytest.MonkeyPatch) -> None:
+    """A halt only says that there is one."""
+    slow_client(patch)
+    patch.setattr(Applier, "is_halted", False)
+    patch.setattr(WriteQueue, "is_held", property(lambda self: False, lambda self, held: None), raising=False)
+
+
+def leaders_change_in_halts(patch: pytest.MonkeyPatch) -> None:
+    """Group 1 gets another leader as soon as it is halted, and the others are halted later. That does no harm."""
+    halt = instant._Attempt._halt
+
+    async def and_hand_over(self: instant._Attempt, group: Group) -> None:
+        if group.name not in ("controller", "1"):
+            await asyncio.sleep(0.6)
+        await halt(self, group)
+        if group.name == "1":
+            await self._client.transfer(self._leaders[group])
+            await asyncio.sleep(0.2)
+            leader = (await look(self._client, group.addresses)).leader_address
+            self._halted[self._halted.index(self._leaders[group])] = leader or self._leaders[group]
+
+    patch.setattr(instant._Attempt, "_halt", and_hand_over)
+
+
+def halt_holds_for_one_term(patch: pytest.MonkeyPatch) -> None:
+    """Only the leader that has logged a halt keeps commands out."""
+    leaders_change_in_halts(patch)
+    propose, applied = Halts.propose, Halts.applied
+    terms: dict[Halts, int] = {}
+
+    def propose_and_remember(self: Halts, *arguments: Any) -> None:
+        terms[self] = self._replica.raft.term
+        propose(self, *arguments)
+
+    def hold_if_remembered(self: Halts) -> None:
+        applied(self)
+        self._replica.writes.is_held &= terms.get(self) == self._replica.raft.term
+
+    patch.setattr(Halts, "propose", propose_and_remember)
+    patch.setattr(Halts, "applied", hold_if_remembered)
+    patch.setattr(Applier, "is_halted", False)
+
+
+def copy_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
+    """A replica applies on before it copies its state, and doesn't look which state it has copied."""
+
+    async def make(self: Backups, replica: Replica, number: int, copy: Any) -> EngineCopy:
+        async with replica.halts.stay_at(number, backups.WAIT_S):
+            copy.held = self._held()
+        await asyncio.sleep(0.2 * self._store.identity.gid)
+        return await self._store.copy_engine()
+
+    patch.setattr(Backups, "_make", make)
+
+
+def cancelled_restore_stays(patch: pytest.MonkeyPatch) -> None:
+    """A group serves what it has got, however the restore has ended."""
+    open_shards = Refill.open
+    patch.setattr(Refill, "open", lambda self, view, restore, is_complete: open_shards(self, view, restore, True))
+
+
+def groups_open_at_the_first_mark(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RestoreBook, "mark", lambda self, view, restore, mark: self.end(view, restore, True, 0))
+
+
+def half_moved_shard_counts(patch: pytest.MonkeyPatch) -> None:
+    """A shard that moves is taken from its next owner, which may have only a part of it."""
+    places_of = instant.places_of
+
+    def next_owners(held: Mapping[int, Mapping[int, tuple[int, int]]]) -> dict[int, int]:
+        importing = {
+            shard: gid
+            for gid, shards in held.items()
+            for shard, (state, _) in shards.items()
+            if state == ShardState.IMPORTING
+        }
+        return places_of(held) | importing
+
+    patch.setattr(instant, "places_of", next_owners)
+
+
+def prepared_transactions_aborted(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Contents, "_is_committed", lambda *_: False)
+
+
+HISTORY = (
+    "not-linearizable", "stale-read", "lost-write", "phantom", "incompatible-order", "future-read",
+    "order-against-real-time", "cycle", "BankKeepsItsMoney", "RingStaysARing",
+)  # fmt: skip
+BACKUP_ABLATIONS = {
+    "a halted group writes": Ablation(halted_groups_write, BUSY, HISTORY, 20, slow_client),
+    "a new leader doesn't know of the halt": Ablation(
+        halt_holds_for_one_term, BUSY, HISTORY, 20, leaders_change_in_halts
+    ),
+    "a copy of a later entry": Ablation(copy_of_a_later_state, BUSY, HISTORY, 10),
+    "a moving shard is taken from its next owner": Ablation(half_moved_shard_counts, MOVES, HISTORY, 20),
+    "a backup aborts all that is prepared": Ablation(prepared_transactions_aborted, BUSY, HISTORY, 20),
+    "a cancelled restore is served": Ablation(cancelled_restore_stays, RESTORES, ("RestoreIsWhole",), 10),
+    "groups open before all is restored": Ablation(groups_open_at_the_first_mark, RESTORES, ("RestoreIsWhole",), 10),
+}

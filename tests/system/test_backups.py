@@ -1,0 +1,175 @@
+"""`raftkv-ctl Backup` and `Restore` on real daemons, as people type them."""
+
+from __future__ import annotations
+
+import json
+import random
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftkv.client.txn_status import TxnStatus
+from raftkv.machines.txn_commands import make_txid
+from tests.cli.clusters import BIN, Ran, clean_environment, run
+from tests.compatibility.opened import wait_until
+from tests.system.cluster import Cluster, running
+
+PAIRS = {b"user:%d" % n: random.Random(n).randbytes(30_000) for n in range(100)}
+PAIRS |= {b"": b"", b"\xff\x00" * 4096: bytes(1 << 20), b"expires": b"soon"}
+KEPT = Path(__file__).parents[1] / "compatibility" / "data" / "backup-of-level-1.tar.gz"
+
+
+def ctl(cluster: Cluster, *words: object, stdin: bytes = b"") -> Ran:
+    return run("raftkv-ctl", *map(str, words), stdin=stdin, RAFTKV_CONTROLLERS=",".join(cluster.controller_addresses))
+
+
+def begin(cluster: Cluster, *words: object) -> subprocess.Popen[str]:
+    environment = clean_environment(RAFTKV_CONTROLLERS=",".join(cluster.controller_addresses))
+    return subprocess.Popen([BIN / "raftkv-ctl", *map(str, words)], env=environment, stderr=subprocess.PIPE, text=True)
+
+
+def interrupt(command: subprocess.Popen[str], number: int = signal.SIGINT) -> str:
+    command.send_signal(number)
+    _, said = command.communicate(timeout=30)
+    assert command.returncode == 130, said
+    return said
+
+
+def stored(cluster: Cluster, prefix: bytes = b"") -> dict[bytes, bytes]:
+    with cluster.client() as kv:
+        return {key: found.value for key, found in kv.scan(prefix)}
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running(Cluster(tmp_path_factory.mktemp("source"), groups=2, replicas=2, controllers=1)) as cluster:
+        with cluster.client() as kv:
+            for key, value in PAIRS.items():
+                kv.put(key, value, ttl_s=3_600 if key == b"expires" else None)
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def backup(source: Cluster) -> Path:
+    ran = ctl(source, "backup", source.folder / "backups")
+    assert ran.code == 0 and ran.out.startswith(b"OK ") and ran.out.count(b"\n") == 1 and not ran.err, ran
+    return source.folder / "backups"
+
+
+@pytest.fixture
+def target(tmp_path: Path) -> Iterator[Cluster]:
+    with running(Cluster(tmp_path / "target", groups=3, replicas=1, controllers=1, shards=7)) as cluster:
+        yield cluster
+
+
+def test_all_comes_back_in_a_cluster_of_another_shape(source: Cluster, backup: Path, target: Cluster) -> None:
+    checked = json.loads(run("raftkv-ctl", "restore", str(backup), "--check", "-o", "json").out)
+    assert (checked["keys"], checked["expiring"]) == (103, 1)
+    with target.client() as kv:
+        assert kv.get(b"expires") is None  # this client knows the map time from before the restore
+        assert ctl(target, "restore", backup).out == f"OK 103 keys as of {checked['made']}\n".encode()
+        assert stored(target) == PAIRS
+        found = kv.get(b"expires")
+        assert found is not None and found.ttl_s is not None and 3_000 < found.ttl_s < 3_600
+        assert kv.put(b"expires", b"again") > found.version > 1 << 40
+        assert kv.txn_status(make_txid(source.leader(0).status()["map_time_ms"], bytes(8))) == TxnStatus.EXPIRED
+    again = ctl(target, "restore", backup)
+    assert again.code == 1 and "the cluster is not empty, and nothing was changed" in again.err
+    assert "another cluster" in ctl(target, "backup", backup, "--keep", 1).err
+    assert b"the last backup is 0 h" in ctl(source, "status").out
+
+
+def test_some_keys_come_back_into_the_running_cluster(source: Cluster, backup: Path) -> None:
+    with source.client() as kv:
+        kv.put(b"old:7", b"stays")
+        wanted = {b"old:" + key[5:]: value for key, value in PAIRS.items() if key.startswith(b"user:7")}
+        words = ("restore", backup, "--only", "user:7", "--into", "old:7")
+        assert b"; 1 key left as found" in ctl(source, *words).out
+        assert stored(source, b"old:") == wanted | {b"old:7": b"stays"}
+        assert ctl(source, *words, "--overwrite").out.startswith(b"OK 11 keys")
+        assert stored(source, b"old:") == wanted
+        for key in wanted:
+            kv.delete(key)
+    assert ctl(source, "restore", backup, "--only", "nobody").code == 4
+
+
+def test_a_backup_that_an_earlier_commit_has_written_is_read() -> None:
+    stream = subprocess.run(["gzip", "-dc", KEPT], capture_output=True, check=True).stdout
+    assert run("raftkv-ctl", "restore", "-", "--check", stdin=stream).out.startswith(
+        b"OK 5001 keys (1 expiring, 47.8 kB)"
+    )
+
+
+@pytest.mark.long
+def test_an_interrupted_restore_keeps_the_cluster_closed_and_goes_on(backup: Path, target: Cluster) -> None:
+    command = begin(target, "restore", backup, "--rate", "256k")
+    wait_until(lambda: target.leader(0).status()["restoring"])
+    time.sleep(5)
+    assert "the cluster stays closed" in interrupt(command)
+    for process in target.processes:
+        process.kill()
+        process.start()
+    for gid in target.groups:
+        target.leader(gid)
+    read = run("raftkv-kv", "get", "user:1", "--timeout", "3", RAFTKV_CONTROLLERS=target.controller_addresses[0])
+    assert read.code == 1 and "closed while a backup is restored" in read.err
+    assert ctl(target, "status").out.count(b"UNHEALTHY") == 1
+    assert "Restore --cancel" in ctl(target, "leave", 1).err
+    resumed = ctl(target, "restore", backup)
+    assert resumed.out.startswith(b"OK 103 keys") and "goes on behind" in resumed.err
+    assert stored(target) == PAIRS
+
+
+@pytest.mark.long
+def test_a_torn_stream_opens_nothing(source: Cluster, backup: Path, target: Cluster) -> None:
+    stream = ctl(source, "backup", "-").out
+    torn = ctl(target, "restore", "-", stdin=stream[:-1_100])
+    assert torn.code == 1 and "it is torn; the cluster stays closed" in torn.err
+    assert "another backup is being restored" in ctl(target, "restore", backup).err
+    assert "closed while a backup is restored" in ctl(target, "backup", "-").err
+    assert ctl(target, "restore", "--cancel") == Ran(0, b"OK\n", "")
+    assert stored(target) == {}
+    assert ctl(target, "restore", "-", stdin=stream).code == 0
+    assert ctl(target, "restore", "--cancel").code == 1
+    assert stored(target) == PAIRS
+
+
+@pytest.mark.long
+def test_backups_beside_each_other_and_after_a_break(source: Cluster, tmp_path: Path) -> None:
+    slow = begin(source, "backup", tmp_path, "--rate", "64k")
+    wait_until(lambda: any(tmp_path.glob("files/*/*")))
+    assert "another backup is being written" in ctl(source, "backup", tmp_path).err
+    assert ctl(source, "backup", "-").code == 0
+    assert "no backup was made" in interrupt(slow, signal.SIGTERM)
+    assert "no backup into this directory has been completed" in ctl(source, "restore", tmp_path, "--check").err
+    made = [json.loads(ctl(source, "backup", tmp_path, "--keep", 2, "-o", "json").out) for _ in range(5)]
+    assert min(each["sent_bytes"] / each["bytes"] for each in made) < 0.7
+    assert sorted(map(str, tmp_path.glob("*.json"))) == [each["manifest"] for each in made[-2:]]
+    assert ctl(source, "restore", made[-2]["manifest"], "--check").out.startswith(b"OK 103 keys")
+    wait_until(lambda: not any(source.folder.glob("*/checkpoints/[0-9]*")))
+
+
+@pytest.mark.long
+def test_a_group_that_is_down_holds_nobody_up(target: Cluster, tmp_path: Path) -> None:
+    target.groups[2][0].kill()
+    ran = ctl(target, "backup", tmp_path / "backups")
+    assert ran.code == 3 and "in 5 tries: no leader of group 2 answers" in ran.err
+    assert target.leader(1).status()["halt"] == 0
+    assert target.leader(0).status()["backup_age_ms"] is None
+
+
+def test_what_a_replicas_disk_has_damaged_is_no_backup(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path / "cluster", replicas=1, controllers=1)) as cluster, cluster.client() as kv:
+        kv.put(b"k", random.randbytes(500_000))
+        assert ctl(cluster, "backup", tmp_path / "backups").code == 0
+        for table in cluster.groups[1][0].data_dir.glob("engine/*/*.sst"):
+            if table.stat().st_size > 500_000:
+                with table.open("r+b") as file:
+                    file.seek(250_000)
+                    file.write(b"rotten")
+        assert ctl(cluster, "backup", tmp_path / "backups", "--keep", 1).code in (1, 3)  # 3: its engine noticed first
+        assert ctl(cluster, "restore", tmp_path / "backups", "--check").out.startswith(b"OK 1 key ")

@@ -1,0 +1,335 @@
+"""What programs for Redis rely on beyond single commands: scripts, databases, messages and an operator's commands."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import select
+import signal
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from tests.system.cluster import Cluster, Process, running
+from tests.system.resp import Resp, packed
+from tests.system.test_redis_cluster_mode import key_of_group
+
+pytestmark = pytest.mark.long
+
+Connect = Callable[[int], Resp]
+INCR = "return redis.call('incr', KEYS[1])"
+ENDLESS = "redis.call('set', KEYS[1], 'spoilt') while true do pcall(function() while true do end end) end"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running(two_nodes(tmp_path_factory.mktemp("programs"))) as cluster:
+        yield cluster
+
+
+def two_nodes(folder: Path) -> Cluster:
+    return Cluster(folder, groups=2, replicas=1, controllers=1, coordinators=1, redis="plain")
+
+
+@pytest.fixture
+def at(cluster: Cluster) -> Iterator[Connect]:
+    """Connects to the node of a group. The store is empty, and each node has a worker."""
+    with ExitStack() as stack:
+
+        def connect(gid: int) -> Resp:
+            return stack.enter_context(Resp(cluster.groups[gid][0].redis_port))
+
+        until(lambda: connect(1).ask("flushall") == b"OK")
+        until(lambda: connect(1).ask("eval", "return 1", 0) == connect(2).ask("eval", "return 1", 0) == 1)
+        yield connect
+
+
+def until(is_so: Callable[[], bool]) -> None:
+    deadline_s = time.monotonic() + 30
+    while not is_so():
+        assert time.monotonic() < deadline_s
+        time.sleep(0.05)
+
+
+def ask(resp: Resp, lines: str) -> list[Any]:
+    resp.send(b"".join(packed(*line.split()) for line in lines.split("; ")))
+    return [resp.reply() for _ in lines.split("; ")]
+
+
+def is_silent(resp: Resp, for_s: float = 0.0) -> bool:
+    return not select.select([resp.socket], [], [], for_s)[0]
+
+
+def workers_of(node: Process) -> list[int]:
+    return [int(pid) for pid in Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text().split()]
+
+
+# ---- scripts
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        ENDLESS,
+        "redis.call('set', KEYS[1], 'spoilt') local s = 'x' while true do s = s .. s end",
+        "for i = 1, 20 do redis.call('mset', KEYS[1], 'spoilt', i, string.rep('0123456789', 1e5)) end",
+    ],
+    ids=["time", "memory", "writes"],
+)
+def test_a_script_past_a_limit_writes_nothing_and_holds_nobody_up(at: Connect, script: str) -> None:
+    greedy, other = at(1), at(1)
+    greedy.send(packed("eval", script, 1, "n"))
+    assert other.ask("incr", "n") == 1
+    assert script != ENDLESS or is_silent(greedy)
+    assert "Script killed, and nothing of it was written" in str(greedy.reply())
+    until(lambda: greedy.ask("eval", "return redis.call('mget', 'n', 1)", 0) == [b"1", None])
+
+
+def test_script_kill_at_another_node_spares_those_that_wait_for_the_same_key(at: Connect) -> None:
+    endless, waiting, killer = at(1), at(1), at(2)
+    assert str(killer.ask("script", "kill")).startswith("NOTBUSY")
+    endless.send(packed("eval", ENDLESS, 1, "n"))
+    assert is_silent(endless, 0.1)
+    waiting.send(packed("eval", INCR, 1, "n"))
+    until(lambda: killer.ask("script", "kill") == b"OK")
+    assert "SCRIPT KILL" in str(endless.reply())
+    assert waiting.reply() == 1
+
+
+def test_a_worker_that_has_died_is_replaced(at: Connect, cluster: Cluster) -> None:
+    pids = workers_of(cluster.groups[1][0])
+    assert pids
+    for pid in pids:
+        os.kill(pid, signal.SIGKILL)
+    until(lambda: at(1).ask("eval", INCR, 1, "n") == 1)
+
+
+def test_scripts_and_execs_that_conflict_write_and_publish_once(at: Connect) -> None:
+    script = "redis.call('incr', 'undeclared') redis.call('publish', 'once', 'x') " + INCR
+    listener = at(2)
+    listener.ask("subscribe", "once")
+
+    def count(resp: Resp, number: int) -> list[Any]:
+        if number < 2:
+            return [ask(resp, "multi; incr n; incr undeclared; publish once x; exec")[-1][0] for _ in range(5)]
+        return [resp.ask("eval", script, 1, "n") for _ in range(5)]
+
+    with ThreadPoolExecutor(16) as pool:
+        counted = pool.map(count, [at(1 + number % 2) for number in range(16)], range(16))
+        assert {number for numbers in counted for number in numbers} == set(range(1, 81))
+    assert at(1).ask("mget", "n", "undeclared") == [b"80", b"80"]
+    assert [listener.reply()[2] for _ in range(80)] == [b"x"] * 80
+    assert listener.ask("ping") == [b"pong", b""]
+
+
+def test_a_pipeline_of_scripts_keeps_its_order_around_those_that_fail(at: Connect, cluster: Cluster) -> None:
+    resp = at(1)
+    some = packed("eval", INCR, 1, "n") * 100
+    greedy = packed("eval", "redis.call('set', 'n', 0) error('not enough memory', 0)", 0)  # as Lua itself says it
+    entries = sum(nodes[0].status()["last_index"] for nodes in cluster.groups.values())
+    resp.send(some + greedy + some + packed("eval", INCR, 5) + some)
+    replies = [reply if isinstance(reply := resp.reply(), int) else None for _ in range(302)]
+    assert replies == [*range(1, 101), None, *range(101, 201), None, *range(201, 301)]
+    assert sum(nodes[0].status()["last_index"] for nodes in cluster.groups.values()) < entries + 100
+
+
+def test_scripts_on_a_hot_key_that_they_do_not_declare_all_get_their_turn(at: Connect) -> None:
+    clients = [at(1) for _ in range(64)]
+    for resp in clients:
+        resp.send(packed("eval", "return redis.call('incr', 'hot')", 0))
+    assert {resp.reply() for resp in clients} == set(range(1, 65))
+
+
+def test_while_a_group_is_away_its_scripts_fail_as_with_a_redis_that_is_and_others_run(tmp_path: Path) -> None:
+    with running(two_nodes(tmp_path)) as cluster, ExitStack() as stack:
+        near, far = (key_of_group(cluster, gid, "k") for gid in (1, 2))
+        healthy, writer, *readers = (stack.enter_context(Resp(cluster.groups[1][0].redis_port)) for _ in range(10))
+        until(lambda: healthy.ask("eval", INCR, 1, far) == 1)
+        cluster.groups[2][0].signal(signal.SIGSTOP)
+        writer.send(packed("eval", "return redis.call('set', ARGV[1], 1)", 0, far))
+        for resp in readers:
+            resp.send(packed("eval", "return redis.call('get', ARGV[1])", 0, far))
+        assert healthy.ask("eval", INCR, 1, near) == 1
+        assert all(map(is_silent, readers))
+        assert all(str(resp.reply()).startswith("LOADING nothing was done") for resp in readers)
+        assert writer.rest() == b""
+
+
+def test_an_exec_that_would_fill_the_memory_does_so_in_a_worker(at: Connect) -> None:
+    many = "; ".join(f"setrange s{number} 1048575 x" for number in range(50))
+    assert "nothing of it was written" in str(ask(at(1), f"multi; {many}; exec")[-1])
+
+
+def test_a_script_reads_the_keys_that_it_has_listed(at: Connect) -> None:
+    resp = at(1)
+    ask(resp, "select 2; mset " + " ".join(f"k{number} {number}" for number in range(100)))
+    script = (
+        "local n = 0 for _, key in ipairs(redis.call('keys', '*')) do n = n + redis.call('getdel', key) end return n"
+    )
+    assert (resp.ask("eval", script, 0), resp.ask("dbsize")) == (4950, 0)
+
+
+def test_a_declared_key_that_is_not_read_is_no_condition(at: Connect, cluster: Cluster) -> None:
+    with cluster.client() as native, native.transaction() as txn:
+        txn.lock(b"unread")
+        assert at(1).ask("eval", INCR, 2, "n", "unread") == 1
+
+
+def test_a_loaded_script_is_known_everywhere_and_outlasts_those_of_eval(at: Connect) -> None:
+    one, other = at(1), at(2)
+    sha = one.ask("script", "load", INCR)
+    other.ask("eval", "return 1", 0)
+    promised = hashlib.sha1(b"return 1").hexdigest()
+    assert other.ask("script", "exists", promised, "0" * 40) == [1, 0]
+    for number in range(10):
+        assert other.ask("eval", f"return {number} --" + "x" * 1_000_000, 0) == number
+    assert other.ask("evalsha", sha.upper(), 1, "n") == other.ask("evalsha", promised, 0) == 1
+    assert one.ask("script", "flush") == b"OK"
+    assert str(other.ask("evalsha", sha, 1, "n")).startswith("NOSCRIPT")
+    for words in (["multi"], ["script", "load", INCR], ["evalsha", sha, 1, "n"]):
+        other.ask(*words)
+    assert other.ask("exec") == [sha, 2]
+
+
+@pytest.mark.parametrize("meanwhile", ["set w 1", "set w 1; del w"])
+def test_a_watch_guards_a_script(at: Connect, meanwhile: str) -> None:
+    resp = at(1)
+    ask(resp, "watch w; multi")
+    resp.ask("eval", INCR, 1, "n")
+    for line in meanwhile.split("; "):
+        ask(at(2), line)
+    assert ask(resp, "exec; get n") == [None, None]
+
+
+def test_a_lock_of_redis_py(at: Connect, cluster: Cluster) -> None:
+    with redis.Redis(port=cluster.groups[1][0].redis_port, db=3) as client:
+        with client.lock("lock", timeout=100) as lock:
+            assert not client.lock("lock").acquire(blocking=False)
+            assert lock.extend(1000)
+            assert ask(at(2), "select 3; ttl lock")[1] > 1000
+        assert not lock.locked()
+
+
+@pytest.mark.parametrize("line", ["setrange k 536870911 x", "setbit k 4294967295 1", "setrange k 99999 x; lcs k k"])
+def test_what_would_be_too_large_is_refused(at: Connect, line: str) -> None:
+    assert str(ask(at(1), line)[-1]).startswith(("ERR string exceeds", "ERR the strings are too long"))
+
+
+# ---- databases
+
+
+def test_databases_are_apart_and_their_prefix_shows_only_natively(at: Connect, cluster: Cluster) -> None:
+    resp = at(1)
+    ask(resp, "set zero 0; select 1; set one 1 ex 1000; select 10; set ten 10; select 1")
+    assert ask(resp, "keys *; scan 0; randomkey; dbsize") == [[b"one"], [b"0", [b"one"]], b"one", 1]
+    assert ask(at(2), "keys *; randomkey") == [[b"zero"], b"zero"]
+    assert "database 1 takes 11 of them" in str(resp.ask("set", "k" * 8192, 1))
+    until(lambda: b"db1:keys=1,expires=1," in resp.ask("info"))
+    with cluster.client() as native:
+        assert [key for key, _ in native.scan()] == [b"zero", b"\xffredis-db10:ten", b"\xffredis-db1:one"]
+        assert ask(resp, "flushdb; select 0; flushdb; randomkey") == [b"OK", b"OK", b"OK", None]
+        assert [key for key, _ in native.scan()] == [b"\xffredis-db10:ten"]
+
+
+def test_a_copy_in_any_shard_lives_as_long(at: Connect) -> None:
+    resp = at(1)
+    resp.ask("set", "k0", "v", "ex", 1000)
+    for number in range(10):
+        assert 900 < ask(resp, f"rename k{number} k{number + 1}; ttl k{number + 1}")[1] <= 1000
+
+
+def test_flushdb_waits_for_a_key_that_is_locked(at: Connect, cluster: Cluster) -> None:
+    resp = at(1)
+    assert resp.ask("mset", *(word for number in range(1_500) for word in (f"{{t}}{number}", 1))) == b"OK"
+    with cluster.client() as native, native.transaction() as txn:
+        txn.lock(b"{t}7")
+        resp.send(packed("flushdb"))
+        until(lambda: at(2).ask("dbsize") == 1)
+        txn.put(b"{t}7", b"2")
+    assert (resp.reply(), resp.ask("dbsize")) == (b"OK", 0)
+
+
+# ---- messages
+
+
+def test_messages_reach_other_nodes_in_order_and_all_nodes_count(at: Connect) -> None:
+    sender, near, far = at(1), at(1), at(2)
+    near.ask("psubscribe", "ne*")
+    far.ask("subscribe", "news")
+    ask(sender, "; ".join(f"publish news {number}" for number in range(2_000)))
+    for listener in (near, far):
+        assert [int(listener.reply()[-1]) for _ in range(2_000)] == list(range(2_000))
+    asked = "publish news x; pubsub numsub news; pubsub numpat; pubsub channels n*"
+    until(lambda: ask(sender, asked) == [2, [b"news", 1], 1, [b"news"]])
+
+
+def test_who_does_not_read_is_closed_and_the_others_go_on(at: Connect) -> None:
+    sender, stuck, reading = at(1), at(1), at(1)
+    stuck.ask("subscribe", "much")
+    reading.ask("subscribe", "much")
+    for _ in range(60):
+        receivers = sender.ask("publish", "much", b"x" * 1_000_000)
+        assert len(reading.reply()[2]) == 1_000_000
+    assert receivers == 1
+    with suppress(ConnectionResetError):
+        stuck.rest()
+
+
+def test_subscribers_stay_through_a_restart_but_not_when_a_node_is_lost_or_theirs_leaves(tmp_path: Path) -> None:
+    with running(two_nodes(tmp_path)) as cluster:
+        (one,), (other,) = cluster.groups.values()
+        with Resp(one.redis_port) as listener:
+            listener.ask("subscribe", "news")
+            for is_restarted in (False, True):
+                if is_restarted:
+                    assert other.terminate() == 0
+                    other.start()
+                    other.wait_ready()
+                with Resp(other.redis_port) as sender:
+                    until(lambda: isinstance(sender.ask("publish", "news", "here"), int))
+                assert listener.reply()[2] == b"here"
+            other.signal(signal.SIGSTOP)
+            assert listener.rest() == b""
+            other.signal(signal.SIGCONT)
+        with Resp(one.redis_port) as listener, Resp(one.redis_port) as late, cluster.admin() as admin:
+            listener.ask("subscribe", "news")
+            admin.leave([1])
+            assert listener.rest() == b""
+            until(lambda: one.status()["config_num"] == admin.query().num)
+            assert "not part of the cluster" in str(late.ask("subscribe", "news"))
+
+
+# ---- CLIENT, CONFIG
+
+
+def test_a_pause_and_a_kill_reach_all_nodes(at: Connect) -> None:
+    operator, writer, impatient = at(1), at(2), at(2)
+    until(lambda: operator.ask("client", "pause", 60_000, "write") == b"OK")
+    for resp in (writer, impatient):
+        resp.send(packed("get", "n") + packed("incr", "n"))
+        assert resp.reply() is None
+    impatient.close()
+    assert is_silent(writer, 0.2)
+    until(lambda: b"blocked_clients:1" in at(2).ask("info", "clients"))
+    operator.ask("client", "unpause")
+    assert (writer.reply(), writer.ask("get", "n")) == (1, b"1")
+    number = writer.ask("client", "id")
+    assert at(2).ask("client", "list", "id", number).count(b"\n") == 1
+    assert operator.ask("client", "list", "id", number) == b""
+    assert operator.ask("client", "kill", "id", number) == 1
+    assert writer.rest() == b""
+
+
+def test_only_what_takes_effect_is_answered_with_ok(at: Connect) -> None:
+    resp = at(1)
+    refused = "config set maxmemory 1; config set notify-keyspace-events Ex; config set maxclients 1 x y; swapdb 0 1"
+    assert all(isinstance(reply, Exception) for reply in ask(resp, refused))
+    assert at(1).ask("config", "set", "maxmemory", 0, "maxclients", 1) == b"OK"
+    assert b"max number of clients" in at(1).rest()
+    assert resp.ask("config", "set", "maxclients", 10_000) == b"OK"

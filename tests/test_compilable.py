@@ -1,0 +1,36 @@
+"""What mypyc compiles without a word, and gets wrong when it runs, isn't in the modules that are compiled."""
+
+import ast
+from collections.abc import Iterator
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+
+
+def compiled_modules() -> list[Path]:
+    lists = {
+        ast.unparse(node.targets[0]): ast.literal_eval(node.value)
+        for node in ast.parse((ROOT / "setup.py").read_text(encoding="utf-8")).body
+        if isinstance(node, ast.Assign) and isinstance(node.value, ast.Tuple)
+    }
+    whole = [path for package in lists["PACKAGES"] for path in sorted((ROOT / "raftkv" / package).glob("*.py"))]
+    return whole + [ROOT / "raftkv" / f"{module}.py" for module in lists["MODULES"]]
+
+
+def reused_names(source: str) -> Iterator[int]:
+    """Yield the line of each `except … as name` whose function has given that name to other exceptions before."""
+    for function in ast.walk(ast.parse(source)):
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+            caught: dict[str, str] = {}
+            for node in ast.walk(function):
+                if isinstance(node, ast.ExceptHandler) and node.name and node.type:
+                    kinds = ast.unparse(node.type)
+                    if caught.setdefault(node.name, kinds) != kinds:
+                        yield node.lineno
+
+
+def test_a_name_stands_for_one_kind_of_exception() -> None:
+    """Compiled code may check the second kind against the first, and raise a TypeError."""
+    assert list(reused_names("def f():\n try: g()\n except A as error: pass\n except B as error: pass")) == [4]
+    sources = {path.relative_to(ROOT): path.read_text(encoding="utf-8") for path in compiled_modules()}
+    assert [f"{path}:{line}" for path, source in sources.items() for line in reused_names(source)] == []
