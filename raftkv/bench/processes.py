@@ -212,6 +212,8 @@ async def end(child: Process) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(child.pid, signal.SIGKILL)
         await child.wait()
+    with contextlib.suppress(ConnectionError):  # asyncio reports a broken pipe later, unless somebody asks for it
+        await child.stdin.wait_closed()
 
 
 async def delete_keys(plan: Plan, show: Show) -> int:

@@ -12,6 +12,8 @@ if TYPE_CHECKING:
     from raftkv.protocol.error_details import Details
     from raftkv.protocol.errors import RaftKVError
 
+TRACEBACK_VARIABLE = "RAFTKV_TRACEBACK"
+
 
 class ExitCode(IntEnum):
     """The exit statuses of all commands, and what they mean."""
@@ -152,3 +154,8 @@ def one_line(text: str) -> str:
     """Return `text` with line ends and control characters escaped: an error is one line whatever a key contains."""
     shown = (char if char.isprintable() else char.encode("unicode_escape").decode("ascii") for char in text)
     return "".join(shown)
+
+
+def describe_bug(error: BaseException) -> str:
+    """Return the line for an error that nothing was meant to raise."""
+    return f"this is a bug: {type(error).__name__}: {error}; {TRACEBACK_VARIABLE}=1 shows where"

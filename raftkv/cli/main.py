@@ -164,7 +164,7 @@ def _run_click(arguments: Sequence[str]) -> int:
     import click
 
     from raftkv.cli import interrupts
-    from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
+    from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, LocalFailure, UsageError, describe_bug
     from raftkv.cli.printers import note, settle_stdout
 
     try:
@@ -199,9 +199,9 @@ def _run_click(arguments: Sequence[str]) -> int:
         note(f"raftkv: {error.filename or 'standard output'}: {error.strerror or error}")
         return ExitCode.REFUSED
     except Exception as error:
-        if os.environ.get("RAFTKV_TRACEBACK"):
+        if os.environ.get(TRACEBACK_VARIABLE):
             raise
-        note(f"raftkv: this is a bug: {type(error).__name__}: {error}; RAFTKV_TRACEBACK=1 shows where")
+        note(f"raftkv: {describe_bug(error)}")
         return ExitCode.REFUSED
     finally:
         interrupts.ignore()  # the exit status is decided

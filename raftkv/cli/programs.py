@@ -29,7 +29,7 @@ from raftkv.cli.command_table import (
     parse_seconds,
 )
 from raftkv.cli.confirmation import ask_once, preview_of
-from raftkv.cli.exit_codes import ExitCode, UsageError
+from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.forms import OUTPUTS, TEXT
 from raftkv.cli.oneshot import LeaveShell, run_one
 from raftkv.cli.printers import OutputClosed, Printer, note, settle_stdout
@@ -39,7 +39,6 @@ from raftkv.cli.tls_files import TLS_OPTIONS, client_ssl
 from raftkv.cli.words import Word
 
 WINDOW_MAX = 10_000
-TRACEBACK_VARIABLE = "RAFTKV_TRACEBACK"
 
 
 def _parse_output(text: str) -> str:
@@ -188,7 +187,7 @@ def main(program: str, arguments: Sequence[str]) -> int:
     except Exception as error:
         if os.environ.get(TRACEBACK_VARIABLE):
             raise
-        note(f"{program}: this is a bug: {type(error).__name__}: {error}; {TRACEBACK_VARIABLE}=1 shows where")
+        note(f"{program}: {describe_bug(error)}")
         return ExitCode.REFUSED
     finally:
         settle_stdout()

@@ -14,6 +14,7 @@ import shlex
 import shutil
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import suppress
 from typing import BinaryIO, TypeVar, cast
 
 from prompt_toolkit.utils import get_cwidth
@@ -95,6 +96,8 @@ class IntoProcess(Sink):
         assert self.process.stdin is not None
         self.process.stdin.close()
         await self.process.wait()
+        with suppress(ConnectionError):  # asyncio reports a broken pipe later, unless somebody asks for it
+            await self.process.stdin.wait_closed()
 
 
 class ShellPipe(IntoProcess):
@@ -151,10 +154,8 @@ class Paged(IntoProcess):
 
     async def finish(self) -> None:
         """Show output that fits on the screen. If there is a pager, wait until the user has left it."""
-        try:
+        with suppress(BrokenPipeError):
             await self.drain()
-        except BrokenPipeError:
-            pass
         if self.process is None:
             self.stream.write(b"".join(self._waiting))
             self.stream.flush()

@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import Any
 
 from prompt_toolkit import PromptSession
 from prompt_toolkit.application.current import set_app
@@ -33,7 +34,7 @@ from prompt_toolkit.utils import is_dumb_terminal
 from raftkv.cli.calls import carry_out, with_values
 from raftkv.cli.command_table import Call, CommandTable, InTransaction, parse
 from raftkv.cli.confirmation import is_yes, preview_of, question_about, require_yes
-from raftkv.cli.exit_codes import ExitCode, UsageError
+from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.oneshot import LeaveShell, complaint, interrupted
 from raftkv.cli.printers import OutputClosed, Printer, note
 from raftkv.cli.results import Configuration, Done, Found, Result
@@ -128,12 +129,14 @@ class Shell:
         note(f"{self.table.program}: {controllers}")
         note("`help` lists the commands, Ctrl-D leaves")
         _ignore_interrupts()
+        if not self.environment.get(TRACEBACK_VARIABLE):
+            asyncio.get_running_loop().set_exception_handler(self._note_stray_error)
         watching = self._watch()
         try:
             while True:
                 self._say_notices()
                 try:
-                    text = await self._prompt.prompt_async(self._message)
+                    text = await self._prompt.prompt_async(self._message, set_exception_handler=False)
                 except KeyboardInterrupt:
                     continue  # Ctrl-C at the prompt clears the line
                 except EOFError:
@@ -174,6 +177,15 @@ class Shell:
             with set_app(app):
                 await run_in_terminal(self._say_notices)
 
+    def _note_stray_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Have a line before the next prompt tell of an error in the background.
+
+        prompt_toolkit's own handler shows a traceback, and swallows the next line that is typed.
+        """
+        notice = Notice(describe_bug(context.get("exception") or RuntimeError(context["message"])))
+        if notice not in self._notices:
+            self._notices.append(notice)
+
     def _say_notices(self) -> None:
         notices, self._notices = self._notices, []
         for notice in notices:
@@ -191,7 +203,7 @@ class Shell:
         """Ask a question, and return whether the answer is yes. Ctrl-C is a no, and Ctrl-D counts as `at_end`."""
         asking: PromptSession[str] = PromptSession(input=self._source, output=self._screen, color_depth=self._colours)
         try:
-            return is_yes(await asking.prompt_async(question))
+            return is_yes(await asking.prompt_async(question, set_exception_handler=False))
         except KeyboardInterrupt:
             return False
         except EOFError:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import re
 import signal
 import tempfile
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 
+from raftkv.cli.shell.output import ShellPipe
 from raftkv.client.losses import Forecast
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Busy, Timeout, VersionMismatch
@@ -321,6 +324,47 @@ def test_output_goes_to_a_shell_command(tmp_path: Path, monkeypatch: pytest.Monk
         assert await rig.ask('put k02 "|"') == ["OK"]
         assert await rig.ask("frob | cat") == ["unknown command frob; `help` lists the commands"]
         assert await rig.ask("get k01") == ["v"]
+
+    play(tmp_path, dialogue)
+
+
+@pytest.mark.parametrize("value_bytes", [1, 300_000], ids=["before the output", "with a full pipe"])
+def test_a_shell_command_that_stops_reading_disturbs_no_later_prompt(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, value_bytes: int
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    start = ShellPipe.start
+
+    async def start_and_be_late(pipe: ShellPipe) -> None:
+        await start(pipe)
+        Path("started").touch()
+        while value_bytes == 1 and not Path("closed").exists():
+            time.sleep(0.005)  # the event loop must not notice before the write does
+
+    monkeypatch.setattr(ShellPipe, "start", start_and_be_late)
+    Path("deaf").write_text("until test -e started; do sleep 0.01; done; sleep 0.1; exec <&-; touch closed\n")
+
+    async def dialogue(rig: Rig) -> None:
+        rig.fakes.kv_client.data = {b"k": FakeValue(b"x" * value_bytes, 1)}
+        gc.collect()
+        caplog.clear()
+        gc.disable()  # asyncio reports an error that nobody has looked at when it is collected
+        try:
+            assert await rig.ask("scan | . ./deaf") == []
+        finally:
+            gc.enable()
+        gc.collect()
+        assert await rig.ask("get missing") == ["(nil)"]
+        assert "Broken" not in rig.screen.raw + caplog.text
+
+    play(tmp_path, dialogue)
+
+
+def test_an_error_in_the_background_is_one_line_and_swallows_no_command(tmp_path: Path) -> None:
+    async def dialogue(rig: Rig) -> None:
+        asyncio.get_running_loop().call_soon({0: 0}.pop, 7)
+        assert await rig.ask("put k 1") == ["OK", "this is a bug: KeyError: 7; RAFTKV_TRACEBACK=1 shows where"]
+        assert await rig.ask("get k") == ["1"]
 
     play(tmp_path, dialogue)
 
