@@ -112,7 +112,6 @@ def test_a_lost_volume(everybody: list[Pod]) -> None:
     for pod in everybody:
         pod.wait_for("readinessProbe")
     join()
-    Pod("controller", 0).run("raftkv-ctl upgrade")  # only waits: a new group may serve before it is at level 1
     for lost, place in ((Pod("group-1", 2), "1/2"), (Pod("controller", 1), "controller/1")):
         lost.stop()
         make_volumes(lost)

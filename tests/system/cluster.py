@@ -20,6 +20,8 @@ from pathlib import Path
 from ssl import SSLContext
 from typing import Any
 
+from raftkv.cli.commands.arrival import wait_for_level
+from raftkv.client.controllers import Controllers
 from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError
@@ -203,7 +205,13 @@ class Cluster:
                 admin.join({gid: [p.address for p in group] for gid, group in self.groups.items()})
             self.wait_serving()
             self.wait_registered()
+            asyncio.run(self._wait_for_level())
         return self
+
+    async def _wait_for_level(self) -> None:
+        """As `raftkv-ctl Join` does."""
+        async with Controllers(self.controller_addresses, ssl=self.ssl) as client:
+            await wait_for_level(client, "test", [process.address for process in self.processes], 30.0)
 
     def wait_registered(self, timeout_s: float = 30.0) -> None:
         """Until the controllers know of the coordinators."""

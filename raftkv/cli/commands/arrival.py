@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv.cli.commands.health import ask, leaders_of
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, exit_code_of
+from raftkv.cli.printers import note
 from raftkv.cli.results import count
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 POLL_S = 0.1
 POLL_S_MAX = 0.5
 LOOK_TIMEOUT_S = 2.0
+LEVEL_PATIENCE_S = 10.0
 
 GO_ON = "the shards go on moving: `raftkv-ctl Status` shows how, `raftkv-ctl Wait` waits for them"
 """What the user is told if the waiting ends before all shards have arrived."""
@@ -58,6 +60,26 @@ async def wait_for_all(client: ControllersClient, what: str, timeout_s: float) -
     Raises LocalFailure after `timeout_s` without progress, and RaftKVError if no controller answers.
     """
     await _wait(client, what, range((await client.query()).shards), timeout_s, "")
+
+
+async def wait_for_level(client: ControllersClient, program: str, addresses: Sequence[str], timeout_s: float) -> None:
+    """Wait until the new groups at `addresses` are at the cluster's level, or say why they aren't.
+
+    A group serves with a majority, but raises its level only when its leader is connected to all. Until then a lost
+    disk can't be replaced. A replica that doesn't answer isn't waited for.
+    """
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + min(timeout_s, LEVEL_PATIENCE_S)
+    while True:
+        answers = (await ask(client, addresses, min(timeout_s, LOOK_TIMEOUT_S))).values()
+        leaders = [answer for answer in answers if answer is not None and answer["state"] == "leader"]
+        reasons = [leader["level_waits_for"] for leader in leaders if leader.get("level_waits_for")]
+        if not reasons:
+            return
+        if None in answers or loop.time() > deadline_s:
+            note(f"{program}: a group isn't at the cluster's level yet, and follows by itself: {'; '.join(reasons)}")
+            return
+        await asyncio.sleep(POLL_S)
 
 
 async def _moved_by(client: ControllersClient, config_num: int) -> list[int]:

@@ -36,7 +36,7 @@ async def join(session: Session, call: Call) -> Result:
         )
     if silent:
         note(f"{session.settings.program}: joined, but no answer yet from {', '.join(silent)}: are they right?")
-    return await _done(session, call, config)
+    return await _done(session, call, config, joined=[address for group in groups.values() for address in group])
 
 
 async def leave(session: Session, call: Call) -> Result:
@@ -89,21 +89,28 @@ async def wait(session: Session, call: Call) -> Result:
 
 
 async def _done(
-    session: Session, call: Call, config_num: int, shard: int | None = None, made: str = "", also: Sequence[int] = ()
+    session: Session,
+    call: Call,
+    config_num: int,
+    shard: int | None = None,
+    made: str = "",
+    also: Sequence[int] = (),
+    joined: Sequence[str] = (),
 ) -> Result:
     """End a Join, Leave or Move: wait until the shards that it moves have arrived, unless --no-wait is given.
 
     `made` is empty if there is a new configuration. If nothing had to be changed, it says what holds already:
-    `shard 3 is group 2's already`. `also` are further shards to wait for.
+    `shard 3 is group 2's already`. `also` are further shards to wait for, `joined` the addresses of new groups.
     """
     if not call.options.get("no_wait"):
-        from raftkv.cli.commands.arrival import wait_for_change
+        from raftkv.cli.commands.arrival import wait_for_change, wait_for_level
 
         client = session.controllers(call.options)
         session.config_made = None if made else config_num
         made = made or f"configuration {config_num} is made"
         try:
             await wait_for_change(client, str(call), config_num, made, session.timeout_s(call.options), shard, also)
+            await wait_for_level(client, session.settings.program, joined, session.timeout_s(call.options))
         except Exception:
             session.config_made = None
             raise

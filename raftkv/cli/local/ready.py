@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raftkv.cli.commands.arrival import wait_for_level
 from raftkv.cli.commands.health import ask, coordinators_of
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.local.admission import admit, can_admit, place_of
@@ -100,6 +101,9 @@ async def wait_until_served(
                 f"the cluster doesn't serve after {timeout_s:g} s: {why}; logs: {data_dir / LOG_DIRECTORY}",
                 ExitCode.UNAVAILABLE,
             ) from None
+        if is_new or joining:
+            addresses = [process.addr for process in state.processes]
+            await wait_for_level(controllers, "raftkv", addresses, max(2.0, deadline - time.monotonic()))
         for process in unadmitted:
             try:
                 await admit(state, process, max(ADMISSION_S_MIN, deadline - time.monotonic()))

@@ -135,6 +135,27 @@ def test_a_join_waits_unless_told_not_to() -> None:
     assert run(shell, "move 2 2")[0] is ExitCode.DONE
 
 
+BEHIND = {**leader(2, [2, 3]), "level_waits_for": "2/1 at g2:2 is silent"}
+
+
+def test_a_join_waits_until_its_group_is_at_the_level(capsys: pytest.CaptureFixture[str]) -> None:
+    shell = Shell("raftkv-ctl")
+    client = shell.fakes.controllers_client = Moving(*[BEHIND] * 6, leader(2, [2, 3]))
+    client.shard_map = BEFORE
+    assert run(shell, "join 2:g2:1") == (ExitCode.DONE, "OK\n")
+    assert (client.looks, capsys.readouterr().err) == (7, "")
+
+
+@pytest.mark.parametrize("line", ["join 2:g2:1 --timeout 50ms", "join 2:g2:1,g2:2"], ids=["too long", "silent"])
+def test_a_join_says_why_its_group_stays_behind(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+    shell = Shell("raftkv-ctl")
+    client = shell.fakes.controllers_client = Moving(BEHIND)
+    client.shard_map = BEFORE
+    assert run(shell, line) == (ExitCode.DONE, "OK\n")
+    assert "level yet, and follows by itself: 2/1 at g2:2 is silent" in capsys.readouterr().err
+    assert client.looks < 20
+
+
 GO_ON = "the shards go on moving: `raftkv-ctl Status` shows how, `raftkv-ctl Wait` waits for them\n"
 INTERRUPTED = f"interrupted; configuration 2 is made, and {GO_ON}"
 
