@@ -159,6 +159,7 @@ def test_while_a_group_is_away_its_scripts_fail_as_with_a_redis_that_is_and_othe
         assert all(map(is_silent, readers))
         assert all(str(resp.reply()).startswith("LOADING nothing was done") for resp in readers)
         assert writer.rest() == b""
+        assert "some shards may have been emptied" in str(healthy.ask("flushdb"))
 
 
 def test_an_exec_that_would_fill_the_memory_does_so_in_a_worker(at: Connect) -> None:
@@ -219,6 +220,31 @@ def test_a_lock_of_redis_py(at: Connect, cluster: Cluster) -> None:
 @pytest.mark.parametrize("line", ["setrange k 536870911 x", "setbit k 4294967295 1", "setrange k 99999 x; lcs k k"])
 def test_what_would_be_too_large_is_refused(at: Connect, line: str) -> None:
     assert str(ask(at(1), line)[-1]).startswith(("ERR string exceeds", "ERR the strings are too long"))
+
+
+MIB = 1024 * 1024
+PAST_A_LIMIT: dict[str, Callable[[], list[Any]]] = {
+    "the script is longer than": lambda: ["eval", "-" * (MIB + 1), 0],
+    "the message is longer than": lambda: ["publish", "c", "x" * (8 * MIB + 1)],
+    "the channel's name is longer than": lambda: ["subscribe", "fine", "x" * 8_193],
+    "1000 patterns at most": lambda: ["psubscribe", *range(1_001)],
+    "too many channels for one PUBSUB": lambda: ["pubsub", "numsub", *["x" * 8_000] * 1_100],
+}
+
+
+@pytest.mark.parametrize("text", PAST_A_LIMIT)
+def test_a_request_past_a_limit_is_refused_whole_and_the_connection_goes_on(at: Connect, text: str) -> None:
+    resp = at(1)
+    assert text in str(resp.ask(*PAST_A_LIMIT[text]()))
+    assert resp.ask("ping") == b"PONG"  # a subscriber would get an array
+
+
+def test_too_many_channels_are_not_listed(at: Connect) -> None:
+    listener = at(1)
+    for number in range(1_100):
+        listener.ask("subscribe", f"{number:04}".ljust(8_000, "x"))
+    assert "name a narrower pattern" in str(at(1).ask("pubsub", "channels"))
+    assert len(at(1).ask("pubsub", "channels", "000*")) == 10
 
 
 # ---- databases
