@@ -211,7 +211,7 @@ class Cluster:
     async def _wait_for_level(self) -> None:
         """As `raftkv-ctl Join` does."""
         async with Controllers(self.controller_addresses, ssl=self.ssl) as client:
-            await wait_for_level(client, "test", [process.address for process in self.processes], 30.0)
+            await wait_for_level(client, self.controller_addresses, [p.address for p in self.processes], 30.0)
 
     def wait_registered(self, timeout_s: float = 30.0) -> None:
         """Until the controllers know of the coordinators."""

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 from raftkv.cli.commands.health import ask, leaders_of
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, exit_code_of
-from raftkv.cli.printers import note
 from raftkv.cli.results import count
 
 if TYPE_CHECKING:
@@ -62,24 +61,29 @@ async def wait_for_all(client: ControllersClient, what: str, timeout_s: float) -
     await _wait(client, what, range((await client.query()).shards), timeout_s, "")
 
 
-async def wait_for_level(client: ControllersClient, program: str, addresses: Sequence[str], timeout_s: float) -> None:
-    """Wait until the new groups at `addresses` are at the cluster's level, or say why they aren't.
+async def wait_for_level(
+    client: ControllersClient, controllers: Sequence[str], addresses: Sequence[str], timeout_s: float
+) -> str | None:
+    """Wait until the daemons of new groups are at the cluster's level. Return a line for people if they aren't.
 
     A group serves with a majority, but raises its level only when its leader is connected to all. Until then a lost
-    disk can't be replaced. A replica that doesn't answer isn't waited for.
+    disk can't be replaced. While one of the `addresses` doesn't answer nothing is waited for.
     """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + min(timeout_s, LEVEL_PATIENCE_S)
     while True:
-        answers = (await ask(client, addresses, min(timeout_s, LOOK_TIMEOUT_S))).values()
-        leaders = [answer for answer in answers if answer is not None and answer["state"] == "leader"]
-        reasons = [leader["level_waits_for"] for leader in leaders if leader.get("level_waits_for")]
-        if not reasons:
-            return
-        if None in answers or loop.time() > deadline_s:
-            note(f"{program}: a group isn't at the cluster's level yet, and follows by itself: {'; '.join(reasons)}")
-            return
-        await asyncio.sleep(POLL_S)
+        answers = await ask(client, list(dict.fromkeys((*controllers, *addresses))), min(timeout_s, LOOK_TIMEOUT_S))
+        members = {address: said for address, said in answers.items() if said and said["state"] != "unformed"}
+        levels = {address: int(said.get("level", 0)) for address, said in members.items()}
+        behind = [address for address in addresses if address in levels and levels[address] < max(levels.values())]
+        if not behind:
+            return None
+        if members.keys() >= set(addresses) and loop.time() < deadline_s:
+            await asyncio.sleep(POLL_S)
+            continue
+        reasons = (members[address].get("level_waits_for") for address in behind)
+        reason = next(filter(None, reasons), f"{behind[0]} is behind")
+        return f"a group isn't at the cluster's level yet, and follows by itself: {reason}"
 
 
 async def _moved_by(client: ControllersClient, config_num: int) -> list[int]:

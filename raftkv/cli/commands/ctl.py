@@ -108,9 +108,11 @@ async def _done(
         client = session.controllers(call.options)
         session.config_made = None if made else config_num
         made = made or f"configuration {config_num} is made"
+        timeout_s = session.timeout_s(call.options)
         try:
-            await wait_for_change(client, str(call), config_num, made, session.timeout_s(call.options), shard, also)
-            await wait_for_level(client, session.settings.program, joined, session.timeout_s(call.options))
+            await wait_for_change(client, str(call), config_num, made, timeout_s, shard, also)
+            if joined and (behind := await wait_for_level(client, session.settings.controllers, joined, timeout_s)):
+                note(f"{session.settings.program}: {behind}")
         except Exception:
             session.config_made = None
             raise

@@ -19,6 +19,7 @@ from raftkv.cli.commands.health import ask, coordinators_of
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.local.admission import admit, can_admit, place_of
 from raftkv.cli.local.state import LocalProcess, LocalState
+from raftkv.cli.printers import note
 
 if TYPE_CHECKING:
     from raftkv.cli.session import ControllersClient
@@ -103,7 +104,8 @@ async def wait_until_served(
             ) from None
         if is_new or joining:
             addresses = [process.addr for process in state.processes]
-            await wait_for_level(controllers, "raftkv", addresses, max(2.0, deadline - time.monotonic()))
+            if behind := await wait_for_level(controllers, state.controllers, addresses, timeout_s):
+                note(f"raftkv: {behind}")
         for process in unadmitted:
             try:
                 await admit(state, process, max(ADMISSION_S_MIN, deadline - time.monotonic()))

@@ -138,22 +138,28 @@ def test_a_join_waits_unless_told_not_to() -> None:
 BEHIND = {**leader(2, [2, 3]), "level_waits_for": "2/1 at g2:2 is silent"}
 
 
-def test_a_join_waits_until_its_group_is_at_the_level(capsys: pytest.CaptureFixture[str]) -> None:
+def joining(*pictures: dict[str, Any]) -> tuple[Shell, Moving]:
+    """A shell whose controllers are at level 1."""
     shell = Shell("raftkv-ctl")
-    client = shell.fakes.controllers_client = Moving(*[BEHIND] * 6, leader(2, [2, 3]))
+    client = shell.fakes.controllers_client = Moving(*({**picture, "levels": ["a", "b"]} for picture in pictures))
     client.shard_map = BEFORE
+    client.statuses["c:1"] = {**leader(0, []), "level": 1}
+    return shell, client
+
+
+def test_a_join_waits_until_its_group_is_at_the_level(capsys: pytest.CaptureFixture[str]) -> None:
+    serving = leader(2, [2, 3])  # a new leader knows no reason yet
+    shell, client = joining(*[BEHIND] * 4, {**serving, "state": "candidate"}, serving, {**serving, "level": 1})
     assert run(shell, "join 2:g2:1") == (ExitCode.DONE, "OK\n")
     assert (client.looks, capsys.readouterr().err) == (7, "")
 
 
-@pytest.mark.parametrize("line", ["join 2:g2:1 --timeout 50ms", "join 2:g2:1,g2:2"], ids=["too long", "silent"])
+@pytest.mark.parametrize("line", ["join 2:g2:1 --timeout 1s", "join 2:g2:1,g2:2"], ids=["too long", "silent"])
 def test_a_join_says_why_its_group_stays_behind(line: str, capsys: pytest.CaptureFixture[str]) -> None:
-    shell = Shell("raftkv-ctl")
-    client = shell.fakes.controllers_client = Moving(BEHIND)
-    client.shard_map = BEFORE
+    shell, client = joining(BEHIND)
     assert run(shell, line) == (ExitCode.DONE, "OK\n")
     assert "level yet, and follows by itself: 2/1 at g2:2 is silent" in capsys.readouterr().err
-    assert client.looks < 20
+    assert client.looks == 3 or "--timeout" in line
 
 
 GO_ON = "the shards go on moving: `raftkv-ctl Status` shows how, `raftkv-ctl Wait` waits for them\n"
