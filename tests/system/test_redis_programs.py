@@ -159,12 +159,26 @@ def test_while_a_group_is_away_its_scripts_fail_as_with_a_redis_that_is_and_othe
         assert all(map(is_silent, readers))
         assert all(str(resp.reply()).startswith("LOADING nothing was done") for resp in readers)
         assert writer.rest() == b""
+        assert cluster.groups[2][0].address in str(healthy.ask("script", "kill"))
         assert "some shards may have been emptied" in str(healthy.ask("flushdb"))
 
 
 def test_an_exec_that_would_fill_the_memory_does_so_in_a_worker(at: Connect) -> None:
     many = "; ".join(f"setrange s{number} 1048575 x" for number in range(50))
     assert "nothing of it was written" in str(ask(at(1), f"multi; {many}; exec")[-1])
+
+
+def test_a_worker_that_gets_no_processor_is_not_taken_for_a_group_without_leader(at: Connect, cluster: Cluster) -> None:
+    keys = [key_of_group(cluster, gid, "k") for gid in (1, 2)]
+    pids = workers_of(cluster.groups[1][0])
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        assert "longer than its client waits" in str(at(1).ask("eval", INCR, 2, *keys))
+    finally:
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
 
 
 def test_a_script_reads_the_keys_that_it_has_listed(at: Connect) -> None:

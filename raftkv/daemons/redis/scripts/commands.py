@@ -136,8 +136,9 @@ def script(connection: RedisConnection, args: Request) -> Any:
 
 
 async def _kill(listener: RedisListener, args: Request) -> Any:
-    counts, _ = await listener.ask_all(args)
-    return OK if any(counts) else Refusal("NOTBUSY No scripts in execution right now.")
+    counts, silent = await listener.ask_all(args)
+    unknown = f" But these nodes don't answer: {', '.join(silent)}" if silent else ""
+    return OK if any(counts) else Refusal(f"NOTBUSY No scripts in execution right now.{unknown}")
 
 
 def answer_here(listener: RedisListener, args: Request) -> int:

@@ -140,9 +140,11 @@ class Runner:
             if not batch:
                 return _nothing(txn)
             order, end = await self._run(txn, batch, found)
-        if isinstance(end, Failed):  # the commit of the reads alone finds out whether they were of one instant
+        if isinstance(end, Failed):
             text = f"Script killed, and nothing of it was written: {end.reason}"
-            return {order: Busy(text) if end.is_by_chance else Refusal(f"ERR {text}")}
+            if end.is_by_chance:  # that tells nothing of what was read, and there may be no time left to check it
+                return _nothing(txn) | {order: Busy(text)}
+            return {order: Refusal(f"ERR {text}")}  # the commit finds out whether the reads were of one instant
         if self._loop.time() > began_s + BUSY_S and self._late(batch):  # that client may have sent its command again
             return _nothing(txn)
         if not self.lanes.may_write(lane, batch[0], [key for key in end.changes if key not in declared]):
