@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgpack
 import pytest
 
+from raftkv.backup.requests import BackupClient
+from raftkv.backup.restoring import Mark
 from raftkv.client.txn_status import TxnStatus
 from raftkv.machines.txn_commands import make_txid
 from tests.cli.clusters import BIN, Ran, clean_environment, run
@@ -106,9 +109,14 @@ def test_a_backup_that_an_earlier_commit_has_written_is_read() -> None:
 
 @pytest.mark.long
 def test_an_interrupted_restore_keeps_the_cluster_closed_and_goes_on(backup: Path, target: Cluster) -> None:
+    async def until_pairs_are_marked() -> None:
+        async with BackupClient(target.controller_addresses) as client, asyncio.timeout(60):
+            while not (mark := (await client.standing()).restore.mark) or not Mark(*msgpack.unpackb(mark)).pairs:
+                assert command.poll() is None
+                await asyncio.sleep(0.05)
+
     command = begin(target, "restore", backup, "--rate", "256k")
-    wait_until(lambda: target.leader(0).status()["restoring"])
-    time.sleep(5)
+    asyncio.run(until_pairs_are_marked())
     assert "the cluster stays closed" in interrupt(command)
     for process in target.processes:
         process.kill()

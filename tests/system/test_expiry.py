@@ -15,6 +15,8 @@ pytestmark = pytest.mark.long
 
 LATE_S_MAX = 0.5
 """On a busy machine of two cores; on an idle one it is a few milliseconds."""
+TRIES = 3
+"""No try may be early, and one must be on time: a key rightly lives longer by a stall or an election."""
 
 
 def gone_after_s(kv: SyncRaftKV, key: bytes, timeout_s: float = 30.0) -> float:
@@ -27,12 +29,17 @@ def gone_after_s(kv: SyncRaftKV, key: bytes, timeout_s: float = 30.0) -> float:
 
 
 def test_on_time_where_nothing_else_happens(two_groups: Cluster) -> None:
+    def is_on_time(key: bytes) -> bool:
+        began_s = time.monotonic()
+        kv.put(key, b"v", ttl_s=0.3)
+        gone_after_s(kv, key)
+        took_s = time.monotonic() - began_s
+        assert took_s >= 0.299
+        return took_s < 0.3 + LATE_S_MAX
+
     with two_groups.client() as kv:
         for number in range(6):  # at both groups
-            began_s = time.monotonic()
-            kv.put(b"late-%d" % number, b"v", ttl_s=0.3)
-            gone_after_s(kv, b"late-%d" % number)
-            assert 0.299 <= time.monotonic() - began_s < 0.3 + LATE_S_MAX
+            assert any(is_on_time(b"late-%d" % number) for _ in range(TRIES))
 
 
 def test_scans_and_questions_for_many_keys_know_of_expiry(two_groups: Cluster) -> None:
@@ -41,7 +48,8 @@ def test_scans_and_questions_for_many_keys_know_of_expiry(two_groups: Cluster) -
         for number, key in enumerate(keys):
             kv.put(key, b"v", ttl_s=0.3 if number % 2 else 3_600)
         kv.put(b"soon-x", b"v")
-        gone_after_s(kv, keys[-1])
+        for key in keys[1::2]:  # each group has its own time
+            gone_after_s(kv, key)
         assert kv.existing([*keys, b"soon-x", b"nobody"]) == {*keys[::2], b"soon-x"}
         found = dict(kv.scan(b"soon-"))
         assert list(found) == [*keys[::2], b"soon-x"]
@@ -75,17 +83,21 @@ def test_the_remaining_time_moves_and_survives(folder: Path) -> None:
 
 def test_a_counter_with_a_time_ends_on_time(folder: Path) -> None:
     """The usual limit on a rate: INCR, and EXPIRE once. Each INCR keeps the end, not the remaining time."""
+
+    def is_on_time(node: Resp) -> bool:
+        began_s = time.monotonic()
+        assert (node.ask("incr", "limit"), node.ask("pexpire", "limit", 700)) == (1, 1)
+        count = 1
+        while (number := node.ask("incr", "limit")) == count + 1:
+            count = number
+        took_s = time.monotonic() - began_s
+        assert number == 1, "it began again"
+        assert took_s >= 0.699
+        assert node.ask("pttl", "limit") == -1
+        node.ask("del", "limit")
+        return count > 10 and took_s < 0.7 + LATE_S_MAX
+
     with running(Cluster(folder, groups=2, controllers=1, redis="plain")) as cluster:
-        nodes = [Resp(process.redis_port) for process in (cluster.leader(1), cluster.follower(1), cluster.leader(2))]
-        for node in nodes:
-            began_s = time.monotonic()
-            assert (node.ask("incr", "limit"), node.ask("pexpire", "limit", 700)) == (1, 1)
-            count = 1
-            while (number := node.ask("incr", "limit")) == count + 1:
-                count = number
-            assert number == 1, "it began again"
-            assert count > 10
-            assert 0.699 <= time.monotonic() - began_s < 0.7 + LATE_S_MAX
-            assert node.ask("pttl", "limit") == -1
-            node.ask("del", "limit")
-            node.close()
+        for process in (cluster.leader(1), cluster.follower(1), cluster.leader(2)):
+            with Resp(process.redis_port) as node:
+                assert any(is_on_time(node) for _ in range(TRIES))

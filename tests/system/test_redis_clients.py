@@ -7,6 +7,7 @@ import csv
 import shutil
 import subprocess
 import threading
+import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -68,13 +69,14 @@ def test_redis_py(ports: list[int], protocol: int) -> None:
             assert kv.exists(f"{key}-20") == 0
             assert sorted(kv.scan_iter(match=f"{key}-*", count=3)) == sorted(f"{key}-{n}".encode() for n in range(20))
             assert kv.delete(key, *(f"{key}-{n}" for n in range(21))) == 21
+            began_s = time.monotonic()
             assert kv.set(key, "v", ex=10)
-            assert 9_000 < kv.pttl(key) <= 10_000
+            assert 0 <= 10 - kv.pttl(key) / 1000 <= time.monotonic() - began_s + 0.1
             assert kv.persist(key)
             assert kv.ttl(key) == -1
             assert kv.expire(key, 100, nx=True)
             assert not kv.expire(key, 100, nx=True)
-            assert kv.ttl(key) == 100
+            assert 0 <= 100 - kv.ttl(key) <= round(time.monotonic() - began_s + 0.1)
             with pytest.raises(redis.ResponseError, match="unknown command 'LPUSH'"):
                 kv.lpush(key, "v")
             assert kv.client_id() > 0
@@ -114,11 +116,16 @@ def test_transactions_of_redis_py(ports: list[int]) -> None:
         assert one.transaction(move, "from", "to") == [True, 11]
 
 
-def test_watch_notices_every_write_at_any_node(ports: list[int]) -> None:
-    """Also that an absent key was there for a while; and nothing else."""
+def test_watch_notices_every_write_at_any_node(cluster: Cluster, ports: list[int]) -> None:
+    """Also that an absent key was there for a while; and nothing else, but for a new leader."""
+
+    def terms() -> list[int]:
+        return [cluster.leader(gid).status()["term"] for gid in cluster.groups]
+
     for number, port in enumerate(ports):
         with Resp(port) as one, client(ports[number - 1]) as other:
             for name in (f"watched-{number}-{n}" for n in range(6)):  # of both groups
+                before = terms()
                 for is_noticed, *written in (
                     (True, f"SET {name} 1", f"DEL {name}"),
                     (False, f"DEL {name}"),
@@ -132,7 +139,9 @@ def test_watch_notices_every_write_at_any_node(ports: list[int]) -> None:
                     for command in written:
                         other.execute_command(*command.split(" "))
                     assert one.ask("MULTI") == b"OK" and one.ask("SET", "effect", 1) == b"QUEUED"
-                    assert one.ask("EXEC") == (None if is_noticed else [b"OK"]), written
+                    reply = one.ask("EXEC")
+                    if reply != (None if is_noticed else [b"OK"]):
+                        assert reply is None and terms() != before, written
 
 
 def in_threads(count: int, work: Callable[[int], None]) -> None:

@@ -6,7 +6,7 @@ import os
 import random
 import shutil
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import hiredis
@@ -403,43 +403,71 @@ def same(words: list[bytes], ours: Any, theirs: Any) -> bool:
     return bool(ours == theirs)
 
 
-@pytest.mark.parametrize("node", [0, 1, 2], ids=["leader", "follower", "other-group"])
-@pytest.mark.parametrize("protocol", [2, 3])
-def test_the_same_replies(ports: Ports, node: int, protocol: int) -> None:
-    real_port, nodes = ports
-    differences = []
-    with Resp(real_port) as real, Resp(nodes[node]) as ours:
-        real.ask("flushall")
-        for key in ours.ask("keys", "*"):
-            ours.ask("del", key)
-        if protocol == 3:
-            real.ask("hello", 3)
-            ours.ask("hello", 3)
-        for line in COMMANDS.strip().splitlines():
-            words = words_of(line)
-            theirs, mine = shown(real.ask(*words)), shown(ours.ask(*words))
-            if not same(words, mine, theirs):
-                differences.append((line, mine, theirs))
-            if line == "reset" and protocol == 3:
-                real.ask("hello", 3)
-                ours.ask("hello", 3)
+Differences = list[tuple[str, Any, Any]]
+
+
+def is_seconds_off(line: str, mine: Any, theirs: Any) -> bool:
+    """Whether two replies differ only as they do when the machine stalls between a SET and its TTL."""
+    if line == "exec" and isinstance(mine, list) and isinstance(theirs, list) and len(mine) == len(theirs):
+        pairs = zip(mine, theirs, strict=True)
+        return all(one == other or (other in (50, 100) and is_seconds_off("ttl", one, other)) for one, other in pairs)
+    are_times = line.startswith(("ttl", "expiretime")) and isinstance(mine, int) and isinstance(theirs, int)
+    return are_times and min(mine, theirs) >= 0 and abs(mine - theirs) <= 5
+
+
+def assert_none(compare: Callable[[], Differences]) -> None:
+    """All replies of one pass must be the same. A pass in which only seconds are off is repeated."""
+    for _ in range(3):
+        differences = compare()
+        if not differences or not all(is_seconds_off(*difference) for difference in differences):
+            break
     assert not differences, "\n".join(map(repr, differences))
 
 
-def test_a_pipeline_is_answered_in_order(ports: Ports) -> None:
+def empty(real: Resp, ours: Resp) -> None:
+    real.ask("flushall")
+    for key in ours.ask("keys", "*"):
+        ours.ask("del", key)
+
+
+@pytest.mark.parametrize("node", [0, 1, 2], ids=["leader", "follower", "other-group"])
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_the_same_replies(ports: Ports, node: int, protocol: int) -> None:
+    def compare() -> Differences:
+        differences = []
+        with Resp(ports[0]) as real, Resp(ports[1][node]) as ours:
+            empty(real, ours)
+            if protocol == 3:
+                real.ask("hello", 3)
+                ours.ask("hello", 3)
+            for line in COMMANDS.strip().splitlines():
+                words = words_of(line)
+                theirs, mine = shown(real.ask(*words)), shown(ours.ask(*words))
+                if not same(words, mine, theirs):
+                    differences.append((line, mine, theirs))
+                if line == "reset" and protocol == 3:
+                    real.ask("hello", 3)
+                    ours.ask("hello", 3)
+        return differences
+
+    assert_none(compare)
+
+
+@pytest.mark.parametrize("node", [0, 1, 2], ids=["leader", "follower", "other-group"])
+def test_a_pipeline_is_answered_in_order(ports: Ports, node: int) -> None:
     """The same, sent at once, by bytes as they come."""
-    real_port, nodes = ports
     lines = [line for line in COMMANDS.strip().splitlines() if not line.startswith(("keys", "reset", "quit"))]
     sent = b"".join(packed(*words_of(line)) for line in lines)
-    for port in nodes:
-        with Resp(real_port) as real, Resp(port) as ours:
-            real.ask("flushall")
-            for key in ours.ask("keys", "*"):
-                ours.ask("del", key)
+
+    def compare() -> Differences:
+        with Resp(ports[0]) as real, Resp(ports[1][node]) as ours:
+            empty(real, ours)
             real.send(sent)
             ours.send(sent)
             both = [(line, shown(ours.reply()), shown(real.reply())) for line in lines]
-            assert [triple for triple in both if triple[1] != triple[2]] == []
+        return [triple for triple in both if triple[1] != triple[2]]
+
+    assert_none(compare)
 
 
 @pytest.mark.parametrize(
