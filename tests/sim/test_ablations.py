@@ -27,10 +27,26 @@ ABLATIONS = (
 )
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")
+LIKELY_SEEDS = {
+    "LEVEL as a kind of entry": 4,
+    "a backup aborts all that is prepared": 5,
+    "a frozen shard is read": 15,
+    "a member that was admitted later is heard": 44,
+    "a refused checkpoint is not offered again": 11,
+    "a shard is read while it is imported": 5,
+    "abort answered without logging it": 7,
+    "install not idempotent": 6,
+    "level checked before the log": 3,
+    "one-group outcome not kept": 7,
+    "path changed on retry": 7,
+    "read without a quorum": 4,
+    "tombstone missing": 3,
+}
+"""Seeds that are tried first, which saves minutes. When a change gives them other histories, the rest is searched."""
 
 
-def first_violation(ablation: Ablation) -> Report | None:
-    for seed in range(1, ablation.seeds + 1):
+def first_violation(ablation: Ablation, likely_seed: int) -> Report | None:
+    for seed in sorted(range(1, ablation.seeds + 1), key=lambda seed: seed != likely_seed):
         report = run_seed(seed, ablation.scenario)
         if not report.passed:
             return report
@@ -44,7 +60,7 @@ def first_violation(ablation: Ablation) -> Report | None:
 def test_is_noticed_when_switched_off(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     ablation = ABLATIONS[rule]
     ablation.patch(monkeypatch)
-    report = first_violation(ablation)
+    report = first_violation(ablation, LIKELY_SEEDS.get(rule, 1))
     assert report is not None, f"{ablation.seeds} seeds without this rule, and nothing was noticed"
     assert any(name in text for name in ablation.names for text in report.violations), report.violations
 
