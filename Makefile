@@ -4,7 +4,7 @@
 #   make stop       stop that cluster; its data stays
 #   make test       the quick tests, ≤ 5 minutes on two cores
 #   make test-all   the long ones too, ≤ 40 minutes; SEEDS=all tries eight times as many seeds
-#   make test-docker  a cluster of containers, ≤ 8 minutes; skipped where no Docker engine and docker-compose answer
+#   make test-docker  a cluster of containers, ≤ 13 minutes; skipped where no Docker engine and docker-compose answer
 #   make soak       MINUTES=30 of scenarios and chaos on real processes, then of simulation; SEED=… gives its seed
 #   make check      ruff and mypy --strict
 #   make wheel      an installation for machines like this one, compiled: takes a minute or two and a C compiler

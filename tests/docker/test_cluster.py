@@ -15,7 +15,8 @@ from tests.docker import stack
 from tests.docker.conftest import Started
 from tests.docker.load import Load
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(600), pytest.mark.usefixtures("cluster")]
+# The first test waits for the images to be built, too.
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(1_200), pytest.mark.usefixtures("cluster")]
 
 FIRST_PUT_S_BAR = 60
 PATIENCE = 3
