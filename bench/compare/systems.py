@@ -27,7 +27,8 @@ import hiredis
 from bench.compare.loads import VALUE_BYTES, compile_set_and_wait, h2load, redis_benchmark, set_and_wait
 from bench.compare.measurements import CompareError, Figures, children_cpu_s, cpu_s
 from raftkv.protocol.errors import RaftKVError
-from tests.system.cluster import Cluster, free_port
+from tests.ports import free_port
+from tests.system.cluster import Cluster
 
 SETTLE_TIMEOUT_S = 90.0
 CALM_S = 1.0

@@ -52,9 +52,10 @@ from tests.acceptance.rigs import (
     Task,
 )
 from tests.chaos import checks
-from tests.chaos.cluster import ChaosCluster, Daemon, free_port
+from tests.chaos.cluster import ChaosCluster, Daemon
 from tests.chaos.proxy import Network
 from tests.nobody import NOBODY
+from tests.ports import free_port
 
 DELAY_S = HOLD_S_MAX / 4
 STATUS_TIMEOUT_S = 10.0

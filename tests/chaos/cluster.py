@@ -11,10 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
-import itertools
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -30,11 +28,11 @@ from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello, Verb
 from tests.chaos.proxy import Network
 from tests.compiled import DAEMONS_ENVIRONMENT
+from tests.ports import free_port
 from tests.system.cluster import Process
 
 COORDINATORS = -1
 """Their key among the groups; 0 is that of the controllers."""
-PORTS = range(10_000, 19_900)
 READY_TIMEOUT_S = 90.0
 STOP_TIMEOUT_S = 60.0
 """A graceful stop promises about 5 s; the machine may be much too busy."""
@@ -42,7 +40,6 @@ COMMAND_TIMEOUT_S = 60.0
 POLL_S = 0.05
 PR_SET_PDEATHSIG = 1
 
-_ports = itertools.cycle([*PORTS[os.getpid() % 90 * 110 :], *PORTS[: os.getpid() % 90 * 110]])
 _libc = ctypes.CDLL(None) if sys.platform == "linux" else None
 
 
@@ -292,19 +289,6 @@ class ChaosCluster:
         """Everything is gone."""
         for daemon in [*self.daemons, *self.others]:
             daemon.kill()
-
-
-def free_port() -> int:
-    """A port that nobody listens on now, of a range that nobody else's tests use."""
-    while True:
-        port: int = next(_ports)
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        return port
 
 
 def _die_with_parent() -> None:

@@ -11,8 +11,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftkv.protocol.messages import Hello, encode_hello
-from tests.chaos.cluster import free_port
 from tests.chaos.proxy import CLIENT, Network
+from tests.ports import free_port
 
 HELLO = encode_hello(Hello.of_client())
 PEER_HELLO = encode_hello(Hello(role="shardkv", gid=3, replica=1, purpose="peer", store_id=b"s" * 16, peers=[0, 1]))

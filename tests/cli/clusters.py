@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tests.ports import free_base_port
+
 BIN = Path(sys.executable).parent
 
 
@@ -79,7 +81,9 @@ class LocalCluster:
 
     def up(self) -> Ran:
         """Start it, or what is dead of it."""
-        ran = run("raftkv", "local", "up", "--data-dir", str(self.data_dir), *self.shape)
+        has_ports = "--base-port" in self.shape or any(self.data_dir.glob("*"))
+        ports = () if has_ports else ("--base-port", str(free_base_port()))
+        ran = run("raftkv", "local", "up", "--data-dir", str(self.data_dir), *self.shape, *ports)
         assert ran.code == 0, ran.err
         self.controllers = ran.out.decode().split()[-1]
         return ran

@@ -10,7 +10,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from tests.system.cluster import Process, free_port
+from tests.ports import free_port
+from tests.system.cluster import Process
 
 SCRIPT = """
 import logging, sys, warnings

@@ -21,7 +21,7 @@ from raftkv.client.sync import SyncControllers
 from raftkv.daemons.process import _unexpected
 from raftkv.protocol.errors import RaftKVError
 from tests.cli.clusters import clean_environment
-from tests.system.cluster import free_port
+from tests.ports import free_port
 
 pytestmark = pytest.mark.cluster
 

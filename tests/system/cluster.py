@@ -7,10 +7,8 @@ the test did.
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -27,28 +25,11 @@ from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello, Verb
 from tests.compiled import DAEMONS_ENVIRONMENT
+from tests.ports import free_port
 
 _OTHER_PYTHON = os.environ.get("RAFTKV_DAEMON_PYTHON")
 """That of another installation, a compiled one for instance, whose daemons are to be started instead of this one's."""
 _DAEMON = [_OTHER_PYTHON, "-P"] if _OTHER_PYTHON else [sys.executable]
-_PORT_BASE = 10_000
-"""Below the blocks that `raftkv local` takes for itself."""
-_PORTS_PER_WORKER = 1_000
-_next_port = itertools.count(os.getpid())  # so that two runs on one machine rarely meet
-
-
-def free_port() -> int:
-    """A port below the range from which the system picks its own, and not used before by this test run."""
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    while True:
-        port = _PORT_BASE + worker * _PORTS_PER_WORKER + next(_next_port) % _PORTS_PER_WORKER
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        return port
 
 
 class Process:

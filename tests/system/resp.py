@@ -13,7 +13,7 @@ from typing import Any
 
 import hiredis
 
-from tests.system.cluster import free_port
+from tests.ports import free_port
 
 
 class Resp:

@@ -36,7 +36,8 @@ from raftkv.protocol.messages import (
     encode_hello,
     encode_request,
 )
-from tests.system.cluster import Cluster, Process, free_port, running
+from tests.ports import free_port
+from tests.system.cluster import Cluster, Process, running
 
 
 def one_line(process: Process, status: int = os.EX_CONFIG) -> str:

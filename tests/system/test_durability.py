@@ -15,7 +15,8 @@ import pytest
 from raftkv.client.sync import SyncRaftKV
 from raftkv.protocol.errors import OutcomeUnknown
 from raftkv.protocol.member_messages import MemberOp
-from tests.system.cluster import Cluster, Process, free_port, running
+from tests.ports import free_port
+from tests.system.cluster import Cluster, Process, running
 
 
 class Appender(threading.Thread):

@@ -9,7 +9,8 @@ import pytest
 
 from tests.cli.clusters import run
 from tests.nobody import NOBODY
-from tests.system.cluster import Process, free_port
+from tests.ports import free_port
+from tests.system.cluster import Process
 
 
 def has_ipv6() -> bool:

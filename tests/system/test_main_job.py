@@ -17,11 +17,11 @@ from typing import Any
 
 import pytest
 
+from tests.ports import free_base_port
+
 pytestmark = pytest.mark.cluster
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-BASE_PORT = 18_000
-PORTS_PER_WORKER = 200
 
 
 def raftkv(*arguments: str, timeout_s: float = 120) -> str:
@@ -37,9 +37,8 @@ class Local:
     """A cluster of `raftkv local`."""
 
     def __init__(self, folder: Path) -> None:
-        worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
         self.data_dir = str(folder / "cluster")
-        self.base_port = BASE_PORT + worker * PORTS_PER_WORKER
+        self.base_port = free_base_port()
 
     def up(self) -> None:
         raftkv("local", "up", "--data-dir", self.data_dir, "--base-port", str(self.base_port))

@@ -18,7 +18,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftkv.daemons.metrics.table import HISTOGRAM, METRICS, PROCESS_METRICS
 from tests.cli.clusters import run
 from tests.nobody import NOBODY
-from tests.system.cluster import Cluster, Process, free_port, running
+from tests.ports import free_port
+from tests.system.cluster import Cluster, Process, running
 
 pytestmark = pytest.mark.long
 

@@ -16,8 +16,9 @@ from raftkv.protocol.tls import client_context
 from tests.cli.clusters import Ran, run
 from tests.manual import blocks
 from tests.nobody import NOBODY
+from tests.ports import free_port
 from tests.protocol.certificates import Authority, Files, needs_openssl
-from tests.system.cluster import Cluster, Process, free_port, running
+from tests.system.cluster import Cluster, Process, running
 
 pytestmark = needs_openssl
 

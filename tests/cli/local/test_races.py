@@ -15,8 +15,9 @@ import pytest
 
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.local import cluster as local_cluster
-from raftkv.cli.local.state import CLAIM_PORT, HOST, base_ports, command_line, is_running, load
+from raftkv.cli.local.state import CLAIM_PORT, HOST, command_line, is_running, load
 from tests.cli.clusters import BIN, clean_environment, run
+from tests.ports import free_base_port
 
 pytestmark = pytest.mark.cluster
 
@@ -32,14 +33,10 @@ def start_up(data_dir: Path, *options: str) -> subprocess.Popen[bytes]:
     )
 
 
-def free_base_port(data_dir: Path) -> str:
-    return str(local_cluster._new_cluster(data_dir, 1, 1, 10, None).base_port)
-
-
 @pytest.mark.long
 def test_two_at_once_on_the_same_ports_have_one_winner(tmp_path: Path) -> None:
     directories = [tmp_path / "a", tmp_path / "b"]
-    base_port = free_base_port(tmp_path)
+    base_port = str(free_base_port())
     ups = [start_up(directory, *SMALL, "--base-port", base_port) for directory in directories]
     ends = [process.communicate(timeout=90) for process in ups]
     try:
@@ -57,7 +54,7 @@ def test_two_at_once_on_the_same_ports_have_one_winner(tmp_path: Path) -> None:
 
 
 def test_the_ports_are_claimed_while_processes_start(tmp_path: Path) -> None:
-    base_port = next(base_ports(tmp_path))
+    base_port = free_base_port()
     with (
         local_cluster.claimed(base_port),
         pytest.raises(LocalFailure, match=f"port {base_port + CLAIM_PORT} is in use: another `raftkv local up`"),

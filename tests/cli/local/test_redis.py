@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.clusters import run
-from tests.system.cluster import free_port
+from tests.ports import free_port
 from tests.system.resp import Resp
 
 pytestmark = pytest.mark.cluster

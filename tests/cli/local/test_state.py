@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import socket
@@ -18,6 +17,7 @@ from raftkv.cli.local import command as local
 from raftkv.cli.local import notes as local_notes
 from raftkv.cli.local import state as local_state
 from raftkv.cli.local.state import LocalProcess, is_running, load, new_state, save
+from tests.ports import free_base_port
 
 
 def test_the_layout_of_ports_and_names() -> None:
@@ -117,7 +117,7 @@ def test_too_many_processes_for_metrics(tmp_path: Path) -> None:
 
 def test_a_port_of_metrics_in_use_is_refused(tmp_path: Path) -> None:
     with socket.socket() as stranger:
-        port = bind_first_of_a_block(stranger, tmp_path)
+        port = bind_first_of_a_block(stranger)
         stranger.listen()
         process = LocalProcess("controller", None, 0, f"127.0.0.1:{port + 1}", metrics=f"127.0.0.1:{port}")
         with pytest.raises(LocalFailure, match=f"the port of controller 0, 127.0.0.1:{port}, is in use"):
@@ -212,18 +212,16 @@ def up(data_dir: Path, *, groups: int | None = None, base_port: int | None = Non
     )
 
 
-def bind_first_of_a_block(stranger: socket.socket, data_dir: Path) -> int:
-    """The first port of a block that nobody uses: outside the range from which the system gives ports to others."""
-    for port in local_state.base_ports(data_dir):
-        with contextlib.suppress(OSError):
-            stranger.bind(("127.0.0.1", port))
-            return port
-    raise AssertionError("every block is in use")
+def bind_first_of_a_block(stranger: socket.socket) -> int:
+    port = free_base_port()
+    stranger.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    stranger.bind(("127.0.0.1", port))
+    return port
 
 
 def test_a_port_in_use_is_refused_before_anything_starts(tmp_path: Path) -> None:
     with socket.socket() as stranger:
-        port = bind_first_of_a_block(stranger, tmp_path)
+        port = bind_first_of_a_block(stranger)
         stranger.listen()
         with pytest.raises(LocalFailure) as caught:
             up(tmp_path, base_port=port)

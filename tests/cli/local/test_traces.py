@@ -10,10 +10,11 @@ import pytest
 
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.local import cluster as local_cluster
-from raftkv.cli.local.state import LocalProcess, base_ports, load, new_state
+from raftkv.cli.local.state import LocalProcess, load, new_state
 from raftkv.cli.local.traces import Shape, find_processes, shape_of
 from tests.cli.clusters import LocalCluster, run
 from tests.cli.local.test_state import sleeper
+from tests.ports import free_base_port
 
 SMALL = ("--groups", "1", "--replicas", "1", "--coordinators", "0")
 
@@ -62,7 +63,7 @@ def test_a_file_where_no_cluster_was_is_to_be_removed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("is_there", [True, False])
 def test_a_cluster_without_its_state_can_be_stopped_and_goes_on(tmp_path: Path, is_there: bool) -> None:
-    base_port = next(base_ports(tmp_path))  # not that which a new cluster would have there
+    base_port = free_base_port()  # not that which a new cluster would have there
     cluster = LocalCluster(tmp_path / "a cluster", (*SMALL, "--base-port", str(base_port)))
     state_file = cluster.data_dir / "cluster.json"
     try:

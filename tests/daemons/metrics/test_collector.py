@@ -17,7 +17,7 @@ from raftkv.daemons.metrics.meters import Meters
 from raftkv.daemons.metrics.table import METRICS
 from raftkv.daemons.options import DaemonOptions
 from raftkv.protocol.errors import BY_CODE, NotLeader
-from tests.system.cluster import free_port
+from tests.ports import free_port
 
 
 def names(server: MetricsServer) -> list[str]:
