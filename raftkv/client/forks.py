@@ -11,7 +11,8 @@ connection, or remove it from the epoll instance that both have.
 from __future__ import annotations
 
 import os
-import select
+import selectors
+import sys
 import weakref
 from typing import Protocol
 
@@ -38,13 +39,19 @@ def let_go(descriptor: int) -> None:
     os.close(nothing)
 
 
-def let_go_of_epoll(descriptor: int) -> None:
-    """Replace this process's copy of an epoll instance by an empty one.
+def new_selector() -> selectors.BaseSelector:
+    """Return a selector whose event loop can be closed in the child of a fork, after `detach_selector`.
 
-    So its owner may remove anything from it, and the parent's stays as it is.
+    The default on macOS can't: a child does not inherit a kqueue. poll(2) keeps no state in the kernel.
     """
-    with select.epoll() as empty:
-        os.dup2(empty.fileno(), descriptor, inheritable=False)
+    return selectors.PollSelector() if sys.platform == "darwin" else selectors.DefaultSelector()
+
+
+def detach_selector(selector: selectors.BaseSelector) -> None:
+    """Replace this process's copy of an epoll instance by an empty one, so that changes do not affect the parent."""
+    if sys.platform == "linux" and isinstance(selector, selectors.EpollSelector):
+        with selectors.EpollSelector() as empty:
+            os.dup2(empty.fileno(), selector.fileno(), inheritable=False)
 
 
 def _after_fork() -> None:

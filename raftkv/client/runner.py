@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import selectors
 import signal
 import threading
 from collections.abc import Callable, Coroutine
@@ -64,7 +63,7 @@ class Runner:
 
     def _begin(self) -> None:
         self._process = os.getpid()
-        self._selector = selectors.DefaultSelector()
+        self._selector = forks.new_selector()
         self._loop = asyncio.SelectorEventLoop(self._selector)
         self._lock = threading.Lock()
         """Held while `_driver`, `_waiting` or `_closing` is changed."""
@@ -80,8 +79,7 @@ class Runner:
             return
         loop, selector, was_closing = self._loop, self._selector, self._closing
         if not loop.is_closed():
-            if isinstance(selector, selectors.EpollSelector):
-                forks.let_go_of_epoll(selector.fileno())
+            forks.detach_selector(selector)
             _end_silently(loop)
         self._begin()
         if was_closing:
@@ -267,7 +265,8 @@ def _end_silently(loop: asyncio.AbstractEventLoop) -> None:
     for task in asyncio.all_tasks(loop):
         task._log_destroy_pending = False  # type: ignore[attr-defined]
         with contextlib.suppress(BaseException):  # it may await something while it is closed
-            task.get_coro().close()
+            if coroutine := task.get_coro():
+                coroutine.close()
     if not loop.is_running():  # else a thread runs it that exists in the parent only
         loop.close()
 

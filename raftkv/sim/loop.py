@@ -15,17 +15,16 @@ import asyncio
 import contextvars
 import logging
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from heapq import heappop, heappush
 from math import floor
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from raftkv.sim.scheduler import Scheduler
 
 if TYPE_CHECKING:
     from raftkv.sim.network import Interface, Listener
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -169,7 +168,8 @@ class SimLoop(asyncio.AbstractEventLoop):
             if not task.done():
                 task._log_destroy_pending = False  # type: ignore[attr-defined]
                 try:
-                    task.get_coro().close()
+                    if coroutine := task.get_coro():
+                        coroutine.close()
                 except (RuntimeError, SystemExit, Exception):
                     continue  # it awaits in a `finally`: there is nobody left to run that
             elif not task.cancelled():
@@ -293,14 +293,9 @@ class SimLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(  # type: ignore[override]
-        self,
-        coroutine: Coroutine[Any, Any, T],
-        *,
-        name: str | None = None,
-        context: contextvars.Context | None = None,
-    ) -> asyncio.Task[T]:
-        task = asyncio.Task(coroutine, loop=self, name=name, context=context)
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        """The accepted coroutine types and options depend on the Python version; `asyncio.Task` checks them."""
+        task = asyncio.Task(coro, loop=self, **options)
         if self.alive:
             self.tasks.append(task)
             if len(self.tasks) > 1000:

@@ -17,6 +17,7 @@ import mmap
 import os
 import platform
 import select
+import sys
 import time
 from collections.abc import Callable
 from typing import Any, Final
@@ -78,7 +79,9 @@ class DirectWrites:
         Raises OSError where descriptors or memory are used up.
         """
         self._buffer = mmap.mmap(-1, BUFFER_BYTES)  # begins at a page
-        self.eventfd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self.eventfd = -1
+        if sys.platform == "linux":  # always: `open` returns None elsewhere
+            self.eventfd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         _, self._io_destroy, io_getevents, io_submit = calls
         self._system_call: Any = ctypes.CDLL(None).syscall
         self._context = ctypes.c_ulong(context)
@@ -144,7 +147,7 @@ class DirectWrites:
     def finish(self) -> None:
         """Call the `done` of the write that has ended, with None or its error."""
         done, result = self._done, self._wait()
-        os.eventfd_read(self.eventfd)
+        os.read(self.eventfd, 8)  # resets its counter
         self._done = None
         if done is None:
             return

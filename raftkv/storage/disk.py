@@ -30,6 +30,7 @@ import threading
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, NamedTuple
@@ -477,11 +478,11 @@ class OsFile(DiskFile):
         -1 if the file can't be opened like that, or is closed.
         """
         if self._direct_descriptor is None:
-            try:
+            self._direct_descriptor = -1
+            if sys.platform == "linux":
                 flags = os.O_WRONLY | os.O_CLOEXEC | os.O_DIRECT | os.O_DSYNC  # gVisor looks at this only
-                self._direct_descriptor = os.open(f"/proc/self/fd/{self._descriptor}", flags)
-            except OSError:
-                self._direct_descriptor = -1
+                with suppress(OSError):
+                    self._direct_descriptor = os.open(f"/proc/self/fd/{self._descriptor}", flags)
         return self._direct_descriptor
 
 

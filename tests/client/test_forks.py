@@ -7,7 +7,9 @@ import ctypes
 import gc
 import os
 import random
+import selectors
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -79,6 +81,15 @@ def test_every_write_is_stored(served: Served, fork: Callable[[], int], rng: ran
     kv.close()
     assert served.cluster.data[b"k"] == (b"abcde", 5)
     assert "closed" in in_child(lambda: kv.get(b"k"), fork)
+
+
+def test_a_forked_client_works_without_epoll(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "platform", "darwin")
+    monkeypatch.delattr(selectors, "EpollSelector", raising=False)
+    with SyncRaftKV(served.cluster.addresses) as kv:
+        assert kv.append(b"k", b"a") == 1
+        assert in_child(lambda: kv.append(b"k", b"b")) == "2"
+        assert kv.append(b"k", b"c") == 3
 
 
 @forks
