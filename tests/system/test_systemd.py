@@ -60,6 +60,10 @@ def test_its_numbers_are_those_of_the_daemon() -> None:
     assert settings("RestartPreventExitStatus") == [f"{ExitCode.USAGE:d} {os.EX_CONFIG}"]
 
 
+def test_script_workers_are_left_to_the_daemon() -> None:
+    assert (settings("KillMode"), settings("OOMPolicy")) == (["mixed"], ["continue"])
+
+
 class Service:
     """`systemctl start raftkv@NAME` on the machine 10.0.0.MACHINE, whose disk is `folder`."""
 

@@ -1,11 +1,15 @@
-"""What a node does when it has no room for a script, or no process."""
+"""What a node does when it has no room for a script, or no process, and what signals do to a worker."""
 
 import asyncio
+import signal
+import socket
+import subprocess
 
 import pytest
 
 from raftkv.daemons.redis.replies import Refusal
-from raftkv.daemons.redis.scripts.pool import Pool, Worker
+from raftkv.daemons.redis.scripts.messages import Batch, Done, Failed, framed, read_message
+from raftkv.daemons.redis.scripts.pool import Pool, ProcessWorker, Worker, spawn
 from raftkv.daemons.redis.scripts.sources import SOURCE_BYTES_MAX, Sources, sha_of
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import Busy
@@ -36,5 +40,36 @@ def test_all_who_wait_hear_why_no_worker_starts_and_the_next_one_tries_again() -
             for error in await asyncio.gather(pool.borrow(), pool.borrow(), return_exceptions=True):
                 assert isinstance(error, Busy)
                 assert f"no process for scripts can be started: {reason}" in str(error)
+
+    asyncio.run(run())
+
+
+def test_a_worker_ignores_the_signals_of_its_daemon_and_exits_with_it() -> None:
+    process, daemon = spawn()
+    with process, daemon, daemon.makefile("rb") as incoming:
+        read_message(incoming)
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            process.send_signal(number)
+        daemon.sendall(framed(Batch([], {}, None, is_cluster=False)))
+        assert isinstance(read_message(incoming), Done)
+    assert process.returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("number", "is_retryable"), [(signal.SIGKILL, True), (signal.SIGTERM, True), (signal.SIGPROF, False)]
+)
+def test_a_script_may_be_retried_if_its_worker_was_killed_from_outside(
+    number: signal.Signals, is_retryable: bool
+) -> None:
+    async def run() -> None:
+        ours, theirs = socket.socketpair()
+        with theirs:  # `sleep` stands for a worker that is still starting, and doesn't ignore SIGTERM yet
+            process = subprocess.Popen(["sleep", "600"], stdin=theirs)
+        worker = ProcessWorker(process, *await asyncio.open_unix_connection(sock=ours))
+        process.send_signal(number)
+        end = await worker.receive()
+        worker.kill()
+        assert isinstance(end, Failed)
+        assert end.is_by_chance == is_retryable
 
     asyncio.run(run())

@@ -24,6 +24,8 @@ GROW_S = 0.05
 IDLE_S = 60.0
 """Once in this time one worker is ended, if several have nothing to do."""
 POLL_S = 0.005
+EXTERNAL_SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+"""Signals from an operator, a supervisor or the OOM killer. The script is not at fault, so its client may retry."""
 
 
 class Worker(Protocol):
@@ -75,7 +77,7 @@ class ProcessWorker:
         worker = cls(process, *await asyncio.open_unix_connection(sock=ours))
         if isinstance(greeting := await worker.receive(), Failed):
             worker.kill()
-            raise OSError(f"{greeting.reason}; is the package lupa installed?")
+            raise OSError(greeting.reason + ("" if greeting.is_by_chance else "; is the package lupa installed?"))
         return worker
 
     @property
@@ -95,7 +97,7 @@ class ProcessWorker:
                 await asyncio.sleep(POLL_S)
             if status == -signal.SIGPROF:
                 return Failed(f"it has computed for more than {CPU_S_MAX:g} s")
-            return Failed(f"its process ended with status {status}", is_by_chance=status == -signal.SIGKILL)
+            return Failed(f"its process ended with status {status}", is_by_chance=-status in EXTERNAL_SIGNALS)
 
     def kill(self) -> None:
         self._process.kill()

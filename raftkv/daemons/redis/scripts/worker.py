@@ -2,6 +2,9 @@
 
 Nothing inside a process can stop every loop of Lua. So the kernel ends this one when a job has used up its processor
 time, even if the daemon has died meanwhile.
+
+The worker ignores the signals that its daemon handles. A supervisor may send them to every process of the service, and
+the daemon still needs its workers while it shuts down.
 """
 
 from __future__ import annotations
@@ -105,6 +108,8 @@ def _stand_back() -> None:
 
 
 if __name__ == "__main__":
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
     worker = Worker(socket.socket(fileno=0))
     _stand_back()
     with suppress(EOFError, OSError):
