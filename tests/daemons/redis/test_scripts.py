@@ -64,7 +64,7 @@ def test_a_script_may_be_retried_if_its_worker_was_killed_from_outside(
     async def run() -> None:
         ours, theirs = socket.socketpair()
         with theirs:  # `sleep` stands for a worker that is still starting, and doesn't ignore SIGTERM yet
-            process = subprocess.Popen(["sleep", "600"], stdin=theirs)
+            process = subprocess.Popen(["sleep", "600"], stdin=theirs.fileno())
         worker = ProcessWorker(process, *await asyncio.open_unix_connection(sock=ours))
         process.send_signal(number)
         end = await worker.receive()
