@@ -1,4 +1,4 @@
-# Everything a newcomer or a CI machine needs. Nothing has to be prepared but Python 3.11 or newer.
+# Everything a newcomer or a CI machine needs. Nothing has to be prepared but Python 3.11 to 3.14.
 #
 #   make run        start a local cluster and open the raftkv-kv shell (or run the commands on stdin)
 #   make stop       stop that cluster; its data stays
@@ -7,6 +7,8 @@
 #   make test-docker  a cluster of containers, ≤ 13 minutes; skipped where no Docker engine and docker-compose answer
 #   make soak       MINUTES=30 of scenarios and chaos on real processes, then of simulation; SEED=… gives its seed
 #   make check      ruff and mypy --strict
+#   make check-platforms  mypy on the source, for every supported Python version on Linux and macOS
+#   make test-install  install the last commit, compiled, on the newest Python (needs micromamba); then put and get
 #   make wheel      an installation for machines like this one, compiled: takes a minute or two and a C compiler
 #
 # PYTHON=…  picks an interpreter, WORKERS=… the number of test processes; tests that share a cluster share one
@@ -16,11 +18,14 @@ VENV := .venv
 BIN := $(VENV)/bin
 WORKERS ?= 3
 MINUTES ?= 30
+PYTHON_VERSIONS := 3.11 3.12 3.13 3.14
+PLATFORM_CHECKS := $(foreach platform,linux darwin,$(addprefix check-$(platform)-,$(PYTHON_VERSIONS)))
+NEWEST := $(lastword $(PYTHON_VERSIONS))
 
-.PHONY: run stop test test-all test-docker soak check wheel help
+.PHONY: run stop test test-all test-docker soak check check-platforms $(PLATFORM_CHECKS) test-install wheel help
 
 help:
-	@sed -n '3,10s/^# \{0,1\}//p' Makefile
+	@sed -n '3,12s/^# \{0,1\}//p' Makefile
 
 run: $(VENV)/.installed
 	@scripts/run
@@ -44,6 +49,22 @@ soak: $(VENV)/.installed-dev
 check: $(VENV)/.installed-dev
 	$(BIN)/ruff check .
 	$(BIN)/mypy raftkv tests bench examples
+
+# mypyc checks types for the interpreter and platform that it runs on, and compiles nothing if there is an error.
+# `check` covers Linux with 3.11. mypy keeps a cache for each version, but not for each platform.
+check-platforms: $(filter-out check-linux-3.11,$(PLATFORM_CHECKS))
+
+$(PLATFORM_CHECKS): platform = $(word 2,$(subst -, ,$@))
+$(PLATFORM_CHECKS): $(VENV)/.installed-dev
+	$(BIN)/mypy --platform $(platform) --python-version $(lastword $(subst -, ,$@)) --cache-dir .mypy_cache/$(platform) raftkv
+
+test-install: build/python-$(NEWEST)/bin/python
+	RAFTKV_OPTIMIZE=0 scripts/smoke-install $< 'git+file://$(CURDIR)'
+
+build/python-%/bin/python:
+	@command -v micromamba >/dev/null || { echo "raftkv: micromamba is needed to get Python $*; install it," \
+		"or use an interpreter of your own: scripts/smoke-install python$* ." >&2; exit 1; }
+	micromamba create --quiet --yes --prefix '$(CURDIR)/build/python-$*' --override-channels --channel conda-forge python=$*
 
 wheel: $(VENV)/.installed
 	RAFTKV_COMPILE=1 $(BIN)/python -m pip wheel --quiet --no-cache-dir --no-deps --wheel-dir dist .

@@ -1,15 +1,21 @@
-"""`pip install .` and `make wheel` make machine code of the modules that every request passes through, by mypyc.
+"""`pip install .` and `make wheel` compile the modules on the request path with mypyc.
 
-That takes a minute or two, a C compiler and Python's headers. Without these, the same sources are interpreted, as they
-are after an editable installation, in which edits have to take effect. RAFTKV_COMPILE says otherwise: 0 never compiles,
-and 1 ends with an error where it can't. `Status -o json` and the log say what a daemon runs.
+That takes a minute or two, a C compiler and Python's headers. If compilation fails for any reason, one line says why,
+and the same sources are installed to be interpreted. RAFTKV_COMPILE=1 makes the failure an error; RAFTKV_COMPILE=0
+never compiles, and neither does an editable install. `raftkv-ctl status -o json` and the log say what a daemon runs.
 """
 
+import ctypes
 import os
+import re
+import shlex
 import shutil
+import subprocess
 import sys
 import sysconfig
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -31,41 +37,54 @@ MODULES = (
     "daemons/redis/table", "daemons/redis/view", "daemons/redis/writes",
     "sim/disk", "sim/next_release", "sim/process",
 )  # fmt: skip
-"""With all that derives a class from one of theirs, wherever it is: an interpreted class can't."""
+"""Includes every module that subclasses a compiled class, because an interpreted class can't."""
 NEVER_ON_THE_WAY = "raftkv/raft/invariants.py"
+MYPY = "mypy>=2.5,<2.6"
+"""Each minor release changes what type-checks and what code is generated. The `dev` extra has the same bounds."""
+BUILD = "build/setup"
+"""Emptied before each build: setuptools packs whatever it finds in its build directory into the wheel."""
 WANTED = os.environ.get("RAFTKV_COMPILE", "")
 
 
-def is_possible() -> bool:
-    """Whether there are a C compiler and Python's headers."""
-    compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc").split()[0]
-    return shutil.which(compiler) is not None and Path(sysconfig.get_path("include"), "Python.h").exists()
-
-
-def compiled() -> dict[str, Any]:
-    """What `setup` has to be told for it."""
-    requirement = "mypy>=1.18"
+def run(*command: str, **options: Any) -> str | None:
+    """Run a command silently. Return None if it succeeds, else the line of its output that best explains why not."""
     try:
-        from mypyc.build import mypycify
-    except ImportError:
-        return {"setup_requires": [requirement]}  # pip asks for this first, and runs this file again with it
-    if not {"bdist_wheel", "build_ext", "install"} & set(sys.argv):
-        return {"setup_requires": [requirement]}  # only names and numbers are wanted
-    paths = [str(path) for package in PACKAGES for path in sorted(Path("raftkv", package).glob("[!_]*.py"))]
-    paths += [f"raftkv/{module}.py" for module in MODULES]
-    paths.remove(NEVER_ON_THE_WAY)
-    # The dependencies aren't there while it is built; the types are checked by `make check`.
-    flags = ["--config-file=", "--ignore-missing-imports"]
-    level = os.environ.get("RAFTKV_OPTIMIZE", "2")
-    return {
-        "ext_modules": mypycify(flags + paths, opt_level=level, debug_level="0", multi_file=True),
-        "setup_requires": [requirement],
-        "cmdclass": {"build_ext": BuildInParallel},
-    }
+        done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace", **options)
+    except OSError as error:
+        return str(error)
+    if done.returncode == 0:
+        return None
+    lines = done.stdout.strip().splitlines() or [f"exit status {done.returncode}"]
+    return next((line for line in lines if "error: " in line.lower()), lines[-1]).strip()
+
+
+def compiler_problem() -> str | None:
+    """Try the compiler on one line, which takes a moment, where mypyc takes half a minute to generate the C files."""
+    compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")
+    flags = ("-I", sysconfig.get_path("include"), "-fsyntax-only", "-x", "c", "-")
+    problem = run(*compiler, *flags, input="#include <Python.h>\n")
+    return problem and f"no working C compiler or Python headers; on Debian, install gcc and python3-dev: {problem}"
+
+
+def can_install_mypy() -> bool:
+    """Ask pip in advance, because a build requirement that it can't install fails the whole installation."""
+    options, directory = [], None
+    with suppress(OSError):  # pip doesn't pass its command line on to a build; only Linux shows it
+        parent = Path(f"/proc/{os.getppid()}")
+        index_option = r"\0(--no-index|(?:-[if]|--(?:extra-)?index-url|--find-links|--trusted-host)[\0=][^\0]+)"
+        for option in re.findall(index_option, os.fsdecode((parent / "cmdline").read_bytes())):
+            options += option.split("\0")
+        directory = (parent / "cwd").resolve(strict=True)
+    pip = (sys.executable, "-E", "-m", "pip")  # -E leaves pip's isolated build environment, which hides pip
+    if run(*pip, "--version"):
+        return True  # another installer, such as uv, which can't be asked
+    with tempfile.TemporaryDirectory() as wheels:
+        options += ["--only-binary=:all:", "--retries=1", "--dest", wheels]
+        return run(*pip, "download", *options, MYPY, cwd=directory) is None
 
 
 class BuildInParallel(build_ext):
-    """Compiles the files of an extension at the same time, one on each processor. mypyc makes one for each module."""
+    """Compiles an extension's C files (one for each module) on all processors, and checks that the results load."""
 
     def build_extensions(self) -> None:
         compile_some = self.compiler.compile
@@ -77,13 +96,41 @@ class BuildInParallel(build_ext):
 
         self.compiler.compile = compile_all
         super().build_extensions()
+        for extension in self.extensions:  # a toolchain can succeed and produce nothing, or code for another machine
+            ctypes.CDLL(str(Path(self.get_ext_fullpath(extension.name)).resolve()))
+
+
+def build(*, compiled: bool) -> None:
+    shutil.rmtree(BUILD, ignore_errors=True)
+    extensions = []
+    if compiled:
+        if problem := compiler_problem():
+            sys.exit(f"error: {problem}")
+        from mypyc.build import mypycify
+
+        paths = [str(path) for package in PACKAGES for path in sorted(Path("raftkv", package).glob("[!_]*.py"))]
+        paths += [f"raftkv/{module}.py" for module in MODULES]
+        paths.remove(NEVER_ON_THE_WAY)
+        # The dependencies aren't installed during the build; `make check` checks against their types.
+        flags = ["--config-file=", "--ignore-missing-imports", f"--cache-dir={BUILD}/mypy"]
+        level = os.environ.get("RAFTKV_OPTIMIZE", "2")
+        extensions = mypycify(flags + paths, opt_level=level, debug_level="0", multi_file=True, target_dir=BUILD)
+    setup(ext_modules=extensions, cmdclass={"build_ext": BuildInParallel}, options={"build": {"build_base": BUILD}})
 
 
 if WANTED == "1" and "editable_wheel" in sys.argv:
     sys.exit("raftkv: RAFTKV_COMPILE=1 is not for an editable installation: edits would have no effect")
-if WANTED == "1" and not is_possible():
-    sys.exit("raftkv: RAFTKV_COMPILE=1 needs a C compiler and Python's headers: apt-get install gcc python3-dev")
-is_compiled = WANTED != "0" and is_possible() and "editable_wheel" not in sys.argv
-if not is_compiled:
-    sys.stderr.write("raftkv: this installation is interpreted, and takes more CPU than a compiled one\n")
-setup(**(compiled() if is_compiled else {}))
+if not {"bdist_wheel", "build", "build_ext", "install"} & set(sys.argv):
+    # Installers run `egg_info` to learn the build requirements.
+    needs_mypy = "egg_info" in sys.argv and WANTED != "0"
+    needs_mypy = needs_mypy and (WANTED == "1" or (not compiler_problem() and can_install_mypy()))
+    setup(setup_requires=[MYPY] if needs_mypy else [])
+elif WANTED in ("0", "1"):
+    build(compiled=WANTED == "1")
+# In a child process, so that not even a crash of mypyc ends the installation.
+elif reason := run(sys.executable, "setup.py", *sys.argv[1:], env={**os.environ, "RAFTKV_COMPILE": "1"}):
+    sys.stderr.write(
+        f"raftkv: can't compile ({reason.removeprefix('error: ')}); installing the slower interpreted version. "
+        "Set RAFTKV_COMPILE=1 to see the full error.\n"
+    )
+    build(compiled=False)

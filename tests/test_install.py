@@ -1,0 +1,206 @@
+"""A failed compilation falls back to a clean interpreted installation, and unsupported Pythons are refused clearly.
+
+The real `setup.py` builds a miniature package with stand-ins for mypyc and the C compiler, so nothing is compiled.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tomllib
+import zipfile
+from pathlib import Path
+
+import pytest
+from msgpack import _cmsgpack
+
+ROOT = Path(__file__).parents[1]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+SOURCES = ["raftkv/__init__.py", "raftkv/raft/__init__.py", "raftkv/raft/core.py", "raftkv/raft/invariants.py"]
+
+MYPYC = """
+import os, signal, sys
+from pathlib import Path
+from setuptools import Extension
+
+FAULT = os.environ["FAULT"]
+if FAULT == "mypy import":
+    raise ImportError("mypy is broken")
+
+def mypycify(paths, target_dir, **options):
+    if FAULT == "type check":
+        print("raftkv/raft/core.py:1: error: wrong type")
+        sys.exit(1)
+    if FAULT == "mypyc crash":
+        os.kill(os.getpid(), signal.SIGKILL)
+    Path(target_dir).mkdir(parents=True)
+    for name in ("first", "second"):
+        Path(target_dir, f"{name}.c").touch()
+    return [Extension(f"raftkv.{name}", [f"{target_dir}/{name}.c"]) for name in ("first", "second")]
+"""
+COMPILER = """#!/bin/sh
+output=$(echo "$*" | sed 's/.*-o \\([^ ]*\\).*/\\1/')
+case "$FAULT: $*" in
+"broken compiler:"*) exit 1 ;;
+*-fsyntax-only*) exit 0 ;;
+"compile error:"*second.c*) echo "second.c:1: error: wrong code" && exit 1 ;;
+"link error:"*second*.so*) echo "ld: error: no library" && exit 1 ;;
+"unloadable:"*second*.so*) echo garbage >"$output" && exit 0 ;;
+esac
+cp "$LOADABLE" "$output"
+"""
+FAULTS = {
+    "broken compiler": "no working C compiler",
+    "mypy import": "mypy is broken",
+    "type check": "core.py:1: error: wrong type",
+    "mypyc crash": "exit status -9",
+    "compile error": "second.c:1: error: wrong code",
+    "link error": "ld: error: no library",
+    "unloadable": "second.cpython",
+}
+"""Each with the reason that the user is given."""
+
+
+def write(path: Path, text: str = "") -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    path.chmod(0o755)
+
+
+class Project:
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        for name in ("setup.py", "pyproject.toml", "README.md", "LICENSE"):
+            shutil.copy(ROOT / name, root)
+        for name in SOURCES:
+            write(root / name)
+        write(root / "tools/mypyc/__init__.py")
+        write(root / "tools/mypyc/build.py", MYPYC)
+        write(root / "tools/cc", COMPILER)
+
+    def run(self, *arguments: str, fault: str = "", **variables: str) -> subprocess.CompletedProcess[str]:
+        compiler = str(self.root / "tools/cc")
+        environment = {
+            "PATH": os.environ["PATH"], "PYTHONPATH": str(self.root / "tools"), "CC": compiler, "LDSHARED": compiler,
+            "FAULT": fault, "LOADABLE": _cmsgpack.__file__, "PIP_CONFIG_FILE": os.devnull, **variables,
+        }  # fmt: skip
+        return subprocess.run(
+            [sys.executable, *arguments], cwd=self.root, env=environment, capture_output=True, text=True, check=False
+        )
+
+    def build(self, fault: str = "", **variables: str) -> subprocess.CompletedProcess[str]:
+        shutil.rmtree(self.root / "dist", ignore_errors=True)
+        return self.run("-c", "from setuptools.build_meta import *; build_wheel('dist')", fault=fault, **variables)
+
+    def packed(self) -> list[str]:
+        [wheel] = (self.root / "dist").iterdir()
+        with zipfile.ZipFile(wheel) as archive:
+            names = sorted(name for name in archive.namelist() if ".dist-info/" not in name)
+        assert wheel.name.endswith("-py3-none-any.whl") == (names == SOURCES)
+        return names
+
+    def build_requirements(self, *pip_options: str, fault: str = "", **variables: str) -> str:
+        """Ask the backend from a parent process that has `pip_options` on its command line, as pip does."""
+        hook = "from setuptools.build_meta import *; print(get_requires_for_build_wheel())"
+        parent = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {hook!r}], check=True)"
+        done = self.run("-c", parent, *pip_options, fault=fault, **variables)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.splitlines()[-1]
+
+    def offer_mypy(self) -> None:
+        (self.root / "wheels").mkdir()
+        with zipfile.ZipFile(self.root / "wheels/mypy-2.5.0-py3-none-any.whl", "w") as wheel:
+            wheel.writestr("mypy-2.5.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: mypy\nVersion: 2.5.0\n")
+            wheel.writestr("mypy-2.5.0.dist-info/WHEEL", "Wheel-Version: 1.0\n")
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Project:
+    return Project(tmp_path)
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_failure_falls_back_with_one_line(project: Project, fault: str) -> None:
+    done = project.build(fault)
+    assert done.returncode == 0, done.stderr
+    [line] = done.stderr.splitlines()
+    assert line.startswith("raftkv: can't compile (") and FAULTS[fault] in line and "interpreted" in line
+    assert project.packed() == SOURCES
+
+
+@pytest.mark.parametrize("fault", ["broken compiler", "type check", "unloadable"])
+def test_a_failure_is_an_error_if_compilation_is_required(project: Project, fault: str) -> None:
+    done = project.build(fault, RAFTKV_COMPILE="1")
+    assert done.returncode != 0 and FAULTS[fault] in done.stdout + done.stderr
+    assert not list(project.root.glob("dist/*.whl"))
+
+
+def test_nothing_of_an_earlier_build_is_packed(project: Project) -> None:
+    done = project.build()
+    assert (done.returncode, done.stderr) == (0, "")
+    assert len([name for name in project.packed() if name.endswith(".so")]) == 2
+    for directory in ("build/lib", "build/setup/lib"):
+        write(project.root / directory / "raftkv/stale.so")
+    project.build("type check")
+    assert project.packed() == SOURCES
+    write(project.root / "build/setup/lib/raftkv/stale.so")
+    assert project.build(RAFTKV_COMPILE="0").stderr == ""
+    assert project.packed() == SOURCES
+
+
+def test_mypy_is_required_only_if_it_can_be_installed_and_used(project: Project) -> None:
+    mypy = str([text for text in PROJECT["optional-dependencies"]["dev"] if text.startswith("mypy")])
+    assert "<" in mypy
+
+    def required(fault: str = "", **variables: str) -> list[str]:
+        found = project.build_requirements(fault=fault, PIP_NO_INDEX="1", PIP_FIND_LINKS="wheels", **variables)
+        return sorted(re.findall(r"[<>=]+[\d.]+", found))
+
+    bounds = sorted(re.findall(r"[<>=]+[\d.]+", mypy))
+    assert required() == []
+    assert required(RAFTKV_COMPILE="1") == bounds
+    project.offer_mypy()
+    assert required() == bounds
+    assert required("broken compiler") == []
+    assert required(RAFTKV_COMPILE="0") == []
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_mypy_is_looked_for_where_the_command_line_of_pip_says(project: Project) -> None:
+    project.offer_mypy()
+    assert "mypy" in project.build_requirements("--no-index", "--find-links", "wheels")
+    assert project.build_requirements("--no-index", "--find-links=tools") == "[]"
+
+
+def test_the_supported_versions_are_the_same_everywhere() -> None:
+    first, end = map(int, re.findall(r"3\.(\d+)", PROJECT["requires-python"]))
+    versions = " ".join(f"3.{minor}" for minor in range(first, end))
+    assert f"\nPYTHON_VERSIONS := {versions}\n" in (ROOT / "Makefile").read_text(encoding="utf-8")
+    for script in ("scripts/set-up-venv", ".ci/run"):
+        assert f"(3, {first}) <= sys.version_info < (3, {end})" in (ROOT / script).read_text(encoding="utf-8")
+
+
+def test_set_up_venv_passes_over_a_python_that_is_too_new(tmp_path: Path) -> None:
+    def fake_python(name: str, minor: int) -> None:
+        """It runs `-c` as that version, and fails to make an environment, which ends the script."""
+        write(
+            tmp_path / name,
+            f"#!{sys.executable}\nimport sys\nsys.version_info = (3, {minor}, 0)\n"
+            "if sys.argv[1] == '-c': exec(sys.argv[2].replace('ensurepip, venv', 'sys'))\n"
+            f"elif sys.argv[1] == '--version': print('Python 3.{minor}.0')\n"
+            "else: sys.exit(1)\n",
+        )
+
+    def first_line() -> str:
+        command = [str(ROOT / "scripts/set-up-venv"), str(tmp_path / "venv"), "."]
+        done = subprocess.run(command, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False)
+        assert done.returncode != 0
+        return done.stderr.splitlines()[0]
+
+    fake_python("python3", 15)
+    assert re.search(r"3\.11 to 3\.14 is required .*rocksdict.* python3 is Python 3\.15\.0; .*PYTHON=", first_line())
+    fake_python("python3.12", 12)
+    assert first_line().endswith("venv with Python 3.12.0")
