@@ -30,6 +30,7 @@ class Argument:
     `completes` says what a shell offers for it: keys, gids, shards, txids, files, commands, places of replicas, waiting
     daemons, or line (a whole command).
     If there are `choices`, it must be one of them.
+    `is_destructive`: a stray word here loses data, so scripts and the shell refuse one that looks like shell syntax.
     """
 
     name: str
@@ -38,6 +39,7 @@ class Argument:
     is_value: bool = False
     completes: str = ""
     choices: tuple[str, ...] = ()
+    is_destructive: bool = False
 
     @property
     def usage(self) -> str:
@@ -178,6 +180,11 @@ class Command:
         options = [f"[{option.usage.split(', ')[-1]}]" for option in self.options]
         return " ".join([self.name, *(argument.usage for argument in self.arguments), *options])
 
+    @property
+    def is_destructive(self) -> bool:
+        """Whether a stray argument would lose data."""
+        return any(argument.is_destructive for argument in self.arguments)
+
     def check_arity(self, words: Sequence[bytes]) -> None:
         """Raise UsageError if there are too few or too many `words` for the command's arguments."""
         least = sum(argument.required for argument in self.arguments)
@@ -286,6 +293,8 @@ def parse(
             text = following.data.decode("utf-8", "surrogateescape")
         given[option.key] = (option, name, text)
     command_row = table.find(plain[0].data) if plain else None
+    if on_a_line and command_row is not None and command_row.is_destructive:
+        _refuse_shell_syntax(command_row, plain[1:])
     options: dict[str, Any] = {}
     own = command_row.options if command_row is not None else ()
     for option in (*table.options, *own):
@@ -306,6 +315,21 @@ def parse(
         options,
         tuple(word.quoted for word in words_after),
     )
+
+
+def _refuse_shell_syntax(command: Command, arguments: Iterable[Word]) -> None:
+    """Raise UsageError if an unquoted argument looks like a comment, a redirection or a pipe."""
+    for data, quoted in arguments:
+        meaning = _SHELL_SYNTAX.get(data if data.startswith(b"|") else data[:1])
+        if meaning and not quoted:
+            raise UsageError(f"{command.name}: {meaning}; if {show_word(data)} is a key, quote it; nothing was changed")
+
+
+_SHELL_SYNTAX = {
+    b"#": "# starts a comment only at the beginning of a line",
+    b">": "> does not redirect output here",
+    b"|": "| is not a pipe in a script",
+}
 
 
 def looks_like_option(data: bytes) -> bool:

@@ -407,3 +407,23 @@ def test_commands_on_several_keys_wait_for_those_before_them(tmp_path: Path) -> 
     text = b"put a 1\nput b 2\nget a b\ndelete a b\nexists a\nput a 3"
     code, out = run(Shell(), text, tmp_path, window=16)
     assert (code, out) == (ExitCode.NOT_FOUND, b"OK\nOK\na\t1\nb\t2\nOK\n0\n")
+
+
+@pytest.mark.parametrize("rest", [b"# old", b"#old", b"> old", b">>old", b"| old", b"-- # old"])
+@pytest.mark.parametrize("name", [b"delete", b"DEL"])
+def test_delete_refuses_shell_syntax(
+    name: bytes, rest: bytes, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shell = Shell()
+    assert run(shell, b"put k 1\nput old 2\n%s k %s\n" % (name, rest), tmp_path)[0] is ExitCode.USAGE
+    assert shell.fakes.kv_client.data.keys() == {b"k", b"old"}
+    said = capsys.readouterr().err
+    assert "line 3: Delete: " in said
+    assert "is a key, quote it" in said
+
+
+def test_delete_takes_quoted_keys_that_look_like_shell_syntax(tmp_path: Path) -> None:
+    shell = Shell()
+    puts = b"".join(b"put %s #fff\n" % key for key in (b"#a", b">", b"|", b"|b", b"c#>"))
+    assert run(shell, puts + b"""delete "#a" '>' "|" |b c#>\n""", tmp_path)[0] is ExitCode.DONE
+    assert shell.fakes.kv_client.data == {}

@@ -265,9 +265,10 @@ COMMANDS = (
         "Delete",
         "remove KEYs (OK also when they are absent)",
         delete,
-        (Argument("KEY", required=False, many=True, completes="keys"),),
+        (Argument("KEY", required=False, many=True, completes="keys", is_destructive=True),),
         PREFIX_OPTIONS,
-        "Outside a transaction each key is removed by itself.",
+        "Outside a transaction, deleting several keys is not atomic.\n"
+        "In scripts and the shell, quote a key that starts with # or >, and the key |.",
         ("Delete greeting", "Delete user:1 user:2", "Delete --prefix session:"),
         writes=True,
         pipelines=True,

@@ -227,7 +227,11 @@ class Shell:
         """Run one line, and return whether it went well. Errors are printed; raises LeaveShell and OutputClosed."""
         self.running = None
         try:
-            if any(word.data in (b">", b">>") and not word.quote for word in typed_commands(self.table, line)[0].words):
+            typed = typed_commands(self.table, line)[0]
+            is_refused = (
+                typed.command is not None and typed.command.is_destructive
+            )  # by the parser, with its own advice
+            if not is_refused and any(word.data in (b">", b">>") and not word.quote for word in typed.words):
                 note("> is a word like any other here: `| cat > FILE` writes to a file")
             call, shell_command = self.understand(line, confirmed=True)
             if call is None:

@@ -104,6 +104,20 @@ def test_pasted_lines_run_one_by_one_up_to_the_first_error(tmp_path: Path) -> No
     play(tmp_path, dialogue)
 
 
+def test_delete_refuses_a_comment_and_a_redirection_but_not_a_pipe(tmp_path: Path) -> None:
+    async def dialogue(rig: Rig) -> None:
+        assert await rig.ask("put k 1") == ["OK"]
+        for line in ("delete k # old", "delete k > x", "\\watch 1 delete k >x"):
+            said = " ".join(await rig.ask(line))
+            assert said.removeprefix("\\watch 1: ").startswith("Delete: ")
+            assert "is a key, quote it" in said
+        assert await rig.ask("get k") == ["1"]
+        assert await rig.ask("delete k '#' | cat > /dev/null # done") == []
+        assert await rig.ask("get k") == ["(nil)"]
+
+    play(tmp_path, dialogue)
+
+
 def test_a_semicolon_is_part_of_the_word_and_a_hint_says_so(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         assert await rig.ask("put k 1;") == ["OK", "the ; belongs to 1;: a command needs none at its end"]
