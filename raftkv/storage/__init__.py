@@ -5,6 +5,7 @@
     kept_log       what the log has dropped and a follower still needs
     engine         what state machines need of an engine; `Overlay`, in which commands of one entry see each other
     rocks, memory  the two engines, which pass the same tests
+    deleted_rows   where RocksDB holds large rows that were deleted
     boot           brings engine and log together after a crash: a pure function
     checkpoint     a snapshot as one stream of bytes
     identity       whose data directory it is

@@ -53,6 +53,15 @@ class StorageEngine(Protocol):
         """
         ...
 
+    @property
+    def deleted_bytes(self) -> int:
+        """About how many bytes of single pairs were read and then deleted since the last `take_wasteful_ranges`."""
+        ...
+
+    def take_wasteful_ranges(self) -> list[Range]:
+        """Return the ranges in which such pairs take enough disk space to be worth a `flush` and a `reclaim`."""
+        ...
+
     async def reclaim(self, ranges: Sequence[Range]) -> None:
         """Free the disk space of the pairs that were deleted in the ranges and flushed. No data changes.
 

@@ -105,6 +105,13 @@ class MemoryEngine:
             raise EngineFailed(self._directory, error.strerror or str(error)) from error
         return values
 
+    @property
+    def deleted_bytes(self) -> int:
+        return 0
+
+    def take_wasteful_ranges(self) -> list[Range]:
+        return []
+
     async def reclaim(self, ranges: Sequence[Range]) -> None:
         """Do nothing, because deleted pairs take no space."""
 

@@ -25,6 +25,7 @@ from typing import Any
 import rocksdict
 from rocksdict import AccessType, CompactOptions, Rdict, RdictIter, ReadOptions, WriteBatch
 
+from raftkv.storage.deleted_rows import ROW_BYTES_MIN, DeletedRows, Table
 from raftkv.storage.disk import Worker
 from raftkv.storage.engine import STALL_PAUSE_S, Changes, Range, changes_in, merged
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
@@ -81,6 +82,9 @@ class RocksEngine:
         self._read: dict[bytes, bytes] = {}
         """Rows as they were last read from RocksDB, which has none that is newer."""
         self._read_bytes = 0
+        self._sizes: dict[bytes, int] = {}
+        """The sizes of the large rows that were read last. State machines read a pair before they delete it."""
+        self._deleted = DeletedRows()
         self._worker = Worker("rocksdb")
         self._cleaner = Worker("rocksdb-reclaim")
         self._cleaning = False
@@ -108,15 +112,22 @@ class RocksEngine:
             value: bytes | None = self._db.get(key)
         except Exception as error:  # a damaged block, for one
             raise EngineFailed(self._directory, _one_line(error)) from error
-        if value is not None and len(value) <= READ_ROW_BYTES_MAX:
-            if self._read_bytes > READ_BYTES_MAX:
-                self._forget_reads()
+        if value is None:
+            return None
+        if self._read_bytes > READ_BYTES_MAX:
+            self._forget_reads()
+        if len(value) <= READ_ROW_BYTES_MAX:
             self._read[key] = value
             self._read_bytes += len(key) + len(value) + ROW_OVERHEAD_BYTES
+        else:
+            if key not in self._sizes:
+                self._read_bytes += len(key) + ROW_OVERHEAD_BYTES
+            self._sizes[key] = len(value)
         return value
 
     def _forget_reads(self) -> None:
         self._read = {}
+        self._sizes = {}
         self._read_bytes = 0
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -149,9 +160,14 @@ class RocksEngine:
 
     def write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = ()) -> None:
         size_bytes = 0
+        has_deletions = False
         for value in changes.values():
-            if value is not None:
+            if value is None:
+                has_deletions = True
+            else:
                 size_bytes += len(value)
+        if has_deletions:
+            self._note_deletions(changes)
         if (
             range_deletes
             or len(self._recent) + len(changes) > RECENT_ROWS_MAX
@@ -163,6 +179,13 @@ class RocksEngine:
         else:
             self._recent.update(changes)
             self._recent_bytes += size_bytes
+
+    def _note_deletions(self, changes: Mapping[bytes, bytes | None]) -> None:
+        for key, value in changes.items():
+            if value is None:
+                size_bytes = self._sizes.pop(key, 0) or len(self._read.get(key, b""))
+                if size_bytes >= ROW_BYTES_MIN:
+                    self._deleted.note(key, size_bytes)
 
     def _settle(self) -> None:
         """Give RocksDB the changes that this engine has only kept in memory so far. Raises the errors of `write`."""
@@ -215,6 +238,14 @@ class RocksEngine:
         await self._slow(self._db.flush, True)
         values: list[bytes | None] = await self._slow(_checkpoint, self._db, directory, tuple(keys))
         return values
+
+    @property
+    def deleted_bytes(self) -> int:
+        return self._deleted.new_bytes
+
+    def take_wasteful_ranges(self) -> list[Range]:
+        tables = [Table(file["start_key"], file["end_key"], file["size"]) for file in self._db.live_files()]
+        return self._deleted.take_ranges(tables)
 
     async def reclaim(self, ranges: Sequence[Range]) -> None:
         if self._closing:

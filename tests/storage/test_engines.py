@@ -664,6 +664,30 @@ def test_rocksdb_gives_back_the_room_of_deleted_keys_without_later_writes(tmp_pa
     engine.close()
 
 
+@pytest.mark.parametrize(
+    ("value_bytes", "deleted", "left_share"), [(100_000, 100, 0), (2_000, 50, 0.5), (100_000, 2, 1)]
+)
+def test_rocksdb_frees_large_deleted_rows_among_many_other_writes_if_that_is_worth_it(
+    tmp_path: Path, value_bytes: int, deleted: int, left_share: float
+) -> None:
+    engine = RocksEngine(str(tmp_path / "db"))
+    rng = random.Random(1)
+    keys = [b"big%03d" % number for number in range(100)]
+    engine.write({key: rng.randbytes(value_bytes) for key in keys})
+    run(engine.flush())
+    for key in keys[:deleted]:
+        assert engine.get(key)
+        engine.write({key: None} | {b"other%d" % rng.getrandbits(32): b"" for _ in range(5)})
+    assert engine.deleted_bytes == deleted * value_bytes
+    ranges = engine.take_wasteful_ranges()
+    run(engine.flush())
+    run(engine.reclaim(ranges))
+    assert engine.approximate_bytes(b"", b"z") / (100 * value_bytes) == pytest.approx(left_share, abs=0.05)
+    assert [key for key, _ in engine.scan(b"big", b"bih")] == keys[deleted:]
+    assert (engine.deleted_bytes, engine.take_wasteful_ranges()) == (0, [])
+    engine.close()
+
+
 def test_rocksdb_is_closed_while_it_gives_back_room(tmp_path: Path) -> None:
     async def main() -> None:
         for number in range(5):

@@ -9,7 +9,8 @@ compacts them, and in a group that is seldom written it never does. So it is tol
 ranges are deleted for a while. `Machine.dead_ranges` finds those that an earlier process left, or that came with a
 snapshot.
 
-The engine frees the space of single deleted keys by itself, once the deletions are in its tables. The last deletions
+Single deleted keys are treated the same way once they add up to RECLAIM_BYTES_MIN: the engine names the ranges in which
+they waste space. Many small keys it compacts automatically, once the deletions are in its tables. The last deletions
 stay in memory until a flush, so the engine is also flushed when nothing more is written.
 """
 
@@ -33,6 +34,7 @@ RECLAIM_CALM_S = 5.0
 after the other: one compaction for all of them is cheaper, and clients notice less of it."""
 RECLAIM_DELAY_S_MAX = 60.0
 """The space of a deleted range is freed after this time at the latest, even if more ranges are still being deleted."""
+RECLAIM_BYTES_MIN = 1 << 20
 REST_S = 10.0
 """When no entry has been applied for this time, the engine is flushed."""
 REST_BYTES_MIN = 512 * 1024
@@ -66,6 +68,8 @@ class Compaction:
         Call this whenever entries have been applied.
         """
         raft = self._replica.raft
+        if not self._reclaiming and self._has_deleted_much():
+            self.deleted(())
         if self._running or self._replica.snapshots.installing:
             return
         entries = self._replica.applied_index - self._flushed_index
@@ -83,12 +87,15 @@ class Compaction:
         self._tasks.start(self._flush_and_compact(), "compaction")
 
     def deleted(self, ranges: Sequence[Range]) -> None:
-        """Have the disk space of these key ranges freed soon: all their keys are deleted."""
+        """Have the disk space of these deleted key ranges freed soon, and that of single keys if it is much."""
         self._deleted.update(dict.fromkeys(ranges))
         self._deleted_s = asyncio.get_running_loop().time()
-        if self._deleted and not self._reclaiming:
+        if not self._reclaiming and (self._deleted or self._has_deleted_much()):
             self._reclaiming = True
             self._tasks.start(self._reclaim(), "reclaim")
+
+    def _has_deleted_much(self) -> bool:
+        return self._replica.store.engine.deleted_bytes >= RECLAIM_BYTES_MIN
 
     async def _flush_at_rest(self) -> None:
         """Wait until no entry has been applied for REST_S, then start a flush."""
@@ -115,11 +122,12 @@ class Compaction:
 
     async def _reclaim(self) -> None:
         try:
-            while self._deleted:
+            while self._deleted or self._has_deleted_much():
                 await self._until_calm()
-                ranges = sorted(self._deleted)
-                self._deleted.clear()
                 store = self._replica.store
+                ranges = sorted([*self._deleted, *store.engine.take_wasteful_ranges()])
+                self._deleted.clear()
+                self._deleted_s = asyncio.get_running_loop().time()
                 await store.flush()  # the engine drops no table for a deletion that is only in memory
                 await store.engine.reclaim(ranges)
                 log.debug("%s: gave back the room of %d ranges", self._replica.name, len(ranges))

@@ -23,6 +23,7 @@ class Cut:
         self.catch_up = SimpleNamespace(droppable=lambda index: index)
         self.raft = self
         self.store = SimpleNamespace(applied=SimpleNamespace(index=0), flush=self._flush, compact=self._compact_wal)
+        self.store.engine = SimpleNamespace(deleted_bytes=0)
         self.start_index = self.start_term = self.log_bytes = 0
         self.start_membership = None
         self.wal_start_index = 0

@@ -1,0 +1,42 @@
+"""Which ranges are compacted for deleted rows, and how much memory the notes take."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.storage import deleted_rows
+from raftkv.storage.deleted_rows import DeletedRows, Table
+
+MB = 1_000_000
+
+
+def test_only_the_part_of_a_table_with_deletions_is_compacted() -> None:
+    rows = DeletedRows()
+    for key in (b"c", b"e", b"x"):
+        rows.note(key, 10 * MB)
+    assert rows.take_ranges([Table(b"a", b"m", 64 * MB), Table(b"n", b"z", 64 * MB)]) == [(b"c", b"e\0")]
+
+
+def test_a_small_table_over_all_keys_does_not_have_everything_rewritten() -> None:
+    rows = DeletedRows()
+    rows.note(b"a", MB)
+    rows.note(b"z", MB)
+    assert rows.take_ranges([Table(b"a", b"z", 1000), Table(b"a", b"m", 64 * MB), Table(b"n", b"z", 64 * MB)]) == []
+
+
+def test_deletions_add_up_over_time() -> None:
+    rows, tables = DeletedRows(), [Table(b"a", b"z", 10 * MB)]
+    found = []
+    for key in (b"b", b"c", b"d", b"e"):
+        rows.note(key, MB)
+        found.append(rows.take_ranges(tables))
+    assert found == [[], [], [(b"b", b"d\0")], []]
+
+
+def test_the_oldest_notes_are_dropped_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(deleted_rows, "MEMORY_BYTES_MAX", 10_000)
+    rows = DeletedRows()
+    for number in range(1000):
+        rows.note(b"%03d" % number, MB)
+    [(start, end)] = rows.take_ranges([Table(b"0", b"a", MB)])
+    assert (start > b"900", end) == (True, b"999\0")
