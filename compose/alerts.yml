@@ -32,6 +32,14 @@ groups:
           summary: "{{ $labels.instance }} ({{ $labels.role }}, group {{ $labels.gid }}) is not ready"
           action: "Its /readyz?verbose says why"
 
+      - alert: RaftKVCertificateExpiring
+        expr: raftkv_tls_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the TLS certificate of {{ $labels.instance }}, or its CA, has {{ $value | humanizeDuration }} left"
+          action: "raftkv-ctl status names the file. Renew it, and restart the daemons one at a time"
+
       - alert: RaftKVFsyncSlow
         expr: >-
           histogram_quantile(0.99, sum by (instance, role, gid, le) (rate(raftkv_wal_fsync_duration_seconds_bucket[5m])))
@@ -51,7 +59,8 @@ groups:
           action: "raftkv-ctl status says what they wait for"
 
       - alert: RaftKVBackupTooOld
-        expr: min(raftkv_backup_age_seconds >= 0) > 26 * 3600
+        # The age stands still at a controller that is partitioned or behind, and such a controller is not ready.
+        expr: max(raftkv_backup_age_seconds unless on (instance) raftkv_ready == 0) > 26 * 3600
         for: 5m
         labels: {severity: warning}
         annotations:

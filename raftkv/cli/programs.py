@@ -210,14 +210,16 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         return ExitCode.DONE
     for key, value in config_file.load(environment).client.items():
         parsed.options.setdefault(key, value)
+    cert, tls_key, ca = (parsed.options.get(name) for name in ("tls_cert", "tls_key", "tls_ca"))
     settings = Settings(
         program,
         _controllers(parsed),
         parsed.options.get("timeout", TIMEOUT_S_DEFAULT),
         parsed.options.get("output") or ("table" if sys.stdout.isatty() else "plain"),
+        cert,
+        ca,
     )
-    files = (parsed.options.get(name) for name in ("tls_cert", "tls_key", "tls_ca"))
-    session = Session(settings, SdkConnector(client_ssl(*files)))
+    session = Session(settings, SdkConnector(client_ssl(cert, tls_key, ca)))
     out = sys.stdout.buffer
     if parsed.command is not None:
         call = parsed.call()

@@ -161,6 +161,8 @@ class Settings:
     controllers: tuple[str, ...]
     timeout_s: float = TIMEOUT_S_DEFAULT
     output: str = "plain"
+    tls_cert: str | None = None
+    tls_ca: str | None = None
 
 
 class Session:

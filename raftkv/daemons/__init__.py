@@ -25,6 +25,8 @@ And beside them:
                   its log, which never makes it wait
     service_manager
                   tells systemd how it fares
+    certificate_watch
+                  warns before its TLS certificate expires
     last_words    why it ends, and whether a restart helps
     claims        finds out if two processes claim to be the same replica
     garbage       when Python collects garbage

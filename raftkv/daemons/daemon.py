@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.announcement import announce
+from raftkv.daemons.certificate_watch import certificate_checks, warn_of_expiry
 from raftkv.daemons.control import known_controllers
 from raftkv.daemons.controller import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
@@ -26,6 +27,7 @@ from raftkv.daemons.map_follower import RETRY_S, open_controller
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.relay import Relay
 from raftkv.daemons.replica.backups import Backups
+from raftkv.daemons.replica.lag_probe import LagProbe
 from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers import Peers
 from raftkv.daemons.replica.readiness import Check, readiness
@@ -79,7 +81,8 @@ class Daemon:
 
     `fatal(text)` ends the process, and must not return; `text` is `ForGood` if a restart won't help. The simulator
     passes `release` and `make_kv` to make daemons that behave like those of another release, and its own
-    `launch_worker` for the processes in which scripts run.
+    `launch_worker` for the processes in which scripts run. It passes `probes_lag=False` where nothing asks for
+    readiness, so that groups are also simulated without the probe's steady reads.
     """
 
     def __init__(
@@ -94,7 +97,10 @@ class Daemon:
         release: Release = PRESENT,
         make_kv: Callable[[int], KvMachine] = KvMachine,
         launch_worker: Launch | None = None,
+        probes_lag: bool = True,
     ) -> None:
+        self._probes_lag = probes_lag
+        self._lag_probe: LagProbe | None = None
         self._launch_worker = launch_worker
         self._release = release
         self._make_kv = make_kv
@@ -203,6 +209,8 @@ class Daemon:
         if not store.is_fresh:
             self._begin()
         self._peers.start()
+        if options.certificate_expiry is not None:
+            self._tasks.start(warn_of_expiry(options.name, options.certificate_expiry), "certificate-watch")
         if options.role != "controller" and not store.identity.cluster_id:
             self._tasks.start(self._learn_cluster(), "learn-cluster")
         if store.is_fresh:
@@ -336,6 +344,9 @@ class Daemon:
         self._peers.attach(replica)
         self._role.attach(replica)
         replica.start()
+        if self._probes_lag:
+            self._lag_probe = LagProbe(replica)
+            self._tasks.start(self._lag_probe.run(), "lag-probe")
         if isinstance(self._role, ControllerRole) and store.identity.number >= FIRST_GIVEN:
             self._tasks.start(announce(options, store, self._role.replicas), "announcement")
         if not self._formed.done():
@@ -473,6 +484,8 @@ class Daemon:
             "not_ready": [[name, problem] for name, problem in self.readiness() if problem is not None],
             **self._role.status(),
         }
+        if options.certificate_expiry is not None:
+            report["certificate_expiry"] = list(options.certificate_expiry)
         if self.replica is None:
             return {
                 **report,
@@ -521,7 +534,10 @@ class Daemon:
         role = self._role
         config_num = role.machine.config_num if isinstance(role, ShardKvRole) else None
         waits_for = ", ".join(f"{peer} at {self.options.peers[peer]}" for peer in self._peers.missing())
-        return readiness(self.replica, waits_for, self._loop.time(), config_num, self._peers.admission)
+        return [
+            *certificate_checks(self.options.certificate_expiry),
+            *readiness(self.replica, waits_for, self._loop.time(), config_num, self._peers.admission, self._lag_probe),
+        ]
 
     def _newest_last(self, members: list[int]) -> list[int]:
         """Return the members in such an order that of two in one place the one that counts, or came later, is last."""

@@ -13,6 +13,7 @@ from raftkv.storage.wal import SEGMENT_BYTES
 if TYPE_CHECKING:
     import ssl
 
+    from raftkv.protocol.certificates import Expiry
     from raftkv.protocol.tls import Tls
 
 SNAPSHOT_BYTES_DEFAULT = 16 * 1024 * 1024
@@ -133,6 +134,10 @@ class DaemonOptions:
             return None
         host, port = parse_address(self.redis_listen)
         return format_address(parse_address(self.address)[0] if is_any_host(host) else host, port)
+
+    @property
+    def certificate_expiry(self) -> Expiry | None:
+        return self.tls.expiry if self.tls is not None else None
 
     @property
     def client_ssl(self) -> ssl.SSLContext | None:

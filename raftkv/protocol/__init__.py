@@ -24,6 +24,7 @@ Connections:
     addresses, lookup, happy_eyeballs
                       from HOST:PORT to whichever address of the host answers
     tls, tls_layer    contexts made of three files; TLS between a transport and a connection
+    certificates      when a certificate expires
     descriptors, holdings
                       what clients may use up of a daemon: file descriptors, memory
 

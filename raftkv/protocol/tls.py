@@ -11,6 +11,7 @@ import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftkv.protocol.certificates import Expiry, expiry_of
 from raftkv.protocol.errors import TlsRefused
 
 OPTIONS = ("--tls-cert", "--tls-key", "--tls-ca")
@@ -26,11 +27,16 @@ class Tls:
 
     server: ssl.SSLContext
     client: ssl.SSLContext
+    expiry: Expiry | None = None
 
     @classmethod
     def load(cls, cert: str, key: str, ca: str) -> Tls:
         """Make both contexts. The arguments are paths of PEM files. Raise BadTls."""
-        return cls(server_context(cert, key, ca), client_context(cert, key, ca))
+        contexts = server_context(cert, key, ca), client_context(cert, key, ca)
+        try:
+            return cls(*contexts, expiry_of(cert, ca))
+        except (OSError, ValueError) as error:
+            raise BadTls(f"--tls-cert {cert}, --tls-ca {ca}: the expiry dates can't be read: {error}") from None
 
 
 def server_context(cert: str, key: str, ca: str) -> ssl.SSLContext:

@@ -55,6 +55,7 @@ NAMED = (
     "entries overwritten after a conflict",
     "leader restarted",
     "leadership transfer begun",
+    "restarted replica became ready",
     "follower reads through its leader",
     "map changed by join",
     "map changed by leave",

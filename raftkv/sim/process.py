@@ -39,6 +39,7 @@ class World:
     seed: str
     disk_profile: DiskProfile
     clock_step_s: float = 0.0
+    probes_lag: bool = False
 
     def rng(self, purpose: str) -> random.Random:
         """Return a random generator for one purpose. Drawing from it doesn't change the numbers for other purposes."""
@@ -271,6 +272,7 @@ class DaemonProcess(Process):
             release=NEXT if self.is_next else PRESENT,
             make_kv=NextKvMachine if self.is_next else KvMachine,
             launch_worker=launch_worker,
+            probes_lag=self.world.probes_lag,
         )
         try:
             await daemon.start()

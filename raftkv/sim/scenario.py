@@ -30,7 +30,8 @@ class ClusterPlan:
     `coordinators` decide transactions over several groups. `snapshot_…` and `wal_segment_kib` bound the log, so that
     there are snapshots and new segments. `clock_step_ms` is the unit of the loops' clocks: uvloop's count whole
     milliseconds, asyncio's own are finer (0). `next_release` is the share of the daemons and clients that begin with
-    the later release of `next_release.py`; at 0 none ever gets it.
+    the later release of `next_release.py`; at 0 none ever gets it. With `probes_lag` the replicas check that they have
+    caught up, as real ones do; only the fault `rolling_restart` needs that.
     """
 
     controllers: int = 3
@@ -44,6 +45,7 @@ class ClusterPlan:
     coordinators: int = 0
     clock_step_ms: float = 1.0
     next_release: float = 0.0
+    probes_lag: bool = False
 
 
 @dataclass(frozen=True)

@@ -154,6 +154,47 @@ tests:
               summary: "the last backup is 1d 2h 10m 0s old"
               action: "Read the last line of the job that makes backups, or type raftkv-ctl backup"
 
+  - interval: 1m
+    name: a partitioned controller doesn't hide an old backup
+    input_series:
+      - {series: 'raftkv_backup_age_seconds{instance="controller-0:9000"}', values: 93000+60x30}
+      - {series: 'raftkv_ready{instance="controller-0:9000"}', values: 1x30}
+      - {series: 'raftkv_backup_age_seconds{instance="controller-1:9000"}', values: 600x30}
+      - {series: 'raftkv_ready{instance="controller-1:9000"}', values: 0x30}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: RaftKVBackupTooOld
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "the last backup is 1d 2h 10m 0s old"
+              action: "Read the last line of the job that makes backups, or type raftkv-ctl backup"
+
+  - interval: 1m
+    name: a partitioned controller has missed a new backup
+    input_series:
+      - {series: 'raftkv_backup_age_seconds{instance="controller-0:9000"}', values: 0+60x30}
+      - {series: 'raftkv_ready{instance="controller-0:9000"}', values: 1x30}
+      - {series: 'raftkv_backup_age_seconds{instance="controller-1:9000"}', values: 99000x30}
+      - {series: 'raftkv_ready{instance="controller-1:9000"}', values: 0x30}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: RaftKVBackupTooOld}
+
+  - interval: 1m
+    name: a certificate with 30 days and 10 minutes left, beside a daemon without TLS
+    input_series:
+      - {series: 'raftkv_tls_certificate_expiry_timestamp_seconds{instance="a:9000"}', values: 2592600x30}
+      - {series: 'raftkv_tls_certificate_expiry_timestamp_seconds{instance="b:9000"}', values: Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: RaftKVCertificateExpiring}
+      - eval_time: 20m
+        alertname: RaftKVCertificateExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "a:9000"}
+            exp_annotations:
+              summary: "the TLS certificate of a:9000, or its CA, has 29d 23h 50m 0s left"
+              action: "raftkv-ctl status names the file. Renew it, and restart the daemons one at a time"
+
   - interval: 4m
     name: no backup for a day
     input_series:

@@ -34,18 +34,18 @@ class Files(NamedTuple):
 class Authority:
     """A CA in a folder of its own: an intermediate one if it gets a `root`. All roots have the same name."""
 
-    def __init__(self, folder: Path, root: Authority | None = None) -> None:
+    def __init__(self, folder: Path, root: Authority | None = None, *, days: int = 400) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._folder = folder
         if root is None:
             self.cert, self._key = folder / "ca.crt", folder / "ca.key"
             files = ("-keyout", self._key, "-out", self.cert)
-            openssl("req", "-x509", *NEW_KEY, "-subj", "/CN=test CA", "-days", "2", *files)
+            openssl("req", "-x509", *NEW_KEY, "-subj", "/CN=test CA", "-days", str(days), *files)
         else:
-            issued = root.issue(folder.name, "", extension="basicConstraints=critical,CA:TRUE")
+            issued = root.issue(folder.name, "", days=days, extension="basicConstraints=critical,CA:TRUE")
             self.cert, self._key = Path(issued.cert), Path(issued.key)
 
-    def issue(self, name: str, hosts: str = HERE, *, days: int = 2, extension: str = "") -> Files:
+    def issue(self, name: str, hosts: str = HERE, *, days: int = 365, extension: str = "") -> Files:
         """A certificate for those hosts; expired with -1 days. `extension` is one more, as openssl writes it."""
         key, request, cert = (self._folder / f"{name}.{suffix}" for suffix in ("key", "csr", "crt"))
         texts = (hosts and f"subjectAltName={hosts}", extension)

@@ -12,6 +12,7 @@ from tests.sim.expiry_ablations import EXPIRY_ABLATIONS
 from tests.sim.level_ablations import LEVEL_ABLATIONS
 from tests.sim.member_ablations import MEMBER_ABLATIONS
 from tests.sim.move_ablations import MOVE_ABLATIONS
+from tests.sim.readiness_ablations import READINESS_ABLATIONS
 from tests.sim.redis_ablations import REDIS_ABLATIONS
 from tests.sim.txn_ablations import TXN_ABLATIONS
 
@@ -24,6 +25,7 @@ ABLATIONS = (
     | MEMBER_ABLATIONS
     | REDIS_ABLATIONS
     | BACKUP_ABLATIONS
+    | READINESS_ABLATIONS
 )
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")

@@ -166,6 +166,7 @@ def test_all_are_ready_and_health_agrees(cluster: Cluster) -> None:
         "[+]leader ok",
         "[+]disk ok",
         "[+]applied ok",
+        "[+]caught_up ok",
         "[+]configuration ok",
         "ok",
     ]

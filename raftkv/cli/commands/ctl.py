@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, Option, check_address, parse_count
@@ -151,10 +152,12 @@ async def query(session: Session, call: Call) -> Result:
 
 async def status(session: Session, call: Call) -> Result:
     """Return the health of the whole cluster."""
-    from raftkv.cli.commands.health import cluster_health
+    from raftkv.cli.commands.health import client_certificate, cluster_health
 
-    timeout_s = session.timeout_s(call.options)
-    return await cluster_health(session.controllers(call.options), session.settings.controllers, timeout_s)
+    settings, timeout_s = session.settings, session.timeout_s(call.options)
+    health = await cluster_health(session.controllers(call.options), settings.controllers, timeout_s)
+    notices = [*client_certificate(settings.tls_cert, settings.tls_ca), *health.notices]
+    return dataclasses.replace(health, notices=notices)
 
 
 async def upgrade(session: Session, call: Call) -> Result:

@@ -6,7 +6,9 @@ Read-only: it changes nothing, and one replica that doesn't answer never hides t
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.members import admission_text, mistake_text, plan_text
@@ -14,6 +16,8 @@ from raftkv.cli.commands.past_owners import holder_of, states_of, waiting_moves
 from raftkv.cli.results import ClusterHealth, MoveHealth, ReplicaHealth, ShardHealth
 from raftkv.client.members import UNFORMED, Answer, Members, View, members_of
 from raftkv.client.past_owners import Past, look_back
+from raftkv.protocol.certificates import Expiry, expiry_of
+from raftkv.protocol.errors import RaftKVError, TlsRefused
 from raftkv.protocol.restores import CLOSED
 
 if TYPE_CHECKING:
@@ -29,9 +33,9 @@ SILENT_S_MAX = 2.0
 Normally it hears each replica some ten times a second.
 """
 BEHIND_S_MAX = 10.0
-"""How long a replica may lack committed entries before `Status` reports that as a problem.
+"""How long a leader may see a replica lack committed entries before `Status` reports that as a problem.
 
-After a restart it may take as long to catch up.
+Replicas also report it themselves, and sooner, except those of release 0.2.0 and before.
 """
 RESTORING = f"{CLOSED}: after a break the same `raftkv-ctl Restore` goes on, and `Restore --cancel` gives it up"
 
@@ -41,12 +45,12 @@ async def cluster_health(client: ControllersClient, controllers: Sequence[str], 
 
     Raises RaftKVError only if no controller answers at all.
     """
-    patience_s = min(timeout_s, REPLICA_TIMEOUT_S)
-    answers = await ask(client, controllers, patience_s)
-    controllers = all_members(without_left(controllers, answers), answers)
-    answers |= await ask(client, [address for address in controllers if address not in answers], patience_s)
     problems: list[str] = []
     notices: list[str] = []
+    ask_all = partial(ask, client, timeout_s=min(timeout_s, REPLICA_TIMEOUT_S), tls_refusals=problems)
+    answers = await ask_all(controllers)
+    controllers = all_members(without_left(controllers, answers), answers)
+    answers |= await ask_all([address for address in controllers if address not in answers])
     try:
         shard_map: ShardMap | None = await client.query()
     except Exception as error:
@@ -60,10 +64,10 @@ async def cluster_health(client: ControllersClient, controllers: Sequence[str], 
     shards: list[ShardHealth] = []
     moves: list[MoveHealth] = []
     if shard_map is not None:
-        group_answers = await ask(client, addresses_of(shard_map.groups), patience_s)
+        group_answers = await ask_all(addresses_of(shard_map.groups))
         groups = {gid: all_members(addresses, group_answers, gid) for gid, addresses in shard_map.groups.items()}
         unasked = [address for address in addresses_of(groups) if address not in group_answers]
-        group_answers |= await ask(client, unasked, patience_s)
+        group_answers |= await ask_all(unasked)
         for gid in sorted(groups):
             replicas += replicas_of("shardkv", gid, groups[gid], group_answers, problems, notices)
         leaders = leaders_of(groups, group_answers)
@@ -71,7 +75,7 @@ async def cluster_health(client: ControllersClient, controllers: Sequence[str], 
         past = await _past(client, shard_map, leaders, moves, problems)
         left = {gid: past.addresses[gid] for gid in past.addresses if gid not in shard_map.groups}
         unasked = [address for address in addresses_of(left) if address not in group_answers]
-        group_answers |= await ask(client, unasked, patience_s)
+        group_answers |= await ask_all(unasked)
         answers |= group_answers
         states = states_of({**groups, **left}, group_answers)
         needed = {holder_of(shard, past, states) for shard in past.owners} | {move.source for move in moves}
@@ -81,15 +85,16 @@ async def cluster_health(client: ControllersClient, controllers: Sequence[str], 
         moves.sort(key=lambda move: (move.shard, move.config_number))
         shards = shards_of(shard_map, leaders, moves, problems)
     for gid, registered in sorted(coordinators.items()):
-        coordinator_answers = await ask(client, registered, patience_s)
+        coordinator_answers = await ask_all(registered)
         known = all_members(registered, coordinator_answers)
         unasked = [address for address in known if address not in coordinator_answers]
-        coordinator_answers |= await ask(client, unasked, patience_s)
+        coordinator_answers |= await ask_all(unasked)
         answers |= coordinator_answers
         label = "coordinator" if len(coordinators) == 1 else f"coordinator-{gid}"
         replicas += replicas_of(
             "coordinator", None, known, coordinator_answers, problems, notices, operators_name=label
         )
+    notices += certificates_of(answers)
     notices += levels_of(answers, len(replicas), problems)
     return ClusterHealth(shard_map.num if shard_map else None, replicas, shards, moves, problems, notices)
 
@@ -102,6 +107,30 @@ def note_backups(answers: Mapping[str, Answer | None], problems: list[str], noti
     if leader.get("backup_age_ms") is not None:
         hours, minutes = divmod(leader["backup_age_ms"] // 60_000, 60)
         notices.append(f"the last backup is {hours} h {minutes} min old")
+
+
+def certificates_of(answers: Mapping[str, Answer | None]) -> list[str]:
+    """Return a notice for each TLS certificate that expires soon, with the daemons that use it."""
+    users: dict[Expiry, list[str]] = {}
+    for address, answer in answers.items():
+        if answer and "certificate_expiry" in answer:
+            users.setdefault(Expiry(*answer["certificate_expiry"]), []).append(address)
+    return [
+        f"{', '.join(addresses)}: {warning}; renew it, and restart the daemons one at a time"
+        for expiry, addresses in sorted(users.items())
+        if (warning := expiry.warning(time.time()))
+    ]
+
+
+def client_certificate(cert: str | None, ca: str | None) -> list[str]:
+    """Return a notice if this client's own TLS certificate, in the file `cert`, expires soon."""
+    if not cert or not ca:
+        return []
+    try:
+        warning = expiry_of(cert, ca).warning(time.time())
+    except (OSError, ValueError) as error:
+        return [f"this client: the expiry date of --tls-cert {cert} can't be read: {error}"]
+    return [f"this client: {warning}; renew it"] if warning else []
 
 
 def levels_of(answers: Mapping[str, Answer | None], daemons: int, problems: list[str]) -> list[str]:
@@ -195,10 +224,13 @@ async def _past(
         return Past()
 
 
-async def ask(client: ControllersClient, addresses: Sequence[str], timeout_s: float) -> dict[str, Answer | None]:
+async def ask(
+    client: ControllersClient, addresses: Sequence[str], timeout_s: float, tls_refusals: list[str] | None = None
+) -> dict[str, Answer | None]:
     """Ask the daemons at all addresses at once for their status.
 
-    The answer is None if a daemon refuses, can't be reached, or takes longer than `timeout_s`.
+    The answer is None if a daemon refuses, can't be reached, or takes longer than `timeout_s`. The reasons of failed
+    TLS handshakes are added to `tls_refusals`: such a daemon runs, and a restart alone won't help.
     """
 
     async def one(address: str) -> Answer | None:
@@ -208,6 +240,8 @@ async def ask(client: ControllersClient, addresses: Sequence[str], timeout_s: fl
         except Exception as error:
             if not _is_refusal(error):
                 raise
+            if tls_refusals is not None and isinstance(error, TlsRefused):
+                tls_refusals.append(str(error))
             return None
 
     return dict(zip(addresses, await asyncio.gather(*(one(address) for address in addresses)), strict=True))
@@ -215,8 +249,6 @@ async def ask(client: ControllersClient, addresses: Sequence[str], timeout_s: fl
 
 def _is_refusal(error: Exception) -> bool:
     """Return whether an error comes from a server or the network. Anything else is a bug and must surface."""
-    from raftkv.protocol.errors import RaftKVError
-
     return isinstance(error, RaftKVError | OSError | TimeoutError)
 
 
@@ -343,13 +375,17 @@ def _behind(leader: Answer, view: View) -> list[str]:
     for row in leader.get("peers", {}).values():
         address = str(row["addr"])
         member = next((member for member in members.members if member.address == address), None)
-        if member is None or view.answer_of(member) is None or _change_of(address, members) is not None:
+        answer = None if member is None else view.answer_of(member)
+        if answer is None or _change_of(address, members) is not None:
             continue
+        lag = leader["commit_index"] - answer.get("applied_index", 0)
         silent_s, behind_s = row["last_heard_ms_ago"] / 1000, row.get("behind_ms", 0) / 1000  # 0.1.0 doesn't say
         if silent_s > SILENT_S_MAX:
             found.append(f"the leader hasn't heard the replica at {address} for {silent_s:.0f} s; its log may say why")
         elif behind_s > BEHIND_S_MAX:
             found.append(f"the replica at {address} has lacked what is committed for {behind_s:.0f} s")
+        elif lag > 0 and (row.get("state") == "snapshot" or "caught_up" in dict(answer.get("not_ready", ()))):
+            found.append(f"the replica at {address} is catching up, {lag} entries behind; stop no other replica yet")
     return found
 
 

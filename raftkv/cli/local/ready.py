@@ -111,9 +111,25 @@ async def wait_until_served(
                 await admit(state, process, max(ADMISSION_S_MIN, deadline - time.monotonic()))
             except (LocalFailure, RaftKVError) as error:
                 failures[process.name] = LocalFailure(f"{process.title} ({process.addr}) has no data yet: {error}")
+        await _wait_for_catch_up([each.addr for each in state.processes if each.name in started], controllers, deadline)
         failures |= await _look_again(data_dir, state, started, controllers)
     if failures:
         raise LocalFailure(f"the cluster serves, but {'; '.join(map(str, failures.values()))}")
+
+
+async def _wait_for_catch_up(addresses: Sequence[str], controllers: ControllersClient, deadline: float) -> None:
+    """Wait until the replicas have caught up with their leaders, so that `Status` finds the cluster healthy."""
+    while addresses:
+        answers = await ask(controllers, addresses, STATUS_TIMEOUT_S)
+        addresses = [
+            address
+            for address, answer in answers.items()
+            if answer and {"leader", "caught_up"} & dict(answer.get("not_ready", ())).keys()
+        ]
+        if addresses and time.monotonic() > deadline:
+            note(f"raftkv: still catching up: {', '.join(addresses)}; `raftkv-ctl status` shows how far they are")
+            return
+        await asyncio.sleep(_POLL_S if addresses else 0)
 
 
 async def _look_again(

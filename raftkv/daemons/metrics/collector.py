@@ -6,6 +6,7 @@ the daemon. It is imported only where metrics are asked for, because prometheus_
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterator, Mapping
 from http import HTTPStatus
@@ -125,6 +126,8 @@ class DaemonCollector(Collector):
             "raftkv_ready": all(problem is None for _, problem in daemon.readiness()),
         }
         if daemon.serving:
+            expiry = options.certificate_expiry
+            values["raftkv_tls_certificate_expiry_timestamp_seconds"] = math.inf if expiry is None else expiry.unix_s
             values |= self._requests() | self._storage() | self._raft() | self._role()
         return {name: value if isinstance(value, Mapping) else {(): value} for name, value in values.items()}
 

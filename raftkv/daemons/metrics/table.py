@@ -26,6 +26,10 @@ class Metric(NamedTuple):
 METRICS = (
     Metric("raftkv_build_info", GAUGE, "Always 1; its labels say who this is.", ("version", "role", "gid", "replica")),
     Metric("raftkv_ready", GAUGE, "Whether /readyz answers 200."),
+    Metric(
+        "raftkv_tls_certificate_expiry_timestamp_seconds", GAUGE,
+        "Unix time at which the daemon's TLS certificate expires, or its CA if that is earlier; +Inf without TLS.",
+    ),
     Metric("raftkv_connections", GAUGE, "Open connections that clients and other replicas have made."),
     Metric(
         "raftkv_requests_total", COUNTER, "Requests that were answered; outcome is ok or the error's name.",

@@ -14,6 +14,7 @@
     snapshots     how a replica that is far behind gets the whole state
     catch_up      how that replica gets what was logged meanwhile and is no longer in memory
     compaction    when old log entries are dropped, and when the disk space of deleted data is freed
+    lag_probe     whether the replica has caught up with its group
     readiness     whether the replica can serve, for probes and for STATUS
 
 Nothing here knows of shards or transactions: only the roles do.

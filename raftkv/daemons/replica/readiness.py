@@ -8,10 +8,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
+    from raftkv.daemons.replica.lag_probe import LagProbe
     from raftkv.daemons.replica.replica import Replica
 
 BEHIND_S_MAX = 1.0
 """A replica is behind when committed entries have been waiting to be applied for longer than this."""
+CAUGHT_UP = "caught_up"
 CONFIGURATION = "configuration"
 """The name of the check that a group fails until it is joined to the cluster. A container that waits for that is well,
 so `raftkv health` lets it pass."""
@@ -25,13 +27,18 @@ class Check(NamedTuple):
 
 
 def readiness(
-    replica: Replica | None, waits_for: str, now_s: float, config_num: int | None, admission: str | None = None
+    replica: Replica | None,
+    waits_for: str,
+    now_s: float,
+    config_num: int | None,
+    admission: str | None = None,
+    probe: LagProbe | None = None,
 ) -> list[Check]:
     """Return the results of all checks, in the order in which a replica that starts comes to pass them.
 
     `waits_for` names the replicas without which a new group isn't formed, and `admission` says how a replica with an
     empty directory is let into a formed one. `config_num` is the latest configuration known here, 0 before the first;
-    None for a role that needs none.
+    None for a role that needs none. `probe` is asked only if there is a leader to catch up with.
     """
     if admission is not None:
         return [Check("formed", f"it waits to be admitted: {admission}")]
@@ -44,6 +51,8 @@ def readiness(
         Check("disk", _why_hung(replica)),
         Check("applied", _why_behind(replica, now_s)),
     ]
+    if probe is not None and replica.raft.leader is not None:
+        checks.append(Check(CAUGHT_UP, probe.problem(now_s)))
     if config_num is not None:
         checks.append(Check(CONFIGURATION, None if config_num else "no configuration is known yet"))
     return checks

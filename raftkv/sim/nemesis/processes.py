@@ -7,10 +7,12 @@ from functools import partial
 from raftkv.protocol.errors import RaftKVError
 from raftkv.sim.nemesis.nemesis import Nemesis
 from raftkv.sim.nemesis.table import RESTART_S, Undo, an_instant, fault, lasting, nothing, until_restart
+from raftkv.sim.process import DaemonProcess
 from raftkv.sim.scenario import draw
 
 STOPPING_POLL_S = 0.5
 """How often `graceful_stop` looks whether the process has ended."""
+READINESS_POLL_S = 0.01
 
 
 @lasting(until_restart)
@@ -109,6 +111,45 @@ def power_while_writing(nemesis: Nemesis) -> Undo | None:
         nemesis.start_process(process)
 
     return undo
+
+
+@fault
+def rolling_restart(nemesis: Nemesis) -> Undo | None:
+    """An operator restarts the replicas of a group in turn, each as soon as the one before says that it is ready.
+
+    A replica that says so must have applied all that the group had committed when it started.
+    """
+    group = nemesis.some_group()
+    if not group.formed:
+        return None
+    waiting = nemesis.rng.sample(group.processes, len(group.processes))
+
+    def stop_next() -> None:
+        if waiting:
+            process = waiting.pop()
+            nemesis.say(f"rolling restart of {process.host}")
+            process.stop()
+            nemesis.later(draw(nemesis.rng, RESTART_S), partial(start, process))
+
+    def start(process: DaemonProcess) -> None:
+        process.kill()
+        replicas = [each.daemon.replica for each in group.processes if each.daemon is not None]
+        committed = max((replica.raft.commit_index for replica in replicas if replica is not None), default=0)
+        nemesis.start_process(process)
+        await_readiness(process, committed)
+
+    def await_readiness(process: DaemonProcess, committed: int) -> None:
+        daemon = process.daemon if process.started else None
+        if daemon is None or daemon.replica is None or any(check.problem for check in daemon.readiness()):
+            nemesis.later(READINESS_POLL_S, partial(await_readiness, process, committed))
+        elif (applied := daemon.replica.applied_index) < committed:
+            nemesis.cluster.violate(f"ReadyOnlyWhenCaughtUp: {process.host} is ready at entry {applied} of {committed}")
+        else:
+            nemesis.cluster.probes.hit("restarted replica became ready")
+            stop_next()
+
+    stop_next()
+    return nothing
 
 
 @fault

@@ -164,6 +164,24 @@ def test_a_replica_that_its_leader_does_not_hear_or_that_stays_behind() -> None:
     assert "group 1: the replica at g1:2 is down" in health(fake).problems, "which says it all"
 
 
+@pytest.mark.parametrize(
+    ("state", "not_ready", "applied", "is_problem"),
+    [
+        ("replicate", [["caught_up", "not since it started"]], 3, True),
+        ("snapshot", [], 3, True),  # as release 0.2.0 answers
+        ("replicate", [], 3, False),
+        ("replicate", [["caught_up", "its probe is in flight"]], 10, False),
+    ],
+)
+def test_a_replica_that_is_catching_up(state: str, not_ready: list[list[str]], applied: int, is_problem: bool) -> None:
+    fake = healthy()
+    rows = {"1": {"addr": "g1:2", "match": 3, "state": state, "last_heard_ms_ago": 40, "behind_ms": 100}}
+    fake.statuses["g1:1"] = {**fake.statuses["g1:1"], "peers": rows}
+    fake.statuses["g1:2"] = {**answer(1, 1, "follower", applied=applied), "not_ready": not_ready}
+    problem = "group 1: the replica at g1:2 is catching up, 7 entries behind; stop no other replica yet"
+    assert health(fake).problems == ([problem] if is_problem else [])
+
+
 def test_one_controller_names_the_others() -> None:
     shown = asyncio.run(cluster_health(healthy(), ("g0:2",), 5))
     assert shown.problems == []

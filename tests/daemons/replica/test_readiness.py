@@ -7,7 +7,10 @@ from typing import Any
 
 import pytest
 
+from raftkv.daemons.replica.lag_probe import LagProbe
 from raftkv.daemons.replica.readiness import Check, readiness
+from raftkv.raft.entry import Entry, EntryKind
+from raftkv.raft.messages import AppendEntries, ReadIndexReply, ReadIndexRequest
 from raftkv.storage.errors import WriteStall
 from tests.daemons.rig import Rig
 
@@ -79,5 +82,37 @@ def test_commands_that_are_lost_with_the_leadership_are_counted() -> None:
         await rig.until(lambda: rig.replica.writes.pending == 1)
         rig.replica.stop()
         assert (rig.replica.writes.failed, rig.replica.writes.pending) == (1, 0)
+
+    asyncio.run(run())
+
+
+def test_a_follower_is_caught_up_only_while_it_applies_what_the_leader_has_committed() -> None:
+    async def run() -> None:
+        rig = await Rig(voters=3).start()
+        probe = LagProbe(rig.replica)
+        probing = asyncio.create_task(probe.run())
+
+        def problem(later_s: float = 0) -> str | None:
+            return probe.problem(asyncio.get_running_loop().time() + later_s)
+
+        async def answer_next_read(index: int) -> None:
+            await rig.until(lambda: any(isinstance(message, ReadIndexRequest) for _, message in rig.sent), 60)
+            [context] = [message.context for _, message in rig.sent if isinstance(message, ReadIndexRequest)]
+            rig.sent.clear()
+            rig.replica.step(ReadIndexReply(1, 1, context, index))
+            await asyncio.sleep(0.01)
+
+        rig.replica.step(AppendEntries(1, 1, 0, 0, (), 0, 1))  # a heartbeat that doesn't tell the true commit index
+        await answer_next_read(1)
+        assert problems(rig) == {}, "no other check notices it"
+        assert problem() == "it has not caught up with the leader since it started; it is at entry 0"
+        rig.replica.step(AppendEntries(1, 1, 0, 0, (Entry.make(1, 1, EntryKind.NOOP, 0, b"", None),), 1, 2))
+        await rig.until(lambda: problem(later_s=60) is None, 60)
+        await answer_next_read(-1)
+        await rig.until(lambda: problem(later_s=60) is not None, 60)
+        assert problem(later_s=-60) is None, "an election doesn't make it unready"
+        await answer_next_read(1)
+        await rig.until(lambda: problem(later_s=60) is None, 60)
+        probing.cancel()
 
     asyncio.run(run())
