@@ -27,6 +27,10 @@ spec:
   serviceName: raftkv-group-2
   replicas: 3
   podManagementPolicy: Parallel  # a new group begins when all its replicas have met
+  # RollingUpdate would restart a pod while a lower-numbered one is unready, and lose the majority. Use ./rollout.
+  updateStrategy:
+    type: OnDelete
+    rollingUpdate: null  # clears the server's default on an existing StatefulSet, which would otherwise reject OnDelete
   selector:
     matchLabels: {app: raftkv-group-2}
   template:
@@ -92,6 +96,9 @@ spec:
             readOnlyRootFilesystem: true
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
     - metadata:
         name: data

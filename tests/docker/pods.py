@@ -8,6 +8,7 @@ pod would have, on a network of its own. Its volume is as Kubernetes makes one: 
 from __future__ import annotations
 
 import re
+import subprocess
 import time
 import urllib.error
 import urllib.request
@@ -22,6 +23,7 @@ from tests.docker import stack
 FOLDER = stack.ROOT / "deploy" / "kubernetes"
 NAMESPACE = "raftkv"
 NETWORK = f"{stack.NAME}-pods"
+BACKUPS = f"{stack.NAME}-backups"
 
 
 def manifests(name: str) -> dict[str, Any]:
@@ -35,6 +37,41 @@ def _wait_until(what: Callable[[], bool], why: Callable[[], object], timeout_s: 
     while not what():
         assert time.monotonic() < deadline_s, why()
         time.sleep(0.2)
+
+
+def _run_arguments(spec: dict[str, Any], volume: str, variables: dict[str, str]) -> list[str]:
+    """The arguments of `docker run` for a pod spec. `volume` stands for its claim, and a tmpfs for an emptyDir."""
+    (container,) = spec["containers"]
+    user = spec["securityContext"]
+    assert container["securityContext"]["readOnlyRootFilesystem"]
+    assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+    empty = {found["name"] for found in spec["volumes"] if "emptyDir" in found}
+    mounts = [
+        f"--tmpfs={mount['mountPath']}" if mount["name"] in empty else f"--volume={volume}:{mount['mountPath']}"
+        for mount in container["volumeMounts"]
+    ]
+    return [
+        *("--label", stack.LABEL, "--network", NETWORK, "--dns-opt", "ndots:1"),
+        *("--user", f"{user['runAsUser']}:{user['runAsGroup']}", "--read-only"),
+        *("--cap-drop", "ALL", "--security-opt", "no-new-privileges"),
+        *mounts,
+        *(f"--env={name}={value}" for name, value in variables.items()),
+        stack.NAME,
+        *container["args"],
+    ]
+
+
+def job_pod(name: str) -> dict[str, Any]:
+    """The pod spec of the CronJob in deploy/kubernetes/NAME.yaml."""
+    spec: dict[str, Any] = manifests(name)["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    return spec
+
+
+def run_job(name: str) -> subprocess.CompletedProcess[str]:
+    """Run that pod to its end, with the volume BACKUPS as its claim."""
+    spec = job_pod(name)
+    variables = {variable["name"]: variable["value"] for variable in spec["containers"][0]["env"]}
+    return stack.run("docker", "run", "--rm", *_run_arguments(spec, BACKUPS, variables))
 
 
 @dataclass(frozen=True)
@@ -76,23 +113,13 @@ class Pod:
 
     def start(self) -> None:
         """Have the container run, on the volume of this pod."""
-        (container,) = self._spec["containers"]
-        (mount,) = container["volumeMounts"]
-        user = self._spec["securityContext"]
         service = manifests(self.group)["Service"]["metadata"]["name"]
-        assert container["securityContext"]["readOnlyRootFilesystem"]
-        assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
         options = [
-            *("--name", self.container, "--hostname", self.name, "--label", stack.LABEL),
-            *("--network", NETWORK, "--dns-opt", "ndots:1"),
+            *("--name", self.container, "--hostname", self.name),
             *("--network-alias", f"{self.name}.{service}.{NAMESPACE}.svc"),
-            *("--network-alias", f"{service}.{NAMESPACE}.svc"),
-            *("--user", f"{user['runAsUser']}:{user['runAsGroup']}", "--read-only"),
-            *("--cap-drop", "ALL", "--security-opt", "no-new-privileges"),
-            *("--volume", f"{self.volume}:{mount['mountPath']}"),
-            *(word for name, value in self.variables.items() for word in ("--env", f"{name}={value}")),
+            *("--network-alias", f"{service}.{NAMESPACE}.svc", "--network-alias", service),
         ]
-        stack.out("docker", "run", "--detach", *options, stack.NAME, *container["args"])
+        stack.out("docker", "run", "--detach", *options, *_run_arguments(self._spec, self.volume, self.variables))
 
     def stop(self) -> None:
         """Delete the pod. Its volume stays."""

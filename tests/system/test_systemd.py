@@ -136,12 +136,17 @@ def services(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[tuple[in
     assert ended == [0] * 9
 
 
-def type_in(script: str) -> str:
-    """What a command prints at last, as its user would type it on one of the machines."""
+def shell_for(script: str) -> tuple[str, dict[str, str]]:
+    """A script with the page's variables in front, and the environment for it, as on one of the machines."""
     export = script_with("raftkv-ctl join", "docs/deploy.md", "With systemd").splitlines()[0]
     assert export.startswith("export ")
     environment = clean_environment(PATH=f"{BIN}{os.pathsep}{os.environ['PATH']}")
-    return until_it_works(f"{export}\n{script}".replace("10.0.0.", NETWORK), environment).splitlines()[-1]
+    return f"{export}\n{script}".replace("10.0.0.", NETWORK), environment
+
+
+def type_in(script: str) -> str:
+    """What a command prints at last, as its user would type it on one of the machines."""
+    return until_it_works(*shell_for(script)).splitlines()[-1]
 
 
 @pytest.mark.long
@@ -164,3 +169,29 @@ def test_a_lost_disk(services: dict[tuple[int, str], Service]) -> None:
     assert type_in("raftkv-ctl status") == "healthy"
     while again.hear()["STATUS"] != "does its part":
         pass
+
+
+@pytest.mark.long
+def test_a_rolling_restart_of_one_machine(services: dict[tuple[int, str], Service]) -> None:
+    systemctl = 'systemctl() { echo "systemctl $*"; read -r; }\n'
+    script, environment = shell_for(systemctl + script_with("systemctl restart", "docs/deploy.md", "With systemd"))
+    restarted, previous = [], ""
+    with subprocess.Popen(
+        ["bash", "-ec", script], env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as shell:
+        assert shell.stdin is not None
+        assert shell.stdout is not None
+        try:
+            for line in shell.stdout:
+                if found := re.fullmatch(r"systemctl restart raftkv@(\w+)\n", line):
+                    assert previous == "healthy\n"
+                    name = found[1]
+                    assert services[3, name].stop() == 0
+                    services[3, name] = Service(services[3, name].folder, 3, name)
+                    assert services[3, name].hear()["READY"] == "1"
+                    restarted.append(name)
+                    print(file=shell.stdin, flush=True)
+                previous = line
+        finally:
+            shell.kill()
+    assert (sorted(restarted), previous) == (sorted(name for machine, name in services if machine == 3), "healthy\n")
