@@ -1,4 +1,4 @@
-"""Release 0.1.0 out of git's history, for tests that run its programs beside today's.
+"""Earlier releases out of git's history, by default 0.1.0, for tests that run their programs beside today's.
 
 `subprocess.run(old_command("kv", "get", "k"), env=old_environment())` runs the old client. Any other `python -m raftkv`
 in that environment is the old program too: the daemons that it starts, and those of `tests/system/cluster.py`, whose
@@ -23,25 +23,25 @@ import raftkv
 from tests.compatibility.archives import unpack_all
 
 VERSION = "0.1.0"
-COMMIT = "7e34237"
+COMMITS = {"0.1.0": "7e34237", "0.2.0": "da6b9bd"}
 ROOT = Path(__file__).parents[2]
 
 
 @cache
-def old_source() -> Path:
+def old_source(version: str = VERSION) -> Path:
     """The folder that holds the old package `raftkv`; it is unpacked once and kept beside pytest's cache.
 
     Where the history isn't there, the test that asks is skipped; with CI=true it fails.
     """
-    folder = ROOT / ".pytest_cache" / f"raftkv-{VERSION}-{COMMIT}"
+    folder = ROOT / ".pytest_cache" / f"raftkv-{version}-{COMMITS[version]}"
     if not folder.exists():
-        _unpack(_archive(), folder)
+        _unpack(_archive(version), folder, version)
     return folder
 
 
-def old_environment() -> dict[str, str]:
+def old_environment(version: str = VERSION) -> dict[str, str]:
     """This process's environment, but Python imports the old package, whatever else is installed or in its folder."""
-    path = [str(old_source()), *filter(None, [os.environ.get("PYTHONPATH")])]
+    path = [str(old_source(version)), *filter(None, [os.environ.get("PYTHONPATH")])]
     return {**os.environ, "PYTHONPATH": os.pathsep.join(path), "PYTHONSAFEPATH": "1"}
 
 
@@ -59,30 +59,30 @@ def become_the_old_release(module: str) -> None:
     os.execve(sys.executable, [sys.executable, "-m", module, *sys.argv[1:]], environment)
 
 
-def _archive() -> bytes:
-    command = ["git", "-C", str(ROOT), "archive", "--format=tar", COMMIT, "raftkv"]
+def _archive(version: str) -> bytes:
+    command = ["git", "-C", str(ROOT), "archive", "--format=tar", COMMITS[version], "raftkv"]
     try:
         return subprocess.run(command, capture_output=True, check=True).stdout
     except FileNotFoundError:
         reason = "git is not installed"
     except subprocess.CalledProcessError as error:
         reason = os.fsdecode(error.stderr).strip()
-    message = f"release {VERSION} is not in git's history here: {reason}"
+    message = f"release {version} is not in git's history here: {reason}"
     if os.environ.get("CI") == "true":
         pytest.fail(f"{message}; check the whole history out", pytrace=False)
     pytest.skip(message)
 
 
-def _unpack(archive: bytes, folder: Path) -> None:
+def _unpack(archive: bytes, folder: Path, version: str) -> None:
     """All of it or nothing: several test processes may do this at once, and the first one wins."""
     folder.parent.mkdir(exist_ok=True)
     unfinished = Path(tempfile.mkdtemp(prefix=f"{folder.name}.", dir=folder.parent))
     try:
         with tarfile.open(fileobj=io.BytesIO(archive)) as files:
             unpack_all(files, unfinished)
-        about = unfinished / f"raftkv-{VERSION}.dist-info" / "METADATA"  # what `--version` reads
+        about = unfinished / f"raftkv-{version}.dist-info" / "METADATA"  # what `--version` reads
         about.parent.mkdir()
-        about.write_text(f"Metadata-Version: 2.1\nName: raftkv\nVersion: {VERSION}\n")
+        about.write_text(f"Metadata-Version: 2.1\nName: raftkv\nVersion: {version}\n")
         unfinished.rename(folder)
     except OSError:
         if not folder.exists():

@@ -1,5 +1,5 @@
-"""Daemons of 0.1.0 and of the present source, exchanged one at a time under load on the same data; then either all go
-back, or an operator raises the cluster's level.
+"""Daemons of an earlier release and of the present source, exchanged one at a time under load on the same data; then
+either all go back, or an operator raises the cluster's level.
 
 The seed is printed; RAFTKV_CHAOS_SEED repeats one, as far as the machine allows.
 """
@@ -21,8 +21,12 @@ from tests.chaos.run import Plan, run
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("end", "minutes", "map_changes"), [("back", 0.5, [*MAP]), ("upgrade", 0.0, [])])
+@pytest.mark.parametrize(
+    ("version", "end", "minutes", "map_changes"),
+    [("0.1.0", "back", 0.5, [*MAP]), ("0.1.0", "upgrade", 0.0, []), ("0.2.0", "back", 0.5, [*MAP])],
+)
 def test_an_exchange_that_ends_with(
+    version: str,
     end: Literal["back", "upgrade"],
     minutes: float,
     map_changes: list[str],
@@ -38,7 +42,7 @@ def test_an_exchange_that_ends_with(
         spares=(),
         network=(),
         map_changes=map_changes,
-        old=old_release(),
+        old=old_release(version),
         ends=[end],
     )
     lines: list[str] = []

@@ -27,6 +27,6 @@ def test_its_package_is_that_of_the_history() -> None:
 @pytest.mark.parametrize(("ci", "outcome"), [("true", pytest.fail.Exception), ("", pytest.skip.Exception)])
 def test_without_the_history(monkeypatch: pytest.MonkeyPatch, ci: str, outcome: type[BaseException]) -> None:
     monkeypatch.setenv("CI", ci)
-    monkeypatch.setattr(old_release, "COMMIT", "0" * 40)
+    monkeypatch.setitem(old_release.COMMITS, "0.1.0", "0" * 40)
     with pytest.raises(outcome, match=r"release 0\.1\.0 is not in git's history here: fatal"):
-        old_release._archive()
+        old_release._archive("0.1.0")
