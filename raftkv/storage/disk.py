@@ -113,6 +113,9 @@ class Disk(ABC):
     @abstractmethod
     def is_directory(self, path: str) -> bool: ...
 
+    def is_symlink(self, path: str) -> bool:
+        return False
+
     @abstractmethod
     def list(self, path: str) -> list[str]:
         """The names in a directory, ascending."""
@@ -230,11 +233,11 @@ class Disk(ABC):
     def remove_tree(self, path: str) -> None:
         """Remove a directory, or a file, with all that is in it. Does nothing if it isn't there.
 
-        Not durable by itself: after a crash a part may be back.
+        Symlinks are not followed. The removal is not durable: after a crash a part may be back.
         """
         if not self.exists(path):
             return
-        if not self.is_directory(path):
+        if self.is_symlink(path) or not self.is_directory(path):
             self.remove(path)
             return
         for name in self.list(path):
@@ -531,7 +534,11 @@ class OsDisk(Disk):
             return file.read()
 
     def exists(self, path: str) -> bool:
-        return os.path.lexists(path)
+        try:
+            os.lstat(path)  # os.path.lexists would report an I/O error as a missing file
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
 
     def is_directory(self, path: str) -> bool:
         try:
@@ -552,6 +559,10 @@ class OsDisk(Disk):
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             _sync(descriptor, os.fsync)
+        except OSError as error:
+            is_unsupported = error.errno in (errno.EINVAL, errno.ENOTSUP)
+            reason = "the file system does not support fsync on directories" if is_unsupported else error.strerror
+            raise OSError(error.errno, reason, path) from None
         finally:
             os.close(descriptor)
 
@@ -560,6 +571,9 @@ class OsDisk(Disk):
 
     def remove_directory(self, path: str) -> None:
         os.rmdir(path)
+
+    def is_symlink(self, path: str) -> bool:
+        return stat.S_ISLNK(os.lstat(path).st_mode)
 
     def move(self, source: str, target: str) -> None:
         os.rename(source, target)

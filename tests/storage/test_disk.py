@@ -438,3 +438,21 @@ def test_where_fsync_stops_short_of_the_device_another_call_is_used(
         disk.write_durably(f"{tmp_path}/f", b"z")
     assert disk.read(f"{tmp_path}/f") == b"y"
     disk.close()
+
+
+def test_an_error_is_not_a_missing_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(path: str) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="Input/output"):
+        patch.setattr(os, "lstat", fail)
+        OsDisk().exists(str(tmp_path))
+
+
+def test_removing_a_tree_does_not_follow_symlinks(tmp_path: Path) -> None:
+    (tmp_path / "tree").mkdir()
+    (tmp_path / "tree" / "link").symlink_to(tmp_path / "other")
+    (tmp_path / "other").mkdir()
+    (tmp_path / "other" / "file").touch()
+    OsDisk().remove_tree(str(tmp_path / "tree"))
+    assert sorted(path.name for path in tmp_path.rglob("*")) == ["file", "other"]
