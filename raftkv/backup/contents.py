@@ -1,7 +1,7 @@
 """What the copies of all groups hold together: each key of the cluster once, with transactions whole.
 
-A transaction that is prepared in a shard is committed if the coordinators' copy says so, and aborted otherwise: at the
-instant of the copies nobody had been told that it is committed.
+A prepared transaction follows the coordinators' decision. Without one it is committed only if some shard has committed
+it, which happens when the coordinators that decided it were lost. The cluster resolves it by the same rule.
 """
 
 from __future__ import annotations
@@ -49,4 +49,12 @@ class Contents:
     def _is_committed(self, coordinator: int, txid: bytes) -> bool:
         known = self._coordinators.get(coordinator)
         record = None if known is None else known[0].record(known[1], txid)
-        return record is not None and record.state == TxnState.COMMITTED
+        if record is not None and record.state in (TxnState.COMMITTED, TxnState.ABORTED):
+            return record.state == TxnState.COMMITTED
+        for shard, gid in enumerate(self.manifest.places):
+            if gid:
+                machine, engine = self._machines[gid]
+                outcome = machine.outcome_at_rest(engine, shard, txid)
+                if outcome is not None and outcome.committed:
+                    return True
+        return False

@@ -344,6 +344,10 @@ class KvMachine(SessionedMachine):
         clock_ms = here.clock_ms if here.state == ShardState.EXPORTING else self._shards.clock_ms(here)
         return pairs_at_rest(engine, here, clock_ms, is_committed, start)
 
+    def outcome_at_rest(self, engine: StorageEngine, shard: int, txid: bytes) -> Outcome | None:
+        """Like `outcome`, for a backup's copy, in which the shard may also be frozen."""
+        return self._participants.outcome(engine, self._shards.here[shard], txid)
+
     def wrong_group(self, shard: int) -> errors.WrongGroup:
         return errors.WrongGroup(self.config_num, self.holder(shard))
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from raftkv.backup.contents import Contents
 from raftkv.backup.errors import BackupError
 from raftkv.backup.fetching import Fetcher
-from raftkv.backup.instant import take
+from raftkv.backup.instant import Instant, take
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.throttle import Throttle
 from raftkv.machines.shard_states import ShardState
@@ -28,6 +28,17 @@ from raftkv.sim.txn_workload import START_BALANCE, TxnRecorder, elements_of
 from raftkv.sim.workload import Workload
 from raftkv.storage.disk import join
 from raftkv.storage.memory import MemoryEngine
+
+
+async def download(client: BackupClient, instant: Instant, disk: SimDisk) -> Contents:
+    """Fetch the files of a backup to `disk`, and open them."""
+    fetcher = Fetcher(client, instant, Throttle())
+    for group in instant.manifest.groups:
+        disk.make_directory(group.store)
+        for part in group.parts:
+            chunks = [chunk async for chunk in fetcher.chunks(group.path_of(part))]
+            disk.write_durably(join(group.store, part.name), b"".join(chunks))
+    return Contents(instant.manifest, [MemoryEngine(disk, group.store) for group in instant.manifest.groups])
 
 
 class BackupUser:
@@ -67,19 +78,12 @@ class BackupUser:
         loop = self._process.loop
         assert loop is not None
         disk = SimDisk(Media(self._rng, self._process.world.disk_profile), loop, lambda: None)
-        engines = []
         began_ns = self._recorder.now_ns()
         async with take(client, loop.time, self._stores) as instant:
             ended_ns = self._recorder.now_ns()
-            fetcher = Fetcher(client, instant, Throttle())
-            for group in instant.manifest.groups:
-                disk.make_directory(group.store)
-                for part in group.parts:
-                    chunks = [chunk async for chunk in fetcher.chunks(group.path_of(part))]
-                    disk.write_durably(join(group.store, part.name), b"".join(chunks))
-                engines.append(MemoryEngine(disk, group.store))
+            contents = await download(client, instant, disk)
         self._stores = [group.store for group in instant.manifest.groups]
-        self._check(Contents(instant.manifest, engines), began_ns, ended_ns)
+        self._check(contents, began_ns, ended_ns)
         self._recorder.probes.hit("backup read")
         if any(state != ShardState.SERVING for copy in instant.copies for state, _ in copy.held.values()):
             self._recorder.probes.hit("backup of a moving shard")

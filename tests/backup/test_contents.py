@@ -1,0 +1,46 @@
+"""A backup contains all of a transaction or none of it, even if the coordinators' record is lost."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv.backup.instant import take
+from raftkv.backup.requests import BackupClient
+from raftkv.daemons.shardkv import in_doubt
+from raftkv.machines.commands import REGISTER, TXN_DECIDE
+from raftkv.sim.backup_workload import download
+from raftkv.sim.disk import Media, SimDisk
+from tests.daemons.coordinator.rig import TxnClient, TxnRig
+from tests.daemons.coordinator.test_losses import OTHERS_GID, give_up, prepare
+
+
+async def backed_up(client: TxnClient) -> dict[bytes, bytes]:
+    process = client.clerk.process
+    assert process.loop is not None
+    disk = SimDisk(Media(client.rng, process.world.disk_profile), process.loop, lambda: None)
+    controllers = list(client.rig.cluster.groups[0].addresses.values())
+    async with (
+        BackupClient(controllers, rng=client.rng) as backups,
+        take(backups, asyncio.get_running_loop().time) as instant,
+    ):
+        return {pair.key: pair.value for _, pair in (await download(backups, instant, disk)).pairs()}
+
+
+@pytest.mark.parametrize("decision", [True, False, None])
+def test_the_shards_decide_a_transaction_of_lost_coordinators(
+    decision: bool | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(in_doubt, "IN_DOUBT_AFTER_S", 3_600.0)  # the backup runs before the cluster resolves it
+    with TxnRig() as rig:
+        client = TxnClient(rig)
+        client.do(client.clerk.controllers._change("registration", REGISTER, gid=OTHERS_GID, addresses=["nowhere:1"]))
+        txid, parts = prepare(rig, client)
+        if decision is not None:
+            shard = parts[0][0]
+            client.do(client.txn(rig.group_of_shard(shard).gid, [TXN_DECIDE, txid, decision, [shard]]))
+        give_up(client, OTHERS_GID)
+        found = client.do(backed_up(client))
+        assert rig.locks_left()
+        assert found == (dict.fromkeys(rig.keys(), b"new") if decision else {})
