@@ -14,7 +14,15 @@ from typing import TYPE_CHECKING, Any, Self
 
 from raftkv.client.calls import Route
 from raftkv.client.cluster import CONTROLLERS_SHARD, TIMEOUT_S_DEFAULT, Cluster, bad_reply
-from raftkv.client.losses import Forecast, HeldShard, HeldShards, foresee, foresee_coordinators, living
+from raftkv.client.losses import (
+    Forecast,
+    HeldShard,
+    HeldShards,
+    foresee,
+    foresee_coordinators,
+    living,
+    status_unless_dead,
+)
 from raftkv.client.members import MemberChange
 from raftkv.client.replicas import Replicas
 from raftkv.client.retry import Call
@@ -181,10 +189,8 @@ class Controllers:
                 groups.setdefault(gid, addresses)
 
         async def held(address: str) -> list[int]:
-            try:
-                return [shard for shard, _ in (await self.status_of(address))["shards"]]
-            except (RaftKVError, KeyError, TypeError, ValueError):
-                return []
+            status = await status_unless_dead(self, address) or {}
+            return [shard for shard, _ in status.get("shards") or ()]
 
         asked = [(gid, address) for gid in sorted(groups.keys() - gids) for address in groups[gid]]
         found = await gather_ordered([held(address) for _, address in asked], STATUS_AT_ONCE)

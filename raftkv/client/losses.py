@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState
-from raftkv.protocol.errors import BadRequest, LastGroup, RaftKVError, Unavailable
+from raftkv.protocol.errors import BadRequest, LastGroup, RaftKVError, ShuttingDown, Unavailable, WrongCluster
 
 ASKED_AT_ONCE = 64
 ROUNDS_MAX = 50
@@ -52,7 +53,8 @@ class Forecast(NamedTuple):
     - `shards` begin again, empty, and what was in them is lost.
     - `kept` has (shard, gid) for each shard that group `gid` was handing over to a lost one. It goes on with what it
       has; what the lost group may have written since is lost.
-    - `silent` are groups that have left the map and don't answer. What they may still have counts as lost, too.
+    - `silent` are groups that have left the map and don't answer. What they may still have counts as lost, too. For
+      coordinators, they are the groups without a reachable leader, whose transactions `in_doubt` omits.
     - `in_doubt` counts the transactions that wait for a decision of coordinators that are lost.
     """
 
@@ -115,11 +117,17 @@ async def foresee_coordinators(client: Asked, gids: Sequence[int]) -> Forecast:
     registered = await client.coordinators()
     await _check_gone(client, "coordinator", {gid: registered[gid] for gid in gids if gid in registered})
     latest = await client.query()
-    addresses = [address for group in latest.groups.values() for address in group]
-    answers = await gather_ordered([_status(client, address) for address in addresses], ASKED_AT_ONCE)
+
+    async def status(address: str) -> Mapping[str, Any] | None:
+        with suppress(RaftKVError):
+            return await client.status_of(address)
+        return None
+
+    answers = await gather_ordered([status(at) for group in latest.groups.values() for at in group], ASKED_AT_ONCE)
     leading = {answer["gid"]: answer for answer in answers if answer is not None and answer["state"] == "leader"}
     in_doubt = sum(count for answer in leading.values() for gid, count in answer.get("in_doubt", ()) if gid in gids)
-    return Forecast("coordinator", tuple(gids), latest.num, in_doubt=in_doubt)
+    silent = tuple(sorted(latest.groups.keys() - leading.keys()))
+    return Forecast("coordinator", tuple(gids), latest.num, silent=silent, in_doubt=in_doubt)
 
 
 def divide(
@@ -176,7 +184,7 @@ async def _check_gone(client: Asked, role: str, groups: Mapping[int, Sequence[st
 async def living(client: Asked, role: str, groups: Mapping[int, Sequence[str]]) -> dict[int, str]:
     """Return where each of these groups answers, by gid. Daemons with new, empty directories don't count."""
     asked = [(gid, address) for gid, addresses in groups.items() for address in addresses]
-    answers = await gather_ordered([_status(client, address) for _, address in asked], ASKED_AT_ONCE)
+    answers = await gather_ordered([status_unless_dead(client, address) for _, address in asked], ASKED_AT_ONCE)
     return {
         gid: address
         for (gid, address), answer in zip(asked, answers, strict=True)
@@ -184,11 +192,20 @@ async def living(client: Asked, role: str, groups: Mapping[int, Sequence[str]]) 
     }
 
 
-async def _status(client: Asked, address: str) -> Mapping[str, Any] | None:
+async def status_unless_dead(client: Asked, address: str) -> Mapping[str, Any] | None:
+    """Return the status of the daemon at `address`, or None if no daemon of this cluster responds there.
+
+    Raise BadRequest if it responds with an error, such as a TLS failure: it is alive, and may still have its data.
+    """
     try:
         return await client.status_of(address)
-    except RaftKVError:
-        return None
+    except RaftKVError as error:
+        if isinstance(error, Unavailable | WrongCluster) and not isinstance(error, ShuttingDown):
+            return None
+        raise BadRequest(
+            f"{address} responds with an error ({error}), so a replica may still have its data there; nothing was "
+            "changed: fix that error, or stop the process if its data may be lost"
+        ) from error
 
 
 async def _ask_all(client: Asked, groups: Mapping[int, Sequence[str]], gids: Sequence[int]) -> dict[int, HeldShards]:

@@ -10,10 +10,22 @@ import pytest
 
 from raftkv.client import losses
 from raftkv.client.controllers import Controllers
-from raftkv.client.losses import Forecast, HeldShard, HeldShards, divide, foresee
+from raftkv.client.losses import Forecast, HeldShard, HeldShards, divide, foresee, foresee_coordinators
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
-from raftkv.protocol.errors import BadRequest, ConnectFailed, Malformed, ServerError, Unavailable
+from raftkv.protocol.errors import (
+    BadRequest,
+    BadVersion,
+    Busy,
+    ConnectFailed,
+    Malformed,
+    RaftKVError,
+    ServerError,
+    ShuttingDown,
+    TlsRefused,
+    Unavailable,
+    WrongCluster,
+)
 from raftkv.protocol.messages import ReadOp, Verb
 from tests.client.fakes import Asked, FakeCluster, on_verb, refusing, with_cluster
 
@@ -62,6 +74,7 @@ class Answers:
         self.asked: list[int] = []
         self.leaderless = leaderless
         self.is_4_there = is_4_there
+        self.errors: dict[str, RaftKVError] = {}
         groups = {gid: (f"g{gid}:1",) for gid in (1, 2, 3)}
         self.maps = [
             ShardMap.initial(3),
@@ -74,7 +87,7 @@ class Answers:
         return self.maps[-1 if num is None else num]
 
     async def coordinators(self) -> Mapping[int, Sequence[str]]:
-        return {}
+        return {1: ("c:1",)}
 
     async def moved_away(self) -> Mapping[int, Sequence[str]]:
         return {4: ("elsewhere:1",)}
@@ -82,7 +95,7 @@ class Answers:
     async def status_of(self, address: str) -> Mapping[str, Any]:
         if address == "elsewhere:1" and self.is_4_there:
             return {"role": "shardkv", "gid": 4, "state": "follower"}
-        raise ConnectFailed(address, "refused")
+        raise self.errors.get(address, ConnectFailed(address, "refused"))
 
     async def held_shards(self, gid: int, addresses: Sequence[str]) -> HeldShards:
         if gid == self.leaderless:
@@ -123,6 +136,34 @@ def test_one_that_has_left_and_is_silent_is_named_if_it_may_have_what_is_missing
 def test_every_other_group_has_to_answer() -> None:
     with pytest.raises(Unavailable, match=r"group 3 may have shards that belong to group 2, and has no leader"):
         asyncio.run(foresee(Answers([{1: []}], leaderless=3), [2]))
+
+
+@pytest.mark.parametrize("address", ["g2:1", "elsewhere:1", "c:1"])
+@pytest.mark.parametrize(
+    "error",
+    [TlsRefused("has an expired certificate"), BadVersion(2, 1), Busy("clients"), ShuttingDown(), Malformed("x")],
+    ids=lambda error: type(error).__name__,
+)
+def test_a_replica_that_answers_with_an_error_is_not_dead(address: str, error: RaftKVError) -> None:
+    client = Answers([{1: [], 3: []}])
+    client.errors[address] = error
+    with pytest.raises(BadRequest, match=f"{address} .*{error}"):
+        asyncio.run(foresee_coordinators(client, [1]) if address == "c:1" else foresee(client, [2]))
+
+
+@pytest.mark.parametrize(
+    "error", [Unavailable("no answer"), WrongCluster(b"a" * 16, b"b" * 16)], ids=["silent", "reused"]
+)
+def test_a_replica_is_dead_if_its_address_is_silent_or_belongs_to_another_cluster(error: RaftKVError) -> None:
+    client = Answers([{1: [], 3: []}])
+    client.errors["g2:1"] = error
+    assert asyncio.run(foresee(client, [2])).shards == (1, 2)
+
+
+def test_groups_that_can_not_count_their_transactions_in_doubt_are_named() -> None:
+    client = Answers([])
+    client.errors["g2:1"] = TlsRefused("has an expired certificate")
+    assert asyncio.run(foresee_coordinators(client, [1])).silent == (1, 2, 3)
 
 
 def test_a_group_says_which_shards_it_has() -> None:

@@ -78,12 +78,7 @@ def lines_of(forecast: Forecast) -> list[str]:
     gids = forecast.gids
     groups = f"{'group' if len(gids) == 1 else 'groups'} {', '.join(map(str, gids))}"
     if forecast.role == "coordinator":
-        if not forecast.in_doubt:
-            return ["no transaction waits for a decision of these coordinators"]
-        return [
-            f"at most {count(forecast.in_doubt, 'transaction')} in doubt, which `raftkv-ctl Txns` shows as prepared",
-            "each is committed if one of its shards has committed it, else aborted, whatever its client was told",
-        ]
+        return _coordinator_lines(forecast)
     lines = []
     if forecast.shards:
         lines.append(f"shards {ranges(forecast.shards)} begin again, empty: what was in them is lost with {groups}")
@@ -96,3 +91,20 @@ def lines_of(forecast: Forecast) -> list[str]:
         silent = ", ".join(map(str, forecast.silent))
         lines.append(f"what groups that have left may still have of them is lost, too; silent: {silent}")
     return lines or [f"nothing is lost with {groups}: others have all shards"]
+
+
+def _coordinator_lines(forecast: Forecast) -> list[str]:
+    lines = []
+    if forecast.in_doubt:
+        lines.append(
+            f"at most {count(forecast.in_doubt, 'transaction')} in doubt, which `raftkv-ctl Txns` shows as prepared"
+        )
+    if forecast.silent:
+        silent = ", ".join(f"group {gid}" for gid in forecast.silent)
+        lines.append(f"transactions in doubt could not be counted in {silent}: no leader answers")
+    if not lines:
+        return ["no transaction waits for a decision of these coordinators"]
+    return [
+        *lines,
+        "each is committed if one of its shards has committed it, else aborted, whatever its client was told",
+    ]

@@ -106,3 +106,4 @@ def test_every_forecast_has_its_lines() -> None:
     assert lines_of(Forecast("shardkv", (2,), 3)) == ["nothing is lost with group 2: others have all shards"]
     assert lines_of(DOUBTFUL)[0] == "at most 2 transactions in doubt, which `raftkv-ctl Txns` shows as prepared"
     assert len(lines_of(DOUBTFUL._replace(in_doubt=0))) == 1
+    assert "could not be counted in group 2" in lines_of(DOUBTFUL._replace(in_doubt=0, silent=(2,)))[0]
