@@ -11,9 +11,11 @@ With the cluster:
 With files:
 
     manifest    what a backup consists of
+    catalog     which backups a directory has, and which of them retention may delete
     directory   the backups in a directory, which share their files
     stream      one backup as a tar archive in a pipe
     contents    what the copies hold together: every key once, with transactions whole
+    scratch     temporary directories that do not outlive the process
     errors      why a backup can't be written or read
 
 `raftkv/raft/halt.py` says what a halt is, and `raftkv/machines/restores.py` has the steps of a restore.

@@ -11,32 +11,35 @@ Methods raise BackupError and OSError. Nothing here may remove a file that a man
 from __future__ import annotations
 
 import asyncio
+import errno
 import fcntl
 import os
 import re
 import shutil
-import tempfile
 import zlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
 
+from raftkv.backup.catalog import Catalog
 from raftkv.backup.contents import Contents
-from raftkv.backup.errors import BackupError
+from raftkv.backup.errors import BackupError, RestoreInProgress
 from raftkv.backup.fetching import Fetcher
 from raftkv.backup.manifest import FILES, MANIFEST_BYTES_MAX, GroupFiles, Manifest, decode_manifest
+from raftkv.backup.scratch import scratch_directory
 from raftkv.client.tasks import gather_ordered
 from raftkv.storage.checkpoint import Part
 from raftkv.storage.disk import FILL_BYTES, TEMPORARY_SUFFIX, OsDisk
-from raftkv.storage.errors import EngineFailed, EngineUnreadable
+from raftkv.storage.errors import PASSING, EngineFailed, EngineUnreadable
 from raftkv.storage.rocks import RocksEngine
 
 GROUPS_AT_ONCE = 8
 SYNC_BYTES = 4 << 20
 """A file is synced after so many bytes. One sync of all would hold up the log of a replica on the same disk."""
 LOCK_POLL_S = 0.05
-_MANIFESTS = "[!.]*.json"
-_FILE = re.compile(rf"{FILES}/[0-9a-f]{{32}}/[0-9]+-[0-9a-f]{{8}}-[^/]+")
+READING_LOCK = "reading.lock"
+_STORE = re.compile(r"[0-9a-f]{32}")
+_FILE = re.compile(r"[0-9]+-[0-9a-f]{8}-.+")
 
 Advance = Callable[[int], None]
 """A function that is told of each number of bytes that are done."""
@@ -55,8 +58,10 @@ class Directory:
 
     def manifests(self) -> dict[Path, Manifest]:
         """Return all manifests, the oldest first. Raise BackupError if one can't be read."""
-        found = {path: read_manifest(path) for path in sorted(self.path.glob(_MANIFESTS))}
-        return dict(sorted(found.items(), key=lambda item: item[1].halt))
+        catalog = Catalog(self.path, _names_in(self.path))
+        for problem in catalog.problems.values():
+            raise BackupError(problem)
+        return catalog.manifests
 
     def latest(self) -> Manifest:
         """Return the manifest of the latest backup. Raise BackupError if it isn't certain which one that is."""
@@ -70,27 +75,42 @@ class Directory:
             raise BackupError(f"{self.path} has backups of several clusters: name a manifest instead of the directory")
         return manifests[-1]
 
-    def _readable_manifests(self) -> Iterator[Manifest]:
-        for path in self.path.glob(_MANIFESTS):
-            with suppress(BackupError):
-                yield read_manifest(path)
+    def _catalog(self) -> Catalog:
+        """Return the catalog of a directory that a backup is being written into."""
+        names = _names_in(self.path)
+        if READING_LOCK not in names:  # an unmounted file system looks like an empty directory
+            raise OSError(errno.ENOENT, "the directory or its lock file has disappeared", str(self.path))
+        return Catalog(self.path, names)
+
+    def _files(self) -> list[str]:
+        """Return the paths of all data files, relative to the directory."""
+        stores = filter(_STORE.fullmatch, _names_in(self.path / FILES))
+        names = [(store, name) for store in stores for name in _names_in(self.path / FILES / store)]
+        return [f"{FILES}/{store}/{name}" for store, name in names if _FILE.fullmatch(name)]
 
     # ---- making a backup
 
     @contextmanager
     def writing(self) -> Iterator[None]:
         """Make the directory if it is missing, and keep other backups out of it during the block."""
-        if self.path.exists() and not self.path.is_dir():
-            raise BackupError(f"{self.path} is no directory: name one, or write a file by `backup - > FILE`")
-        self._disk.make_directory(str(self.path))
-        with self._lock_file("writing.lock", os.O_RDWR) as lock, self._lock_file("reading.lock", os.O_RDWR):
+        try:
+            self._disk.make_directory(str(self.path))
+            self._disk.sync_directory(str(self.path))  # fail before the cluster is asked for anything
+        except OSError as error:
+            if error.errno not in (errno.EEXIST, errno.ENOTDIR, errno.EINVAL, errno.ENOTSUP):
+                raise
+            reason = "not a directory" if error.errno == errno.EEXIST else error.strerror
+            raise BackupError(
+                f"{error.filename}: {reason}; name another directory, or write one file with `backup - > FILE`"
+            ) from None
+        with self._lock_file("writing.lock", os.O_RDWR) as lock, self._lock_file(READING_LOCK, os.O_RDWR):
             if not _try_lock(lock, fcntl.LOCK_EX):
                 raise BackupError(f"another backup is being written into {self.path}: wait until it has ended")
             yield
 
     def stores(self) -> list[str]:
         """Return the ids of the stores that have sent files, first the one that did so last."""
-        paths = sorted(self.path.glob(f"{FILES}/*/*"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
+        paths = sorted(map(self.path.joinpath, self._files()), key=lambda path: path.stat().st_mtime_ns, reverse=True)
         return list(dict.fromkeys(path.parent.name for path in paths))
 
     async def fetch(self, fetcher: Fetcher, advance: Advance) -> None:
@@ -109,11 +129,12 @@ class Directory:
             self._disk.sync_directory(str(self.path / FILES / group.store))
 
         await gather_ordered(map(fetch, manifest.groups), GROUPS_AT_ONCE)
+        self._disk.sync_directory(str(self.path / FILES))  # a failed backup may have created a subdirectory unsynced
 
     def complete(self, manifest: Manifest) -> Path:
         """Write the manifest of a backup whose files are there, with the next number. Return its path."""
-        number = max((earlier.number for earlier in self._readable_manifests()), default=0) + 1
-        while (path := self.path / manifest._replace(number=number).file_name).exists():
+        number = self._catalog().last_number + 1
+        while self._disk.exists(str(path := self.path / manifest._replace(number=number).file_name)):
             number += 1
         self._disk.write_durably(str(path), manifest._replace(number=number).encode())
         return path
@@ -139,33 +160,33 @@ class Directory:
             temporary.unlink(missing_ok=True)
 
     def prune(self, keep: int | None, also_needed: Iterable[str] = ()) -> int:
-        """Remove all backups but the last `keep`, and the files that no backup needs. Return how many backups went.
+        """Delete the backups that `Catalog.expired` names, and all unused files. Return the number of backups deleted.
 
-        A backup whose manifest was renamed stays. Raise BackupError, and remove nothing, while a restore runs, or if a
-        manifest can't be read.
+        Delete nothing, and raise BackupError, if a restore is running or a manifest can't be read.
         """
-        with self._lock_file("reading.lock", os.O_RDWR) as lock:
+        with self._lock_file(READING_LOCK, os.O_RDWR) as lock:
             if not _try_lock(lock, fcntl.LOCK_EX):
-                raise BackupError(f"a restore is reading {self.path}")
-            manifests = self.manifests()
-            numbered = [path for path, each in manifests.items() if each.number and each.file_name == path.name]
-            old = numbered[:-keep] if keep else []
-            needed = {name for path, each in manifests.items() if path not in old for name in each.files}
-            needed.update(also_needed)
+                raise RestoreInProgress(f"a restore is reading {self.path}")
+            catalog = self._catalog()
+            for problem in catalog.problems.values():
+                raise BackupError(f"{problem}; repair that file, or move it out of the directory")
+            if len(catalog.cluster_ids) > 1:
+                raise BackupError(f"{self.path} has backups of several clusters: give each cluster its own directory")
+            old = catalog.expired(keep) if keep else []
+            needed = {name for path, each in catalog.manifests.items() if path not in old for name in each.files}
+            unused = set(self._files()).difference(needed, also_needed)
             for path in old:
                 path.unlink()
-            self._disk.sync_directory(str(self.path))
-            for path in sorted(self.path.glob(f"{FILES}/*/*")):
-                name = path.relative_to(self.path).as_posix()
-                if _FILE.fullmatch(name) and name not in needed:
-                    path.unlink()
-                    with suppress(OSError):  # it goes with its last file
-                        path.parent.rmdir()
+            self._disk.sync_directory(str(self.path))  # or a crash could bring a manifest back without its files
+            for name in sorted(unused):
+                (self.path / name).unlink()
+                with suppress(OSError):  # succeeds after its last file
+                    (self.path / name).parent.rmdir()
             return len(old)
 
     def check_cluster(self, cluster_id: str) -> None:
         """Refuse another cluster's directory: backups of a new, empty cluster must not push out those of a lost one."""
-        for other in {manifest.cluster_id for manifest in self._readable_manifests()} - {cluster_id}:
+        for other in Catalog(self.path, _names_in(self.path)).cluster_ids - {cluster_id}:
             raise BackupError(f"{self.path} has the backups of another cluster, {other}: name another directory")
 
     # ---- reading one
@@ -175,7 +196,7 @@ class Directory:
         """Keep backups from removing anything during the block."""
         with ExitStack() as stack:
             with suppress(OSError):  # a copy without that file, on a medium that can't be written
-                lock = stack.enter_context(self._lock_file("reading.lock", os.O_RDONLY))
+                lock = stack.enter_context(self._lock_file(READING_LOCK, os.O_RDONLY))
                 while not _try_lock(lock, fcntl.LOCK_SH):  # noqa: ASYNC110
                     await asyncio.sleep(LOCK_POLL_S)
             yield
@@ -196,6 +217,10 @@ class Directory:
                 engines = [stack.enter_context(closing(self._engine(group, path))) for path, group in groups.items()]
                 yield Contents(manifest, engines)
             except (EngineFailed, EngineUnreadable) as error:
+                if any(os.strerror(number) in error.reason for number in PASSING):
+                    raise BackupError(
+                        f"the backup can't be read on this machine ({error.reason}): check {self.path} and $TMPDIR"
+                    ) from None
                 group = groups[Path(error.path)]
                 raise BackupError(
                     f"the files of {group.role} {group.gid} can't be read as replica {group.replica} has sent them "
@@ -236,16 +261,17 @@ class Directory:
             os.close(descriptor)
 
 
-@contextmanager
-def scratch_directory() -> Iterator[Path]:
-    """Make a directory for the block. If $TMPDIR can't be used, that is an error: the data must not go elsewhere."""
-    with tempfile.TemporaryDirectory(prefix="raftkv-backup-", dir=os.environ.get("TMPDIR") or None) as name:
-        yield Path(name)
-
-
 def read_manifest(path: Path) -> Manifest:
     with path.open("rb") as file:
         return decode_manifest(file.read(MANIFEST_BYTES_MAX), str(path))
+
+
+def _names_in(directory: Path) -> list[str]:
+    """List a directory that may not exist. Unlike `Path.glob`, raise any other error."""
+    try:
+        return os.listdir(directory)  # noqa: PTH208
+    except FileNotFoundError:
+        return []
 
 
 def _chunks_of(path: Path) -> Iterator[bytes]:

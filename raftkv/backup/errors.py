@@ -3,3 +3,7 @@
 
 class BackupError(Exception):
     """str() is one line for people: what happened, where, what to do next."""
+
+
+class RestoreInProgress(BackupError):
+    """A restore is reading the directory, so nothing can be deleted from it for now."""

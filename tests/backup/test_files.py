@@ -6,11 +6,14 @@ import asyncio
 import errno
 import itertools
 import json
+import os
 import tarfile
 import zlib
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -112,11 +115,102 @@ def test_nothing_goes_under_a_restore_or_beside_a_damaged_manifest(directory: Di
         directory.latest()
 
 
+def manifest_names(directory: Directory) -> list[str]:
+    return [path.name for path in directory.manifests()]
+
+
+def test_the_newest_backup_stays_although_its_halt_number_and_time_are_lower(directory: Directory) -> None:
+    newest = Files("c")
+    newest.manifest = newest.manifest._replace(made_ms=1)
+    for files in (Files("a"), Files("b"), newest):
+        add(directory, files)
+    assert directory.latest().number == 3
+    assert (directory.prune(1), manifest_names(directory), names(directory)) == (2, ["backup-000003.json"], ["c"])
+
+
+def test_an_extracted_stream_is_ordered_by_its_time(directory: Directory) -> None:
+    add(directory, first := Files("a"))
+    for shift_ms in (-1_000, 1_000):
+        stream = first.manifest._replace(made_ms=first.manifest.made_ms + shift_ms)
+        (directory.path / stream.file_name).write_bytes(stream.encode())
+    assert [each.number for each in directory.manifests().values()] == [0, 1, 0]
+    assert directory.latest() == stream
+
+
+def test_the_number_of_a_damaged_manifest_is_not_undercut(directory: Directory) -> None:
+    add(directory, Files("a"))
+    (directory.path / "backup-000007.json").touch()
+    assert directory.complete(Files("a").manifest).name == "backup-000008.json"
+    with pytest.raises(BackupError, match=r"backup-000007\.json .*damaged"):
+        directory.prune(1)
+
+
+@pytest.mark.parametrize("content", [b"", b'{"ok": true, "manifest": "x"}\n' * 2, b"[1]", "{}".encode("utf-16")])
+def test_unrelated_files_are_ignored(directory: Directory, content: bytes) -> None:
+    for name in "abc":
+        add(directory, Files(name))
+    (directory.path / "last.json").write_bytes(content)
+    (directory.path / "folder.json").mkdir()
+    os.mkfifo(directory.path / "pipe.json")
+    (directory.path / "files" / ".DS_Store").touch()
+    assert (directory.prune(2), directory.latest().number, names(directory)) == (1, 3, [*"bc"])
+    assert (directory.path / "last.json").read_bytes() == content
+
+
+def test_a_renamed_manifest_keeps_its_files_wherever_it_is_damaged(directory: Directory) -> None:
+    add(directory, Files("a"))
+    path = (directory.path / "backup-000001.json").rename(directory.path / "golden.json")
+    whole = path.read_bytes()
+    for at in range(1, len(whole), 3):
+        for damaged in (whole[:at], whole[: at - 1] + b"7" + whole[at:], bytes(at) + whole[at:]):
+            path.write_bytes(damaged)
+            with suppress(BackupError):
+                directory.prune(1)
+            assert names(directory) == ["a"], damaged
+
+
+@pytest.mark.parametrize("link", ["golden.json", "golden"])
+@pytest.mark.parametrize("is_absolute", [False, True])
+def test_a_symlink_keeps_a_backup(directory: Directory, link: str, is_absolute: bool) -> None:
+    for name in "abc":
+        add(directory, Files(name))
+    target = directory.path / "backup-000001.json"
+    (directory.path / link).symlink_to(target if is_absolute else target.name)
+    assert (directory.prune(1), names(directory), target.exists()) == (1, [*"ac"], True)
+    target.unlink()
+    add(directory, Files("d"))
+    assert (directory.prune(1), names(directory), directory.latest().number) == (1, ["d"], 4)
+
+
+def test_a_dangling_symlink_to_another_directory_stops_only_pruning(directory: Directory, tmp_path: Path) -> None:
+    add(directory, Files("a"))
+    (directory.path / "golden.json").symlink_to(tmp_path / "unmounted" / "golden.json")
+    directory.check_cluster("c" * 32)
+    add(directory, Files("b"))
+    with pytest.raises(BackupError, match=r"golden\.json can't be read: No such file"):
+        directory.prune(1)
+    assert names(directory) == [*"ab"]
+
+
+@pytest.mark.parametrize("number", [errno.EINVAL, errno.ENOTSUP])
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_file_system_that_can_not_sync_directories_is_explained(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, exists: bool
+) -> None:
+    monkeypatch.setattr("raftkv.storage.disk._sync", Mock(side_effect=OSError(number, os.strerror(number))))
+    with pytest.raises(BackupError, match=f"{tmp_path}: .*fsync on directories.*backup - > FILE"):
+        add(Directory(tmp_path if exists else tmp_path / "new"), Files("a"))
+
+
 def test_a_directory_is_for_one_cluster_and_one_backup_at_a_time(directory: Directory) -> None:
     add(directory, Files("a"))
     directory.check_cluster("c" * 32)
     with pytest.raises(BackupError, match="another cluster"):
         directory.check_cluster("d" * 32)
+    other = Files("a").manifest._replace(cluster_id="d" * 32)
+    directory.complete(other)
+    with pytest.raises(BackupError, match="several clusters"):
+        directory.prune(1)
     with directory.writing(), pytest.raises(BackupError, match="another backup is being written"):
         add(Directory(directory.path), Files("b"))
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import json
+import os
 import random
 import signal
 import subprocess
@@ -107,6 +109,30 @@ def test_a_backup_that_an_earlier_commit_has_written_is_read() -> None:
     )
 
 
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL], ids=signal.strsignal)
+def test_an_interrupted_restore_leaves_no_unpacked_data(tmp_path: Path, number: signal.Signals) -> None:
+    with subprocess.Popen(
+        [BIN / "raftkv-ctl", "restore", "-", "--check"],
+        env=clean_environment(TMPDIR=str(tmp_path)),
+        stdin=subprocess.PIPE,
+        start_new_session=True,
+    ) as command:
+        assert command.stdin is not None
+        command.stdin.write(gzip.decompress(KEPT.read_bytes())[:-1_100])
+        command.stdin.flush()
+        wait_until(lambda: any(tmp_path.glob("*/files/*/*")))
+        os.killpg(command.pid, number)
+        assert command.wait(30) in (130, -signal.SIGKILL)
+    wait_until(lambda: not any(tmp_path.iterdir()))
+
+
+def test_keep_fails_if_it_can_not_remove_old_backups(source: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "golden.json").write_text('{"format": 1, "rel')
+    ran = ctl(source, "backup", tmp_path, "--keep", 1)
+    assert ran.code == 1 and "golden.json" in ran.err and "000001.json is complete, but --keep has" in ran.err
+    assert ctl(source, "backup", tmp_path).code == 0
+
+
 @pytest.mark.long
 def test_an_interrupted_restore_keeps_the_cluster_closed_and_goes_on(backup: Path, target: Cluster) -> None:
     async def until_pairs_are_marked() -> None:
@@ -172,12 +198,13 @@ def test_a_group_that_is_down_holds_nobody_up(target: Cluster, tmp_path: Path) -
 
 def test_what_a_replicas_disk_has_damaged_is_no_backup(tmp_path: Path) -> None:
     with running(Cluster(tmp_path / "cluster", replicas=1, controllers=1)) as cluster, cluster.client() as kv:
-        kv.put(b"k", random.randbytes(500_000))
+        for key in (b"{k}1", b"{k}2", b"{k}3"):  # no seek caches the middle one, which a compaction would then repair
+            kv.put(key, random.randbytes(500_000))
         assert ctl(cluster, "backup", tmp_path / "backups").code == 0
         for table in cluster.groups[1][0].data_dir.glob("engine/*/*.sst"):
-            if table.stat().st_size > 500_000:
+            if table.stat().st_size > 1_500_000:
                 with table.open("r+b") as file:
-                    file.seek(250_000)
+                    file.seek(750_000)
                     file.write(b"rotten")
         assert ctl(cluster, "backup", tmp_path / "backups", "--keep", 1).code in (1, 3)  # 3: its engine noticed first
-        assert ctl(cluster, "restore", tmp_path / "backups", "--check").out.startswith(b"OK 1 key ")
+        assert ctl(cluster, "restore", tmp_path / "backups", "--check").out.startswith(b"OK 3 keys ")

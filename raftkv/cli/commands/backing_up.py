@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, TextIO
 
 from raftkv.backup.contents import Contents
 from raftkv.backup.directory import Advance, Directory
-from raftkv.backup.errors import BackupError
+from raftkv.backup.errors import BackupError, RestoreInProgress
 from raftkv.backup.fetching import Fetcher
 from raftkv.backup.instant import Instant, take
 from raftkv.backup.requests import BackupClient
@@ -64,8 +64,11 @@ async def _to_directory(session: Session, call: Call, client: BackupClient, thro
         stand(f"{path} is complete")
         await _tell_controllers(session, call, client, instant)
         try:
-            removed = directory.prune(call.options.get("keep"))
+            removed = directory.prune(call.options.get("keep"), also_needed=instant.manifest.files)
         except BackupError as error:
+            if "keep" in call.options and not isinstance(error, RestoreInProgress):
+                stand(f"{path} is complete, but --keep has removed nothing")
+                raise
             note(f"{session.settings.program}: {call}: nothing old is removed: {error}")
             removed = 0
     fields = _fields(instant, fetcher)
@@ -154,9 +157,10 @@ def explained(session: Session, call: Call, where: str) -> Iterator[Stand]:
         nonlocal standing
         standing = text
 
-    on_sigterm = signal.getsignal(signal.SIGTERM)
-    if session.one_shot:  # as after Ctrl-C, groups are told to go on, and what was unpacked is removed
-        signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP) if session.one_shot}
+    for number, handler in handlers.items():  # clean up as after Ctrl-C: resume the groups, delete unpacked data
+        if number == signal.SIGTERM or handler is not signal.SIG_IGN:  # nohup
+            signal.signal(number, lambda *_: signal.raise_signal(signal.SIGINT))
     try:
         yield stand
     except asyncio.CancelledError:
@@ -173,7 +177,8 @@ def explained(session: Session, call: Call, where: str) -> Iterator[Stand]:
             text = f"{error.filename or where}: {error.strerror}{advice}"
         raise LocalFailure(f"{call}: {'; '.join(filter(None, (text, standing)))}", code) from None
     finally:
-        signal.signal(signal.SIGTERM, on_sigterm)
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
 
 
 @contextmanager

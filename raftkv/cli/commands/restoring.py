@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 import sys
 import time
 from collections import Counter
@@ -10,10 +11,11 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from raftkv.backup.contents import Contents
-from raftkv.backup.directory import Directory, read_manifest, scratch_directory
+from raftkv.backup.directory import Directory, read_manifest
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import Manifest
 from raftkv.backup.restoring import Restoring, bring_back, cancel, check_target, floor_of, wait_until_open
+from raftkv.backup.scratch import scratch_directory
 from raftkv.backup.stream import StreamReader, open_stream
 from raftkv.backup.throttle import Throttle
 from raftkv.cli.command_table import Call
@@ -80,7 +82,7 @@ async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Sourc
     path = path_in(call)
     if call.words[0] == b"-":
         stream = StreamReader(pipe_of(session, call, sys.stdin, "standard input"), "standard input")
-    elif path.is_dir():
+    elif stat.S_ISDIR(path.stat().st_mode):
         directory = Directory(path)
         directory.latest()  # where there is no backup, no lock is to be left
         await cleanup.enter_async_context(directory.reading())
