@@ -8,6 +8,7 @@
     state      the state file in the cluster's data directory, and the layout of its ports
     notes      a second file, because no field can be added to the state file
     traces     finds the cluster's processes if the state file can't be read
+    wiping     deletes the data of stopped daemons
 
 The processes of the cluster are the ordinary daemons, with ordinary options.
 """

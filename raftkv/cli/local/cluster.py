@@ -10,7 +10,6 @@ import contextlib
 import fcntl
 import os
 import shlex
-import shutil
 import signal
 import socket
 import subprocess
@@ -29,6 +28,7 @@ from raftkv.cli.local import state as local_state
 from raftkv.cli.local import traces as local_traces
 from raftkv.cli.local.ready import LOG_DIRECTORY, STATUS_TIMEOUT_S, NotOurs, log_path, wait_until_served
 from raftkv.cli.local.state import LocalProcess, LocalState, is_running
+from raftkv.cli.local.wiping import wipe_cluster
 from raftkv.cli.results import count
 
 STOP_TIMEOUT_S = 15.0
@@ -423,7 +423,7 @@ def down(data_dir: Path, *, wipe: bool, say: Say, timeout_s: float = STOP_TIMEOU
 
     If there is no cluster, it only says so.
     """
-    if not data_dir.is_dir():
+    if not local_traces.is_directory(data_dir):
         say(f"there is no cluster in {data_dir}")
         return
     with locked(data_dir, 2 * max(timeout_s, STOP_TIMEOUT_S)):
@@ -433,7 +433,7 @@ def down(data_dir: Path, *, wipe: bool, say: Say, timeout_s: float = STOP_TIMEOU
         else:
             stop_processes(data_dir, processes, timeout_s, say)
             if wipe:
-                _wipe(data_dir, processes)
+                wipe_cluster(data_dir, processes)
                 say(f"removed the data in {data_dir}")
             elif problem is not None:
                 say(f"{problem}; {_way_on(data_dir, problem)}")
@@ -493,19 +493,6 @@ def _wait_for_end(data_dir: Path, processes: list[LocalProcess], timeout_s: floa
         time.sleep(_POLL_S)
         left = [process for process in left if is_running(data_dir, process)]
     return left
-
-
-def _wipe(data_dir: Path, processes: list[LocalProcess]) -> None:
-    """Remove all files that `up` has made, with the data of the daemons. Raises LocalFailure."""
-    try:
-        (data_dir / local_state.STATE_FILE).unlink(missing_ok=True)
-        (data_dir / local_notes.NOTES_FILE).unlink(missing_ok=True)
-        for process in processes:
-            if (data_dir / process.name).exists():
-                shutil.rmtree(data_dir / process.name)
-        shutil.rmtree(data_dir / LOG_DIRECTORY, ignore_errors=True)
-    except OSError as error:
-        raise LocalFailure(f"can't remove the data in {data_dir}: {error}") from None
 
 
 def status(data_dir: Path, timeout_s: float = STATUS_TIMEOUT_S) -> dict[str, Any]:

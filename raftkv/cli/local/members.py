@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import shutil
 from pathlib import Path
 
 from raftkv.cli import interrupts
@@ -14,6 +13,7 @@ from raftkv.cli.local import state as local_state
 from raftkv.cli.local.admission import dismiss, level_of, place_of
 from raftkv.cli.local.cluster import Say
 from raftkv.cli.local.state import LocalProcess, LocalState
+from raftkv.cli.local.wiping import wipe_daemons
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import MEMBERS_LEVEL
 
@@ -49,7 +49,7 @@ def remove(data_dir: Path, place: Place, timeout_s: float, say: Say) -> None:
         cluster.stop_processes(data_dir, [process], timeout_s, lambda line: None)  # it ends by itself, if it was told
         state.processes.remove(process)
         local_state.save(data_dir, state)
-        shutil.rmtree(data_dir / process.name, ignore_errors=True)
+        wipe_daemons(data_dir, [process])
         say(f"{process.title} has left its group, and its data is removed")
 
 

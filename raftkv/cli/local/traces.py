@@ -7,12 +7,15 @@ whose data directory is there, too.
 from __future__ import annotations
 
 import re
+import stat
 import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
 from raftkv.cli.local.ready import LOG_DIRECTORY
 from raftkv.cli.local.state import COORDINATORS, LocalProcess, command_line
+
+_LOG_NAME = re.compile(r"(controller|coordinator|group-(\d+))-(\d+)\.log")
 
 
 class Shape(NamedTuple):
@@ -32,17 +35,31 @@ def find_processes(data_dir: Path) -> list[LocalProcess]:
 
     A daemon counts if it runs or has data there. Each has the last address in its log, and its pid if it runs.
     """
-    logs = sorted((data_dir / LOG_DIRECTORY).glob("*.log"))
+    logs = daemon_logs(data_dir)
     pids = _pids_by_data_dir() if logs else {}
     found = []
     for log in logs:
-        name = re.fullmatch(r"(controller|coordinator|group-(\d+))-(\d+)", log.stem)
+        name = _LOG_NAME.fullmatch(log.name)
         pid = pids.get(str(data_dir / log.stem))
-        if name is not None and (pid is not None or (data_dir / log.stem).is_dir()):
+        if name is not None and (pid is not None or is_directory(data_dir / log.stem)):
             gid = int(name[2]) if name[2] else None
             role = name[1] if gid is None else "shardkv"
             found.append(LocalProcess(role, gid, int(name[3]), _last_address(log), pid))
     return found
+
+
+def daemon_logs(data_dir: Path) -> list[Path]:
+    """Return the log files of the daemons. Raises OSError, which `Path.glob` would hide."""
+    logs = data_dir / LOG_DIRECTORY
+    return sorted(log for log in logs.iterdir() if _LOG_NAME.fullmatch(log.name)) if is_directory(logs) else []
+
+
+def is_directory(path: Path) -> bool:
+    """Like `Path.is_dir`, which hides I/O and permission errors, but raises them."""
+    try:
+        return stat.S_ISDIR(path.stat().st_mode)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
 
 
 def shape_of(processes: list[LocalProcess]) -> Shape:
