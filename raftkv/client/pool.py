@@ -55,7 +55,7 @@ class Pool:
             task.add_done_callback(_retrieve)
         try:
             async with asyncio.timeout(timeout_s):
-                return await asyncio.shield(task)
+                return await _shield(task)
         except TimeoutError:
             raise ConnectFailed(address, f"no connection within {timeout_s:.3g} s") from None
         except asyncio.CancelledError:
@@ -120,6 +120,23 @@ def check_server(channel: Channel, role: str, gid: int) -> None:
     if hello.role != role or hello.gid != gid:
         meant = f"a replica of group {gid}" if role == "shardkv" else f"a {role}"
         raise WrongPeer(f"{channel.address} is {hello}, not {meant}; check the addresses")
+
+
+def _shield(task: asyncio.Task[Channel]) -> asyncio.Future[Channel]:
+    """Like `asyncio.shield`, which since Python 3.14 logs a traceback if the task fails after its waiter has left."""
+    outcome: asyncio.Future[Channel] = task.get_loop().create_future()
+
+    def relay(_: object) -> None:
+        if outcome.cancelled() or task.cancelled():
+            outcome.cancel()
+        elif error := task.exception():
+            outcome.set_exception(error)
+        else:
+            outcome.set_result(task.result())
+
+    task.add_done_callback(relay)
+    outcome.add_done_callback(lambda _: task.remove_done_callback(relay))
+    return outcome
 
 
 def _retrieve(task: asyncio.Task[Channel]) -> None:
