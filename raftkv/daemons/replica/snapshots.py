@@ -43,6 +43,8 @@ class SnapshotTransfers:
         self._bytes_per_s = bytes_per_s
         self._next_chunk_s: dict[int, float] = {}
         """When the next chunk for each follower may be read, in loop time."""
+        self._queued: set[tuple[int, bytes, int]] = set()
+        """(follower, snapshot, offset) of the chunks that wait for their turn or are being read."""
         self._tasks = tasks
         self._checkpoint: Checkpoint | None = None
         self._users: set[int] = set()
@@ -113,7 +115,15 @@ class SnapshotTransfers:
         return self._checkpoint
 
     def chunk_wanted(self, action: act.SnapshotChunkWanted) -> None:
-        self._tasks.start(self._send_chunk(action), "snapshot-chunk")
+        """Send a chunk, unless it is queued already.
+
+        The core asks again after each timeout. If a chunk takes longer than that, duplicates would queue up faster
+        than they are sent, and the transfer would never end.
+        """
+        key = (action.to, action.snapshot_id, action.offset)
+        if key not in self._queued:
+            self._queued.add(key)
+            self._tasks.start(self._send_chunk(action), "snapshot-chunk")
 
     async def _send_chunk(self, action: act.SnapshotChunkWanted) -> None:
         replica = self._replica
@@ -133,6 +143,7 @@ class SnapshotTransfers:
                 replica.raft.snapshot_unavailable(action.to, replica.now_ms(), snapshot_id=action.snapshot_id)
             else:
                 replica.raft.snapshot_chunk(action.to, action.snapshot_id, action.offset, chunk, replica.now_ms())
+        self._queued.remove((action.to, action.snapshot_id, action.offset))
         replica.wake()
 
     async def _read(self, checkpoint: Checkpoint, action: act.SnapshotChunkWanted) -> bytes:

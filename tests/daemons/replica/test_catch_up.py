@@ -103,3 +103,28 @@ def test_a_follower_needs_one_snapshot_although_the_log_moves_on(
         replica.stop()
 
     asyncio.run(main())
+
+
+def test_a_chunk_that_waits_for_its_turn_is_not_queued_again_by_retries() -> None:
+    """Otherwise retries fill a throttled transfer faster than it drains, and it slows down without bound."""
+
+    async def main() -> None:
+        rig = Rig(3, snapshot_bytes=10_000, pin_log_bytes_max=0, segment_bytes=SEGMENT_BYTES)
+        await (await rig.start()).lead()
+
+        def chunks() -> int:
+            return sum(isinstance(message, InstallSnapshot) for _, message in rig.sent)
+
+        rig.replica.peer_down(2)
+        await write(rig, 50)
+        queued = rig.replica.snapshots._queued
+        await rig.until(lambda: chunks() and not queued, 60)
+        before = chunks()
+        for _ in range(10):
+            rig.replica.peer_up(2)
+        await rig.until(lambda: chunks() > before and not queued, 60)
+        await asyncio.sleep(0.1)  # for duplicates, if there are any
+        assert chunks() == before + 1
+        rig.replica.stop()
+
+    asyncio.run(main())
