@@ -2,7 +2,7 @@
 
 Nothing is stored before the first part of the file has made sense. An import ends at the first line that can't be read
 or written, and says how many lines from the start of the file are stored. The next one can continue behind these lines.
-It may also begin anew, since each line just stores its value again.
+It may also begin anew, since each line just stores its value again. Every skipped record is reported with its line.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import asyncio
 import os
 import stat
 import sys
-import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -23,7 +23,8 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, 
 from raftkv.cli.files.encodings import check_encoding
 from raftkv.cli.files.pair_file import PairFile
 from raftkv.cli.files.recognition import FORMATS, Stated
-from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.files.records import Misread, Record, Unreadable
+from raftkv.cli.files.remarks import Remarks
 from raftkv.cli.files.tables import SEPARATORS
 from raftkv.cli.forms import PAIRS
 from raftkv.cli.printers import note
@@ -42,14 +43,11 @@ PAUSE_S = 0.01
 
 
 class Import:
-    """Stores the pairs of one file.
+    """Stores the pairs of one file. `writes` knows what is stored, and `remarks` what is not."""
 
-    It has left out `absent` pairs for which the file has no value, and `expired` ones. `writes` knows what is stored.
-    """
-
-    def __init__(self, file: PairFile, writes: BulkWrites, from_line: int, show: Show) -> None:
+    def __init__(self, file: PairFile, writes: BulkWrites, remarks: Remarks, from_line: int, show: Show) -> None:
         self.writes = writes
-        self.absent = self.expired = 0
+        self.remarks = remarks
         self.has_begun = False
         self._file = file
         self._from_line = from_line
@@ -63,18 +61,18 @@ class Import:
         """
         try:
             while (records := await self._more()) is not None:
-                try:
-                    for record in records:
-                        await self._take(record)
-                except Unreadable as error:
-                    await self.writes.finish()  # those before it; an error of theirs is the first one
-                    raise error from None
+                for record in filter(self.remarks.admit, records):
+                    self.has_begun = True
+                    await self.writes.add(record)
                 self.writes.settle()
                 if self.writes.last is not None:
                     self._show(self._file.position_of(self.writes.last), count(self.pairs, "pair"))
             await self.writes.finish()
             if self._file.line < self._from_line - 1:
                 raise UsageError(f"--from-line {self._from_line}: the file has {count(self._file.line, 'line')} only")
+        except Unreadable:
+            await self.writes.finish()  # those before it; an error of theirs is the first one
+            raise
         finally:
             await self.writes.cancel()
 
@@ -101,19 +99,6 @@ class Import:
             reading.cancel()
             await asyncio.gather(reading, return_exceptions=True)
 
-    async def _take(self, record: Record) -> None:
-        if record.value is None:
-            self.absent += 1
-        elif _has_expired(record):
-            self.expired += 1
-        else:
-            self.has_begun = True
-            await self.writes.add(record)
-
-
-def _has_expired(record: Record) -> bool:
-    return record.expires_ms is not None and record.expires_ms <= time.time() * 1000
-
 
 async def import_file(session: Session, call: Call) -> Result:
     """Store the pairs in a file, or in standard input, and return how many there were."""
@@ -121,15 +106,10 @@ async def import_file(session: Session, call: Call) -> Result:
         return Pairs(_first_pairs(session, call))
     client = session.kv(call.options)
     from_line = call.options.get("from_line", 1)
-    descriptor = _open(session, call.words[0])
-    try:
-        file = PairFile(descriptor, _stated(call), from_line)
-        size = os.fstat(descriptor)
-        total = size.st_size if stat.S_ISREG(size.st_mode) else None
-        await _recognise(session, call, file)
-        with progress(str(call), total, counted=False) as show:
+    async with _opened(session, call) as (file, remarks):
+        with progress(str(call), file.size_bytes, counted=False) as show:
             writes = BulkWrites(client, await client.shard_count(), from_line - 1)
-            run = Import(file, writes, from_line, show)
+            run = Import(file, writes, remarks, from_line, show)
             try:
                 await run.run()
             except asyncio.CancelledError:
@@ -139,9 +119,6 @@ async def import_file(session: Session, call: Call) -> Result:
                 raise
             except Exception as error:
                 raise _failure(session, call, run, error) from None
-    finally:
-        if descriptor != STDIN:
-            os.close(descriptor)
     note(f"{session.settings.program}: {call}: {_summary(run)}")
     return Done({"pairs": run.pairs, "lines": writes.lines, "new": writes.new, "replaced": writes.replaced})
 
@@ -149,31 +126,39 @@ async def import_file(session: Session, call: Call) -> Result:
 async def _first_pairs(session: Session, call: Call) -> AsyncIterator[tuple[bytes, bytes]]:
     """Yield the first pairs of the file, and read all others. Then say how many there are."""
     number = 0
-    descriptor = _open(session, call.words[0])
-    try:
-        file = PairFile(descriptor, _stated(call), call.options.get("from_line", 1))
-        await _recognise(session, call, file)
-        while (records := await file.more()) is not None:
-            for record in records:
-                if record.value is not None and not _has_expired(record):
+    async with _opened(session, call) as (file, remarks):
+        try:
+            while (records := await file.more()) is not None:
+                for record in filter(remarks.admit, records):
+                    assert record.value is not None
                     number += 1
                     if number <= SHOWN_PAIRS:
                         yield record.key, record.value
-    except (Unreadable, OSError) as error:
-        raise _unreadable(call, error, f"there are {count(number, 'pair')} before it") from None
-    finally:
-        if descriptor != STDIN:
-            os.close(descriptor)
+        except (Unreadable, OSError) as error:
+            raise _unreadable(call, error, f"there are {count(number, 'pair')} before it") from None
     note(f"{session.settings.program}: {call}: {count(number, 'pair')}; nothing was stored")
 
 
-async def _recognise(session: Session, call: Call, file: PairFile) -> None:
-    """Read the first part of the file, and tell the user how it is read. Raises LocalFailure if it makes no sense."""
+@asynccontextmanager
+async def _opened(session: Session, call: Call) -> AsyncIterator[tuple[PairFile, Remarks]]:
+    """Open the file, and tell the user how it is read. Raises LocalFailure if it is refused."""
+
+    def tell(text: str) -> None:
+        note(f"{session.settings.program}: {call}: {text}")
+
+    descriptor = _open(session, call.words[0])
     try:
-        await file.open()
-    except (Unreadable, OSError) as error:
-        raise _unreadable(call, error, "nothing was stored") from None
-    note(f"{session.settings.program}: {call}: {file.how}")
+        with closing(PairFile(descriptor, _stated(call), call.options.get("from_line", 1))) as file:
+            try:
+                await file.open()
+            except (Unreadable, OSError) as error:
+                raise _unreadable(call, error, "nothing was stored") from None
+            tell(file.how)
+            with closing(Remarks(tell)) as remarks:
+                yield file, remarks
+    finally:
+        if descriptor != STDIN:
+            os.close(descriptor)
 
 
 def _stated(call: Call) -> Stated:
@@ -183,7 +168,10 @@ def _stated(call: Call) -> Stated:
         raise UsageError("Import takes --header or --no-header, not both")
     header = True if options.get("header") else False if options.get("no_header") else None
     names = options.get("key", ""), options.get("value", "")
-    return Stated(options.get("format"), options.get("encoding"), options.get("separator"), *names, header)
+    strips_spaces = options["spaces"] == "strip" if "spaces" in options else None
+    return Stated(
+        options.get("format"), options.get("encoding"), options.get("separator"), *names, header, strips_spaces
+    )
 
 
 def _open(session: Session, name: bytes) -> int:
@@ -210,6 +198,10 @@ def _open(session: Session, name: bytes) -> int:
 
 def _failure(session: Session, call: Call, run: Import, error: Exception) -> LocalFailure:
     """Return the error that says at which line the import ended, why, and how to continue it."""
+    if isinstance(error, Misread):
+        return _unreadable(
+            call, error, "earlier lines were stored as tsv and may be wrong: check them, and start again"
+        )
     if isinstance(error, Unreadable | OSError):
         return _unreadable(call, error, _go_on(run))
     text = describe(error, controllers=session.settings.controllers)
@@ -239,10 +231,10 @@ def _go_on(run: Import) -> str:
 def _summary(run: Import) -> str:
     """Return what an import has done with the pairs of its file."""
     parts = [f"{count(run.pairs, 'pair')} stored: {run.writes.new} new, {run.writes.replaced} replaced"]
-    if run.absent:
-        parts.append(f"{run.absent} without a value left out")
-    if run.expired:
-        parts.append(f"{run.expired} that have expired left out")
+    if run.remarks.absent:
+        parts.append(f"{run.remarks.absent} without a value left out")
+    if run.remarks.expired:
+        parts.append(f"{run.remarks.expired} that have expired left out")
     return "; ".join(parts)
 
 
@@ -252,6 +244,8 @@ def _parse_separator(text: str) -> str:
         raise ValueError(f"{text!r} is not one of {', '.join(SEPARATORS)}")
     return found
 
+
+_SPACES = ("keep", "strip")
 
 IMPORT = Command(
     "Import",
@@ -275,6 +269,14 @@ IMPORT = Command(
         Option(("--no-header",), "it is a pair", variable=False),
         Option(("--separator",), "what ends the fields of a table", _parse_separator, "CHAR", variable=False),
         Option(
+            ("--spaces",),
+            "keep or strip the spaces at the start of a table's fields",
+            partial(parse_choice, choices=_SPACES),
+            "HOW",
+            variable=False,
+            choices=_SPACES,
+        ),
+        Option(
             ("--encoding",),
             "such as windows-1252; raw takes all bytes as they are",
             check_encoding,
@@ -284,10 +286,10 @@ IMPORT = Command(
         ),
         Option(("--from-line",), "begin there: the first is 1", parse_count, "N", variable=False),
     ),
-    "What Export and Scan have written, CSV and tab-separated tables, JSON lines, a JSON object or array; also\n"
-    "compressed with gzip or zstd. It says how it reads the file, and stores nothing before the first part is right.\n"
-    "It stores as Put does, over whatever is there, many pairs at a time, those of one key in order. If it ends\n"
-    "early it says how it goes on; to do lines again does no harm, unless somebody else has written meanwhile.",
+    "Reads the output of Export, Scan, `etcdctl get -w json` and `consul kv export`, CSV and tab-separated tables,\n"
+    "JSON lines, and a JSON object or array; also compressed with gzip or zstd. It says how it reads the file,\n"
+    "refuses an ambiguous one, and reports each skipped record with its line number. Existing keys are overwritten,\n"
+    "in file order. If it stops early it says how to resume; repeating lines is safe unless another client wrote.",
     ("Import pairs.tsv", "Import users.csv --key id --value email", "Import dump.jsonl.gz --dry-run", "Import -"),
     writes=True,
     in_transaction=InTransaction.REFUSED,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import zlib
 from collections.abc import Iterator
@@ -12,7 +13,9 @@ from raftkv.cli.files.records import Unreadable
 PART_BYTES_MAX = 1 << 20
 
 _GZIP = b"\x1f\x8b"
-_ZSTD = b"\x28\xb5\x2f\xfd"
+_ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
+"""A frame, or a skippable frame, with which the output of `pzstd` begins (RFC 8878, 3.1)."""
+_TAR = re.compile(rb".{257}ustar(?:\0|  \0)", re.DOTALL)
 _OTHERS = {
     b"PK\x03\x04": "it is a zip archive or an Excel workbook: save the sheet as CSV, or unpack it",
     b"BZh": "it is compressed with bzip2: bzcat FILE | raftkv-kv import -",
@@ -29,18 +32,21 @@ class Decompressor(Protocol):
 
 
 def decompressor_of(start: bytes) -> Decompressor | None:
-    """Return what decompresses a file that begins with `start`; None if it isn't compressed.
-
-    Raises Unreadable if the file is known to hold no text.
-    """
+    """Return what decompresses a file that begins with `start`; None if it isn't compressed."""
     if start.startswith(_GZIP):
         return _Gzip()
-    if start.startswith(_ZSTD):
-        return _Zstd()
+    return _Zstd() if _ZSTD.match(start) else None
+
+
+def check_is_text(start: bytes) -> None:
+    """Raise Unreadable if the decompressed content that begins with `start` is a known binary format."""
+    if _TAR.match(start):
+        raise Unreadable("it is a tar archive: extract the file to import, as in tar -xOf FILE | raftkv-kv import -")
+    if start.startswith(_GZIP) or _ZSTD.match(start):
+        raise Unreadable("it is compressed twice: decompress it once first")
     for mark, problem in _OTHERS.items():
         if start.startswith(mark) and not start.isascii():  # a key may begin so, too
             raise Unreadable(problem)
-    return None
 
 
 class _Gzip:

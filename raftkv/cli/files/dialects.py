@@ -21,7 +21,7 @@ from raftkv.cli.words import WordError, escape_exactly, show_word, unescape
 
 TEXT_HEADER = b"# raftkv text 1"
 _ANY_HEADER = re.compile(rb"# raftkv text \d+[ \r\n]*\Z")
-EXPIRES = re.compile(rb"\texpires_unix_ms=([0-9]+)\Z")
+_EXPIRING = re.compile(rb"([^\t]*\t[^\t]*)\texpires_unix_ms=([0-9]{1,18})")
 
 Pair = tuple[bytes, bytes, int | None]
 """Key, value, and when it expires, in Unix time, or None."""
@@ -46,11 +46,16 @@ def encode_text(key: bytes, value: bytes, expires_ms: int | None = None) -> byte
 
 def decode_text(line: bytes) -> Pair:
     """Return the pair on a line of the dialect `text`. Raises Unreadable."""
-    expires = EXPIRES.search(line)
-    if expires is None:
+    expiring = _EXPIRING.fullmatch(line)
+    if expiring is None:
         return decode_tsv(line)
-    key, value, _ = decode_tsv(line[: expires.start()])
-    return key, value, int(expires[1])
+    key, value, _ = decode_tsv(expiring[1])
+    return key, value, int(expiring[2])
+
+
+def has_expiry(line: bytes) -> bool:
+    """Return whether a line has the third field that only the dialect `text` has."""
+    return _EXPIRING.fullmatch(line) is not None
 
 
 def decode_scan(line: bytes) -> Pair:
@@ -107,11 +112,21 @@ class LineRecords:
     """Reads files that have one pair a line, in one of the dialects. Blank lines are skipped.
 
     So are those before `from_line`, however long they are. A carriage return at the end belongs to the line's end.
-    `check` may raise Unreadable for a line with a backslash or a quote.
+    `check` gets each line that has a backslash or a quote, with its number, and may raise Unreadable.
+
+    RaftKV ends every line, so a last line without an end may be truncated. That is an error if the file `is_export`.
     """
 
-    def __init__(self, dialect: str, from_line: int = 1, check: Callable[[bytes], None] | None = None) -> None:
+    def __init__(
+        self,
+        dialect: str,
+        from_line: int = 1,
+        check: Callable[[bytes, int], None] | None = None,
+        *,
+        is_export: bool = False,
+    ) -> None:
         self._check = check
+        self._is_export = is_export
         self.line = 0
         self._decode = DECODERS[dialect]
         self._is_text = dialect == "text"
@@ -141,16 +156,25 @@ class LineRecords:
             if self.line < self._from_line or not line.strip(b" \r\n"):
                 continue
             try:
-                if self._is_text and begins_text(line):
-                    _check_header(line)
-                    continue
-                fields = line.removesuffix(b"\n").removesuffix(b"\r")
-                if self._check is not None and (b"\\" in fields or b'"' in fields):
-                    self._check(fields)
-                key, value, expires_ms = self._decode(fields)
+                record = self._record(line)
             except Unreadable as error:
-                raise Unreadable(str(error), self.line) from None
-            yield Record(key, value, self.line, self.line, len(line), self._lines.passed_bytes, expires_ms)
+                error.line = error.line or self.line
+                raise
+            if record is not None:
+                yield record
+
+    def _record(self, line: bytes) -> Record | None:
+        if self._is_text and begins_text(line):
+            _check_header(line)
+            return None
+        remark = "" if line.endswith(b"\n") else "no line end: if the file was truncated, this value is incomplete"
+        if remark and self._is_export:
+            raise Unreadable("the export is truncated: this line has no line end; copy it again, or end the line")
+        fields = line.removesuffix(b"\n").removesuffix(b"\r")
+        if self._check is not None and (b"\\" in fields or b'"' in fields):
+            self._check(fields, self.line)
+        key, value, expires_ms = self._decode(fields)
+        return Record(key, value, self.line, self.line, len(line), self._lines.passed_bytes, expires_ms, remark)
 
 
 def begins_text(line: bytes) -> bool:

@@ -39,7 +39,7 @@ class Decoder:
     `start` is its beginning, of at least four bytes if it has so many. `encoding` is the one that was given, if any,
     and `default` the one of a text without a byte-order mark. `has_mark` says whether it has one.
 
-    Where all line ends are carriage returns, as old Macs write them, they become line feeds.
+    Where all line ends are carriage returns, as old Macs write them, they become line feeds, and `line_end` is `\\r`.
     """
 
     def __init__(self, start: bytes, encoding: str | None, default: str = "utf-8") -> None:
@@ -51,7 +51,7 @@ class Decoder:
         self._decoder = None if self._name == RAW else codecs.getincrementaldecoder(self._name)()
         self._line, self._column = 1, 1
         self._is_first = True
-        self._has_old_ends = b"\r" in start and b"\n" not in start
+        self.line_end = "\r" if self._decoder and b"\r" in start and b"\n" not in start else "\n"
 
     def feed(self, data: bytes, *, is_last: bool = False) -> Iterator[bytes]:
         """Yield the text of `data`. Raises Unreadable at a byte that is no text, after what stands before it."""
@@ -66,8 +66,7 @@ class Decoder:
                 raise Unreadable(f"it is no {self._name}: {error}") from None
             name = self._name if error.encoding == "charmap" else error.encoding
             text, problem = error.object[: error.start].decode(name), error
-        if self._has_old_ends:
-            text = text.replace("\r", "\n")
+        text = text.replace(self.line_end, "\n")
         yield text.encode("utf-8", "surrogatepass")
         self._count(text)
         if problem is not None:

@@ -4,7 +4,7 @@ Export and `-o json` write the first, one object a line: `{"key": …, "value": 
 isn't UTF-8 is `{"b64": "…"}`. `expires_unix_ms` is when the pair expires. Other members are ignored.
 
 In other programs' files a number, true, false, an array or an object is stored as the text that the file has. Null says
-that there is no value.
+that there is no value. The entries of other key-value stores are decoded by `stores`.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ import binascii
 import codecs
 import json
 import re
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from enum import Enum
 from typing import Any
 
-from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.files.records import NO_VALUE, Record, Unreadable
+from raftkv.cli.files.stores import STORES
 from raftkv.cli.forms import json_bytes
 from raftkv.cli.lines import LINE_BYTES_MAX
 from raftkv.cli.words import show_word
@@ -32,6 +33,7 @@ class Shape(Enum):
     OBJECTS = "one JSON object a pair"
     ARRAY = "an array with one JSON object a pair"
     MEMBERS = "one JSON object, each member a pair"
+    ETCD = "the output of etcdctl get -w json"
 
 
 def encode_jsonl(key: bytes, value: bytes, expires_ms: int | None = None) -> bytes:
@@ -46,8 +48,8 @@ def _refuse_constant(name: str) -> None:
     raise ValueError(f"{name} is no value")
 
 
-_DECODER = json.JSONDecoder(parse_int=lambda text: 0, parse_float=lambda text: 0, parse_constant=_refuse_constant)
-"""Numbers aren't converted, since their text is what counts."""
+_DECODER = json.JSONDecoder(parse_int=float, parse_constant=_refuse_constant)
+"""A number is stored as its text. Unlike `int`, `float` accepts any number of digits."""
 _SPACE = re.compile(r"[ \t\r\n]*")
 _REST_OF_NUMBER = re.compile(r"[-+.eE0-9]*\Z")
 """What may still belong to a number, if more text is to come. Behind any other value it only matches nothing."""
@@ -61,14 +63,34 @@ Steps = Generator[None, None, Any]
 """A part of the parser. It yields when more text has to arrive, and returns what it has read."""
 
 
+_BETWEEN = re.compile(r"[\s,\[]*")
+
+
+def first_objects(text: str, most: int) -> tuple[list[dict[str, Any]], str]:
+    """Return the complete objects that a text or its array begins with, and the text after them."""
+    found: list[dict[str, Any]] = []
+    at = 0
+    while len(found) < most and (between := _BETWEEN.match(text, at)) and text.startswith("{", between.end()):
+        try:
+            value, at = _DECODER.raw_decode(text, between.end())
+        except (ValueError, RecursionError):
+            break
+        found.append(value)
+    return found, text[at:].strip()
+
+
 class JsonRecords:
     """Reads pairs from JSON of one `shape`.
 
-    `key` and `value` name the members that hold them in an object. Pairs that begin before `from_line` are left out.
+    `key` and `value` name the members that hold them in an object, unless the objects are entries of another `store`.
+    Pairs that begin before `from_line` are left out.
     """
 
-    def __init__(self, shape: Shape, key: str = "key", value: str = "value", from_line: int = 1) -> None:
+    def __init__(
+        self, shape: Shape, key: str = "key", value: str = "value", from_line: int = 1, store: str | None = None
+    ) -> None:
         self.line = 1
+        self._store = store
         self._names = key, value
         self._from_line = from_line
         self._decoder = codecs.getincrementaldecoder("utf-8")()
@@ -76,7 +98,7 @@ class JsonRecords:
         self._at = 0
         self._passed = 0  # characters before the present text
         self._is_last = False
-        self._steps = self._objects() if shape is Shape.OBJECTS else self._document(shape)
+        self._steps = self._document(shape)
 
     def feed(self, text: bytes) -> Iterator[Record]:
         return self._records(text, False)
@@ -115,30 +137,68 @@ class JsonRecords:
             else:
                 yield None
         while (yield from self._next_char()):
-            line = self.line
-            yield self._record(line, *self._pair(line, *(yield from self._value())))
+            yield from self._object()
 
     def _document(self, shape: Shape) -> Iterator[Record | None]:
-        """Read an array of objects, or an object whose members are the pairs."""
-        opens, closes = "[]" if shape is Shape.ARRAY else "{}"
-        if (yield from self._next_char()) != opens:
-            raise self._error(f"it doesn't begin with {opens}")
-        self._at += 1
-        is_first = True
-        while (yield from self._goes_on(closes, is_first)):
-            is_first, line = False, self.line
-            if shape is Shape.ARRAY:
-                yield self._record(line, *self._pair(line, *(yield from self._value())))
-                continue
-            name, text = yield from self._value()
-            if type(name) is not str or (yield from self._next_char()) != ":":
-                raise self._error("a member has no name")
-            self._at += 1
-            yield from self._next_char()
-            value, text = yield from self._value()
-            yield self._record(line, _encoded(name, "a name"), _bytes_of(value, text, f'"{name}"'), None, len(text))
+        if shape is Shape.OBJECTS:
+            yield from self._objects()
+        elif shape is Shape.ARRAY:
+            yield from self._elements("[]", self._object)
+        elif shape is Shape.MEMBERS:
+            yield from self._elements("{}", self._member)
+        else:
+            while (yield from self._next_char()):  # responses may have been appended to each other
+                yield from self._elements("{}", self._etcd_member)
         if (yield from self._next_char()):
             raise self._error("something follows its end")
+
+    def _elements(self, brackets: str, read: Callable[[], Iterator[Record | None]]) -> Iterator[Record | None]:
+        """Read an array or an object, each element with `read`."""
+        if (yield from self._next_char()) != brackets[0]:
+            raise self._error(f"it doesn't begin with {brackets[0]}")
+        self._at += 1
+        is_first = True
+        while (yield from self._goes_on(brackets[1], is_first)):
+            is_first = False
+            yield from read()
+
+    def _object(self) -> Iterator[Record | None]:
+        """Read an object that holds one pair."""
+        line = self.line
+        found, text = yield from self._value()
+        try:
+            key, value, expires_ms, remark = self._pair_in(found, text)
+        except Unreadable as error:
+            raise Unreadable(str(error), line) from None
+        yield self._record(line, key, value, len(text), expires_ms, remark)
+
+    def _member(self) -> Iterator[Record | None]:
+        """Read a member that is one pair."""
+        line = self.line
+        name = yield from self._name()
+        value, text = yield from self._value()
+        yield self._record(line, _encoded(name, "a name"), _bytes_of(value, text, f'"{name}"'), len(text))
+
+    def _etcd_member(self) -> Iterator[Record | None]:
+        """Read a member of etcd's RangeResponse."""
+        name = yield from self._name()
+        if name == "kvs":
+            yield from self._elements("[]", self._object)
+            return
+        if name not in ("header", "more", "count"):
+            raise Unreadable(f'etcdctl get writes no member "{name}"; --format json stores each member as a pair')
+        value, _ = yield from self._value()
+        if name == "more" and value:
+            yield self._record(self.line, b"", None, 0, None, "etcd has more keys than this response holds (--limit)")
+
+    def _name(self) -> Steps:
+        """Read the name of a member, and go to its value."""
+        name, _ = yield from self._value()
+        if type(name) is not str or (yield from self._next_char()) != ":":
+            raise self._error("a member has no name")
+        self._at += 1
+        yield from self._next_char()
+        return name
 
     def _next_char(self) -> Steps:
         """Go to the next character that is no space, and return it; an empty string at the end of the text."""
@@ -197,16 +257,13 @@ class JsonRecords:
 
     # ---- from values to pairs
 
-    def _pair(self, line: int, found: Any, text: str) -> tuple[bytes, bytes | None, int | None, int]:
-        """Return key, value, expiry and size of the pair in an object that begins on `line`. Raises Unreadable."""
-        try:
-            return self._pair_in(found, text)
-        except Unreadable as error:
-            raise Unreadable(str(error), line) from None
-
-    def _pair_in(self, found: Any, text: str) -> tuple[bytes, bytes | None, int | None, int]:
+    def _pair_in(self, found: Any, text: str) -> tuple[bytes, bytes | None, int | None, str]:
+        """Return key, value, expiry and remark of the pair in an object. Raises Unreadable."""
         if type(found) is not dict:
             raise Unreadable(f"it is not a JSON object: {show_word(text.encode(errors='replace'))}")
+        if self._store is not None:
+            entry = STORES[self._store](found)
+            return entry.key, entry.value, None, entry.remark
         key_name, value_name = self._names
         for name in self._names:
             if name not in found:
@@ -222,19 +279,25 @@ class JsonRecords:
         else:
             key, value = _encoded(key, f'"{key_name}"'), _encoded(value, f'"{value_name}"')
         if EXPIRES not in found:
-            return key, value, None, len(text)
+            return key, value, None, ""
         expires = dict(_members(text))[EXPIRES]
-        if not expires.isdecimal():
-            raise Unreadable(f'"{EXPIRES}" is no whole number: {expires}')
-        return key, value, int(expires), len(text)
+        if not expires.isdecimal() or len(expires) > 18:
+            raise Unreadable(f'"{EXPIRES}" is not a time in milliseconds: {expires[:40]}')
+        return key, value, int(expires), ""
 
-    def _record(self, line: int, key: bytes, value: bytes | None, expires_ms: int | None, size: int) -> Record:
+    def _record(
+        self, line: int, key: bytes, value: bytes | None, size: int, expires_ms: int | None = None, remark: str = ""
+    ) -> Record:
         ends = _LINE_ENDS.match(self._text, self._at)
         is_over = ends is not None and (self._is_last or ends[0].endswith("\n"))
-        return Record(key, value, line, self.line if is_over else line - 1, size, self._passed + self._at, expires_ms)
+        lines_read = self.line if is_over else line - 1
+        remark = remark or (NO_VALUE if value is None else "")
+        return Record(key, value, line, lines_read, size, self._passed + self._at, expires_ms, remark)
 
     def _error(self, why: str) -> Unreadable:
         near = self._text[self._at : self._at + 40].partition("\n")[0]
+        if near.startswith(("#", "//")):
+            return Unreadable(f"JSON has no comments: remove {near!r}", self.line)
         return Unreadable(f"it is not JSON: {why}" + (f" at {near!r}" if near else ""), self.line)
 
 

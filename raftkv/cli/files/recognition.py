@@ -1,26 +1,40 @@
 """Finds out how a file has its pairs, from its first part and what the user has said.
 
-A tab-separated file is read as `tsv` wherever that makes sense, since Export has always written it and escapes nothing
-that a spreadsheet would put in quotes. If it may as well be something else, with other pairs, the user is asked.
+If two readings give different pairs, the file is refused with the options that choose between them. The exception is
+an ordinary `tsv` export, which is read as such: it has nothing that marks it.
 """
 
 from __future__ import annotations
 
-import json
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from functools import cached_property
 from itertools import pairwise
 from typing import NamedTuple
 
-from raftkv.cli.files.dialects import DECODERS, EXPIRES, LineRecords, begins_text
-from raftkv.cli.files.json_pairs import JsonRecords, Shape
-from raftkv.cli.files.records import RecordReader, Unreadable
-from raftkv.cli.files.tables import Layout, TableRecords, first_rows, has_spaces_after, layout_of, name_of, separator_of
-from raftkv.cli.forms import printable
+from raftkv.cli.files.dialects import DECODERS, LineRecords, begins_text, has_expiry
+from raftkv.cli.files.escapes import Escapes
+from raftkv.cli.files.json_pairs import JsonRecords, Shape, first_objects
+from raftkv.cli.files.records import Misread, RecordReader, Unreadable, excerpt
+from raftkv.cli.files.stores import STORES, store_of
+from raftkv.cli.files.tables import (
+    TITLES_MAX,
+    Layout,
+    TableRecords,
+    begins_with_header,
+    first_rows,
+    has_spaces_after,
+    layout_of,
+    name_of,
+    separator_of,
+)
+from raftkv.cli.lines import LINE_BYTES_MAX
 from raftkv.cli.words import show_word
 
-FORMATS = ("tsv", "text", "jsonl", "json", "csv", "scan")
+FORMATS = ("tsv", "text", "jsonl", "json", "csv", "scan", *STORES)
+SAMPLED_OBJECTS = 100
 
 
 class Stated(NamedTuple):
@@ -32,19 +46,23 @@ class Stated(NamedTuple):
     key: str = ""
     value: str = ""
     header: bool | None = None
+    strips_spaces: bool | None = None
 
     @property
     def is_table(self) -> bool:
         """Whether something was said that only a table has."""
-        return bool(self.separator or self.key or self.value or self.header is not None)
+        return bool(
+            self.separator or self.key or self.value or self.header is not None or self.strips_spaces is not None
+        )
 
 
 class FirstPart(NamedTuple):
-    """The text that a file begins with, or all of it. `has_mark` says that a byte-order mark stood before it."""
+    """The text that a file begins with, or all of it. `has_mark` and `line_end` are those of its `Decoder`."""
 
     text: bytes
     is_whole: bool
     has_mark: bool = False
+    line_end: str = "\n"
 
     def lines(self) -> list[bytes]:
         """Return the complete lines that aren't blank, without their ends."""
@@ -52,27 +70,43 @@ class FirstPart(NamedTuple):
         return [line.removesuffix(b"\r") for line in text.split(b"\n") if line.strip(b" \r")]
 
 
-def recognise(part: FirstPart, stated: Stated, from_line: int = 1) -> tuple[RecordReader, str]:
+def is_recognisable(text: bytes, stated: Stated) -> bool:
+    """Return whether the beginning of a file has enough complete records to show its format."""
+    if b"\n" not in text.lstrip():
+        return False
+    if stated.form or stated.is_table or not _begins_json(text):
+        return True
+    objects, _ = first_objects(text.decode("utf-8", "replace"), 2)
+    return len(objects) == 2 or any({"key", "value"} <= found.keys() for found in objects)
+
+
+async def recognise(
+    part: FirstPart, stated: Stated, from_line: int = 1, whole: AsyncIterator[bytes] | None = None
+) -> tuple[RecordReader, str]:
     """Return what reads the file, and a text that tells the user how.
 
-    Raises Unreadable if the file could be several things, or if more has to be said about it.
+    `whole` yields all text of a file that can be read twice. Raises Unreadable if the file is ambiguous.
     """
-    form, remark = (stated.form, "") if stated.form else _form_of(part, stated)
-    if form in DECODERS:
-        if stated.is_table and not part.lines():
-            raise Unreadable("it is empty, so it has no columns")
-        if stated.is_table:
-            raise Unreadable(f"--format {form} has neither a header nor columns to choose: leave it out, or say csv")
-        is_plain = not stated.form and b"\\" not in part.text and not any(map(_QUOTED.search, part.lines()))
-        return LineRecords(form, from_line, check_late if is_plain else None), _LINES[form] + remark
-    if form in ("json", "jsonl"):
-        if stated.separator or stated.header is not None:
-            raise Unreadable("it is JSON, which has no header and no separators")
-        shape = _shape_of(part, stated)
-        names = (stated.key or "key", stated.value or "value")
-        return JsonRecords(shape, *names, from_line), shape.value + _OTHER_SHAPES[shape]
-    layout = _layout_of(part, stated)
-    return TableRecords(layout, from_line), _described(layout) + remark
+    lines = part.lines()
+    form, remark = (stated.form, "") if stated.form else _form_of(part, lines, stated)
+    if form == "csv":
+        layout = _layout_of(part, stated, from_line)
+        return TableRecords(layout, from_line), _described(layout) + remark
+    if form not in DECODERS:
+        return _json_reader(part, stated, from_line)
+    if stated.is_table and not lines:
+        raise Unreadable("it is empty, so it has no columns")
+    if stated.is_table:
+        raise Unreadable(f"--format {form} has neither a header nor columns to choose: leave it out, or say csv")
+    check = None
+    if form == "tsv" and not stated.form:
+        tabbed = _TabbedLines(part, lines)
+        form = await tabbed.dialect(None if part.is_whole else whole)
+        if form == "tsv":
+            check = tabbed.check
+            remark += "; --format scan keeps backslashes as they are" if tabbed.has_escapes else ""
+    is_export = form == "text" and bool(lines) and begins_text(lines[0])
+    return LineRecords(form, from_line, check, is_export=is_export), _LINES[form] + remark
 
 
 _LINES = {
@@ -80,24 +114,22 @@ _LINES = {
     "text": "KEY<TAB>VALUE a line (text)",
     "scan": "KEY<TAB>VALUE a line, backslashes as they are (scan)",
 }
-_OTHER_SHAPES = {
-    Shape.OBJECTS: " (jsonl)",
-    Shape.ARRAY: " (json)",
-    Shape.MEMBERS: " (json); --format jsonl takes the object as one pair",
-}
 _JSON = re.compile(rb'\s*(?:\{\s*(?:"|\}|\Z)|\[\s*(?:[\[{"\]]|\Z))')
 
 
-def _form_of(part: FirstPart, stated: Stated) -> tuple[str, str]:
-    """Return the format of the file, and a remark if another one would give other pairs."""
-    lines = part.lines()
+def _begins_json(text: bytes) -> bool:
+    return bool(_JSON.match(text)) and b"\t" not in text.lstrip(b" \r\n").partition(b"\n")[0]  # a key may begin so
+
+
+def _form_of(part: FirstPart, lines: Sequence[bytes], stated: Stated) -> tuple[str, str]:
+    """Return the format of the file, and a remark if another one would give other pairs. `tsv` may yet be `scan`."""
     if not lines:
         return "tsv", ""
-    if begins_text(lines[0]) or any(map(EXPIRES.search, lines)):
+    if begins_text(lines[0]) or any(map(has_expiry, lines)):
         return "text", ""
     if lines[0].startswith(b"```") and b"\t" not in lines[0]:
         raise Unreadable("``` begins it, as code is quoted in a chat or a README: remove the lines that have it", 1)
-    if _JSON.match(part.text) and b"\t" not in lines[0]:  # a key may begin so
+    if _begins_json(part.text) or _has_json_line(lines):
         return "json", ""
     if stated.is_table:
         return "csv", ""
@@ -106,148 +138,174 @@ def _form_of(part: FirstPart, stated: Stated) -> tuple[str, str]:
     return ("tsv" if separator_of(part.text, is_whole=part.is_whole) is None else "csv"), ""
 
 
+def _has_json_line(lines: Sequence[bytes]) -> bool:
+    """Whether JSON follows a comment or title. Its commas must not be taken for the separators of a table."""
+    for line in lines[:TITLES_MAX]:
+        if b"\t" not in line and _JSON.match(line):
+            objects, rest = first_objects(line.decode("utf-8", "replace"), 1)
+            return (any(objects) and not rest) or lines[0].startswith((b"#", b"//"))
+    return False
+
+
 # ---- lines with tabs
 
 _QUOTED = re.compile(rb'(?:^|\t)"')
+_WHOLLY_QUOTED = re.compile(rb'(?:^|\t)"[^\t"]*"(?:\t|\Z)')
 _OF_SPREADSHEETS = re.compile(rb'^"(?:[^\t"]|"")*"\t|\t"[^\t]+""[^\t]*"\Z')
 """A key in quotes, or a quote that is written twice: hardly any program stores such keys or values."""
-_OF_SCAN = re.compile(rb"(?<!\\)(?:\\\\)*\\x(?:00|09|0a|0d)")
-"""Escapes that Scan prints, while Export has shorter ones. A doubled backslash before the x begins none."""
-_PATH = re.compile(rb"(?:^|[\t\"'=;,(])(?:[A-Za-z]:|\\\\[\w.-]+)\\[nrt0x]")
-"""The beginning of a path of Windows in which a backslash would begin an escape, such as `C:\\new`."""
 
 
 def _form_with_tabs(part: FirstPart, lines: Sequence[bytes]) -> tuple[str, str]:
-    """Tell the lines of Export (`tsv`), of Scan and of spreadsheets (`csv`) from each other."""
+    """Tell the lines of RaftKV (`tsv`) from those of spreadsheets (`csv`)."""
     tabs = Counter(line.count(b"\t") for line in lines)
     rows, is_table = first_rows(part.text, "\t", is_whole=part.is_whole)
     quoted = next(filter(_QUOTED.search, lines), None) if is_table else None
     has_blank_rows = any(not line.strip(b"\t") for line in lines[1:])  # only the first key of an export may be empty
     if has_blank_rows or tabs.most_common(1)[0][0] > 1 or (quoted is not None and len(tabs) > 1):
         return "csv", ""
-    if quoted is not None:
-        is_usual = any(map(_OF_SPREADSHEETS.search, lines))
-        may_be_exported = _may_be_exported(lines)
-        if part.has_mark or b"\r\n" in part.text or (is_usual and not may_be_exported):
-            return "csv", "; --format tsv keeps the quotes"
-        if is_usual or not may_be_exported:
-            field = next(field for field in quoted.split(b"\t") if field.startswith(b'"'))
-            raise Unreadable(
-                f"the quotes in {_shown(field)} may belong to it, or be a spreadsheet's: "
-                "--format tsv keeps them, --format csv takes them off"
-            )
-        return "tsv", "; --format csv takes off the quotes"
-    if b"\\" not in part.text:
-        is_named = is_table and len(tabs) == 1 and layout_of(rows, "\t").header_line
+    if quoted is None:
+        is_named = is_table and len(tabs) == 1 and b"\\" not in part.text and begins_with_header(rows)
         return "tsv", "; its first line is a pair, too: --header takes it as names" if is_named else ""
-    return _form_with_backslashes(lines)
+    is_usual = any(map(_OF_SPREADSHEETS.search, lines))
+    is_resaved = part.has_mark or b"\r\n" in part.text
+    is_export = _may_be_written(lines, "tsv")
+    if (is_usual and is_resaved) or ((is_usual or is_resaved) and not is_export and not _may_be_written(lines, "scan")):
+        return "csv", "; --format tsv keeps the quotes"
+    if is_usual or is_resaved or not is_export:
+        raise _ambiguous_quotes(quoted)
+    return "tsv", "; --format csv takes off the quotes"
 
 
-def _may_be_exported(lines: Sequence[bytes]) -> bool:
-    """Whether Export may have written these lines: in ASCII, and in the order of the keys."""
+def _ambiguous_quotes(line: bytes) -> Unreadable:
+    field = next(field for field in line.split(b"\t") if field.startswith(b'"'))
+    advice = "--format tsv or --format scan keeps them, --format csv removes them"
+    return Unreadable(f"the quotes in {excerpt(field)} are ambiguous: {advice}")
+
+
+def _may_be_written(lines: Sequence[bytes], dialect: str) -> bool:
+    """Whether RaftKV may have written these lines in a dialect: in ASCII, and in the order of the keys."""
     try:
-        keys = [DECODERS["tsv"](line)[0] for line in lines]
+        keys = [DECODERS[dialect](line)[0] for line in lines]
     except Unreadable:
         return False
     return all(line.isascii() for line in lines) and all(one < other for one, other in pairwise(keys))
 
 
-def _form_with_backslashes(lines: Sequence[bytes]) -> tuple[str, str]:
-    """Tell the lines of Export, in which a backslash begins an escape, from those where it stands for itself.
+class _TabbedLines:
+    """Chooses between `tsv` and `scan`, and checks that the lines after the first part agree with the choice."""
 
-    Raises Unreadable if both are to be found, or if it can't be told.
-    """
-    is_scan = is_export = False
-    path = escaped = binary = None
-    for line in lines:
-        if b"\\" not in line or line.count(b"\t") != 1:
-            continue
-        plain = DECODERS["scan"](line)
-        if binary is None:
-            fields = zip(line.split(b"\t"), plain[:2], strict=True)
-            binary = next((shown for shown, field in fields if b"\\" in field and not _is_text(field)), None)
-        try:
-            found = DECODERS["tsv"](line)
-        except Unreadable:
-            is_scan = True
-            continue
-        if found == plain:
-            continue
-        if _OF_SCAN.search(line) or (_is_json(plain[1]) and not _is_json(found[1])):
-            is_scan = True
-        elif _PATH.search(line):
-            path = path or line
-        else:
-            escaped = escaped or line
-            is_export |= b"\\\\" in line
-    doubtful = escaped if is_scan else None if is_export else path
-    if doubtful is not None:
-        field = next(field for field in doubtful.split(b"\t") if b"\\" in field)
-        raise Unreadable(
-            f"the backslashes in {_shown(field)} may be escapes, as Export writes them, or stand for themselves: "
-            "--format tsv says the one, --format scan the other"
-        )
-    if is_scan and binary is not None:
-        raise Unreadable(
-            f"the escapes in {_shown(binary)} may be bytes or text: --format scan says the one, --format csv the other"
-        )
-    return ("scan", "") if is_scan else ("tsv", "; --format scan keeps backslashes as they are")
+    def __init__(self, part: FirstPart, lines: Sequence[bytes]) -> None:
+        self._has_quotes = any(map(_QUOTED.search, lines))
+        self._is_plain = not self._has_quotes and b"\\" not in part.text
+        self._lines = lines
+        self._checked_lines = 0
+        # Quotes that a spreadsheet could have written get here only in a file that has the key order of an export.
+        is_vetted = self._has_quotes and first_rows(part.text, "\t", is_whole=part.is_whole)[1]
+        self._escapes = Escapes(is_suspicious=not is_vetted)
+        self._add(part.text if part.is_whole else part.text[: part.text.rfind(b"\n") + 1], 0)
+        # Once a file has shown itself to be an export, only a sequence that Export doesn't write counts against that.
+        self._escapes.is_suspicious = self._is_plain
 
+    @cached_property
+    def _may_be_export(self) -> bool:
+        return _may_be_written(self._lines, "tsv")
 
-def _is_text(data: bytes) -> bool:
-    try:
-        data.decode()
-    except UnicodeDecodeError:
-        return False
-    return True
+    @property
+    def has_escapes(self) -> bool:
+        """Whether the two dialects give different pairs."""
+        return self._escapes.first_difference > 0
 
+    async def dialect(self, whole: AsyncIterator[bytes] | None) -> str:
+        """Return the dialect, judged by the `whole` file if there is one. Raises Unreadable if it is ambiguous."""
+        with suppress(Unreadable):
+            if self._escapes.dialect() == "scan":
+                return "scan"
+        if whole is not None:
+            with suppress(Unreadable):  # an encoding error is reported when the import reaches its line
+                await self._survey(whole)
+        return self._escapes.dialect()
 
-def _is_json(data: bytes) -> bool:
-    """Whether it is a JSON object or array."""
-    try:
-        return data[:1] in (b"{", b"[") and json.loads(data) is not None
-    except (ValueError, RecursionError):
-        return False
+    def check(self, line: bytes, number: int) -> None:
+        """Raise Unreadable if a line of a `tsv` shows that the file may be something else."""
+        if not self._has_quotes and _QUOTED.search(line):
+            is_spreadsheets = _OF_SPREADSHEETS.search(line) or line.count(b'"') % 2
+            if (self._is_plain and is_spreadsheets) or (not self._may_be_export and _WHOLLY_QUOTED.search(line)):
+                raise _ambiguous_quotes(line)
+        if number <= self._checked_lines:
+            return
+        is_stored_differently = self.has_escapes
+        self._escapes.add(line, number)
+        with suppress(Unreadable):
+            if self._escapes.dialect() == "tsv":
+                return
+        kind = Misread if is_stored_differently else Unreadable
+        raise kind(f"Export does not write the backslashes in {excerpt(line)}: give --format scan or --format tsv")
 
+    async def _survey(self, whole: AsyncIterator[bytes]) -> None:
+        rest, lines = b"", 0
+        async for part in whole:
+            text, end, rest = (rest + part).rpartition(b"\n")
+            lines = self._add(text + end, lines)
+            if len(rest) > LINE_BYTES_MAX:
+                return
+        self._add(rest, lines)
 
-def check_late(line: bytes) -> None:
-    """Raise Unreadable if a line of a `tsv` may be something else, though the first part of the file looked plain.
-
-    That is the case if it has the first backslash or quotes of the file, and they are a spreadsheet's or a path's.
-    """
-    if b"\\" in line and _form_with_backslashes([line])[0] != "tsv":
-        raise Unreadable(f"its backslashes seem to stand for themselves in {_shown(line)}: --format scan says so")
-    if _OF_SPREADSHEETS.search(line) or (_QUOTED.search(line) and line.count(b'"') % 2):
-        raise Unreadable(f"its quotes may be a spreadsheet's in {_shown(line)}: --format csv or --format tsv says it")
-
-
-def _shown(field: bytes) -> str:
-    """Return the beginning of a field as it stands in the file, without escapes for what can be printed."""
-    return printable(field[:60]) + ("…" if len(field) > 60 else "")
+    def _add(self, text: bytes, lines_before: int) -> int:
+        """Add the lines of a text to the evidence, and return the number of its last complete line."""
+        if b"\\" in text:
+            for number, line in enumerate(text.split(b"\n"), lines_before + 1):
+                if number > self._checked_lines:
+                    self._escapes.add(line.removesuffix(b"\r"), number)
+        lines = lines_before + text.count(b"\n")
+        self._checked_lines = max(self._checked_lines, lines)
+        return lines
 
 
-# ---- JSON and tables
+# ---- JSON
+
+_ETCD_RESPONSE = re.compile(r'\{\s*(?:"count"\s*:\s*"?\d+"?\s*,\s*)?"header"\s*:\s*\{\s*"cluster_id"')
+_SHAPES = {
+    Shape.OBJECTS: " (jsonl)",
+    Shape.ARRAY: " (json)",
+    Shape.MEMBERS: " (json); --format jsonl takes the object as one pair",
+}
+
+
+def _json_reader(part: FirstPart, stated: Stated, from_line: int) -> tuple[JsonRecords, str]:
+    if stated.separator or stated.header is not None or stated.strips_spaces is not None:
+        raise Unreadable("it is JSON, which has no header and no separators")
+    if stated.form in STORES and stated.is_table:
+        raise Unreadable(f"--format {stated.form} has no members to choose: leave out --key and --value")
+    text = part.text.decode("utf-8", "replace").strip()
+    objects, rest = first_objects(text, SAMPLED_OBJECTS)
+    is_response = _ETCD_RESPONSE.match(text) is not None
+    exporter = "etcd" if is_response else store_of(objects)
+    store = stated.form if stated.form in STORES else None if stated.form or stated.is_table else exporter
+    if text.startswith("["):
+        shape = Shape.ARRAY
+    elif store == "etcd" and (is_response or store_of(objects) != "etcd"):
+        shape = Shape.ETCD
+    elif store or stated.form == "jsonl" or stated.is_table:
+        shape = Shape.OBJECTS
+    elif stated.form == "json":
+        shape = Shape.MEMBERS
+    elif not objects:  # broken, or longer than any pair
+        shape = Shape.OBJECTS if part.is_whole or "\n{" in text else Shape.MEMBERS
+    else:
+        is_one = len(objects) == 1 and not rest and part.is_whole
+        shape = Shape.MEMBERS if is_one and not {"key", "value"} <= objects[0].keys() else Shape.OBJECTS
+    reader = JsonRecords(shape, stated.key or "key", stated.value or "value", from_line, store)
+    if store:
+        return reader, f"{shape.value}, decoded from base64 ({store}); --format json does not decode"
+    return reader, shape.value + _SHAPES[shape] + (f"; --format {exporter} decodes its base64" if exporter else "")
+
+
+# ---- tables
 
 _SEPARATOR_LINE = re.compile(rb"(?i)sep=([,;\t|])\r?\n")
 
 
-def _shape_of(part: FirstPart, stated: Stated) -> Shape:
-    text = part.text.decode("utf-8", "replace").strip()
-    if text.startswith("["):
-        return Shape.ARRAY
-    if stated.form == "jsonl" or stated.key or stated.value:
-        return Shape.OBJECTS
-    if stated.form == "json":
-        return Shape.MEMBERS
-    try:
-        found, end = json.JSONDecoder().raw_decode(text)
-    except (ValueError, RecursionError):  # broken, or longer than this part
-        return Shape.OBJECTS if part.is_whole or b"\n{" in part.text else Shape.MEMBERS
-    is_one = end == len(text) and part.is_whole
-    return Shape.MEMBERS if is_one and not {"key", "value"} <= set(found) else Shape.OBJECTS
-
-
-def _layout_of(part: FirstPart, stated: Stated) -> Layout:
+def _layout_of(part: FirstPart, stated: Stated, from_line: int) -> Layout:
     """Find out how a table has its pairs. Its first line may say what separates the fields, as Excel understands it."""
     said = _SEPARATOR_LINE.match(part.text)
     rest = part.text[said.end() :] if said else part.text
@@ -255,18 +313,33 @@ def _layout_of(part: FirstPart, stated: Stated) -> Layout:
     if separator is None:
         raise Unreadable("nothing separates its fields: it would need two columns")
     rows, _ = first_rows(part.text, separator, is_whole=part.is_whole)
-    layout = layout_of(rows[1:] if said else rows, separator, key=stated.key, value=stated.value, header=stated.header)
-    return layout._replace(
-        skips_spaces=has_spaces_after(rest, separator), header_line=max(layout.header_line, 1 if said else 0)
+    layout = layout_of(
+        rows[1:] if said else rows,
+        separator,
+        key=stated.key,
+        value=stated.value,
+        header=stated.header,
+        from_line=from_line,
     )
+    strips_spaces = stated.strips_spaces
+    if strips_spaces is None:
+        strips_spaces = has_spaces_after(rest, separator)
+        header = [row.fields for row in rows if layout.names and row.last_line == layout.header_line]
+        if strips_spaces and not (header and header[0][1].startswith(" ")):  # in a header they can only be padding
+            raise Unreadable(
+                f"a space follows every {name_of(separator)}: --spaces strip removes them, --spaces keep stores them"
+            )
+    header_line = max(layout.header_line, 1 if said else 0)
+    return layout._replace(skips_spaces=strips_spaces, header_line=header_line, line_end=part.line_end)
 
 
 def _described(layout: Layout) -> str:
     """Return how a table is read, and which option would read it otherwise."""
 
     def column(at: int) -> str:
-        return show_word(layout.names[at].encode()) if at < len(layout.names) else str(at + 1)
+        return show_word(layout.names[at].encode("utf-8", "surrogateescape")) if at < len(layout.names) else str(at + 1)
 
     columns = f"key from column {column(layout.key)}, value from column {column(layout.value)}"
     header = "a header; --no-header takes that as a pair" if layout.names else "no header; --header says it has one"
-    return f"a table with {name_of(layout.separator)}s (csv), {columns}, {header}"
+    spaces = "; leading spaces are removed, --spaces keep stores them" if layout.skips_spaces else ""
+    return f"a table with {name_of(layout.separator)}s (csv), {columns}, {header}{spaces}"

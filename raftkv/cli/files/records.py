@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
+from raftkv.cli.forms import printable
+
+NO_VALUE = "skipped: the value is null"
+
 
 class Record(NamedTuple):
     """A key and its value as a file has them.
 
-    The `value` is None if the file says that there is none. The record begins on `line`, and with it everything is read
-    that stands on the lines up to `lines_read`. `end` is about how many bytes of text have been read by then.
-    `expires_ms` is when the pair expires, in Unix time, or None.
+    The record begins on `line`, and with it everything is read that stands on the lines up to `lines_read`. `end` is
+    about how many bytes of text have been read by then. `expires_ms` is when the pair expires, in Unix time, or None.
+    A `remark` is reported to the user with the line number. If `value` is None nothing is stored, and it says why.
     """
 
     key: bytes
@@ -21,6 +25,7 @@ class Record(NamedTuple):
     size_bytes: int
     end: int
     expires_ms: int | None = None
+    remark: str = ""
 
 
 class Unreadable(Exception):
@@ -29,6 +34,15 @@ class Unreadable(Exception):
     def __init__(self, why: str, line: int = 0) -> None:
         super().__init__(why)
         self.line = line
+
+
+class Misread(Unreadable):
+    """A line of a pipe shows that earlier lines, which are already stored, may have been read in the wrong format."""
+
+
+def excerpt(text: bytes) -> str:
+    """Return the beginning of a text for a message, with backslashes and quotes as the file has them."""
+    return printable(text[:60]) + ("…" if len(text) > 60 else "")
 
 
 class RecordReader(Protocol):

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.files.records import Record, Unreadable, excerpt
 from raftkv.cli.lines import LINE_BYTES_MAX, LineBuffer, LineTooLong
 from raftkv.cli.results import count
 from raftkv.cli.words import show_word
@@ -73,15 +73,16 @@ class Rows:
             text = line.decode("utf-8", "surrogateescape")
             self._open.append(text)
             self._open_bytes += len(line)
-            if len(self._open) > 1 and text.count('"') % 2 == 0:
-                continue  # no open quote ends here
             first = self.line - len(self._open) + 1
             try:
-                fields = self._fields()
-            except csv.Error as error:
-                if "unexpected end" in str(error):
+                # A later line of a row begins inside quotes. Parsing it alone first keeps a long row linear.
+                if len(self._open) > 1 and ('"' not in text or self._fields(['"' + text]) is None):
                     continue
+                fields = self._fields(self._open)
+            except csv.Error as error:
                 raise Unreadable(f"{error} in {show_word(text.strip().encode(errors='replace'))}", first) from None
+            if fields is None:
+                continue
             size_bytes, self._open_bytes = self._open_bytes, 0
             self._open.clear()
             yield Row(fields, first, self.line, size_bytes, self._lines.passed_bytes)
@@ -99,17 +100,22 @@ class Rows:
                 raise Unreadable(f"a row is longer than {LINE_BYTES_MAX} bytes", self.line - len(self._open))
         return line
 
-    def _fields(self) -> list[str]:
-        """Return the fields of the lines that are open. Raises csv.Error."""
-        rows = csv.reader(self._open, delimiter=self._separator, skipinitialspace=self._skips_spaces, strict=True)
-        return next(rows, [])
+    def _fields(self, lines: list[str]) -> list[str] | None:
+        """Return the fields of a row; None if a quote is open at its end. Raises csv.Error."""
+        try:
+            return next(csv.reader(lines, delimiter=self._separator, skipinitialspace=self._skips_spaces, strict=True))
+        except csv.Error as error:
+            if "unexpected end" in str(error):
+                return None
+            raise
 
 
 class Layout(NamedTuple):
     """Where the pairs of a table are.
 
     `key` and `value` are the positions of their columns. Only the first `width` columns have anything. The rows up to
-    `header_line` hold no pairs, and `names` are the fields of the header, if there is one.
+    `header_line` hold no pairs, and `names` are the fields of the header, if there is one. `line_end` is what a line
+    feed inside a field was in the file.
     """
 
     separator: str
@@ -119,14 +125,15 @@ class Layout(NamedTuple):
     header_line: int = 0
     names: tuple[str, ...] = ()
     skips_spaces: bool = False
+    line_end: str = "\n"
 
 
 class TableRecords:
-    """Reads the pairs of a table. Blank rows are skipped, and those that begin before `from_line`."""
+    """Reads a record from each row of a table, from `from_line` on. A title, header or blank row has no value."""
 
     def __init__(self, layout: Layout, from_line: int = 1) -> None:
         self._layout = layout
-        self._first_line = max(from_line, layout.header_line + 1)
+        self._from_line = from_line
         self._rows = Rows(layout.separator, skips_spaces=layout.skips_spaces)
 
     @property
@@ -142,7 +149,10 @@ class TableRecords:
     def _records(self, rows: Iterator[Row]) -> Iterator[Record]:
         layout = self._layout
         for row in rows:
-            if row.line < self._first_line or row.is_blank:
+            if row.line < self._from_line or (row.is_blank and len(row.fields) < 2):
+                continue
+            if row.is_blank or row.line <= layout.header_line:
+                yield Record(b"", None, row.line, row.last_line, row.size_bytes, row.end, None, self._why_skipped(row))
                 continue
             if len(row.fields) <= max(layout.key, layout.value) or any(row.fields[layout.width :]):
                 advice = f"one that holds {name_of(layout.separator)}s must be in double quotes"
@@ -151,8 +161,22 @@ class TableRecords:
                 raise Unreadable(
                     f"it has {count(len(row.fields), 'field')}, and the table {layout.width}; {advice}", row.line
                 )
-            key, value = (row.fields[at].encode("utf-8", "surrogateescape") for at in (layout.key, layout.value))
+            key, value = (_bytes(row.fields[at].replace("\n", layout.line_end)) for at in (layout.key, layout.value))
             yield Record(key, value, row.line, row.last_line, row.size_bytes, row.end)
+
+    def _why_skipped(self, row: Row) -> str:
+        if row.is_blank:
+            return "skipped: all fields are blank"
+        kind = "header" if self._layout.names and row.last_line == self._layout.header_line else "title"
+        return f"skipped as a {kind}: {_shown(row, self._layout.separator)}"
+
+
+def _bytes(field: str) -> bytes:
+    return field.encode("utf-8", "surrogateescape")
+
+
+def _shown(row: Row, separator: str) -> str:
+    return excerpt(_bytes(separator.join(row.fields)))
 
 
 def name_of(separator: str) -> str:
@@ -161,21 +185,31 @@ def name_of(separator: str) -> str:
 
 
 def layout_of(
-    rows: Sequence[Row], separator: str, *, key: str = "", value: str = "", header: bool | None = None
+    rows: Sequence[Row],
+    separator: str,
+    *,
+    key: str = "",
+    value: str = "",
+    header: bool | None = None,
+    from_line: int = 1,
 ) -> Layout:
     """Find out where a table that begins with these rows has its pairs.
 
     `key` and `value` are the columns that were asked for: a name, or a number from 1 on. `header` says whether there is
-    a header; if nobody said so, it is recognised. Raises Unreadable if it can't be told which columns to take.
+    a header; if nobody said so, it is recognised. Raises Unreadable if it can't be told which columns to take, or
+    whether a row from `from_line` on is a title or a pair.
     """
     title = _title(rows)
     filled = [row for row in rows if not row.is_blank and row.line > title]
+    if not filled:  # a title needs a table below it
+        title, filled = 0, [row for row in rows if not row.is_blank]
     if not filled:
         return Layout(separator)
     usual = Counter(len(row.fields) for row in filled).most_common(1)[0][0]
     whole = [row for row in filled if len(row.fields) == usual]
     width = max(2, *(at + 1 for row in whole for at, field in enumerate(row.fields) if field.strip()))
-    head = _header(filled, width, [name for name in (key, value) if name and not name.isdecimal()], header)
+    wanted = [name for name in (key, value) if name and not name.isdecimal()]
+    head = _header(filled, width, wanted, header)
     names = tuple(field.strip() for field in head.fields) if head else ()
     columns = [_column(name, names, width) for name in (key, value)]
     if columns == [None, None] and {"key", "value"} <= set(map(str.casefold, names)):
@@ -186,7 +220,28 @@ def layout_of(
     if columns[0] is None or columns[1] is None:
         shown = ", ".join(names[:width] or filled[0].fields[:width])
         raise Unreadable(f"it has {width} columns ({shown}): say which to store, such as --key 1 --value 2, or by name")
-    return Layout(separator, columns[0], columns[1], width, head.last_line if head else title, names)
+    layout = Layout(separator, columns[0], columns[1], width, head.last_line if head else title, names)
+    above = [row for row in rows if row.line <= layout.header_line and row is not head and _may_be_pair(row, layout)]
+    if header is False and above:
+        return layout._replace(header_line=above[0].line - 1)
+    for row in above:
+        # Above a header, a row with empty fields is a title that a spreadsheet has padded.
+        is_title = head is not None and (wanted or _filled_fields(row) < width)
+        if not is_title and row.line >= from_line:
+            raise Unreadable(
+                f"{_shown(row, separator)} may be a pair or a title: --no-header stores every row, "
+                f"--from-line {head.line if head else filled[0].line} skips the title",
+                row.line,
+            )
+    return layout
+
+
+def _may_be_pair(row: Row, layout: Layout) -> bool:
+    return not row.is_blank and len(row.fields) > max(layout.key, layout.value) and not any(row.fields[layout.width :])
+
+
+def _filled_fields(row: Row) -> int:
+    return sum(bool(field.strip()) for field in row.fields)
 
 
 def _column(wanted: str, names: Sequence[str], width: int) -> int | None:
@@ -199,7 +254,7 @@ def _column(wanted: str, names: Sequence[str], width: int) -> int | None:
     if wanted.isdecimal() and 0 < int(wanted) <= width:
         return int(wanted) - 1
     shown = f"only {', '.join(name for name in names if name)}" if names else f"{width} columns without names"
-    raise Unreadable(f"there is no column {show_word(wanted.encode())}, {shown}")
+    raise Unreadable(f"there is no column {show_word(_bytes(wanted))}, {shown}")
 
 
 def _title(rows: Sequence[Row]) -> int:
@@ -207,7 +262,7 @@ def _title(rows: Sequence[Row]) -> int:
     for number, row in enumerate(rows[:TITLES_MAX]):
         if row.is_blank:
             return row.last_line if number else 0
-        if sum(bool(field.strip()) for field in row.fields) > 1:
+        if _filled_fields(row) > 1:
             return 0
     return 0
 
@@ -230,7 +285,7 @@ def _header(filled: Sequence[Row], width: int, wanted: Sequence[str], stated: bo
     for name in wanted:
         if name.strip().casefold() not in there:
             shown = ", ".join(field for field in first.fields if field.strip())
-            raise Unreadable(f"there is no column {show_word(name.encode())} in its first row: {shown}")
+            raise Unreadable(f"there is no column {show_word(_bytes(name))} in its first row: {shown}")
     names = {field.strip() for field in first.fields[:width]}
     is_named = len(names) == width and "" not in names and not any(map(_is_number, names))
     has_numbers = len(others) > 1 and any(
@@ -238,6 +293,11 @@ def _header(filled: Sequence[Row], width: int, wanted: Sequence[str], stated: bo
     )
     is_usual = {name.casefold() for name in names} <= USUAL_NAMES and bool(others)
     return first if stated or (is_named and (has_numbers or is_usual)) else None
+
+
+def begins_with_header(rows: Sequence[Row]) -> bool:
+    """Return whether the first row of a table with two columns looks like a header."""
+    return bool(rows) and _header(rows, 2, (), None) is rows[0]
 
 
 def _is_number(text: str) -> bool:

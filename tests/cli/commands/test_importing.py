@@ -6,6 +6,8 @@ import asyncio
 import gzip
 import json
 import os
+import subprocess
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -13,11 +15,13 @@ import pytest
 from raftkv.cli.command_table import parse
 from raftkv.cli.commands import importing
 from raftkv.cli.exit_codes import ExitCode
+from raftkv.cli.files import pair_file
 from raftkv.cli.lines import LINE_BYTES_MAX
 from raftkv.cli.oneshot import run_one
 from raftkv.cli.words import Word
 from raftkv.protocol.errors import Busy, OutcomeUnknown, Timeout
 from tests.cli.fakes import FakeValue, Shell
+from tests.cli.files.test_compression import COMPRESS
 from tests.cli.test_script import run as run_script
 
 
@@ -143,6 +147,7 @@ def test_it_says_how_it_reads_and_what_it_has_done(tmp_path: Path, capsys: pytes
     assert stored(shell) == {b"1": b"a", b"2": b"b", b"3": b"c"}
     assert capsys.readouterr().err == (
         "raftkv-kv: Import pairs: one JSON object a pair (jsonl)\n"
+        "raftkv-kv: Import pairs: line 4: skipped: the value is null\n"
         "raftkv-kv: Import pairs: 3 pairs stored: 1 new, 2 replaced; 1 without a value left out\n"
     )
 
@@ -344,3 +349,86 @@ def test_not_inside_a_transaction(tmp_path: Path, capsys: pytest.CaptureFixture[
         code, _ = run_script(Shell(), b"begin\n" + line + b"\n", tmp_path)
         assert code is ExitCode.USAGE
         assert "is not allowed inside a transaction" in capsys.readouterr().err
+
+
+def run_on_pipe(shell: Shell, path: Path, monkeypatch: pytest.MonkeyPatch) -> ExitCode:
+    with subprocess.Popen(["cat", path], stdout=subprocess.PIPE) as cat:
+        assert cat.stdout is not None
+        monkeypatch.setattr(importing, "STDIN", cat.stdout.fileno())
+        return run(shell, "import", "-")
+
+
+LONG = b"".join(b"k%03d\t%s\n" % (n, b"x" * 10_000) for n in range(300))
+"""More than the first part."""
+
+
+@pytest.mark.parametrize("is_pipe", [False, True])
+def test_nothing_of_a_damaged_gzip_file_is_stored(
+    is_pipe: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(pair_file, "SPOOLED_BYTES_MAX", 1000)
+    good = gzip.compress(LONG, compresslevel=0)
+    for data, pairs in ((good.replace(b"k001\tx", b"k001\ty"), 0), (good[:-4], 0), (good, 300)):
+        shell, path = Shell(), file_of(tmp_path, data)
+        code = run_on_pipe(shell, path, monkeypatch) if is_pipe else run(shell, "import", path)
+        assert (code, len(stored(shell))) == (ExitCode.DONE if pairs else ExitCode.USAGE, pairs)
+        assert capsys.readouterr().err.endswith("0 replaced\n" if pairs else "; nothing was stored\n")
+
+
+@pytest.mark.parametrize("kind", COMPRESS)
+def test_memory_does_not_grow_with_what_a_file_expands_to(kind: str, tmp_path: Path) -> None:
+    path = file_of(tmp_path, COMPRESS[kind](b"k\t" + b"x" * 1_000_000 + b"\n") * 60)
+    tracemalloc.start()
+    try:
+        assert run(Shell(), "import", path, "--dry-run", "--from-line", "60") is ExitCode.DONE
+        assert tracemalloc.get_traced_memory()[1] < 30_000_000
+    finally:
+        tracemalloc.stop()
+
+
+def test_the_end_of_a_long_file_may_show_its_format(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shell, path = Shell(), file_of(tmp_path, b"dir\\temp\t1\n" + LONG + b"z\t\\x0a\n")
+    assert run(shell, "import", path) is ExitCode.DONE
+    assert (stored(shell)[b"dir\\temp"], stored(shell)[b"z"]) == (b"1", b"\n")
+    assert run_on_pipe(Shell(), path, monkeypatch) is ExitCode.USAGE
+    assert capsys.readouterr().err.endswith("stored as tsv and may be wrong: check them, and start again\n")
+
+
+def test_a_truncated_export_stores_no_truncated_value(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for text in (b"# raftkv text 1\nk\t2500\texpires_unix_ms=4102444800000\n", b'{"key": "k", "value": "2500"}\n'):
+        for size in range(len(text)):
+            shell = Shell()
+            run(shell, "import", file_of(tmp_path, text[:size]))
+            assert stored(shell) in ({}, {b"k": b"2500"})
+    assert "line 2: the export is truncated" in capsys.readouterr().err
+    assert run(Shell(), "import", file_of(tmp_path, b"a\t1\nk\t25")) is ExitCode.DONE  # as `printf` writes a tsv
+    assert "line 2: no line end: if the file was truncated" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+@pytest.mark.parametrize(
+    ("data", "notes"),
+    [
+        (
+            b"Title,\n,\nkey,value\na,1\n , \n",
+            [
+                "line 1: skipped as a title: Title,",
+                "lines 2, 5: skipped: all",
+                "line 3: skipped as a header: key,value",
+            ],
+        ),
+        (b"a\t1\texpires_unix_ms=5\nb\t1\texpires_unix_ms=5\n", ["lines 1-2: skipped: the key has expired"]),
+        (
+            b'{"key": "a", "value": null}\n\n' * 21,
+            ["lines 1, 3, 5, ", "37, 39: skipped: the value", "line 41: skipped"],
+        ),
+    ],
+)
+def test_skipped_records_are_reported_with_their_lines(
+    data: bytes, notes: list[str], options: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(Shell(), "import", file_of(tmp_path, data), *options) is ExitCode.DONE
+    said = capsys.readouterr().err
+    assert [note for note in notes if note not in said] == []

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import gzip
 import sys
+import tarfile
 from collections.abc import Callable
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.cli.files.compression import PART_BYTES_MAX, decompressor_of
+from raftkv.cli.files.compression import PART_BYTES_MAX, check_is_text, decompressor_of
 from raftkv.cli.files.records import Unreadable
 
 if sys.version_info >= (3, 14):
@@ -56,8 +57,19 @@ def test_damage_is_named(kind: str) -> None:
         unpacked(data[:10] + b"\xff" * 30 + data[40:])
 
 
+def test_zstd_may_begin_with_a_skippable_frame() -> None:
+    assert unpacked((b"\x50\x2a\x4d\x18\x04\0\0\0size" + zstd.compress(b"a\t1\n")) * 2) == b"a\t1\n" * 2
+
+
 def test_what_is_no_text_at_all() -> None:
     assert decompressor_of(b"BZh\t1\n") is None
-    for start, why in ((b"PK\x03\x04\xff", "an Excel workbook"), (b"BZh91AY&SY\xff", "bzcat")):
+    check_is_text(b"BZh\t1\n")
+    for start, why in (
+        (b"PK\x03\x04\xff", "an Excel workbook"),
+        (b"BZh91AY&SY\xff", "bzcat"),
+        (tarfile.TarInfo("pairs").tobuf(tarfile.USTAR_FORMAT), "a tar archive"),
+        (tarfile.TarInfo("pairs").tobuf(tarfile.GNU_FORMAT), "a tar archive"),
+        (gzip.compress(b""), "compressed twice"),
+    ):
         with pytest.raises(Unreadable, match=why):
-            decompressor_of(start)
+            check_is_text(start)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -9,16 +11,20 @@ from hypothesis import strategies as st
 from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, encode_tsv
 from raftkv.cli.files.json_pairs import encode_jsonl
 from raftkv.cli.files.recognition import FirstPart, Stated, recognise
-from raftkv.cli.files.records import Unreadable
+from raftkv.cli.files.records import Misread, RecordReader, Unreadable
 from raftkv.cli.forms import PAIRS
 from tests.cli.files.test_dialects import ANY
 
 Found = list[tuple[bytes, bytes | None]]
 
 
-def read(text: bytes, stated: Stated = Stated(), *, has_mark: bool = False) -> tuple[Found, str]:  # noqa: B008
-    reader, how = recognise(FirstPart(text, True, has_mark), stated)
-    return [record[:2] for record in [*reader.feed(text), *reader.end()]], how
+def recognised(part: FirstPart, stated: Stated, from_line: int = 1) -> tuple[RecordReader, str]:
+    return asyncio.run(recognise(part, stated, from_line))
+
+
+def read(text: bytes, stated: Stated = Stated(), *, has_mark: bool = False, from_line: int = 1) -> tuple[Found, str]:  # noqa: B008
+    reader, how = recognised(FirstPart(text, True, has_mark), stated, from_line)
+    return [record[:2] for record in [*reader.feed(text), *reader.end()] if record.value is not None], how
 
 
 STORES = st.dictionaries(ANY, ANY, max_size=5)
@@ -33,6 +39,7 @@ def test_text_and_jsonl_are_always_recognised(store: dict[bytes, bytes]) -> None
     assert read(b"".join(encode_jsonl(*pair) + b"\n" for pair in pairs))[0] == pairs
 
 
+@pytest.mark.long
 @settings(max_examples=2000)
 @given(store=STORES)
 def test_a_tsv_of_export_is_read_as_ever_or_asked_for(store: dict[bytes, bytes]) -> None:
@@ -63,7 +70,7 @@ def test_exports_of_what_people_store(value: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "value", [b"C:\\Users\\ada", b"\\d+\\s", b"a\\nb\x00", "Zoë".encode(), b"\xff", b"", b"\n", b"{\\b}"]
+    "value", [b"C:\\Users\\ada", b"\\d+\\s", b"a\\nb\n", "Zoë".encode(), b"\xff", b"", b"\n", b"{\\b}"]
 )
 def test_output_of_scan(value: bytes) -> None:
     (line,) = PAIRS.lines((b"k", value), "plain")
@@ -81,6 +88,16 @@ def test_output_of_scan(value: bytes) -> None:
         (b"a;1,5\nb;2,5\n", ("--separator comma", "--separator semicolon")),
         (b"app\tD:\\x86\\Setup\n", ("--format scan", "--format csv")),
         (b"p\tC:\\new\nq\ta\\nb\n", ("--format tsv", "--format scan")),
+        (b'd\t{"t":"1\\n2","re":"\\\\d"}\n', ("--format tsv", "--format scan")),
+        (b"k\ta\\nb\\x00\n", ("--format tsv", "--format scan")),  # Scan, or Python's repr
+        (b"k\t\\\\\\x0a\n", ("--format tsv", "--format scan")),  # Scan, or a program that writes \xHH and \\
+        (b"k\t\\x41\n", ("--format tsv", "--format scan")),
+        (b'k\t{"t":"1\\n2"}\n', ("--format tsv", "--format scan")),  # Scan, or an export of a line end
+        (b'a\t"JSON"\r\n', ("--format tsv", "--format csv")),
+        (b'a\t"x""y"\nb\tC:\\Users\n', ("--format scan", "--format csv")),
+        (b"a,1\nb,2\nkey,value\nc,3\n", ("--no-header", "--from-line 3")),
+        (b"a,\n\nb,2\n", ("--no-header", "--from-line 3")),
+        (b"a, 1\nb, 2\n", ("--spaces strip", "--spaces keep")),
     ],
 )
 def test_what_could_be_two_things_is_asked_for(text: bytes, options: tuple[str, str]) -> None:
@@ -97,7 +114,11 @@ AB: Found = [(b"a", b"x, 1"), (b"b", b'say "hi"')]
     [
         (b"p\tC:\\Users\nq\tD:\\new\n", [(b"p", b"C:\\Users"), (b"q", b"D:\\new")], "(scan)"),
         (b"p\tA:\\new\nq\ta\\\\b\n", [(b"p", b"A:\new"), (b"q", b"a\\b")], "--format scan keeps"),
-        (b'd\t{"t":"1\\n2","re":"\\\\d"}\n', [(b"d", b'{"t":"1\\n2","re":"\\\\d"}')], "(scan)"),
+        (b'd\t{"t":"1\\n2","q":"\\""}\n', [(b"d", b'{"t":"1\\n2","q":"\\""}')], "(scan)"),
+        (b"C:\\temp\t\\\\s\nk\t\\x0a\n", [(b"C:\\temp", b"\\\\s"), (b"k", b"\n")], "(scan)"),
+        (b'C:\\temp\t"x"\nk\t\\x0a\n', [(b"C:\\temp", b'"x"'), (b"k", b"\n")], "(scan)"),
+        (b"k\texpires_unix_ms=5\n", [(b"k", b"expires_unix_ms=5")], "(tsv)"),
+        (b"key, value\na, 1\n", [(b"a", b"1")], "leading spaces are removed"),
         (b"k\tv\texpires_unix_ms=1893456000000\n", [(b"k", b"v")], "(text)"),
         (b'a\t"x, 1"\r\nb\t"say ""hi"""\r\n', AB, "a table with tabs (csv)"),
         (b'b\t"x\n1"\n', [(b"b", b"x\n1")], "a table with tabs (csv)"),
@@ -157,12 +178,12 @@ def test_options_that_do_not_fit_the_format_are_refused() -> None:
     ],
 )
 def test_the_first_backslash_or_quote_of_a_long_file_may_come_late(line: bytes, option: str) -> None:
-    reader, _ = recognise(FirstPart(b"a\t1\nb\t2\n", False), Stated())
+    reader, _ = recognised(FirstPart(b"a\t1\nb\t2\n", False), Stated())
     assert len(list(reader.feed(b"a\t1\nb\t2\n"))) == 2
     with pytest.raises(Unreadable) as caught:
         list(reader.feed(line))
     assert option in str(caught.value)
-    reader, _ = recognise(FirstPart(b"a\t1\n", False), Stated())
+    reader, _ = recognised(FirstPart(b"a\t1\n", False), Stated())
     assert [record.value for record in reader.feed(b'a\tone\\ntwo\nb\t"JSON"\n')] == [b"one\ntwo", b'"JSON"']
 
 
@@ -180,13 +201,52 @@ def test_a_stray_quote_costs_no_time() -> None:
 
 def test_a_first_part_that_ends_inside_a_line() -> None:
     part = FirstPart(b"a\t1\nb\t2\nc", False)
-    assert recognise(part, Stated())[1].startswith("KEY<TAB>VALUE")
+    assert recognised(part, Stated())[1].startswith("KEY<TAB>VALUE")
     part = FirstPart(b'{"a": "1", "b": "' + b"x" * 100, False)
-    assert "each member a pair" in recognise(part, Stated())[1]
+    assert "each member a pair" in recognised(part, Stated())[1]
     part = FirstPart(b"a\t" + b"x" * 1000, False)
-    assert recognise(part, Stated())[1].startswith("KEY<TAB>VALUE")
+    assert recognised(part, Stated())[1].startswith("KEY<TAB>VALUE")
 
 
 def test_an_empty_file_has_no_columns() -> None:
     with pytest.raises(Unreadable, match="it is empty"):
         read(b"", Stated(key="id", value="name"))
+
+
+def test_the_options_that_a_refusal_names_resolve_it() -> None:
+    named = b"a,1\nkey,value\nc,3\n"
+    assert read(named, Stated(header=False))[0] == [(b"a", b"1"), (b"key", b"value"), (b"c", b"3")]
+    assert read(named, from_line=2)[0] == [(b"c", b"3")]
+    assert read(b"a,\n\nb,2\n", Stated(header=False))[0] == [(b"a", b""), (b"b", b"2")]
+    assert read(b"a,\n\nb,2\n", from_line=3)[0] == [(b"b", b"2")]
+    assert read(b"a, 1\n", Stated(strips_spaces=True))[0] == [(b"a", b"1")]
+    assert read(b"key, value\na, 1\n", Stated(strips_spaces=False))[0] == [(b"a", b" 1")]
+
+
+@pytest.mark.parametrize(
+    ("first", "why"),
+    [
+        (b"# a comment", "JSON has no comments"),
+        (b"// one, two", "JSON has no comments"),
+        (b"Pairs\n", "it is not JSON"),
+    ],
+)
+def test_json_below_another_line_is_no_table(first: bytes, why: str) -> None:
+    text = first + b'\n{"key": "a", "value": "1"}\n{"key": "b", "value": "2"}\n'
+    with pytest.raises(Unreadable, match=why) as caught:
+        read(text)
+    assert caught.value.line == 1
+    assert read(text, from_line=2)[0] == [(b"a", b"1"), (b"b", b"2")]
+
+
+def test_a_pipe_that_turns_out_not_to_be_an_export_says_that_earlier_lines_were_misread() -> None:
+    reader, _ = recognised(FirstPart(b"a\tdir\\temp\n", False), Stated())
+    with pytest.raises(Misread, match="--format scan") as caught:
+        list(reader.feed(b"a\tdir\\temp\nb\t\\x0a\n"))
+    assert caught.value.line == 2
+
+
+def test_late_quotes_in_a_file_that_is_no_export_are_ambiguous() -> None:
+    reader, _ = recognised(FirstPart(b"b\t1\na\t2\n", False), Stated())
+    with pytest.raises(Unreadable, match="--format csv"):
+        list(reader.feed(b'b\t1\na\t2\nc\t"x, y"\n'))

@@ -33,7 +33,7 @@ def rows_of(text: str, separator: str = ",") -> list[Row]:
 
 def pairs(text: str, layout: Layout, from_line: int = 1) -> list[tuple[bytes, bytes | None]]:
     reader = TableRecords(layout, from_line)
-    return [record[:2] for record in [*reader.feed(text.encode()), *reader.end()]]
+    return [record[:2] for record in [*reader.feed(text.encode()), *reader.end()] if record.value is not None]
 
 
 @given(rows=st.lists(st.lists(FIELDS, min_size=2, max_size=3), max_size=4), cut=st.integers(0, 60))
@@ -44,6 +44,11 @@ def test_what_python_writes_is_read_however_it_arrives(rows: list[list[str]], cu
     reader = Rows(",")
     found = [*reader.feed(data[:cut]), *reader.feed(data[cut:]), *reader.end()]
     assert [row.fields for row in found] == rows
+
+
+def test_a_quote_inside_an_unquoted_field_opens_nothing() -> None:
+    found = rows_of('1,"two\nlines",5" disk\n2,b,x\n3,d,3" disk\n')
+    assert [row.fields for row in found] == [["1", "two\nlines", '5" disk'], ["2", "b", "x"], ["3", "d", '3" disk']]
 
 
 def test_a_row_may_go_over_lines() -> None:
