@@ -18,6 +18,8 @@ Changes = dict[bytes, bytes | None]
 Range = tuple[bytes, bytes]
 """The keys from the first one up to, but without, the second one: [start, end)."""
 
+TABLE_SUFFIX = ".sst"
+"""An engine's directory with such a file holds data, even if the engine can't be opened."""
 STALL_PAUSE_S = 0.002
 """The first pause before a write that an engine has refused is tried again. Each further pause is twice as long."""
 STALL_PAUSE_S_MAX = 0.05

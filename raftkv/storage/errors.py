@@ -137,7 +137,7 @@ class StateLost(StorageError):
 
 PASSING = (
     errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOMEM,
-    errno.EAGAIN, errno.EIO,
+    errno.EAGAIN, errno.EIO, errno.ESTALE, errno.ETIMEDOUT,
 )  # fmt: skip
 """Errors of system calls that may go away, and don't mean that a file is damaged."""
 

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import rocksdict
@@ -27,7 +28,7 @@ from rocksdict import AccessType, CompactOptions, Rdict, RdictIter, ReadOptions,
 
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN, DeletedRows, Table
 from raftkv.storage.disk import Worker
-from raftkv.storage.engine import STALL_PAUSE_S, Changes, Range, changes_in, merged
+from raftkv.storage.engine import STALL_PAUSE_S, TABLE_SUFFIX, Changes, Range, changes_in, merged
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
 
 BLOOM_BITS_PER_KEY = 10
@@ -94,6 +95,8 @@ class RocksEngine:
         write_options.no_slowdown = True
         try:
             options = _options(cache_bytes, write_buffer_bytes, level0_files_max)
+            # If its file CURRENT is lost, RocksDB would begin a new database and delete the tables of the old one.
+            options.create_if_missing(not _has_tables(directory))
             if read_only:
                 options.set_max_open_files(READ_ONLY_FILES_MAX)
             self._db = _open(directory, options, AccessType.read_only(False) if read_only else AccessType.read_write())
@@ -318,6 +321,13 @@ class RocksEngine:
             raise EngineFailed(self._directory, _one_line(error)) from error
 
 
+def _has_tables(directory: str) -> bool:
+    try:
+        return any(path.suffix == TABLE_SUFFIX for path in Path(directory).iterdir())
+    except FileNotFoundError:
+        return False
+
+
 def _checkpoint(db: Rdict, directory: str, keys: tuple[bytes, ...]) -> list[bytes | None]:
     rocksdict.Checkpoint(db).create_checkpoint(directory)
     options = rocksdict.Options(raw_mode=True)
@@ -347,7 +357,6 @@ def _options(cache_bytes: int, write_buffer_bytes: int, level0_files_max: int) -
     table.set_block_cache(rocksdict.Cache(cache_bytes))
     # Indexes and filters stay out of the cache: values would push them out, and a get would read megabytes of index.
     table.set_cache_index_and_filter_blocks(False)
-    options.create_if_missing(True)
     options.set_block_based_table_factory(table)
     options.set_write_buffer_size(write_buffer_bytes)
     options.set_min_write_buffer_number_to_merge(WRITE_BUFFERS_MERGED)

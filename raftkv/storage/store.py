@@ -34,7 +34,7 @@ from raftkv.raft.membership import FIRST_GIVEN, NOBODY, Membership
 from raftkv.storage.boot import Applied, reconcile
 from raftkv.storage.checkpoint import SNAPSHOT_ID_BYTES, Checkpoint, Manifest, Receiver, describe
 from raftkv.storage.disk import TEMPORARY_SUFFIX, Disk, join, parent_of
-from raftkv.storage.engine import Changes, EngineFactory, StorageEngine
+from raftkv.storage.engine import TABLE_SUFFIX, Changes, EngineFactory, StorageEngine
 from raftkv.storage.errors import (
     Corruption,
     DirectoryDamaged,
@@ -550,6 +550,8 @@ def _holds_data(disk: Disk, directory: str, engine_factory: EngineFactory) -> bo
         except EngineUnreadable as error:
             if not error.is_for_good:
                 raise  # it may hold anything
+            if any(file.endswith(TABLE_SUFFIX) for file in disk.list(join(engines, name))):
+                return True
             continue  # half made
         has_rows = engine.get(APPLIED_KEY) is not None or engine.get(MEMBERSHIP_KEY) is not None
         engine.close()

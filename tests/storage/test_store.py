@@ -337,6 +337,27 @@ def test_a_lost_identity_is_not_taken_for_a_new_directory(machine: Machine, also
             machine.open()
 
 
+@pytest.mark.parametrize(("also_lost", "error"), [((), EngineUnreadable), (("identity", "wal"), DirectoryDamaged)])
+def test_the_tables_of_a_damaged_engine_are_never_deleted(
+    tmp_path: Path, also_lost: tuple[str, ...], error: type[StorageError]
+) -> None:
+    async def scenario() -> None:
+        disk = OsDisk()
+        store = Store.open(disk, str(tmp_path), RocksEngine, IDENTITY, wal_segment_bytes=1 << 16)
+        store.engine.write({b"key": b"value"})
+        store.close()
+        engine = tmp_path / "engine" / "1"
+        tables = sorted(engine.glob("*.sst"))
+        for path in (engine / "CURRENT", *engine.glob("*.log"), *(tmp_path / name for name in also_lost)):
+            disk.remove_tree(str(path))
+        with pytest.raises(error):
+            Store.open(disk, str(tmp_path), RocksEngine, IDENTITY, wal_segment_bytes=1 << 16)
+        assert tables and sorted(engine.glob("*.sst")) == tables
+        disk.close()
+
+    asyncio.run(scenario())
+
+
 def test_the_root_of_a_file_system_is_a_new_directory(machine: Machine) -> None:
     machine.disk.make_directory("data/lost+found")
     assert machine.open().is_fresh
