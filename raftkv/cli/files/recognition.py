@@ -161,6 +161,8 @@ def _form_with_tabs(part: FirstPart, lines: Sequence[bytes]) -> tuple[str, str]:
     rows, is_table = first_rows(part.text, "\t", is_whole=part.is_whole)
     quoted = next(filter(_QUOTED.search, lines), None) if is_table else None
     has_blank_rows = any(not line.strip(b"\t") for line in lines[1:])  # only the first key of an export may be empty
+    if has_blank_rows and b"\\" in part.text and _keys(lines, "tsv"):
+        raise Unreadable("it has backslashes and blank rows: --format tsv reads escapes, --format csv skips blank rows")
     if has_blank_rows or tabs.most_common(1)[0][0] > 1 or (quoted is not None and len(tabs) > 1):
         return "csv", ""
     if quoted is None:
@@ -176,6 +178,14 @@ def _form_with_tabs(part: FirstPart, lines: Sequence[bytes]) -> tuple[str, str]:
     return "tsv", "; --format csv takes off the quotes"
 
 
+def _keys(lines: Sequence[bytes], dialect: str) -> list[bytes]:
+    """Return the keys on the lines; none if a line is invalid in the dialect."""
+    try:
+        return [DECODERS[dialect](line)[0] for line in lines]
+    except Unreadable:
+        return []
+
+
 def _ambiguous_quotes(line: bytes) -> Unreadable:
     field = next(field for field in line.split(b"\t") if field.startswith(b'"'))
     advice = "--format tsv or --format scan keeps them, --format csv removes them"
@@ -184,11 +194,8 @@ def _ambiguous_quotes(line: bytes) -> Unreadable:
 
 def _may_be_written(lines: Sequence[bytes], dialect: str) -> bool:
     """Whether RaftKV may have written these lines in a dialect: in ASCII, and in the order of the keys."""
-    try:
-        keys = [DECODERS[dialect](line)[0] for line in lines]
-    except Unreadable:
-        return False
-    return all(line.isascii() for line in lines) and all(one < other for one, other in pairwise(keys))
+    keys = _keys(lines, dialect)
+    return bool(keys) and all(line.isascii() for line in lines) and all(one < other for one, other in pairwise(keys))
 
 
 class _TabbedLines:
@@ -263,7 +270,10 @@ class _TabbedLines:
 
 # ---- JSON
 
-_ETCD_RESPONSE = re.compile(r'\{\s*(?:"count"\s*:\s*"?\d+"?\s*,\s*)?"header"\s*:\s*\{\s*"cluster_id"')
+_ETCD_RESPONSE = re.compile(
+    r'\{\s*(?:"(?:count|more)"\s*:[^,{]*,\s*)*'
+    r'(?:"header"\s*:\s*\{[^{}]*"cluster_id"|"kvs"\s*:\s*\[\s*\{[^{}]*"mod_revision")'
+)
 _SHAPES = {
     Shape.OBJECTS: " (jsonl)",
     Shape.ARRAY: " (json)",

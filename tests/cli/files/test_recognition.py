@@ -97,6 +97,7 @@ def test_output_of_scan(value: bytes) -> None:
         (b'a\t"x""y"\nb\tC:\\Users\n', ("--format scan", "--format csv")),
         (b"a,1\nb,2\nkey,value\nc,3\n", ("--no-header", "--from-line 3")),
         (b"a,\n\nb,2\n", ("--no-header", "--from-line 3")),
+        (b"a\tx\\ny\n\t\n", ("--format tsv", "--format csv")),
         (b"a, 1\nb, 2\n", ("--spaces strip", "--spaces keep")),
     ],
 )

@@ -33,6 +33,7 @@ PAIRS = [(b"a", "Zoë".encode()), (b"bin", b"\xff\0\n"), (b"dir/", b"")]
         ("etcd", json.dumps(ETCD, separators=(",", ":"))),
         ("etcd", json.dumps(ETCD, indent=2, sort_keys=True)),
         ("etcd", "\n".join(json.dumps({"header": HEADER, "kvs": [entry]}) for entry in KVS)),
+        ("etcd", json.dumps({"count": 3, "more": False, "kvs": KVS, "header": HEADER})),
         ("etcd", json.dumps(KVS)),
         ("etcd", "\n".join(map(json.dumps, KVS))),
         ("consul", json.dumps(CONSUL, indent="\t")),
