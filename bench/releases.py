@@ -1,9 +1,11 @@
-"""The processors' time that a put and a get cost, beside release 0.1.0.
+"""Compare the rate and server CPU of put and get between releases, or between installations.
 
-    python -m bench.releases [--bursts 10] [--seconds 2]
+    python -m bench.releases [--bursts 10] [--seconds 2] [VENV ...]
 
-Three clusters on loopback, one of 0.1.0 out of git's history and two of this source, get short bursts of load in turn.
-What the two of the same source differ by is the noise; a difference of the releases means something beyond it only.
+Each candidate gets a cluster on loopback, and the clusters take turns under short bursts of load. Without arguments,
+the candidates are this source and release 0.1.0 from git's history. Otherwise they are the installations in the given
+virtual environments, for example one for each Python version. The first candidate runs twice: the difference between
+its two clusters is the noise. Ratios are medians of the per-round ratios to the first candidate.
 """
 
 from __future__ import annotations
@@ -11,8 +13,10 @@ from __future__ import annotations
 import argparse
 import statistics
 import tempfile
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import patch
 
 import uvloop
 
@@ -24,8 +28,8 @@ CONNECTIONS = 64
 KEYS = 10_000
 
 
-def cpu_us(cluster: Cluster, operation: str, seconds: float, run: int) -> float:
-    """Of all three replicas, for each operation of one burst."""
+def burst(cluster: Cluster, operation: str, seconds: float, run: int) -> tuple[float, float]:
+    """Return the operations per second, and the CPU of all three replicas per operation in µs."""
     leader = cluster.leader(1)
     shard_map = uvloop.run(latest_map(cluster.controller_addresses[0]))
     load = Load(operation, shard_map.shards, KEYS, shard_map.num, run)
@@ -33,31 +37,48 @@ def cpu_us(cluster: Cluster, operation: str, seconds: float, run: int) -> float:
     with gc_paused():
         uvloop.run(load.run(leader.address, CONNECTIONS, seconds))
     assert not load.errors, load.errors
-    return (cpu_s(cluster.groups[1]) - before_s) / len(load.latencies_s) * 1e6
+    done = len(load.latencies_s)
+    return done / seconds, (cpu_s(cluster.groups[1]) - before_s) / done * 1e6
+
+
+def start(stack: ExitStack, candidate: str | Path) -> Cluster:
+    """Start a cluster of a virtual environment, of "this" source or of "0.1.0"."""
+    cluster = Cluster(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+    if isinstance(candidate, Path):
+        with patch("tests.system.cluster._DAEMON", [str(candidate / "bin/python"), "-P"]):
+            return stack.enter_context(running(cluster))
+    return stack.enter_context(running(cluster, environment=old_environment() if candidate == "0.1.0" else None))
+
+
+def summary(values: Sequence[float], baseline: Sequence[float], unit: str) -> str:
+    ratio = statistics.median(value / base for value, base in zip(values, baseline, strict=True))
+    spread = f"({min(values):,.0f} … {max(values):,.0f})"
+    return f"{statistics.median(values):8,.0f}{unit} ×{ratio:.2f} {spread:19}"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--bursts", type=int, default=10)
     parser.add_argument("--seconds", type=float, default=2.0)
+    parser.add_argument("venvs", metavar="VENV", type=Path, nargs="*")
     arguments = parser.parse_args()
+    candidates = arguments.venvs or ["this", "0.1.0"]
+    named = [*((str(candidate), candidate) for candidate in candidates), (f"{candidates[0]} again", candidates[0])]
+    width = max(len(name) for name, _ in named)
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        environments = {"0.1.0": old_environment(), "this": None, "this again": None}
-        clusters = {
-            name: stack.enter_context(running(Cluster(folder / name.replace(" ", "-")), environment=environment))
-            for name, environment in environments.items()
-        }
+        clusters = {name: start(stack, candidate) for name, candidate in named}
         for operation in ("put", "get"):
-            found: dict[str, list[float]] = {name: [] for name in clusters}
-            for burst in range(arguments.bursts + 1):
+            found: dict[str, list[tuple[float, float]]] = {name: [] for name in clusters}
+            for number in range(arguments.bursts + 1):
                 for name, cluster in clusters.items():
-                    used = cpu_us(cluster, operation, arguments.seconds, 1 + burst + (operation == "get") * 100)
-                    if burst:  # the first one warms up
-                        found[name].append(used)
-            for name, values in found.items():
-                spread = f"{min(values):.0f} … {max(values):.0f}"
-                print(f"{operation}  {name:10}  median {statistics.median(values):6.1f} µs CPU  ({spread})", flush=True)
+                    result = burst(cluster, operation, arguments.seconds, 1 + number + (operation == "get") * 100)
+                    if number:  # the first one warms up
+                        found[name].append(result)
+            first_rates, first_cpu_us = zip(*found[named[0][0]], strict=True)
+            for name, results in found.items():
+                rates, cpu_us = zip(*results, strict=True)
+                rate, cpu = summary(rates, first_rates, "/s"), summary(cpu_us, first_cpu_us, " µs CPU")
+                print(f"{operation}  {name:{width}} {rate} {cpu}".rstrip(), flush=True)
 
 
 if __name__ == "__main__":
