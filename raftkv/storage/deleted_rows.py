@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from raftkv.storage.engine import Range
+from raftkv.storage.engine import Range, Waste
 
 ROW_BYTES_MIN = 512
 """Smaller rows aren't noted. They take much space only in numbers, which RocksDB notices."""
@@ -19,6 +19,8 @@ MEMORY_BYTES_MAX = 8 << 20
 NOTE_OVERHEAD_BYTES = 100
 FREED_SHARE_MIN = 0.2
 """A range is compacted if that frees at least this share of the tables that it rewrites."""
+ROOM_FACTOR = 1.5
+"""How much more free space a compaction needs than it is expected to write. The log must still be able to grow."""
 
 
 class Table(NamedTuple):
@@ -27,6 +29,7 @@ class Table(NamedTuple):
     first: bytes
     last: bytes
     size_bytes: int
+    level: int = 0
 
 
 class DeletedRows:
@@ -36,7 +39,7 @@ class DeletedRows:
         self._sizes: dict[bytes, int] = {}
         self._memory_bytes = 0
         self.new_bytes = 0
-        """The bytes of the rows that were noted since the last call of `take_ranges`."""
+        """The bytes of the rows that were noted since `take_ranges` last left no range waiting."""
 
     def note(self, key: bytes, size_bytes: int) -> None:
         if self._memory_bytes > MEMORY_BYTES_MAX:
@@ -46,11 +49,19 @@ class DeletedRows:
         self._sizes[key] = size_bytes
         self.new_bytes += size_bytes
 
-    def take_ranges(self, tables: Sequence[Table]) -> list[Range]:
-        """Return the key ranges that are worth compacting, and forget their rows. The others may add up later."""
-        self.new_bytes = 0
+    def take_ranges(self, tables: Sequence[Table], free_bytes: int, compression: float = 1.0) -> Waste:
+        """Return the key ranges that are worth compacting, and forget their rows. The others may add up later.
+
+        A compaction writes the remaining rows before it deletes the old tables, so a range has to wait if that could
+        fill the disk. `compression` is the size of rows in tables, relative to their own.
+        """
         keys = sorted(self._sizes)
-        ranges = []
+        live_bytes = sum(table.size_bytes for table in tables) - compression * sum(self._sizes.values())
+        # Deletions begin in level 0, which is merged as a whole into the next level that has tables.
+        base_level = min((table.level for table in tables if table.level), default=0)
+        upper_bytes = sum(table.size_bytes for table in tables if table.level <= base_level)
+        ranges: list[Range] = []
+        needed_bytes = 0
         for table in sorted(tables, key=lambda table: -table.size_bytes):
             start, end = bisect_left(keys, table.first), bisect_right(keys, table.last)
             rows = keys[start:end]
@@ -58,11 +69,18 @@ class DeletedRows:
             if freed_bytes <= FREED_SHARE_MIN * table.size_bytes:
                 continue
             rewritten_bytes = sum(each.size_bytes for each in tables if each.first <= rows[-1] and each.last >= rows[0])
-            if freed_bytes > FREED_SHARE_MIN * rewritten_bytes:
-                ranges.append((rows[0], rows[-1] + b"\0"))
-                self._forget(rows)
-                del keys[start:end]
-        return ranges
+            if freed_bytes <= FREED_SHARE_MIN * rewritten_bytes:
+                continue
+            room_bytes = int(ROOM_FACTOR * min(live_bytes, upper_bytes + rewritten_bytes - compression * freed_bytes))
+            if room_bytes > free_bytes:
+                needed_bytes = max(needed_bytes, room_bytes)
+                continue
+            ranges.append((rows[0], rows[-1] + b"\0"))
+            self._forget(rows)
+            del keys[start:end]
+        if not needed_bytes:
+            self.new_bytes = 0
+        return Waste(ranges, needed_bytes)
 
     def _forget(self, keys: Sequence[bytes]) -> None:
         for key in keys:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from raftkv.storage.errors import WriteStall
 
@@ -23,6 +23,13 @@ TABLE_SUFFIX = ".sst"
 STALL_PAUSE_S = 0.002
 """The first pause before a write that an engine has refused is tried again. Each further pause is twice as long."""
 STALL_PAUSE_S_MAX = 0.05
+
+
+class Waste(NamedTuple):
+    """The `ranges` that are worth compacting now. Others wait for `needed_bytes` of free space, unless that is 0."""
+
+    ranges: list[Range]
+    needed_bytes: int
 
 
 class StorageEngine(Protocol):
@@ -57,10 +64,10 @@ class StorageEngine(Protocol):
 
     @property
     def deleted_bytes(self) -> int:
-        """About how many bytes of single pairs were read and then deleted since the last `take_wasteful_ranges`."""
+        """About how many bytes of single pairs were read and then deleted, and `take_waste` has yet to deal with."""
         ...
 
-    def take_wasteful_ranges(self) -> list[Range]:
+    def take_waste(self, free_bytes: int) -> Waste:
         """Return the ranges in which such pairs take enough disk space to be worth a `flush` and a `reclaim`."""
         ...
 

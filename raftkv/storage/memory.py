@@ -17,7 +17,7 @@ import msgpack
 from sortedcontainers import SortedDict
 
 from raftkv.storage.disk import Disk, join
-from raftkv.storage.engine import Range
+from raftkv.storage.engine import Range, Waste
 from raftkv.storage.errors import EngineFailed, EngineUnreadable
 
 STATE_FILE = "STATE"
@@ -109,8 +109,8 @@ class MemoryEngine:
     def deleted_bytes(self) -> int:
         return 0
 
-    def take_wasteful_ranges(self) -> list[Range]:
-        return []
+    def take_waste(self, free_bytes: int) -> Waste:
+        return Waste([], 0)
 
     async def reclaim(self, ranges: Sequence[Range]) -> None:
         """Do nothing, because deleted pairs take no space."""

@@ -19,6 +19,7 @@ the default one only), or wait in `write` (`no_slowdown`: a stall was measured t
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -28,7 +29,7 @@ from rocksdict import AccessType, CompactOptions, Rdict, RdictIter, ReadOptions,
 
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN, DeletedRows, Table
 from raftkv.storage.disk import Worker
-from raftkv.storage.engine import STALL_PAUSE_S, TABLE_SUFFIX, Changes, Range, changes_in, merged
+from raftkv.storage.engine import STALL_PAUSE_S, TABLE_SUFFIX, Changes, Range, Waste, changes_in, merged
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
 
 BLOOM_BITS_PER_KEY = 10
@@ -246,9 +247,13 @@ class RocksEngine:
     def deleted_bytes(self) -> int:
         return self._deleted.new_bytes
 
-    def take_wasteful_ranges(self) -> list[Range]:
-        tables = [Table(file["start_key"], file["end_key"], file["size"]) for file in self._db.live_files()]
-        return self._deleted.take_ranges(tables)
+    def take_waste(self, free_bytes: int) -> Waste:
+        files = self._db.live_files()
+        tables = [Table(file["start_key"], file["end_key"], file["size"], file["level"]) for file in files]
+        properties = self._db.property_value("rocksdb.aggregated-table-properties") or ""
+        raw_bytes = sum(int(size) for size in re.findall(r"raw (?:key|value) size=(\d+)", properties))
+        compression = min(1.0, sum(table.size_bytes for table in tables) / (raw_bytes or 1))
+        return self._deleted.take_ranges(tables, free_bytes, compression)
 
     async def reclaim(self, ranges: Sequence[Range]) -> None:
         if self._closing:

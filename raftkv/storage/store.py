@@ -209,6 +209,10 @@ class Store:
         """The membership in the state that the engine contains."""
         return read_membership(self._directory, self.engine)
 
+    def free_bytes(self) -> int:
+        """Return the free space of the directory's file system. Raises OSError."""
+        return self._disk.free_bytes(self._directory)
+
     def set_cluster_id(self, cluster_id: bytes) -> None:
         """Write durably to which cluster the directory belongs.
 
@@ -352,7 +356,7 @@ class Store:
             is_this = receiver is not None and receiver.snapshot_id == snapshot_id
             if offset == 0 and not (is_this and receiver is not None and receiver.next_offset > 0):
                 self._drop_incoming()
-                free_bytes = self._disk.free_bytes(self._directory)
+                free_bytes = self.free_bytes()
                 if total_bytes > free_bytes:
                     raise SnapshotDamaged(f"it takes {total_bytes} bytes, and the disk has {free_bytes} left")
                 directory = join(self._directory, "incoming", snapshot_id.hex())

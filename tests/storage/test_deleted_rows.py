@@ -14,14 +14,21 @@ def test_only_the_part_of_a_table_with_deletions_is_compacted() -> None:
     rows = DeletedRows()
     for key in (b"c", b"e", b"x"):
         rows.note(key, 10 * MB)
-    assert rows.take_ranges([Table(b"a", b"m", 64 * MB), Table(b"n", b"z", 64 * MB)]) == [(b"c", b"e\0")]
+    assert rows.take_ranges([Table(b"a", b"m", 64 * MB), Table(b"n", b"z", 64 * MB)], 1000 * MB).ranges == [
+        (b"c", b"e\0")
+    ]
 
 
 def test_a_small_table_over_all_keys_does_not_have_everything_rewritten() -> None:
     rows = DeletedRows()
     rows.note(b"a", MB)
     rows.note(b"z", MB)
-    assert rows.take_ranges([Table(b"a", b"z", 1000), Table(b"a", b"m", 64 * MB), Table(b"n", b"z", 64 * MB)]) == []
+    assert (
+        rows.take_ranges(
+            [Table(b"a", b"z", 1000), Table(b"a", b"m", 64 * MB), Table(b"n", b"z", 64 * MB)], 1000 * MB
+        ).ranges
+        == []
+    )
 
 
 def test_deletions_add_up_over_time() -> None:
@@ -29,7 +36,7 @@ def test_deletions_add_up_over_time() -> None:
     found = []
     for key in (b"b", b"c", b"d", b"e"):
         rows.note(key, MB)
-        found.append(rows.take_ranges(tables))
+        found.append(rows.take_ranges(tables, 1000 * MB).ranges)
     assert found == [[], [], [(b"b", b"d\0")], []]
 
 
@@ -38,5 +45,13 @@ def test_the_oldest_notes_are_dropped_at_the_limit(monkeypatch: pytest.MonkeyPat
     rows = DeletedRows()
     for number in range(1000):
         rows.note(b"%03d" % number, MB)
-    [(start, end)] = rows.take_ranges([Table(b"0", b"a", MB)])
+    [(start, end)] = rows.take_ranges([Table(b"0", b"a", MB)], 1000 * MB).ranges
     assert (start > b"900", end) == (True, b"999\0")
+
+
+def test_a_large_database_needs_room_for_one_range_and_its_upper_levels_only() -> None:
+    tables = [Table(b"%03d" % n, b"%03d~" % n, 64 * MB, 6) for n in range(500)] + [Table(b"300", b"400", 100 * MB, 5)]
+    rows = DeletedRows()
+    rows.note(b"007a", 64 * MB)
+    assert rows.take_ranges(tables, 149 * MB) == ([], 150 * MB)
+    assert rows.take_ranges(tables, 150 * MB) == ([(b"007a", b"007a\0")], 0)

@@ -679,12 +679,27 @@ def test_rocksdb_frees_large_deleted_rows_among_many_other_writes_if_that_is_wor
         assert engine.get(key)
         engine.write({key: None} | {b"other%d" % rng.getrandbits(32): b"" for _ in range(5)})
     assert engine.deleted_bytes == deleted * value_bytes
-    ranges = engine.take_wasteful_ranges()
+    ranges, _ = engine.take_waste(1 << 40)
     run(engine.flush())
     run(engine.reclaim(ranges))
     assert engine.approximate_bytes(b"", b"z") / (100 * value_bytes) == pytest.approx(left_share, abs=0.05)
     assert [key for key, _ in engine.scan(b"big", b"bih")] == keys[deleted:]
-    assert (engine.deleted_bytes, engine.take_wasteful_ranges()) == (0, [])
+    assert (engine.deleted_bytes, engine.take_waste(1 << 40)) == (0, ([], 0))
+    engine.close()
+
+
+def test_rocksdb_starts_no_compaction_that_could_fill_the_disk(tmp_path: Path) -> None:
+    """The values compress, so their own size says too much about what a deletion frees."""
+    engine = RocksEngine(str(tmp_path / "db"))
+    rng = random.Random(1)
+    keys = [b"%03d" % number for number in range(90)]
+    engine.write({key: rng.randbytes(10_000) + bytes(90_000) for key in keys})
+    run(engine.flush())
+    size_bytes = engine.approximate_bytes(b"", b"z")
+    for deleted, expected in ((keys[::3], ([], pytest.approx(size_bytes, rel=0.1))), (keys, ([(b"000", b"089\0")], 0))):
+        engine.write({key: None for key in deleted if engine.get(key)})
+        assert engine.take_waste(size_bytes // 4) == expected
+        assert bool(engine.deleted_bytes) == (deleted != keys), "it is tried again while it has to wait"
     engine.close()
 
 

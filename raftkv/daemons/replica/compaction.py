@@ -59,6 +59,7 @@ class Compaction:
         self._deleted: dict[Range, None] = {}
         self._deleted_s = 0.0
         self._reclaiming = False
+        self._lacks_room = False
         self._awaiting_rest = False
         self.flushes = 0
 
@@ -125,14 +126,38 @@ class Compaction:
             while self._deleted or self._has_deleted_much():
                 await self._until_calm()
                 store = self._replica.store
-                ranges = sorted([*self._deleted, *store.engine.take_wasteful_ranges()])
+                ranges = sorted([*self._deleted, *self._wasteful_ranges()])
                 self._deleted.clear()
                 self._deleted_s = asyncio.get_running_loop().time()
+                if not ranges:
+                    continue
                 await store.flush()  # the engine drops no table for a deletion that is only in memory
                 await store.engine.reclaim(ranges)
                 log.debug("%s: gave back the room of %d ranges", self._replica.name, len(ranges))
         finally:
             self._reclaiming = False
+
+    def _wasteful_ranges(self) -> list[Range]:
+        """Return the ranges to compact for single deleted keys. Warn once if others have to wait for free space."""
+        store = self._replica.store
+        if not self._has_deleted_much():
+            return []
+        try:
+            free_bytes = store.free_bytes()
+        except OSError:
+            free_bytes = 0
+        ranges, needed_bytes = store.engine.take_waste(free_bytes)
+        is_stuck = needed_bytes > 0 and not ranges
+        if is_stuck and not self._lacks_room:
+            log.warning(
+                "%s: freeing the space of deleted keys needs about %d MiB of free disk space, and there are %d MiB; "
+                "delete more keys or other files, and it continues automatically",
+                self._replica.name,
+                (needed_bytes >> 20) + 1,
+                free_bytes >> 20,
+            )
+        self._lacks_room = is_stuck
+        return ranges
 
     async def _until_calm(self) -> None:
         """Wait until no range has been deleted for RECLAIM_CALM_S, but at most RECLAIM_DELAY_S_MAX.
