@@ -169,9 +169,7 @@ class Daemon:
         )
         self._members = Members(options, store, self._peers, self._tasks)
         held_shards = self._role.machine.held_shards if isinstance(self._role, ShardKvRole) else list
-        self._backups = Backups(
-            options.name, store, self._tasks, held_shards, lambda: self._disk.free_bytes(options.data_dir)
-        )
+        self._backups = Backups(options.name, store, self._tasks, held_shards, store.free_bytes)
         verbs = {
             **self._role.verbs,
             Verb.STATUS: self._status,
@@ -211,6 +209,10 @@ class Daemon:
         self._peers.start()
         if options.certificate_expiry is not None:
             self._tasks.start(warn_of_expiry(options.name, options.certificate_expiry), "certificate-watch")
+        elif options.tls is not None:
+            log.warning(
+                "%s: the dates in --tls-cert and --tls-ca can't be read, so no expiry is announced", options.name
+            )
         if options.role != "controller" and not store.identity.cluster_id:
             self._tasks.start(self._learn_cluster(), "learn-cluster")
         if store.is_fresh:

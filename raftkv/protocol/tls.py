@@ -28,6 +28,7 @@ class Tls:
     server: ssl.SSLContext
     client: ssl.SSLContext
     expiry: Expiry | None = None
+    """None if the dates could not be read."""
 
     @classmethod
     def load(cls, cert: str, key: str, ca: str) -> Tls:
@@ -35,8 +36,8 @@ class Tls:
         contexts = server_context(cert, key, ca), client_context(cert, key, ca)
         try:
             return cls(*contexts, expiry_of(cert, ca))
-        except (OSError, ValueError) as error:
-            raise BadTls(f"--tls-cert {cert}, --tls-ca {ca}: the expiry dates can't be read: {error}") from None
+        except (OSError, ValueError):  # OpenSSL accepts the files, so they must work
+            return cls(*contexts)
 
 
 def server_context(cert: str, key: str, ca: str) -> ssl.SSLContext:

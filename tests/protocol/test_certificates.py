@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.protocol.certificates import Expiry, expiry_of
+from raftkv.protocol.tls import Tls
 from tests.protocol.certificates import Authority, needs_openssl, openssl
 
 pytestmark = needs_openssl
@@ -54,6 +55,19 @@ def test_a_ca_with_openssl_s_trust_settings(tmp_path: Path) -> None:
     cert, _, ca = Authority(tmp_path, days=5).issue("node", days=90)
     openssl("x509", "-in", ca, "-addtrust", "serverAuth", "-out", tmp_path / "trusted.pem")
     assert expiry_of(cert, str(tmp_path / "trusted.pem")).unix_s == end_by_openssl(ca)
+
+
+def test_only_what_openssl_reads_counts(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    old, new = authority.issue("old", days=-1), authority.issue("new", days=90)
+    commented = "".join(f"# {line}\n" for line in Path(old.cert).read_text().splitlines())
+    cert, ca = tmp_path / "cert.pem", tmp_path / "cas.pem"
+    cert.write_text(
+        f"{commented}# -----BEGIN CERTIFICATE----- to -----END CERTIFICATE-----\n{Path(new.cert).read_text()}"
+    )
+    ca.write_bytes(b"\xef\xbb\xbf" + Path(Authority(tmp_path / "other").cert).read_bytes() + Path(new.ca).read_bytes())
+    expiry = Tls.load(str(cert), new.key, str(ca)).expiry
+    assert expiry is not None and expiry.unix_s == end_by_openssl(new.cert)
 
 
 def test_the_warning_begins_30_days_ahead() -> None:
