@@ -14,7 +14,6 @@ from pathlib import Path
 
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import MANIFEST_BYTES_MAX, Manifest, decode_manifest
-from raftkv.storage.disk import TEMPORARY_SUFFIX
 
 _GENERATED_NAME = re.compile(r"backup-([0-9]{6,})\.json|stream-[0-9-]+T[0-9]+Z\.json")
 _MANIFEST_KEYS = {"format", "release", "sha256", "backup"}
@@ -67,7 +66,7 @@ class Catalog:
 
     def _read(self, path: Path, names: list[str]) -> Manifest | None:
         """Return the manifest at `path`, or None if that is certainly something else."""
-        if path.name.startswith(".") or path.suffix == TEMPORARY_SUFFIX:
+        if path.name.startswith("._"):  # macOS keeps the attributes of a file under such a name
             return None
         if stat.S_ISLNK(path.lstat().st_mode):
             target = path.readlink()

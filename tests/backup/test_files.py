@@ -150,6 +150,7 @@ def test_unrelated_files_are_ignored(directory: Directory, content: bytes) -> No
     for name in "abc":
         add(directory, Files(name))
     (directory.path / "last.json").write_bytes(content)
+    (directory.path / "._backup-000003.json").write_bytes(b"\x00\x05\x16\x07")
     (directory.path / "folder.json").mkdir()
     os.mkfifo(directory.path / "pipe.json")
     (directory.path / "files" / ".DS_Store").touch()
@@ -169,7 +170,7 @@ def test_a_renamed_manifest_keeps_its_files_wherever_it_is_damaged(directory: Di
             assert names(directory) == ["a"], damaged
 
 
-@pytest.mark.parametrize("link", ["golden.json", "golden"])
+@pytest.mark.parametrize("link", ["golden.json", "golden", ".golden", ".golden.json"])
 @pytest.mark.parametrize("is_absolute", [False, True])
 def test_a_symlink_keeps_a_backup(directory: Directory, link: str, is_absolute: bool) -> None:
     for name in "abc":

@@ -87,7 +87,7 @@ async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Sourc
         directory.latest()  # where there is no backup, no lock is to be left
         await cleanup.enter_async_context(directory.reading())
         return _Source(directory.latest(), directory, None, cleanup)
-    elif path.suffix == ".json":
+    elif ".json" in (path.suffix, path.resolve().suffix):
         manifest, directory = read_manifest(path), Directory(path.resolve().parent)
         await cleanup.enter_async_context(directory.reading())
         return _Source(manifest, directory, None, cleanup)

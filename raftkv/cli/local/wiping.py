@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import shutil
+import stat
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -13,6 +14,7 @@ from raftkv.cli.local.notes import NOTES_FILE
 from raftkv.cli.local.ready import LOG_DIRECTORY
 from raftkv.cli.local.state import STATE_FILE, LocalProcess
 from raftkv.cli.local.traces import daemon_logs
+from raftkv.cli.printers import note
 
 EXIT_WAIT_S = 5.0
 """How long a daemon that was stopped may take to release the lock on its data directory."""
@@ -40,7 +42,11 @@ def wipe_daemons(data_dir: Path, processes: list[LocalProcess]) -> None:
         for directory in directories:
             _wait_until_unlocked(directory)
         for directory in directories:
-            shutil.rmtree(directory)
+            if stat.S_ISLNK(directory.lstat().st_mode):
+                note(f"raftkv: {directory} was a symlink; the data in {directory.resolve()} is not deleted")
+                directory.unlink()
+            else:
+                shutil.rmtree(directory)
     except OSError as error:
         raise _failure(data_dir, error) from None
 

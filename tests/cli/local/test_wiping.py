@@ -36,6 +36,16 @@ def test_other_files_in_the_log_directory_stay(data_dir: Path) -> None:
     assert sorted(path.name for path in data_dir.rglob("*")) == ["logs", "mine.log"]
 
 
+def test_a_symlink_is_removed_and_its_target_is_named(
+    data_dir: Path, tmp_path_factory: pytest.TempPathFactory, capsys: pytest.CaptureFixture[str]
+) -> None:
+    target = (data_dir / "group-1-0").rename(tmp_path_factory.mktemp("disk") / "data")
+    (data_dir / "group-1-0").symlink_to(target)
+    wipe(data_dir)
+    assert target.is_dir() and not list(data_dir.glob("*"))
+    assert f"the data in {target} is not deleted" in capsys.readouterr().err
+
+
 def test_nothing_is_deleted_under_a_daemon_whose_pid_is_unknown(
     data_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
