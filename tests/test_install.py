@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 from msgpack import _cmsgpack
+from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
@@ -181,6 +182,12 @@ def test_the_supported_versions_are_the_same_everywhere() -> None:
     assert f"\nPYTHON_VERSIONS := {versions}\n" in (ROOT / "Makefile").read_text(encoding="utf-8")
     for script in ("scripts/set-up-venv", ".ci/run"):
         assert f"(3, {first}) <= sys.version_info < (3, {end})" in (ROOT / script).read_text(encoding="utf-8")
+
+
+def test_the_image_is_built_with_a_mypy_within_the_bounds() -> None:
+    [mypy] = (Requirement(text) for text in PROJECT["optional-dependencies"]["dev"] if text.startswith("mypy"))
+    [pinned] = re.findall(r"^mypy==(\S+)", (ROOT / "requirements-build.lock").read_text(encoding="utf-8"), re.MULTILINE)
+    assert pinned in mypy.specifier
 
 
 def test_set_up_venv_passes_over_a_python_that_is_too_new(tmp_path: Path) -> None:
