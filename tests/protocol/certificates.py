@@ -40,7 +40,8 @@ class Authority:
         if root is None:
             self.cert, self._key = folder / "ca.crt", folder / "ca.key"
             files = ("-keyout", self._key, "-out", self.cert)
-            openssl("req", "-x509", *NEW_KEY, "-subj", "/CN=test CA", "-days", str(days), *files)
+            usage = ("-addext", "keyUsage=critical,keyCertSign,cRLSign")  # default contexts require it since 3.13
+            openssl("req", "-x509", *NEW_KEY, "-subj", "/CN=test CA", "-days", str(days), *usage, *files)
         else:
             issued = root.issue(folder.name, "", days=days, extension="basicConstraints=critical,CA:TRUE")
             self.cert, self._key = Path(issued.cert), Path(issued.key)

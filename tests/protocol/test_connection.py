@@ -225,8 +225,11 @@ def test_a_handler_may_refuse(loop: str) -> None:
 
 @both_loops
 def test_a_handler_that_recurses_into_hostile_nesting(loop: str) -> None:
+    def depth(value: object) -> int:
+        return 1 + depth(value[0]) if isinstance(value, list | tuple) else 0
+
     async def main() -> None:
-        accepting = Accepting(lambda connection, frame: connection.send(encode_frame([repr(frame)])))
+        accepting = Accepting(lambda connection, frame: connection.send(encode_frame([depth(frame)])))
         server = await accepting.start()
         nested = b"\x91" * 1000 + b"\x00"
         got = await raw(server.port, len(nested).to_bytes(4, "big") + nested)

@@ -219,7 +219,7 @@ def test_a_stranger_who_ends_in_the_handshake_costs_nothing(loop: str, world: Wo
             writer.write(data)
             await writer.drain()
             writer.close()
-        for data in (b"\0", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 70_000, hello[:5] + b"\0" * 600):
+        for data in (b"\0", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 70_000, hello[:5] + b"\0" * len(hello)):
             reader, writer = await asyncio.open_connection("127.0.0.1", listening.server.port)
             writer.write(data)
             try:
