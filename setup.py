@@ -58,6 +58,14 @@ def run(*command: str, **options: Any) -> str | None:
     return next((line for line in lines if "error: " in line.lower()), lines[-1]).strip()
 
 
+def tell(line: str) -> None:
+    """Write to standard error, and to the terminal as well: pip hides the output of a build that succeeds."""
+    sys.stderr.write(line)
+    with suppress(OSError), open("/dev/tty", "w") as terminal:
+        if not sys.stderr.isatty():
+            terminal.write(f"\n{line}")
+
+
 def compiler_problem() -> str | None:
     """Try the compiler on one line, which takes a moment, where mypyc takes half a minute to generate the C files."""
     compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")
@@ -129,7 +137,7 @@ elif WANTED in ("0", "1"):
     build(compiled=WANTED == "1")
 # In a child process, so that not even a crash of mypyc ends the installation.
 elif reason := run(sys.executable, "setup.py", *sys.argv[1:], env={**os.environ, "RAFTKV_COMPILE": "1"}):
-    sys.stderr.write(
+    tell(
         f"raftkv: can't compile ({reason.removeprefix('error: ')}); installing the slower interpreted version. "
         "Set RAFTKV_COMPILE=1 to see the full error.\n"
     )

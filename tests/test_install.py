@@ -89,7 +89,13 @@ class Project:
             "FAULT": fault, "LOADABLE": _cmsgpack.__file__, "PIP_CONFIG_FILE": os.devnull, **variables,
         }  # fmt: skip
         return subprocess.run(
-            [sys.executable, *arguments], cwd=self.root, env=environment, capture_output=True, text=True, check=False
+            [sys.executable, *arguments],
+            cwd=self.root,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=False,
+            start_new_session=True,  # without the developer's terminal
         )
 
     def build(self, fault: str = "", **variables: str) -> subprocess.CompletedProcess[str]:
