@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.forms import OK, Forms
-from raftkv.cli.words import Word, show_word
+from raftkv.cli.words import SHELL_SYNTAX, Word, show_word
 
 if TYPE_CHECKING:
     from raftkv.cli.results import Result
@@ -320,15 +320,16 @@ def parse(
 def _refuse_shell_syntax(command: Command, arguments: Iterable[Word]) -> None:
     """Raise UsageError if an unquoted argument looks like a comment, a redirection or a pipe."""
     for data, quoted in arguments:
-        meaning = _SHELL_SYNTAX.get(data if data.startswith(b"|") else data[:1])
-        if meaning and not quoted:
+        if not quoted and (syntax := SHELL_SYNTAX.match(data)):
+            meaning = _MEANINGS[syntax[0].lstrip(b"&0123456789")]
             raise UsageError(f"{command.name}: {meaning}; if {show_word(data)} is a key, quote it; nothing was changed")
 
 
-_SHELL_SYNTAX = {
+_MEANINGS = {
     b"#": "# starts a comment only at the beginning of a line",
     b">": "> does not redirect output here",
     b"|": "| is not a pipe in a script",
+    b"||": "|| does not join commands here",
 }
 
 

@@ -409,7 +409,9 @@ def test_commands_on_several_keys_wait_for_those_before_them(tmp_path: Path) -> 
     assert (code, out) == (ExitCode.NOT_FOUND, b"OK\nOK\na\t1\nb\t2\nOK\n0\n")
 
 
-@pytest.mark.parametrize("rest", [b"# old", b"#old", b"> old", b">>old", b"| old", b"-- # old"])
+@pytest.mark.parametrize(
+    "rest", [b"# old", b"#old", b"> old", b">>old", b"| old", b"-- # old", b"2> old", b"&> old", b"2>&1", b"|| get old"]
+)
 @pytest.mark.parametrize("name", [b"delete", b"DEL"])
 def test_delete_refuses_shell_syntax(
     name: bytes, rest: bytes, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -424,6 +426,6 @@ def test_delete_refuses_shell_syntax(
 
 def test_delete_takes_quoted_keys_that_look_like_shell_syntax(tmp_path: Path) -> None:
     shell = Shell()
-    puts = b"".join(b"put %s #fff\n" % key for key in (b"#a", b">", b"|", b"|b", b"c#>"))
-    assert run(shell, puts + b"""delete "#a" '>' "|" |b c#>\n""", tmp_path)[0] is ExitCode.DONE
+    puts = b"".join(b"put %s #fff\n" % key for key in (b"#a", b">", b"|", b"|b", b"c#>", b"2>", b"a2>", b"&", b"||b"))
+    assert run(shell, puts + b"""delete "#a" '>' "|" |b c#> "2>" a2> & ||b\n""", tmp_path)[0] is ExitCode.DONE
     assert shell.fakes.kv_client.data == {}

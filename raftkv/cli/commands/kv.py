@@ -268,7 +268,7 @@ COMMANDS = (
         (Argument("KEY", required=False, many=True, completes="keys", is_destructive=True),),
         PREFIX_OPTIONS,
         "Outside a transaction, deleting several keys is not atomic.\n"
-        "In scripts and the shell, quote a key that starts with # or >, and the key |.",
+        "In scripts and the shell, quote a key that starts with #, >, &> or digits and > (2>), and the keys | and ||.",
         ("Delete greeting", "Delete user:1 user:2", "Delete --prefix session:"),
         writes=True,
         pipelines=True,

@@ -12,7 +12,7 @@ import re
 from raftkv.cli.files.dialects import decode_scan, decode_tsv
 from raftkv.cli.files.records import Unreadable, excerpt
 
-_SEQUENCE = re.compile(rb"\\(?:x[0-9A-Fa-f]{2}|.?)", re.DOTALL)
+_SEQUENCE = re.compile(rb"\\(?:x20\t|x[0-9A-Fa-f]{2}|.?)", re.DOTALL)
 _DOUBLED = b"\\\\"
 _SHORT = {b"\\n", b"\\r", b"\\t", b"\\0"}
 _UNPRINTABLE = {b"\\x%02x" % byte for byte in range(256) if not 0x20 <= byte < 0x7F}
@@ -20,7 +20,9 @@ _UNPRINTABLE = {b"\\x%02x" % byte for byte in range(256) if not 0x20 <= byte < 0
 _ONLY_SCAN = {b"\\x09", b"\\x0a", b"\\x0d"}
 _NUL = b"\\x00"
 """Export never writes this one either, but other programs write it beside `\\n`."""
-_EXPORTED = (_UNPRINTABLE - _ONLY_SCAN - {_NUL}) | _SHORT | {_DOUBLED}
+_LAST_SPACE = b"\\x20\t"
+"""A `text` export escapes a space only at the end of a field."""
+_EXPORTED = (_UNPRINTABLE - _ONLY_SCAN - {_NUL}) | _SHORT | {_DOUBLED, _LAST_SPACE}
 _PATH = re.compile(rb"(?:^|[\t\"'=;,(])(?:[A-Za-z]:|\\\\[\w.-]+)\\[nrt0x]")
 """The beginning of a Windows path in which a backslash would begin an escape, such as `C:\\new`."""
 
@@ -30,9 +32,11 @@ class Escapes:
 
     `first_difference` is the number of the first line that is valid in both dialects with different pairs, or 0.
     While `is_suspicious`, a Windows path or JSON with escapes of its own makes even a valid export ambiguous.
+    Unless the file `is_as_exported`, `\\n` and `\\t` alone don't show that it has escapes: `CORP\\tom` may be a name.
     """
 
-    def __init__(self, *, is_suspicious: bool) -> None:
+    def __init__(self, *, is_suspicious: bool, is_as_exported: bool) -> None:
+        self._is_as_exported = is_as_exported
         self.is_suspicious = is_suspicious
         self.first_difference = 0
         self._seen: set[bytes] = set()
@@ -48,7 +52,7 @@ class Escapes:
         """Take a line, without its end, into account."""
         if b"\\" not in line or line.count(b"\t") != 1:
             return
-        sequences = set(_SEQUENCE.findall(line))
+        sequences = set(_SEQUENCE.findall(line + b"\t"))
         self._seen |= sequences
         if sequences <= _UNPRINTABLE:
             return
@@ -75,6 +79,8 @@ class Escapes:
             return "tsv"  # both give the same pairs
         if self._seen <= _EXPORTED:
             dialect, doubtful = "tsv", self._json or (None if self._has_doubled else self._path)
+            if not self._is_as_exported and self._seen <= _SHORT:
+                doubtful = doubtful or self._escaped
         elif self._seen & _ONLY_SCAN and (self._seen & _SHORT or not self._is_valid_tsv):
             return "scan"
         else:

@@ -15,14 +15,14 @@ from contextlib import ExitStack, suppress
 from raftkv.cli.files.compression import Decompressor, decompressor_of
 from raftkv.cli.files.content import MARK_BYTES, Content, Read, read_from
 from raftkv.cli.files.encodings import RAW
-from raftkv.cli.files.recognition import FirstPart, Stated, is_recognisable, recognise
+from raftkv.cli.files.recognition import FirstPart, Stated, is_recognisable, needs_more_rows, recognise
 from raftkv.cli.files.records import Record, RecordReader, Unreadable
 from raftkv.cli.lines import CHUNK_BYTES, LINE_BYTES_MAX, Input
 
 FIRST_PART_BYTES = 1 << 20
 """The first part is longer if its first record is."""
 FIRST_PART_S = 0.5
-"""So long after the first whole line of a slow pipe, what has arrived is the first part."""
+"""So long after the first whole line of a slow pipe, what has arrived is the first part, if it shows the format."""
 SPOOLED_BYTES_MAX = 16 << 20
 """A compressed pipe is buffered to verify it: in memory up to this size, and beyond it in a temporary file."""
 
@@ -71,13 +71,10 @@ class PairFile:
             else:
                 read = await self._spooled(decompressor, start, read)
         self._content = self._content_of(start, read)
-        text = await self._first_part()
-        decoder = self._content.decoder
-        assert decoder is not None
-        part = FirstPart(text, self._is_read, decoder.has_mark, decoder.line_end)
+        part = await self._first_part()
         whole = _parts(self._content_of(start, read_from(self._descriptor, offset))) if self._is_regular else None
         self._reader, self.how = await recognise(part, self._stated, self._from_line, whole)
-        text, self._rest = text[: 2 * FIRST_PART_BYTES], text[2 * FIRST_PART_BYTES :]
+        text, self._rest = part.text[: 2 * FIRST_PART_BYTES], part.text[2 * FIRST_PART_BYTES :]
         self._first = list(self._records(text))
 
     def close(self) -> None:
@@ -112,7 +109,7 @@ class PairFile:
         # With --format tsv, bytes outside ASCII stand for themselves.
         return Content(start, read, self._stated.encoding, RAW if self._stated.form == "tsv" else "utf-8")
 
-    async def _first_part(self) -> bytes:
+    async def _first_part(self) -> FirstPart:
         text = await self._read()
         wanted_bytes = FIRST_PART_BYTES
         while True:
@@ -122,8 +119,15 @@ class PairFile:
                         if timeout.when() is None and b"\n" in text and not self._is_regular:
                             timeout.reschedule(asyncio.get_running_loop().time() + FIRST_PART_S)
                         text += await self._read()
-            if self._is_read or len(text) > LINE_BYTES_MAX or is_recognisable(text, self._stated):
-                return text
+            decoder = self._content.decoder
+            assert decoder is not None
+            part = FirstPart(text, self._is_read, decoder.has_mark, decoder.line_end)
+            if self._is_read or len(text) > LINE_BYTES_MAX:
+                return part
+            if is_recognisable(text, self._stated) and (
+                len(text) >= FIRST_PART_BYTES or not needs_more_rows(part, self._stated, self._from_line)
+            ):
+                return part
             text += await self._read()
             wanted_bytes = len(text) + FIRST_PART_BYTES
 

@@ -10,7 +10,6 @@ import re
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from functools import cached_property
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -27,6 +26,7 @@ from raftkv.cli.files.tables import (
     first_rows,
     has_spaces_after,
     layout_of,
+    may_gain_header,
     name_of,
     separator_of,
 )
@@ -64,6 +64,11 @@ class FirstPart(NamedTuple):
     has_mark: bool = False
     line_end: str = "\n"
 
+    @property
+    def is_resaved(self) -> bool:
+        """Whether it has a byte-order mark or line ends that RaftKV doesn't write."""
+        return self.has_mark or self.line_end != "\n" or b"\r\n" in self.text
+
     def lines(self) -> list[bytes]:
         """Return the complete lines that aren't blank, without their ends."""
         text = self.text if self.is_whole else self.text[: self.text.rfind(b"\n") + 1] or self.text
@@ -78,6 +83,19 @@ def is_recognisable(text: bytes, stated: Stated) -> bool:
         return True
     objects, _ = first_objects(text.decode("utf-8", "replace"), 2)
     return len(objects) == 2 or any({"key", "value"} <= found.keys() for found in objects)
+
+
+def needs_more_rows(part: FirstPart, stated: Stated, from_line: int = 1) -> bool:
+    """Return whether a slow pipe may be a table whose next rows decide what its first row is."""
+    lines = part.lines()
+    try:
+        if (stated.form or _form_of(part, lines, stated)[0]) != "csv":
+            return not stated.form and len(lines) == 1 and b"\t" not in lines[0] and not _begins_json(part.text)
+        layout = _layout_of(part, stated, from_line)
+    except Unreadable:
+        return len(lines) < TITLES_MAX  # the next rows may resolve it
+    rows, _ = first_rows(part.text, layout.separator, is_whole=False, skips_spaces=layout.skips_spaces)
+    return stated.header is None and may_gain_header(rows, layout)
 
 
 async def recognise(
@@ -169,7 +187,7 @@ def _form_with_tabs(part: FirstPart, lines: Sequence[bytes]) -> tuple[str, str]:
         is_named = is_table and len(tabs) == 1 and b"\\" not in part.text and begins_with_header(rows)
         return "tsv", "; its first line is a pair, too: --header takes it as names" if is_named else ""
     is_usual = any(map(_OF_SPREADSHEETS.search, lines))
-    is_resaved = part.has_mark or b"\r\n" in part.text
+    is_resaved = part.is_resaved
     is_export = _may_be_written(lines, "tsv")
     if (is_usual and is_resaved) or ((is_usual or is_resaved) and not is_export and not _may_be_written(lines, "scan")):
         return "csv", "; --format tsv keeps the quotes"
@@ -194,8 +212,12 @@ def _ambiguous_quotes(line: bytes) -> Unreadable:
 
 def _may_be_written(lines: Sequence[bytes], dialect: str) -> bool:
     """Whether RaftKV may have written these lines in a dialect: in ASCII, and in the order of the keys."""
+    return all(line.isascii() for line in lines) and _is_sorted(lines, dialect)
+
+
+def _is_sorted(lines: Sequence[bytes], dialect: str) -> bool:
     keys = _keys(lines, dialect)
-    return bool(keys) and all(line.isascii() for line in lines) and all(one < other for one, other in pairwise(keys))
+    return bool(keys) and all(one < other for one, other in pairwise(keys))
 
 
 class _TabbedLines:
@@ -204,18 +226,13 @@ class _TabbedLines:
     def __init__(self, part: FirstPart, lines: Sequence[bytes]) -> None:
         self._has_quotes = any(map(_QUOTED.search, lines))
         self._is_plain = not self._has_quotes and b"\\" not in part.text
-        self._lines = lines
+        is_as_exported = not part.is_resaved and _is_sorted(lines, "tsv")  # lines of a `text` export needn't be ASCII
+        self._may_be_export = is_as_exported and part.text.isascii()
         self._checked_lines = 0
         # Quotes that a spreadsheet could have written get here only in a file that has the key order of an export.
         is_vetted = self._has_quotes and first_rows(part.text, "\t", is_whole=part.is_whole)[1]
-        self._escapes = Escapes(is_suspicious=not is_vetted)
+        self._escapes = Escapes(is_suspicious=not is_vetted, is_as_exported=is_as_exported)
         self._add(part.text if part.is_whole else part.text[: part.text.rfind(b"\n") + 1], 0)
-        # Once a file has shown itself to be an export, only a sequence that Export doesn't write counts against that.
-        self._escapes.is_suspicious = self._is_plain
-
-    @cached_property
-    def _may_be_export(self) -> bool:
-        return _may_be_written(self._lines, "tsv")
 
     @property
     def has_escapes(self) -> bool:
@@ -227,6 +244,8 @@ class _TabbedLines:
         with suppress(Unreadable):
             if self._escapes.dialect() == "scan":
                 return "scan"
+            # Once a file reads as an export, only a sequence that Export doesn't write counts against that.
+            self._escapes.is_suspicious = self._is_plain
         if whole is not None:
             with suppress(Unreadable):  # an encoding error is reported when the import reaches its line
                 await self._survey(whole)
@@ -236,7 +255,8 @@ class _TabbedLines:
         """Raise Unreadable if a line of a `tsv` shows that the file may be something else."""
         if not self._has_quotes and _QUOTED.search(line):
             is_spreadsheets = _OF_SPREADSHEETS.search(line) or line.count(b'"') % 2
-            if (self._is_plain and is_spreadsheets) or (not self._may_be_export and _WHOLLY_QUOTED.search(line)):
+            is_quoted = is_spreadsheets or _WHOLLY_QUOTED.search(line)
+            if (self._is_plain and is_spreadsheets) or (is_quoted and not self._may_be_export):
                 raise _ambiguous_quotes(line)
         if number <= self._checked_lines:
             return
@@ -246,7 +266,7 @@ class _TabbedLines:
             if self._escapes.dialect() == "tsv":
                 return
         kind = Misread if is_stored_differently else Unreadable
-        raise kind(f"Export does not write the backslashes in {excerpt(line)}: give --format scan or --format tsv")
+        raise kind(f"the backslashes in {excerpt(line)} may be literal: give --format scan or --format tsv")
 
     async def _survey(self, whole: AsyncIterator[bytes]) -> None:
         rest, lines = b"", 0
@@ -306,7 +326,8 @@ def _json_reader(part: FirstPart, stated: Stated, from_line: int) -> tuple[JsonR
         shape = Shape.MEMBERS if is_one and not {"key", "value"} <= objects[0].keys() else Shape.OBJECTS
     reader = JsonRecords(shape, stated.key or "key", stated.value or "value", from_line, store)
     if store:
-        return reader, f"{shape.value}, decoded from base64 ({store}); --format json does not decode"
+        plain = "jsonl" if shape is Shape.OBJECTS else "json"
+        return reader, f"{shape.value}, decoded from base64 ({store}); --format {plain} does not decode"
     return reader, shape.value + _SHAPES[shape] + (f"; --format {exporter} decodes its base64" if exporter else "")
 
 
@@ -322,7 +343,8 @@ def _layout_of(part: FirstPart, stated: Stated, from_line: int) -> Layout:
     separator = stated.separator or (said[1].decode() if said else separator_of(rest, is_whole=part.is_whole))
     if separator is None:
         raise Unreadable("nothing separates its fields: it would need two columns")
-    rows, _ = first_rows(part.text, separator, is_whole=part.is_whole)
+    strips_spaces = has_spaces_after(rest, separator) if stated.strips_spaces is None else stated.strips_spaces
+    rows, _ = first_rows(part.text, separator, is_whole=part.is_whole, skips_spaces=strips_spaces)
     layout = layout_of(
         rows[1:] if said else rows,
         separator,
@@ -331,11 +353,9 @@ def _layout_of(part: FirstPart, stated: Stated, from_line: int) -> Layout:
         header=stated.header,
         from_line=from_line,
     )
-    strips_spaces = stated.strips_spaces
-    if strips_spaces is None:
-        strips_spaces = has_spaces_after(rest, separator)
-        header = [row.fields for row in rows if layout.names and row.last_line == layout.header_line]
-        if strips_spaces and not (header and header[0][1].startswith(" ")):  # in a header they can only be padding
+    if strips_spaces and stated.strips_spaces is None:
+        header = part.text.split(b"\n")[layout.header_line - 1] if layout.names else b""
+        if not has_spaces_after(header, separator):  # in a header they can only be padding
             raise Unreadable(
                 f"a space follows every {name_of(separator)}: --spaces strip removes them, --spaces keep stores them"
             )

@@ -60,7 +60,8 @@ def store_of(entries: Sequence[Entry]) -> str | None:
 def _base64(entry: Entry, name: str) -> bytes:
     data = _decoded(entry.get(name))
     if data is None:
-        raise Unreadable(f'"{name}" is missing or not base64; --format json reads strings as they are')
+        advice = "to decode nothing, import the whole file with --format json or --format jsonl"
+        raise Unreadable(f'"{name}" is missing or not base64 ({advice})')
     return data
 
 

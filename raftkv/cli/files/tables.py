@@ -300,6 +300,14 @@ def begins_with_header(rows: Sequence[Row]) -> bool:
     return bool(rows) and _header(rows, 2, (), None) is rows[0]
 
 
+def may_gain_header(rows: Sequence[Row], layout: Layout) -> bool:
+    """Return whether the next row of a table may show that the first one is a header, and no pair."""
+    filled = [row for row in rows if not row.is_blank and row.line > layout.header_line]
+    if layout.names:
+        return False
+    return len(filled) < 2 or _header([*filled, filled[-1]], layout.width, (), None) is not None
+
+
 def _is_number(text: str) -> bool:
     try:
         float(text.replace(",", "."))
@@ -338,12 +346,12 @@ def has_spaces_after(text: bytes, separator: str) -> bool:
     return 0 < rest.count(mark) - rest.count(mark + b'"') == rest.count(mark + b" ")
 
 
-def first_rows(text: bytes, separator: str, *, is_whole: bool) -> tuple[list[Row], bool]:
+def first_rows(text: bytes, separator: str, *, is_whole: bool, skips_spaces: bool = False) -> tuple[list[Row], bool]:
     """Return the complete rows of a table's beginning, and whether all of it can be read.
 
     If a row can't be read, those before it are returned.
     """
-    rows, found = Rows(separator), []
+    rows, found = Rows(separator, skips_spaces=skips_spaces), []
     try:
         for row in rows.feed(text):
             found.append(row)

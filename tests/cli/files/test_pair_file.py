@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import csv
 import io
+import os
 import random
 from contextlib import closing
 from pathlib import Path
@@ -12,9 +13,10 @@ from pathlib import Path
 import pytest
 
 from raftkv.cli.commands.exporting import ENCODERS
+from raftkv.cli.files import pair_file
 from raftkv.cli.files.dialects import TEXT_HEADER
 from raftkv.cli.files.pair_file import PairFile
-from raftkv.cli.files.recognition import Stated
+from raftkv.cli.files.recognition import Stated, is_recognisable
 from raftkv.cli.files.records import Record, Unreadable
 from raftkv.cli.forms import PAIRS
 from raftkv.protocol.limits import VALUE_BYTES_MAX
@@ -179,3 +181,35 @@ def test_a_carriage_return_in_quotes_is_kept_where_it_also_ends_rows(tmp_path: P
 def test_a_long_indented_object_is_one_pair(tmp_path: Path) -> None:
     data = b'{\n  "key": "a",\n  "value": "%s"\n}\n' % (b"\\n" * VALUE_BYTES_MAX)
     assert [record[:2] for record in records_of(tmp_path / "json", data, Stated())] == [(b"a", b"\n" * VALUE_BYTES_MAX)]
+
+
+def test_unicode_text_of_a_spreadsheet_has_no_escapes_by_default(tmp_path: Path) -> None:
+    with pytest.raises(Unreadable, match="--format scan"):
+        records_of(tmp_path / "table", "zoe\tCORP\\tom\r\nJürgen\tCORP\\nina\r\n".encode("utf-16"), Stated())
+
+
+def test_json_after_the_first_part_may_show_the_output_of_scan(tmp_path: Path) -> None:
+    pairs = [(b"a", b'{"m":"a\\nb"}'), *((b"k%02d" % n, b"x" * 30_000) for n in range(80)), (b"z", b'{"m":"q\\"q"}')]
+    data = b"".join(b"%s\t%s\n" % pair for pair in pairs)
+    assert [record[:2] for record in records_of(tmp_path / "scan", data, Stated())] == pairs
+
+
+def test_the_header_of_a_slow_pipe_is_not_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+    read_end, write_end = os.pipe()
+    later = [b"1,5\n", b"2,6\n"]
+
+    def write_after_the_pause(text: bytes, stated: Stated) -> bool:
+        os.write(write_end, later.pop(0) if later else b"")
+        return is_recognisable(text, stated)
+
+    async def first_values(file: PairFile) -> list[bytes | None]:
+        await file.open()
+        return [record.value for record in await file.more() or ()]
+
+    monkeypatch.setattr(pair_file, "FIRST_PART_S", 0)
+    monkeypatch.setattr(pair_file, "is_recognisable", write_after_the_pause)
+    os.write(write_end, b"id,score\n")
+    with closing(PairFile(read_end, Stated())) as file:
+        assert asyncio.run(first_values(file)) == [None, b"5", b"6"]
+    os.close(read_end)
+    os.close(write_end)

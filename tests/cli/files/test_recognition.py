@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, encode_tsv
 from raftkv.cli.files.json_pairs import encode_jsonl
-from raftkv.cli.files.recognition import FirstPart, Stated, recognise
+from raftkv.cli.files.recognition import FirstPart, Stated, needs_more_rows, recognise
 from raftkv.cli.files.records import Misread, RecordReader, Unreadable
 from raftkv.cli.forms import PAIRS
 from tests.cli.files.test_dialects import ANY
@@ -99,6 +99,11 @@ def test_output_of_scan(value: bytes) -> None:
         (b"a,\n\nb,2\n", ("--no-header", "--from-line 3")),
         (b"a\tx\\ny\n\t\n", ("--format tsv", "--format csv")),
         (b"a, 1\nb, 2\n", ("--spaces strip", "--spaces keep")),
+        (b'a, "x, y"\nb, "z, w"\n', ("--spaces strip", "--spaces keep")),
+        (b"a\tCORP\\tom\r\n", ("--format tsv", "--format scan")),
+        (b"b\tCORP\\tom\na\tCORP\\nina\n", ("--format tsv", "--format scan")),
+        (b"a\tx:\\n  y: \\x20\n", ("--format tsv", "--format scan")),
+        (b"a\tx\\x20y\n", ("--format tsv", "--format scan")),  # Export escapes only a space at the end
     ],
 )
 def test_what_could_be_two_things_is_asked_for(text: bytes, options: tuple[str, str]) -> None:
@@ -120,6 +125,11 @@ AB: Found = [(b"a", b"x, 1"), (b"b", b'say "hi"')]
         (b'C:\\temp\t"x"\nk\t\\x0a\n', [(b"C:\\temp", b'"x"'), (b"k", b"\n")], "(scan)"),
         (b"k\texpires_unix_ms=5\n", [(b"k", b"expires_unix_ms=5")], "(tsv)"),
         (b"key, value\na, 1\n", [(b"a", b"1")], "leading spaces are removed"),
+        (b'key, value\na, "x, y"\nb, "z, w"\n', [(b"a", b"x, y"), (b"b", b"z, w")], "leading spaces are removed"),
+        (b"b\tx\\ny\r\na\t\\\\\r\n", [(b"b", b"x\ny"), (b"a", b"\\")], "(tsv)"),
+        (b"b\tx\\ny\r\na\t\\xff\r\n", [(b"b", b"x\ny"), (b"a", b"\xff")], "(tsv)"),
+        (b"a\\x20\ttrail\\x20\nb\tx\\ny\n", [(b"a ", b"trail "), (b"b", b"x\ny")], "(tsv)"),  # grep of a text export
+        ("a\tZoë\\nx\n".encode(), [(b"a", "Zoë\nx".encode())], "(tsv)"),
         (b"k\tv\texpires_unix_ms=1893456000000\n", [(b"k", b"v")], "(text)"),
         (b'a\t"x, 1"\r\nb\t"say ""hi"""\r\n', AB, "a table with tabs (csv)"),
         (b'b\t"x\n1"\n', [(b"b", b"x\n1")], "a table with tabs (csv)"),
@@ -220,6 +230,7 @@ def test_the_options_that_a_refusal_names_resolve_it() -> None:
     assert read(named, from_line=2)[0] == [(b"c", b"3")]
     assert read(b"a,\n\nb,2\n", Stated(header=False))[0] == [(b"a", b""), (b"b", b"2")]
     assert read(b"a,\n\nb,2\n", from_line=3)[0] == [(b"b", b"2")]
+    assert read(b'a, "x, y"\nb, "z, w"\n', Stated(strips_spaces=True))[0] == [(b"a", b"x, y"), (b"b", b"z, w")]
     assert read(b"a, 1\n", Stated(strips_spaces=True))[0] == [(b"a", b"1")]
     assert read(b"key, value\na, 1\n", Stated(strips_spaces=False))[0] == [(b"a", b" 1")]
 
@@ -251,3 +262,35 @@ def test_late_quotes_in_a_file_that_is_no_export_are_ambiguous() -> None:
     reader, _ = recognised(FirstPart(b"b\t1\na\t2\n", False), Stated())
     with pytest.raises(Unreadable, match="--format csv"):
         list(reader.feed(b'b\t1\na\t2\nc\t"x, y"\n'))
+
+
+@pytest.mark.parametrize(
+    "part", [FirstPart(b"a\t1\r\n", False), FirstPart(b"a\t1\n", False, True), FirstPart(b"a\t1\n", False, False, "\r")]
+)
+@pytest.mark.parametrize(("line", "option"), [(b'z\t"x, y"\n', "--format csv"), (b"z\tCORP\\tom\n", "--format scan")])
+def test_late_lines_of_a_resaved_file_are_ambiguous(part: FirstPart, line: bytes, option: str) -> None:
+    reader, _ = recognised(part, Stated())
+    with pytest.raises(Unreadable, match=option):
+        list(reader.feed(part.text + line))
+
+
+@pytest.mark.parametrize(
+    ("undecided", "line"),
+    [
+        (b"id,score\n1,5\n", b"2,6\n"),
+        (b"name,email\n", b"Ada,a@b\n"),
+        (b"a,x\n", b"b,y\n"),
+        (b"a;1,5\n", b"b;2\n"),
+        (b"Title\n", b"\nkey,value\n"),
+        (b"Title,\n,\nid,score\n1,5\n", b"2,6\n"),
+    ],
+)
+def test_a_slow_table_is_awaited_only_until_its_first_row_is_known(undecided: bytes, line: bytes) -> None:
+    assert needs_more_rows(FirstPart(undecided, False), Stated())
+    assert not needs_more_rows(FirstPart(undecided + line, False), Stated())
+
+
+def test_a_single_line_may_be_enough() -> None:
+    assert not needs_more_rows(FirstPart(b"a,1\n", False), Stated(header=False))
+    for line in (b"a\t1\n", b'{"key": "a", "value": "1"}\n'):
+        assert not needs_more_rows(FirstPart(line, False), Stated())

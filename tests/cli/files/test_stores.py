@@ -82,3 +82,15 @@ def test_similar_json_is_not_decoded() -> None:
 def test_damaged_exports_are_refused(document: object, why: str) -> None:
     with pytest.raises(Unreadable, match=why):
         read(json.dumps(document).encode())
+
+
+def test_text_that_is_also_base64_names_the_format_that_keeps_it() -> None:
+    entries = [{"key": "a", "flags": 0, "value": "true"}, {"key": "b", "flags": 0, "value": "1234"}]
+    for form, text in (("json", json.dumps(entries)), ("jsonl", "\n".join(map(json.dumps, entries)))):
+        assert f"--format {form} does not decode" in read(text.encode())[1]
+        assert read(text.encode(), Stated(form))[0] == [(b"a", b"true"), (b"b", b"1234")]
+
+
+def test_no_value_is_decoded_if_most_are_not_base64() -> None:
+    entries = [{"key": "a", "flags": 0, "value": value} for value in ("true", "a b", "c d")]
+    assert [value for _, value in read(json.dumps(entries).encode())[0]] == [b"true", b"a b", b"c d"]

@@ -58,7 +58,7 @@ def texts(line: str, program: str = "kv", *, asked: bool = True) -> list[str]:
         ("get k -o J", ["json"]),
         ("get k --output=t", ["table"]),
         ("put k v ", ["--if-version", "--ttl", "--keep-ttl", "--output", "--timeout"]),
-        ("import x --format ", ["tsv", "text", "jsonl", "json", "csv", "scan"]),
+        ("import x --format ", ["tsv", "text", "jsonl", "json", "csv", "scan", "etcd", "consul"]),
         ("txn ", ["status", "resolve"]),
         ("txn status ", ["0a" * 16]),
         ("help c", ["cas", "commit", "count"]),

@@ -107,7 +107,7 @@ def test_pasted_lines_run_one_by_one_up_to_the_first_error(tmp_path: Path) -> No
 def test_delete_refuses_a_comment_and_a_redirection_but_not_a_pipe(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         assert await rig.ask("put k 1") == ["OK"]
-        for line in ("delete k # old", "delete k > x", "\\watch 1 delete k >x"):
+        for line in ("delete k # old", "delete k > x", "delete k 2> x", "delete k || get x", "\\watch 1 delete k >x"):
             said = " ".join(await rig.ask(line))
             assert said.removeprefix("\\watch 1: ").startswith("Delete: ")
             assert "is a key, quote it" in said
