@@ -119,7 +119,8 @@ def test_lines_before_the_first_may_hold_anything() -> None:
     ],
 )
 def test_what_is_no_pair(shape: Shape, text: str, line: int, why: str) -> None:
-    for part_bytes in (1, 1000, 1 << 30):
+    # Python 3.14 parses nesting until the stack is full, so a long text takes minutes if it comes byte by byte.
+    for part_bytes in (1 + len(text) // 200, 1000, 1 << 30):
         with pytest.raises(Unreadable) as caught:
             read(JsonRecords(shape), text.encode(), part_bytes)
         assert why in str(caught.value)
