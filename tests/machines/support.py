@@ -48,6 +48,13 @@ class DictEngine:
     async def checkpoint(self, directory: str, keys: Sequence[bytes] = ()) -> list[bytes | None]:
         raise NotImplementedError("a machine makes no checkpoints")
 
+    @property
+    def deleted_bytes(self) -> int:
+        return 0
+
+    def take_waste(self, free_bytes: int) -> Any:
+        return [], 0
+
     async def reclaim(self, ranges: Sequence[Range]) -> None:
         return None
 
