@@ -9,6 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -24,6 +25,7 @@ from raftkv.machines.sessions import Session, SessionTable
 from raftkv.machines.shard_states import ShardEvent, ShardState
 from raftkv.protocol.messages import Hello
 from raftkv.raft.actions import HardState, Send, SnapshotChunkWanted
+from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
 from raftkv.raft.entry import Entry
 from raftkv.raft.membership import Membership
@@ -276,12 +278,18 @@ async def mislabelled_checkpoint(self: Store) -> Checkpoint:
 # ---- bugs that the simulation found, put back
 
 
+def small_chunks_and_short_lived_checkpoints(patch: pytest.MonkeyPatch) -> None:
+    """Not a rule: it makes it frequent that a checkpoint is dropped while one read waits for another."""
+    patch.setattr(snapshots, "CHECKPOINT_IDLE_S", 0.02)
+    patch.setattr("raftkv.daemons.daemon.RaftConfig", partial(RaftConfig, snapshot_chunk_bytes=512))
+
+
 def checkpoint_released_while_it_is_read(patch: pytest.MonkeyPatch) -> None:
     async def read(self: SnapshotTransfers, checkpoint: Checkpoint, action: SnapshotChunkWanted) -> bytes:
         return await checkpoint.read(action.offset, action.length)
 
     patch.setattr(SnapshotTransfers, "_read", read)
-    patch.setattr(snapshots, "CHECKPOINT_IDLE_S", 0.02)  # not a rule: it makes the rare case frequent
+    small_chunks_and_short_lived_checkpoints(patch)
 
 
 def damaged_checkpoint_offered_again(patch: pytest.MonkeyPatch) -> None:
@@ -397,6 +405,7 @@ ABLATIONS: dict[str, Ablation] = {
             cluster={"snapshot_entries": [5, 60], "snapshot_kib": [0.25, 4]},
         ),
         ("UnexpectedExit",),
+        beside=small_chunks_and_short_lived_checkpoints,
     ),
     "a refused checkpoint is not offered again": Ablation(
         damaged_checkpoint_offered_again,

@@ -37,6 +37,7 @@ LIKELY_SEEDS = {
     "a refused checkpoint is not offered again": 11,
     "a shard is read while it is imported": 5,
     "abort answered without logging it": 7,
+    "checkpoints are released after their readers": 5,
     "install not idempotent": 6,
     "level checked before the log": 3,
     "one-group outcome not kept": 7,
