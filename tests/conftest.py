@@ -89,7 +89,9 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 @pytest.fixture(autouse=True)
 def interruptible() -> Iterator[None]:
-    """SIGINT is as a terminal has it: a job in the background starts without, and a program that ends leaves it off."""
+    """SIGINT and SIGHUP act as in a terminal. Background jobs and `nohup` ignore them, and children inherit that."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    hangup = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     yield
+    signal.signal(signal.SIGHUP, hangup)
     signal.signal(signal.SIGINT, before)
