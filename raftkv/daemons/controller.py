@@ -167,10 +167,15 @@ class ControllerRole:
                 break
             try:
                 if highest is not None:
-                    await raise_level(self._replica, self._store.release.level(highest))
+                    await raise_level(self._replica, self._store.release.level(highest), new_cluster=True)
             except RaftKVError as error:
                 log.debug("the cluster isn't founded yet: %s", error)
             await asyncio.sleep(FOUNDING_PAUSE_S)
+        if not self._store.level.number:
+            log.warning(
+                "the new cluster begins at level 0, because a controller runs release 0.1.0 or has not reported its "
+                "release; `raftkv-ctl upgrade` raises the level"
+            )
         command = [INIT, self._entropy(ID_BYTES), self._shards]
         self._replica.submit(msgpack.packb(command), command, _ignore, None)
 

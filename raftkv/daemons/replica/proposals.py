@@ -32,10 +32,10 @@ async def caught_up(replica: Replica) -> None:
     await applied
 
 
-async def raise_level(replica: Replica, level: Level) -> None:
+async def raise_level(replica: Replica, level: Level, *, new_cluster: bool = False) -> None:
     """Take the group to `level`, and wait until it is there. Raise the error that says why it can't go."""
     applied: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
-    replica.propose_level(level, settle, applied)
+    replica.propose_level(level, settle, applied, new_cluster=new_cluster)
     await applied
 
 

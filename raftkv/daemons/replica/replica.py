@@ -276,12 +276,14 @@ class Replica:
         if problem is not None:
             raise Unavailable(problem)
 
-    def propose_level(self, level: Level, deliver: Deliver, token: Any) -> None:
+    def propose_level(self, level: Level, deliver: Deliver, token: Any, *, new_cluster: bool = False) -> None:
         """Log an entry that takes the group to `level`. `deliver` is called as by `submit`.
 
-        Raise Unavailable as `check_level` does, or NotLeader.
+        Raise Unavailable as `check_level` does, or NotLeader. A `new_cluster` has no earlier release that a silent
+        replica could return to, so there the caller only has to keep to `known_by_all`.
         """
-        self.check_level(level)
+        if not new_cluster:
+            self.check_level(level)
         try:
             entry = self.raft.propose(level.encode(), self.now_ms(), kind=EntryKind.LEVEL, reserved=True)
         except refusal.RaftRefusal:
