@@ -13,6 +13,8 @@ from raftkv.cli.printers import settle_stdout
 from raftkv.cli.tls_files import TLS_OPTIONS, daemon_tls
 from raftkv.daemons.options import (
     CACHE_BYTES_DEFAULT,
+    ELECTION_TIMEOUT_MS_DEFAULT,
+    HEARTBEAT_MS_DEFAULT,
     MOVE_BYTES_PER_S_DEFAULT,
     SNAPSHOT_BYTES_DEFAULT,
     SNAPSHOT_BYTES_PER_S_DEFAULT,
@@ -81,6 +83,10 @@ def option(*names: str, variable: str = "", **details: Any) -> Callable[[F], F]:
     return click.option(*names, envvar=variable, show_envvar=True, show_default=True, **details)
 
 
+def _to_ms(context: click.Context, parameter: click.Parameter, seconds: float | None) -> int | None:
+    return None if seconds is None else round(seconds * 1000)
+
+
 def _replica_options(function: F) -> F:
     """Add the options that all daemons have to a click command, in the order in which help shows them."""
     decorators: list[Callable[[F], F]] = [
@@ -104,6 +110,22 @@ def _replica_options(function: F) -> F:
             type=click.Choice(["readindex", "lease"]),
             default="readindex",
             help="lease asks no majority, and needs clocks whose rates differ by less than a quarter.",
+        ),
+        option(
+            "--election-timeout",
+            "election_timeout_ms",
+            type=Seconds(),
+            callback=_to_ms,
+            default=f"{ELECTION_TIMEOUT_MS_DEFAULT}ms",
+            help="A follower starts an election after one to two times this long without a leader.",
+        ),
+        option(
+            "--heartbeat-interval",
+            "heartbeat_interval_ms",
+            type=Seconds(),
+            callback=_to_ms,
+            help=f"Time between a leader's heartbeats: by default {HEARTBEAT_MS_DEFAULT}ms, or a fifth of the election "
+            "timeout if that is less.",
         ),
         option(
             "--log-level",

@@ -24,7 +24,7 @@ from raftkv.daemons.founding import may_found
 from raftkv.daemons.group_calls import named_client
 from raftkv.daemons.last_words import ForGood, last_words
 from raftkv.daemons.map_follower import RETRY_S, open_controller
-from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.options import ELECTION_TIMEOUT_MS_FOR_LEASES, DaemonOptions
 from raftkv.daemons.relay import Relay
 from raftkv.daemons.replica.backups import Backups
 from raftkv.daemons.replica.lag_probe import LagProbe
@@ -148,6 +148,9 @@ class Daemon:
             wal_segment_bytes=options.wal_segment_bytes,
             release=self._release,
         )
+        if options.breaks_leases and not store.is_fresh:
+            # Before the restart it may have had a longer election timeout, and a leader's lease may still rest on that.
+            await asyncio.sleep(ELECTION_TIMEOUT_MS_FOR_LEASES / 1000)
         self._store = store
         store.wal.on_failure = self._wal_failed
         if options.role == "controller":
@@ -308,6 +311,9 @@ class Daemon:
         raft = Raft(
             RaftConfig(
                 replica=store.identity.number,
+                election_timeout_ms_min=options.election_timeout_ms,
+                election_timeout_ms_max=2 * options.election_timeout_ms,
+                heartbeat_ms=options.heartbeat_ms,
                 lease_reads=options.reads == "lease",
                 pin_log_bytes_max=PINNED_LOGS * options.snapshot_bytes,
             ),
@@ -347,7 +353,7 @@ class Daemon:
         self._role.attach(replica)
         replica.start()
         if self._probes_lag:
-            self._lag_probe = LagProbe(replica)
+            self._lag_probe = LagProbe(replica, options.election_timeout_ms)
             self._tasks.start(self._lag_probe.run(), "lag-probe")
         if isinstance(self._role, ControllerRole) and store.identity.number >= FIRST_GIVEN:
             self._tasks.start(announce(options, store, self._role.replicas), "announcement")

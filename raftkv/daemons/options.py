@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from raftkv.machines.slots import SLOTS
 from raftkv.protocol.addresses import format_address, is_any_host, parse_address
 from raftkv.protocol.errors import BadRequest
+from raftkv.raft.config import LEASE_MS_MAX
 from raftkv.storage.wal import SEGMENT_BYTES
 
 if TYPE_CHECKING:
@@ -29,6 +30,13 @@ SNAPSHOT_BYTES_PER_S_DEFAULT = 64 * 1024 * 1024
 """About half of what a cheap disk reads."""
 SNAPSHOT_BYTES_PER_S_MIN = 1024 * 1024
 """With less, the leader would take a part of a snapshot for lost, and send it again, while it is still on its way."""
+ELECTION_TIMEOUT_MS_DEFAULT = 500
+ELECTION_TIMEOUT_MS_MIN, ELECTION_TIMEOUT_MS_MAX = 100, 5_000
+ELECTION_TIMEOUT_MS_FOR_LEASES = LEASE_MS_MAX * 4 // 3
+"""With at least this election timeout, a follower refuses votes for as long as any leader's lease lasts."""
+HEARTBEAT_MS_DEFAULT = 100
+HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX = 10, 500
+HEARTBEATS_PER_TIMEOUT_MIN = 5
 
 
 class BadOptions(ValueError):
@@ -43,6 +51,8 @@ class DaemonOptions:
     - `snapshot_bytes` and `snapshot_entries` bound the log since the last flush of the engine, and so also what a
       restart replays.
     - `snapshot_bytes_per_s` bounds how fast the leader sends a snapshot to one follower.
+    - A follower campaigns after one to two times `election_timeout_ms` without a leader. `heartbeat_interval_ms` is
+      None for the default, which depends on the election timeout.
     - `cache_bytes` is the size of the engine's block cache, `wal_segment_bytes` that of one file of the log.
     - With `redis_listen` the replica serves Redis clients, too. If `redis_mode` is 'cluster', it sends them to the
       leaders of their keys.
@@ -74,6 +84,8 @@ class DaemonOptions:
     log_format: str = "text"
     tls: Tls | None = None
     code: str = ""
+    election_timeout_ms: int = ELECTION_TIMEOUT_MS_DEFAULT
+    heartbeat_interval_ms: int | None = None
 
     def __post_init__(self) -> None:
         if self.role not in ("controller", "shardkv", "coordinator"):
@@ -118,6 +130,38 @@ class DaemonOptions:
             raise BadOptions("--move-bytes-per-s must be at least 1")
         if self.reads not in ("readindex", "lease"):
             raise BadOptions(f"--reads must be readindex or lease, not {self.reads!r}")
+        self._check_timing()
+
+    def _check_timing(self) -> None:
+        timeout_ms, heartbeat_ms = self.election_timeout_ms, self.heartbeat_ms
+        _check_duration("--election-timeout", timeout_ms, ELECTION_TIMEOUT_MS_MIN, ELECTION_TIMEOUT_MS_MAX)
+        _check_duration("--heartbeat-interval", heartbeat_ms, HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX)
+        if timeout_ms < HEARTBEATS_PER_TIMEOUT_MIN * heartbeat_ms:
+            raise BadOptions(
+                f"--election-timeout ({timeout_ms}ms) must be at least {HEARTBEATS_PER_TIMEOUT_MIN} times "
+                f"--heartbeat-interval ({heartbeat_ms}ms), or a few late heartbeats would cause an election"
+            )
+        if self.reads == "lease" and self.breaks_leases:
+            raise BadOptions(
+                f"--reads lease needs an --election-timeout of at least {ELECTION_TIMEOUT_MS_FOR_LEASES}ms, not "
+                f"{timeout_ms}ms, or a new leader could be elected while the old one still holds its lease"
+            )
+        if self.reads == "lease" and heartbeat_ms >= LEASE_MS_MAX:
+            raise BadOptions(
+                f"--reads lease needs a --heartbeat-interval below {LEASE_MS_MAX}ms, not {heartbeat_ms}ms, or the "
+                "lease would expire between heartbeats"
+            )
+
+    @property
+    def heartbeat_ms(self) -> int:
+        if self.heartbeat_interval_ms is not None:
+            return self.heartbeat_interval_ms
+        return min(HEARTBEAT_MS_DEFAULT, self.election_timeout_ms // HEARTBEATS_PER_TIMEOUT_MIN)
+
+    @property
+    def breaks_leases(self) -> bool:
+        """Whether this replica may vote for a new leader while the old one still holds a lease."""
+        return self.election_timeout_ms < ELECTION_TIMEOUT_MS_FOR_LEASES
 
     @property
     def address(self) -> str:
@@ -154,6 +198,12 @@ class DaemonOptions:
     def place(self, replica: int) -> str:
         """The short name that operators use for a replica of this group: 1/2 (group 1, replica 2) or controller/0."""
         return f"{self.gid if self.role == 'shardkv' else self.role}/{replica}"
+
+
+def _check_duration(option: str, value_ms: int, min_ms: int, max_ms: int) -> None:
+    if not min_ms <= value_ms <= max_ms:
+        hint = "; a number without a unit means seconds" if min_ms <= value_ms / 1000 <= max_ms else ""
+        raise BadOptions(f"{option} must be from {min_ms}ms to {max_ms}ms, not {value_ms}ms{hint}")
 
 
 def _check_address(address: str, option: str) -> None:

@@ -208,6 +208,9 @@ class Hello:
     reach it, and `boot` a random id of its process. To its peers it also tells the latest committed `membership` that
     it knows, and the id of the store that is `meant`, since another one may be at that address. Release 0.1.0 leaves
     out all that are named in this paragraph.
+
+    A replica says that it `breaks_leases` if its election timeout is shorter than a lease needs. The field is sent only
+    if it is true.
     """
 
     version: int = PROTOCOL_VERSION
@@ -228,6 +231,7 @@ class Hello:
     boot: bytes = b""
     membership: Membership | None = None
     meant: bytes = b""
+    breaks_leases: bool = False
 
     @classmethod
     def of_client(cls, cluster_id: bytes = b"") -> Hello:
@@ -252,6 +256,7 @@ def _hello_array(kind: int, hello: Hello) -> list[Any]:
         hello.purpose, hello.formed, [list(store) for store in hello.stores], list(hello.peers),
         hello.level, hello.highest, hello.release, hello.number, hello.address, hello.boot,
         b"" if hello.membership is None else hello.membership.encode(), hello.meant,
+        *([True] if hello.breaks_leases else []),
     ]  # fmt: skip
 
 
@@ -295,10 +300,11 @@ def decode_hello(array: list[Any]) -> Hello:
     _require(type(boot) is bytes and len(boot) <= ID_BYTES, "hello: bad id of the process", boot)
     membership = decode_membership(encoded) if encoded != b"" else None
     _require(_is_id(meant), "hello: bad store id", meant)
+    breaks_leases = len(array) > HELLO_ITEMS and array[HELLO_ITEMS] is True
     return Hello(
         version, cluster_id, role, gid, replica, store_id, purpose, formed,
         [(member, store) for member, store in stores], peers, level, highest, release, number, address, boot,
-        membership, meant,
+        membership, meant, breaks_leases,
     )  # fmt: skip
 
 

@@ -7,6 +7,9 @@ from dataclasses import dataclass
 KIB = 1024
 MIB = 1024 * KIB
 
+LEASE_MS_MAX = 375
+"""A lease doesn't grow with the leader's election timeout, because its followers may have shorter ones."""
+
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
@@ -59,4 +62,4 @@ class RaftConfig:
         followers refuse to vote for another replica. The difference is the margin for clocks that run at different
         rates.
         """
-        return self.election_timeout_ms_min * 3 // 4
+        return min(self.election_timeout_ms_min * 3 // 4, LEASE_MS_MAX)

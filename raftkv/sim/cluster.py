@@ -171,7 +171,10 @@ class Cluster:
         self._ends = EndInvariant()
         for group in self.groups:
             for number, address in group.addresses.items():
-                options = dataclasses.replace(common, replica=number, listen=address, peers=group.addresses)
+                timeout_ms = round(draw(self.world.rng(f"election timeout of {address}"), plan.election_timeout_ms))
+                options = dataclasses.replace(
+                    common, replica=number, listen=address, peers=group.addresses, election_timeout_ms=timeout_ms
+                )
                 if group.gid:
                     options = dataclasses.replace(options, role="shardkv", gid=group.gid, controllers=self.controllers)
                     if scenario.workload.redis:

@@ -31,7 +31,8 @@ class ClusterPlan:
     there are snapshots and new segments. `clock_step_ms` is the unit of the loops' clocks: uvloop's count whole
     milliseconds, asyncio's own are finer (0). `next_release` is the share of the daemons and clients that begin with
     the later release of `next_release.py`; at 0 none ever gets it. With `probes_lag` the replicas check that they have
-    caught up, as real ones do; only the fault `rolling_restart` needs that.
+    caught up, as real ones do; only the fault `rolling_restart` needs that. Each replica draws its own
+    `election_timeout_ms`.
     """
 
     controllers: int = 3
@@ -46,6 +47,7 @@ class ClusterPlan:
     clock_step_ms: float = 1.0
     next_release: float = 0.0
     probes_lag: bool = False
+    election_timeout_ms: Range = (500, 500)
 
 
 @dataclass(frozen=True)

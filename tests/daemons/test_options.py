@@ -32,6 +32,11 @@ def test_good_options() -> None:
     assert DaemonOptions(**{**GOOD, "role": "coordinator"}).name == "coordinator 0"
 
 
+@pytest.mark.parametrize(("timeout_ms", "heartbeat_ms"), [(100, 20), (500, 100), (5000, 100)])
+def test_the_default_heartbeat_fits_any_election_timeout(timeout_ms, heartbeat_ms):
+    assert DaemonOptions(**GOOD, election_timeout_ms=timeout_ms).heartbeat_ms == heartbeat_ms
+
+
 @pytest.mark.parametrize(
     ("changes", "named"),
     [
@@ -56,6 +61,15 @@ def test_good_options() -> None:
         ({"snapshot_bytes": 0}, "--snapshot-bytes"),
         ({"snapshot_bytes_per_s": 1 << 19}, "--snapshot-bytes-per-s"),
         ({"reads": "dirty"}, "--reads"),
+        ({"election_timeout_ms": 99}, "--election-timeout must be from 100ms to 5000ms, not 99ms"),
+        ({"election_timeout_ms": 1_000_000}, "not 1000000ms; a number without a unit means seconds"),
+        ({"heartbeat_interval_ms": 9}, "--heartbeat-interval must be from 10ms to 500ms"),
+        ({"heartbeat_interval_ms": 101}, "--election-timeout (500ms) must be at least 5 times --heartbeat-interval"),
+        ({"reads": "lease", "election_timeout_ms": 499}, "--reads lease needs an --election-timeout of at least 500ms"),
+        (
+            {"reads": "lease", "election_timeout_ms": 2000, "heartbeat_interval_ms": 375},
+            "--reads lease needs a --heartbeat-interval below 375ms",
+        ),
         ({"data_dir": ""}, "--data-dir"),
         ({"role": "king"}, "king"),
         ({"role": "coordinator", "gid": 0}, "--gid"),

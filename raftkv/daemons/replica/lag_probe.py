@@ -16,15 +16,17 @@ if TYPE_CHECKING:
 
 PERIOD_S = 1.0
 RETRY_S = 0.05
-TOLERANCE_S = 3.0
-"""How long reads may fail before a replica that had caught up counts as behind. An election takes less."""
+TOLERANCE_S_MIN = 3.0
+TOLERANCE_TIMEOUTS = 6
+"""For how many election timeouts reads may fail before a replica that had caught up counts as behind."""
 
 
 class LagProbe:
     """Reads at one replica for as long as `run` runs. `problem` has the verdict."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, election_timeout_ms: int) -> None:
         self._replica = replica
+        self._tolerance_s = max(TOLERANCE_S_MIN, TOLERANCE_TIMEOUTS * election_timeout_ms / 1000)
         self._has_caught_up = False
         self._failing_since_s: float | None = None
 
@@ -46,7 +48,7 @@ class LagProbe:
         replica = self._replica
         if not self._has_caught_up:
             return f"it has not caught up with the leader since it started; it is at entry {replica.applied_index}"
-        if self._failing_since_s is not None and now_s - self._failing_since_s > TOLERANCE_S:
+        if self._failing_since_s is not None and now_s - self._failing_since_s > self._tolerance_s:
             return (
                 f"it has been behind the leader for {now_s - self._failing_since_s:.0f} s; "
                 f"it is at entry {replica.applied_index}"

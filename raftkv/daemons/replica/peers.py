@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raftkv.daemons.claims import Claims
-from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.options import ELECTION_TIMEOUT_MS_FOR_LEASES, DaemonOptions
 from raftkv.daemons.replica.formation import Formation
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
@@ -297,6 +297,7 @@ class Peers:
             number=identity.number if formed else -1,
             address=self._options.address,
             boot=self._boot,
+            breaks_leases=self._options.breaks_leases,
         )
 
     def hello_to_peer(self, peer: int) -> Hello:
@@ -493,6 +494,11 @@ class Peers:
             raise WrongPeer(
                 f"{options.name} takes no messages from a {hello.role}"
                 + (f" of group {hello.gid}" if hello.gid else "")
+            )
+        if hello.breaks_leases and options.reads == "lease":
+            raise WrongPeer(
+                f"{options.name} runs with --reads lease, so {options.place(hello.replica)} needs an "
+                f"--election-timeout of at least {ELECTION_TIMEOUT_MS_FOR_LEASES}ms; restart it with one"
             )
         if self._store.level.number < MEMBERS_LEVEL and (self.replica is None or not hello.boot):
             self._check_hints(hello)

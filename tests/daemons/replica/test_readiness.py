@@ -89,7 +89,7 @@ def test_commands_that_are_lost_with_the_leadership_are_counted() -> None:
 def test_a_follower_is_caught_up_only_while_it_applies_what_the_leader_has_committed() -> None:
     async def run() -> None:
         rig = await Rig(voters=3).start()
-        probe = LagProbe(rig.replica)
+        probe = LagProbe(rig.replica, election_timeout_ms=500)
         probing = asyncio.create_task(probe.run())
 
         def problem(later_s: float = 0) -> str | None:
