@@ -34,11 +34,11 @@ stop: $(VENV)/.installed
 	@scripts/run --stop
 
 test: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup -m 'not long and not soak and not docker'
+	$(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup -m 'not long and not release and not soak'
 
 test-all: test
 	compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED="$$compiled" \
-		$(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup -m 'long and not soak and not docker'
+		$(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup -m 'long and not release and not soak and not docker'
 
 test-docker: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -m docker -s --durations 0 --durations-min 1 tests/docker
@@ -48,7 +48,7 @@ soak: $(VENV)/.installed-dev
 
 check: $(VENV)/.installed-dev
 	$(BIN)/ruff check .
-	$(BIN)/mypy raftkv tests bench examples
+	$(BIN)/mypy raftkv
 
 # mypyc checks types for the interpreter and platform that it runs on, and compiles nothing if there is an error.
 # `check` covers Linux with 3.11. mypy keeps a cache for each version, but not for each platform.

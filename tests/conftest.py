@@ -56,6 +56,7 @@ def starts_daemons(module: ModuleType) -> bool:
     )
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects by the markers, and before xdist reads the groups
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the tests that start daemons, and say which tests have to run in the same process.
 
@@ -65,6 +66,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if isinstance(item, pytest.Function):
             if item.get_closest_marker("docker") or starts_daemons(item.module):
                 item.add_marker("cluster")
+            if item.get_closest_marker("cluster") and not item.get_closest_marker("smoke"):
+                item.add_marker("long")
             fixtures = item._fixtureinfo.name2fixturedefs.values()
             if any(fixture.scope == "module" for candidates in fixtures for fixture in candidates):
                 item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
