@@ -2,11 +2,12 @@
 #
 #   make run        start a local cluster and open the raftkv-kv shell (or run the commands on stdin)
 #   make stop       stop that cluster; its data stays
-#   make test       the quick tests, ≤ 5 minutes on two cores
-#   make test-all   the long ones too, ≤ 40 minutes; SEEDS=all tries eight times as many seeds
-#   make test-docker  a cluster of containers, ≤ 13 minutes; skipped where no Docker engine and docker-compose answer
+#   make test       the quick tests, ≤ 2 minutes on two cores
+#   make test-long  the long ones: more seeds, every ablation, compiled daemons; `make test-all` runs both
+#   make test-docker  a cluster of containers; skipped where no Docker engine and docker-compose answer
+#   make test-release  all that CI leaves out; SEEDS=all tries eight times as many seeds
 #   make soak       MINUTES=30 of scenarios and chaos on real processes, then of simulation; SEED=… gives its seed
-#   make check      ruff and mypy --strict
+#   make check      ruff on all code, and mypy --strict on the source
 #   make check-platforms  mypy on the source, for every supported Python version on Linux and macOS
 #   make test-install  install the last commit, compiled, on the newest Python (needs micromamba); then put and get
 #   make wheel      an installation for machines like this one, compiled: takes a minute or two and a C compiler
@@ -21,11 +22,14 @@ MINUTES ?= 30
 PYTHON_VERSIONS := 3.11 3.12 3.13 3.14
 PLATFORM_CHECKS := $(foreach platform,linux darwin,$(addprefix check-$(platform)-,$(PYTHON_VERSIONS)))
 NEWEST := $(lastword $(PYTHON_VERSIONS))
+PYTEST := $(BIN)/python -m pytest --dist loadgroup --durations 10
+COMPILED := compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED="$$compiled"
 
-.PHONY: run stop test test-all test-docker soak check check-platforms $(PLATFORM_CHECKS) test-install wheel help
+.PHONY: run stop test test-long test-all test-docker test-release base-image test-image soak
+.PHONY: check check-platforms $(PLATFORM_CHECKS) test-install wheel help
 
 help:
-	@sed -n '3,12s/^# \{0,1\}//p' Makefile
+	@sed -n '3,13s/^# \{0,1\}//p' Makefile
 
 run: $(VENV)/.installed
 	@scripts/run
@@ -34,14 +38,27 @@ stop: $(VENV)/.installed
 	@scripts/run --stop
 
 test: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup -m 'not long and not release and not soak'
+	$(PYTEST) -n $(WORKERS) -m 'not long and not release and not soak'
 
-test-all: test
-	compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED="$$compiled" \
-		$(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup -m 'long and not release and not soak and not docker'
+test-long: $(VENV)/.installed-dev
+	$(COMPILED) $(PYTEST) -n $(WORKERS) -m 'long and not release and not soak and not docker'
+
+test-all: test test-long
 
 test-docker: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest -m docker -s --durations 0 --durations-min 1 tests/docker
+	$(PYTEST) -m 'docker and not release' tests/docker
+
+# With SEEDS=all the long tests have more seeds, too.
+test-release: $(VENV)/.installed-dev $(if $(filter all,$(SEEDS)),test-long)
+	$(COMPILED) $(PYTEST) -n $(WORKERS) -m 'release and not docker'
+	$(PYTEST) -m 'release and docker' tests/docker
+
+base-image:
+	scripts/base-image
+
+# Compiles once, for both test-docker and test-long.
+test-image: base-image $(VENV)/.installed-dev
+	$(BIN)/python -m tests.compiled --image
 
 soak: $(VENV)/.installed-dev
 	@$(BIN)/python scripts/soak $(MINUTES) $(SEED)

@@ -1,8 +1,9 @@
 """The compiled code for the tests that start daemons: long ones run what people install.
 
-    python -m tests.compiled      compile it, unless that is done, and print its folder; nothing where that can't be
+    python -m tests.compiled            compile it if necessary, and print its folder; nothing without a compiler
+    python -m tests.compiled --image    build the Docker image first, and reuse its wheel if this Python can load it
 
-`make test-all` passes the folder on as RAFTKV_TEST_COMPILED. Without that, daemons run the source.
+`make test-long` passes the folder on as RAFTKV_TEST_COMPILED. Without that, daemons run the source.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 FOLDER = ROOT / "build" / "compiled"
 FILES = ("pyproject.toml", "setup.py", "README.md", "LICENSE")
+INSTALL = (sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps", "--target")
 CAN_COMPILE = bool(shutil.which("cc")) and Path(sysconfig.get_path("include"), "Python.h").exists()
 
 
@@ -30,7 +32,7 @@ DAEMONS_ENVIRONMENT = environment_of(folder) if (folder := os.environ.get("RAFTK
 """What is added to the environment of the daemons that tests start."""
 
 
-def compiled() -> Path:
+def compiled(*, from_image: bool = False) -> Path:
     """Return the folder of the package, compiled from the present source."""
     code = (path for kind in ("py", "lua", "toml") for path in ROOT.glob(f"raftkv/**/*.{kind}"))
     sources = [*FILES, *sorted(str(path.relative_to(ROOT)) for path in code)]
@@ -42,11 +44,14 @@ def compiled() -> Path:
         return packages
     shutil.rmtree(FOLDER, ignore_errors=True)
     source, made = FOLDER / "source", FOLDER / "made"
+    if from_image and install_wheel_of_image(made):
+        return made.rename(packages)
+    shutil.rmtree(made, ignore_errors=True)
     shutil.copytree(ROOT / "raftkv", source / "raftkv", ignore=shutil.ignore_patterns("__pycache__"))
     for name in FILES:
         shutil.copy(ROOT / name, source)
     subprocess.run(
-        [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", made, source],
+        [*INSTALL, made, source],
         env={**os.environ, "RAFTKV_COMPILE": "1", "RAFTKV_OPTIMIZE": "0"},
         check=True,
         stdout=sys.stderr,
@@ -54,5 +59,26 @@ def compiled() -> Path:
     return made.rename(packages)
 
 
+def install_wheel_of_image(target: Path) -> bool:
+    """Build the image's wheel, which tests/docker then finds in the cache, and install it. Return whether it loads."""
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    build = ["docker", "build", "--quiet", "--build-arg", "RAFTKV_OPTIMIZE=0", "--target", "build", ROOT]
+    image = subprocess.check_output(build, text=True).strip()
+    container = subprocess.check_output(["docker", "create", image], text=True).strip()
+    try:
+        subprocess.run(["docker", "cp", f"{container}:/dist", FOLDER], check=True, stdout=sys.stderr)
+    finally:
+        subprocess.run(["docker", "rm", container], check=True, stdout=subprocess.DEVNULL)
+    [wheel] = (FOLDER / "dist").iterdir()
+    load = [sys.executable, "-c", "import raftkv.raft.core"]
+    fits = (
+        subprocess.run([*INSTALL, target, wheel], stdout=sys.stderr, check=False).returncode == 0
+        and subprocess.run(load, env={**os.environ, **environment_of(target)}, check=False).returncode == 0
+    )
+    if not fits:
+        print(f"{wheel.name} doesn't run on this Python; compiling again", file=sys.stderr)
+    return fits
+
+
 if __name__ == "__main__" and CAN_COMPILE:
-    print(compiled())
+    print(compiled(from_image="--image" in sys.argv))

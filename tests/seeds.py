@@ -1,4 +1,4 @@
-"""How many of their seeds the long tests try: the first eighth, so that CI ends in time, or all with SEEDS=all."""
+"""Which seeds a test runs with. They are fixed, so a run judges the change alone; RAFTKV_SEED moves them."""
 
 import os
 
@@ -9,12 +9,16 @@ SHARE = 1 if os.environ.get("SEEDS") == "all" else 8
 
 
 def some(numbers: range) -> range:
-    """Return those of the seeds, or of the blocks of seeds, that this run tries: at least one."""
+    """Return the first eighth of the seeds, or of the blocks of seeds, but at least one; all with SEEDS=all."""
     return numbers[: max(1, len(numbers) // SHARE)]
 
 
-def seeds(quick: int, long: int) -> pytest.MarkDecorator:
-    """So many seeds in every run, and a share of so many more in `make test-all`."""
-    first = range(BASE_SEED, BASE_SEED + quick)
-    more = range(first.stop, BASE_SEED + max(1, quick + long // SHARE))
-    return pytest.mark.parametrize("seed", [*first, *(pytest.param(seed, marks=pytest.mark.long) for seed in more)])
+def seeds(ci: int, release: int, *, quick: bool = True) -> pytest.MarkDecorator:
+    """Run `ci` seeds in CI, and an eighth of `release` more in `make test-release`. `make test` runs the first one if
+    the test is `quick`."""
+    marks = [
+        () if quick else pytest.mark.long,
+        *[pytest.mark.long] * (ci - 1),
+        *[pytest.mark.release] * (release // SHARE),
+    ]
+    return pytest.mark.parametrize("seed", [pytest.param(BASE_SEED + n, marks=mark) for n, mark in enumerate(marks)])

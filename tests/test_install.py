@@ -129,6 +129,7 @@ def project(tmp_path: Path) -> Project:
     return Project(tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_failure_falls_back_with_one_line(project: Project, fault: str) -> None:
     done = project.build(fault)
@@ -145,6 +146,7 @@ def test_a_failure_is_an_error_if_compilation_is_required(project: Project, faul
     assert not list(project.root.glob("dist/*.whl"))
 
 
+@pytest.mark.long
 def test_nothing_of_an_earlier_build_is_packed(project: Project) -> None:
     done = project.build()
     assert (done.returncode, done.stderr) == (0, "")
@@ -158,6 +160,7 @@ def test_nothing_of_an_earlier_build_is_packed(project: Project) -> None:
     assert project.packed() == SOURCES
 
 
+@pytest.mark.long
 def test_mypy_is_required_only_if_it_can_be_installed_and_used(project: Project) -> None:
     mypy = str([text for text in PROJECT["optional-dependencies"]["dev"] if text.startswith("mypy")])
     assert "<" in mypy
@@ -175,6 +178,7 @@ def test_mypy_is_required_only_if_it_can_be_installed_and_used(project: Project)
     assert required(RAFTKV_COMPILE="0") == []
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_mypy_is_looked_for_where_the_command_line_of_pip_says(project: Project) -> None:
     project.offer_mypy()

@@ -46,7 +46,7 @@ class Scale(NamedTuple):
 
 
 def scales(quick: Scale, long: Scale) -> pytest.MarkDecorator:
-    values = [pytest.param(quick, id="quick"), pytest.param(long, id="long", marks=pytest.mark.long)]
+    values = [pytest.param(quick, id="quick"), pytest.param(long, id="long", marks=pytest.mark.release)]
     return pytest.mark.parametrize("scale", values)
 
 

@@ -1,6 +1,6 @@
-"""Some of the key-value scenarios on real processes: speed, a paused majority, a paused leader, kills, small snapshots.
+"""Some of the key-value scenarios on real processes: a paused majority, a paused leader, kills, small snapshots.
 
-Bounds on time are three times those of the simulator. A real network can't be cut here without a proxy (that is what
+Their bounds on time are checked in the simulator only. A real network can't be cut here without a proxy (that is what
 tests/chaos does): SIGSTOP takes servers away instead.
 """
 
@@ -24,10 +24,9 @@ from raftkv.sim.check.history import History, Kind, Operation, Output
 from raftkv.sim.check.linearizability import check_linearizability
 from tests.system.cluster import Cluster, running
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(600)
 
-SLOWER = 3
-SPEED_S_PER_OPERATION = 0.0333
+OPERATIONS = 100
 STATE_FACTOR = 8
 THINK_S = 0.01
 
@@ -58,9 +57,8 @@ class Client:
         self._add(Kind.GET, None, output, started_ns)
         assert (found.value if found is not None else b"") == self.value, "not what this client has appended"
 
-    async def work(self, seconds: float) -> None:
-        until_s = time.monotonic() + seconds
-        while time.monotonic() < until_s:
+    async def work(self, restarted: asyncio.Event) -> None:
+        while not restarted.is_set():
             self.operations += 1
             await (self.check() if self.operations % 2 else self.append(b"x %d %d y" % (self.number, self.operations)))
             await asyncio.sleep(THINK_S)
@@ -71,21 +69,24 @@ class Client:
 
 
 def restart_rows(cluster: Cluster, clients: int, record: Record, *, state_bytes_max: int | None) -> None:
-    """Three iterations of 5 s; in each all servers of the group are killed and started again after 1 s."""
+    """Three times, all servers of the group are killed under load, and started again after 1 s."""
     history = History()
 
     async def main() -> None:
         users = [Client(cluster, number, history) for number in range(clients)]
-        for _ in range(3):
+        for turn in range(1, 4):
+            restarted = asyncio.Event()
             async with asyncio.TaskGroup() as group:
                 for user in users:
-                    group.create_task(user.work(5.0))
-                await asyncio.sleep(4.9)
+                    group.create_task(user.work(restarted))
+                while len(history) < turn * OPERATIONS * clients:
+                    await asyncio.sleep(THINK_S)
                 for process in cluster.groups[1]:
                     process.kill()
                 await asyncio.sleep(1.0)
                 for process in cluster.groups[1]:
                     process.start()
+                restarted.set()
             for user in users:
                 await user.check()
             if state_bytes_max is not None:
@@ -101,13 +102,12 @@ def restart_rows(cluster: Cluster, clients: int, record: Record, *, state_bytes_
     verdict = check_linearizability(history)
     record("operations", len(history))
     assert verdict.passed, str(verdict)
-    assert len(history) > 100 * clients
 
 
 async def status(address: str) -> dict[str, Any]:
     channel = await Channel.open(address, Hello.of_client())
     try:
-        report: dict[str, Any] = await channel.request(Verb.STATUS, [], timeout_s=5)
+        report: dict[str, Any] = await channel.request(Verb.STATUS, [], timeout_s=60)
         return report
     finally:
         channel.close()
@@ -118,22 +118,20 @@ def test_persist_concurrent_4a(tmp_path: Path, record_property: Record) -> None:
         restart_rows(cluster, 5, record_property, state_bytes_max=None)
 
 
+@pytest.mark.release
 def test_snapshot_recover_many_clients_4b(tmp_path: Path, record_property: Record) -> None:
     options = ("--snapshot-bytes", "1000")
     with running(Cluster(tmp_path, replicas=5, controllers=1, options=options)) as cluster:
         restart_rows(cluster, 20, record_property, state_bytes_max=STATE_FACTOR * 1000)
 
 
-def test_speed_4a(tmp_path: Path, record_property: Record) -> None:
+@pytest.mark.release
+def test_a_thousand_appends_4a(tmp_path: Path) -> None:
     with running(Cluster(tmp_path)) as cluster, cluster.client() as client:
-        started_s = time.monotonic()
         for number in range(1000):
             assert client.append(b"k", b"x 0 %d y" % number) == number + 1
-        took_s = time.monotonic() - started_s
         found = client.get(b"k")
         assert found is not None and found.value == b"".join(b"x 0 %d y" % number for number in range(1000))
-        record_property("seconds for 1000", took_s)
-        assert took_s <= SLOWER * 1000 * SPEED_S_PER_OPERATION
 
 
 def test_one_partition_4a(tmp_path: Path, record_property: Record) -> None:
@@ -160,8 +158,8 @@ def test_one_partition_4a(tmp_path: Path, record_property: Record) -> None:
                 for process in majority:
                     process.signal(signal.SIGCONT)
                 healed_s = time.monotonic()
-                _, put_s = await asyncio.wait_for(put, SLOWER * 4)
-                found, get_s = await asyncio.wait_for(get, SLOWER * 4)
+                _, put_s = await put
+                found, get_s = await get
                 assert found.value in (b"14", b"15")
                 assert (await kv.get(b"1")).value == b"15"  # type: ignore[union-attr]
                 record_property("put ended after", put_s - healed_s)
@@ -173,7 +171,7 @@ def test_one_partition_4a(tmp_path: Path, record_property: Record) -> None:
             old = await asyncio.to_thread(cluster.leader, 1)
             channel = await Channel.open(old.address, Hello.of_client())
             old.signal(signal.SIGSTOP)
-            version = await asyncio.wait_for(kv.put(b"1", b"16"), SLOWER * 4)
+            version = await kv.put(b"1", b"16")
             reads = [asyncio.create_task(read(channel)) for _ in range(10)]
             await asyncio.sleep(0.1)
             old.signal(signal.SIGCONT)

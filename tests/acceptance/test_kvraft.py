@@ -53,14 +53,14 @@ rows = pytest.mark.parametrize("row", ROWS, ids=[row.name for row in ROWS])
 
 @rows
 @scales(QUICK, LONG)
-@seeds(1, 1)
+@seeds(1, 1, quick=False)
 def test_kvraft(row: Row, scale: Scale, seed: int, record_property: Record) -> None:
     run_row(row, scale, Appender, seed, record_property)
 
 
 @rows
 @scales(QUICK_2025, LONG_2025)
-@seeds(1, 1)
+@seeds(1, 1, quick=False)
 def test_kvraft_versioned(row: Row, scale: Scale, seed: int, record_property: Record) -> None:
     run_row(row, scale, VersionedPutter, seed, record_property)
 
@@ -88,10 +88,11 @@ def speed(rig: BaseRig[P], operations: int, versioned: bool, record: Record) -> 
     record("ms per operation", 1000 * (task.ended_s - task.started_s) / operations)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("max_raft_state", [NO_LIMIT, 1000], ids=["4a", "4b"])
 @pytest.mark.parametrize("versioned", [False, True], ids=["appends", "versioned"])
 @pytest.mark.parametrize(
-    "operations", [pytest.param(200, id="quick"), pytest.param(1000, id="long", marks=pytest.mark.long)]
+    "operations", [pytest.param(200, id="quick"), pytest.param(1000, id="long", marks=pytest.mark.release)]
 )
 def test_speed(max_raft_state: int, versioned: bool, operations: int, record_property: Record) -> None:
     with Rig(3, 0, max_raft_state=max_raft_state) as rig:
@@ -309,6 +310,7 @@ def snapshot_size(rig: BaseRig[P], versioned: bool, record: Record) -> None:
     assert all(rig.snapshots_made(process) for process in rig.servers)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("versioned", [False, True], ids=["puts", "versioned"])
 def test_snapshot_size_4b(versioned: bool, record_property: Record) -> None:
     with Rig(3, 0, max_raft_state=1000, shards=1) as rig:

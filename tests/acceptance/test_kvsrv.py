@@ -141,9 +141,10 @@ def put_concurrent(rig: BaseRig[P], seconds: float, record: Record) -> None:
     record("puts", done)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("unreliable", [False, True], ids=["reliable", "unreliable"])
 @pytest.mark.parametrize(
-    "seconds", [pytest.param(0.3, id="quick"), pytest.param(1.0, id="long", marks=pytest.mark.long)]
+    "seconds", [pytest.param(0.3, id="quick"), pytest.param(1.0, id="long", marks=pytest.mark.release)]
 )
 def test_put_concurrent(unreliable: bool, seconds: float, record_property: Record) -> None:
     with Rig(1, BASE_SEED, unreliable=unreliable) as rig:
@@ -237,7 +238,7 @@ def lock(rig: BaseRig[P], clients: int, unreliable: bool, locks: int, record: Re
 @pytest.mark.parametrize("locks", [1, 2], ids=["one_lock", "two_nested"])
 @pytest.mark.parametrize("unreliable", [False, True], ids=["reliable", "unreliable"])
 @pytest.mark.parametrize("clients", [1, 10])
-@seeds(1, 4)
+@seeds(1, 4, quick=False)
 def test_lock(seed: int, clients: int, unreliable: bool, locks: int, record_property: Record) -> None:
     with Rig(1, seed, unreliable=unreliable) as rig:
         lock(rig, clients, unreliable, locks, record_property)
@@ -357,8 +358,9 @@ def put_as_many(clerk: Clerk, rig: Rig, clients: int) -> Callable[[], Coroutine[
     return main
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
-    "clients", [pytest.param(2_000, id="quick"), pytest.param(100_000, id="long", marks=pytest.mark.long)]
+    "clients", [pytest.param(2_000, id="quick"), pytest.param(100_000, id="long", marks=pytest.mark.release)]
 )
 @pytest.mark.timeout(400)
 def test_mem_put_many_clients(clients: int, record_property: Record) -> None:
@@ -378,8 +380,9 @@ def test_mem_put_many_clients(clients: int, record_property: Record) -> None:
             assert heap_each <= SESSION_BYTES_MAX
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
-    "clients", [pytest.param(1_000, id="quick"), pytest.param(20_000, id="long", marks=pytest.mark.long)]
+    "clients", [pytest.param(1_000, id="quick"), pytest.param(20_000, id="long", marks=pytest.mark.release)]
 )
 def test_mem_get_many_clients(clients: int, record_property: Record) -> None:
     """Clients that come, read once and go leave nothing behind."""

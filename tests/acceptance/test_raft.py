@@ -473,7 +473,7 @@ def test_reliable_churn_3c(seed: int) -> None:
     churn(seed, reliable=True)
 
 
-@seeds(3, 30)
+@seeds(3, 30, quick=False)
 def test_unreliable_churn_3c(seed: int) -> None:
     churn(seed, reliable=False)
 
@@ -536,17 +536,17 @@ def test_snapshot_install_3d(seed: int, record_property: Record) -> None:
     snapshots(seed, record_property, cut=True)
 
 
-@seeds(3, 30)
+@seeds(3, 30, quick=False)
 def test_snapshot_install_unreliable_3d(seed: int, record_property: Record) -> None:
     snapshots(seed, record_property, cut=True, reliable=False)
 
 
-@seeds(3, 30)
+@seeds(3, 30, quick=False)
 def test_snapshot_install_crash_3d(seed: int, record_property: Record) -> None:
     snapshots(seed, record_property, crash=True)
 
 
-@seeds(3, 30)
+@seeds(3, 30, quick=False)
 def test_snapshot_install_un_crash_3d(seed: int, record_property: Record) -> None:
     snapshots(seed, record_property, crash=True, reliable=False)
 

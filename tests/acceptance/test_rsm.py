@@ -168,7 +168,7 @@ def shutdown(rig: BaseRig[P], end: str, record: Record) -> None:
 
 
 @pytest.mark.parametrize("end", ["stop", "kill", "lose_power"])
-@seeds(1, 8)
+@seeds(1, 8, quick=False)
 def test_shutdown_4a(seed: int, end: str, record_property: Record) -> None:
     with Rig(3, seed) as rig:
         shutdown(rig, end, record_property)

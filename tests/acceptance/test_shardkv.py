@@ -137,7 +137,7 @@ def test_5b_join_leave(seed: int) -> None:
         rig.wait_equal()
 
 
-@seeds(2, 8)
+@seeds(2, 8, quick=False)
 def test_5b_snapshots(seed: int) -> None:
     with ShardedRig(seed, max_raft_state=1000) as rig:
         rig.join_gids(1)
@@ -157,7 +157,7 @@ def test_5b_snapshots(seed: int) -> None:
         rig.settle()
 
 
-@seeds(2, 8)
+@seeds(2, 8, quick=False)
 def test_5b_missed_changes(seed: int) -> None:
     """A replica of each group sleeps through several configurations, and takes them in order afterwards."""
     with ShardedRig(seed, max_raft_state=1000) as rig:
@@ -192,7 +192,7 @@ def test_5b_missed_changes(seed: int) -> None:
         rig.settle()
 
 
-@seeds(1, 9)
+@seeds(1, 9, quick=False)
 def test_5b_concurrent_1(seed: int) -> None:
     """All groups stop one by one while shards move; every append is there once."""
     with ShardedRig(seed, max_raft_state=100) as rig:
@@ -220,7 +220,7 @@ def test_5b_concurrent_1(seed: int) -> None:
         rig.settle()
 
 
-@seeds(1, 9)
+@seeds(1, 9, quick=False)
 def test_5b_concurrent_2(seed: int) -> None:
     """Three full rotations of ownership; two of the groups stop for a second."""
     with ShardedRig(seed) as rig:
@@ -239,7 +239,7 @@ def test_5b_concurrent_2(seed: int) -> None:
 
 
 @pytest.mark.parametrize("max_raft_state", [300, -1])
-@seeds(0, 3)
+@seeds(1, 2, quick=False)
 def test_5b_concurrent_3(seed: int, max_raft_state: int) -> None:
     """Appends flat out, while groups join, all stop, start, and leave."""
     with ShardedRig(seed, max_raft_state=max_raft_state) as rig:
@@ -261,7 +261,7 @@ def test_5b_concurrent_3(seed: int, max_raft_state: int) -> None:
         rig.settle()
 
 
-@seeds(2, 8)
+@seeds(2, 8, quick=False)
 def test_5b_unreliable(seed: int) -> None:
     with ShardedRig(seed, unreliable=True, max_raft_state=100) as rig:
         rig.join_gids(1)
@@ -278,7 +278,7 @@ def test_5b_unreliable(seed: int) -> None:
         rig.check_appends(tasks, stop)
 
 
-@seeds(2, 8)
+@seeds(2, 8, quick=False)
 def test_5b_unreliable_appends(seed: int) -> None:
     with ShardedRig(seed, unreliable=True, max_raft_state=100) as rig:
         rig.join_gids(1)
@@ -298,7 +298,7 @@ def test_5b_unreliable_appends(seed: int) -> None:
         rig.check_appends(tasks, stop)
 
 
-@seeds(1, 4)
+@seeds(1, 4, quick=False)
 def test_challenge_1_old_copies_go(seed: int) -> None:
     """Everything moves twice around, with a snapshot after every entry: what is kept is bounded."""
     with ShardedRig(seed, max_raft_state=1) as rig:
@@ -319,7 +319,7 @@ def test_challenge_1_old_copies_go(seed: int) -> None:
         assert total_bytes <= 3 * (27 * 1000 + 2 * 3 * 1000 + 6000), total_bytes
 
 
-@seeds(2, 8)
+@seeds(2, 8, quick=False)
 def test_challenge_2_unaffected_shards_are_served(seed: int) -> None:
     """Group 1 is gone and can't hand over: group 2 waits for its shards, says so, and serves what it had."""
     with ShardedRig(seed, unreliable=True, max_raft_state=100) as rig:
@@ -390,7 +390,7 @@ def test_a_new_owner_that_is_not_there_takes_nothing_down(seed: int) -> None:
         rig.settle()
 
 
-@seeds(2, 8)
+@seeds(2, 8, quick=False)
 def test_a_shard_passed_on_past_a_new_owner_that_is_not_there_arrives(seed: int) -> None:
     """It never went to the dead group, which can't say so: the group before it can."""
     with ShardedRig(seed) as rig:
@@ -484,7 +484,7 @@ def test_a_retry_that_crosses_a_move_is_applied_once(seed: int) -> None:
         assert found is not None and found.value == b"once"
 
 
-@seeds(2, 8)
+@seeds(2, 8, quick=False)
 def test_without_its_source_a_shard_is_not_served_empty(seed: int) -> None:
     with ShardedRig(seed) as rig:
         rig.join_gids(1)

@@ -86,10 +86,14 @@ def sizes(directory: Path) -> frozenset[tuple[Path, int]]:
 @pytest.mark.parametrize(
     ("calls", "number"),
     [
-        pytest.param(["os.listdir", "os.scandir"], errno.EACCES, id="listings"),
+        pytest.param(["os.listdir", "os.scandir"], errno.EACCES, id="listings", marks=pytest.mark.long),
         *(
-            pytest.param(CALLS, number, id=errno.errorcode[number], marks=pytest.mark.long)
-            for number in (errno.EACCES, errno.EIO, errno.ENOENT)
+            pytest.param(CALLS, number, id=errno.errorcode[number], marks=mark)
+            for number, mark in (
+                (errno.ENOENT, pytest.mark.long),
+                (errno.EACCES, pytest.mark.release),
+                (errno.EIO, pytest.mark.release),
+            )
         ),
     ],
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import re
 import shutil
 import subprocess
@@ -10,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
-
+ROOT = Path(__file__).parents[2]
 SCRIPTS = {
     "backups": (["sums", "--backups", "2"], r"^\d groups, \d+ shards: sum (1000000), (\d+) accounts changed", 2),
     "sdk": (["--seconds", "0.3"], r"^(?:put|get): (\d+) µs a call; CPU of the client (\d+) µs", 2),
@@ -59,6 +59,13 @@ SCRIPTS = {
 """Options, what a line must look like, and how many of them there must be."""
 
 
+@pytest.mark.parametrize("name", sorted({name.split()[0] for name in SCRIPTS}))
+def test_a_script_can_be_imported(name):
+    assert callable(importlib.import_module(f"bench.{name}").main)
+
+
+@pytest.mark.cluster
+@pytest.mark.release
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_script_prints_figures(name: str) -> None:
     if name == "redis_gateway" and shutil.which("redis-benchmark") is None:
@@ -68,9 +75,7 @@ def test_a_script_prints_figures(name: str) -> None:
 
 def check(name: str, options: list[str], pattern: str, count: int) -> None:
     command = [sys.executable, "-m", f"bench.{name.split()[0]}", *options]
-    ran = subprocess.run(
-        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=250, check=False
-    )
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=250, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     lines = re.findall(pattern, ran.stdout, re.MULTILINE)
     assert len(lines) == count, ran.stdout

@@ -30,6 +30,7 @@ def check(counts: Counter[int], expected: list[float]) -> None:
         assert abs(count - DRAWS * probability) <= SIGMAS * sigma + 1e-6
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("ranks", "theta"), [(1, 0.99), (2, 0.99), (3, 0.5), (1_000, 0.99), (50, 1.5)])
 def test_ranks_are_as_frequent_as_the_formula_says(ranks: int, theta: float) -> None:
     rng = random.Random(1)

@@ -57,7 +57,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that processes are ended as after Ctrl-C
     report = asyncio.run(run(plan, say, options.folder))
     print(report, flush=True)
-    return 1 if report.problems else 0
+    return 1 if report.problems or report.slow else 0
 
 
 if __name__ == "__main__":

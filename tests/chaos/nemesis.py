@@ -63,15 +63,9 @@ class Nemesis:
         return Counter(event.kind for event in self.events)
 
     async def run(self, tracks: Sequence[Track], seconds: float) -> None:
-        """All tracks, for so long at least, and until each has had all its kinds as often as it must."""
+        """All tracks for so long; then each goes on with the kinds that it hasn't had as often as it must."""
         end_s = time.monotonic() + seconds
-
-        def over() -> bool:
-            counts = self.counts
-            done = all(counts[kind] >= track.each for track in tracks for kind in track.faults)
-            return done and time.monotonic() >= end_s
-
-        await gather_ordered([self._follow(track, over) for track in tracks if track.faults], len(tracks))
+        await gather_ordered([self._follow(track, end_s) for track in tracks if track.faults], len(tracks))
         await asyncio.sleep(end_s - time.monotonic())
 
     async def do(self, kind: str, fault: Awaitable[str]) -> bool:
@@ -85,16 +79,19 @@ class Nemesis:
         self.say(f"{kind}: {text} ({event.seconds:.1f} s)")
         return True
 
-    async def _follow(self, track: Track, over: Callable[[], bool]) -> None:
+    async def _follow(self, track: Track, end_s: float) -> None:
         rng = self.rng
         bag: list[str] = []
-        while not over():
+        happened = True
+        while wanted := [kind for kind in track.faults if self.counts[kind] < track.each or time.monotonic() < end_s]:
             if not bag:
                 bag = rng.sample(list(track.faults), len(track.faults))
             kind = bag.pop()
+            if happened and kind not in wanted:  # otherwise it may make the last one possible, as a leave does a join
+                continue
             alone = rng.random() < ALONE_SHARE
             async with self._stage(alone):
-                if not await self.do(kind, track.faults[kind](self.scene)):
+                if not (happened := await self.do(kind, track.faults[kind](self.scene))):
                     continue
                 if alone:
                     await asyncio.sleep(AFTERMATH_S)

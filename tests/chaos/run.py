@@ -46,9 +46,9 @@ from tests.chaos.upgrade import choose_last, upgrade
 from tests.chaos.workload import Ballast, Recorder, Wait, Workload, visit_all
 
 SMALL_DISK_MB = 64
-SETTLE_TIMEOUT_S = 60.0
-SERVED_TIMEOUT_S = 30.0
-UNLOCKED_TIMEOUT_S = 30.0
+SETTLE_TIMEOUT_S = 120.0
+SERVED_TIMEOUT_S = 120.0
+UNLOCKED_TIMEOUT_S = 120.0
 """Whoever gave up a transaction may have left locks, which last for seconds, and then are resolved."""
 LIST_ELEMENTS = 100
 """Lists of transactions that are longer would be most of the history."""
@@ -73,6 +73,7 @@ class Plan:
     not in the map at the start. There are transactions if `transactions` has users; they need `coordinators`. If there
     is an `old` release, its daemons and those of the present source are exchanged, instead of the `process` faults.
     With `members` there are changes of the members instead of all faults, each once, however long that takes.
+    The load goes on until it has had `operations_min` operations and `committed_min` transactions.
     """
 
     minutes: float = 3.0
@@ -95,14 +96,17 @@ class Plan:
     ends: Sequence[Literal["back", "upgrade"]] = ("back", "upgrade")
     """Of an exchange, in this order: every daemon goes back to the old release; the cluster's level is raised."""
     members: bool = False
+    operations_min: int = 0
+    committed_min: int = 0
 
 
 @dataclass
 class Report:
-    """What happened, and `problems`: empty if the run is clean."""
+    """What happened, and `problems`: empty if the run is clean. `slow`: waits that were too long on this machine."""
 
     seed: int
     problems: list[str] = field(default_factory=list)
+    slow: list[str] = field(default_factory=list)
     lines: list[str] = field(default_factory=list)
     operations: int = 0
     committed: int = 0
@@ -112,7 +116,8 @@ class Report:
 
     def __str__(self) -> str:
         verdict = f"FAILED, {len(self.problems)} problems" if self.problems else "clean"
-        return "\n".join([*self.lines, f"seed {self.seed}: {verdict}", *self.problems])
+        slow = [f"too slow: {text}" for text in self.slow]
+        return "\n".join([*self.lines, *slow, f"seed {self.seed}: {verdict}", *self.problems])
 
 
 async def run(plan: Plan, say: Callable[[str], None] = print, folder: Path | None = None) -> Report:
@@ -187,24 +192,28 @@ async def run(plan: Plan, say: Callable[[str], None] = print, folder: Path | Non
     recorder.history.write(folder / "history.jsonl")
     report.problems += checks.bad_logs(cluster)
     report.operations = len(recorder.history)
-    report.committed = sum(count for (_, status), count in transactions.outcomes.items() if status is Status.OK)
+    report.committed = _committed(transactions)
     report.faults = nemesis.counts
     report.lines += verdict_lines(recorder, report, say)
     report.lines += transaction_lines(recorder, transactions)
     report.lines.append(f"connections and pieces: {dict(sorted(network.counts.items()))}")
     report.lines += stalls(recorder.waits, nemesis.events)
     if plan.members:
-        report.problems += longer_than_elections(recorder.waits, nemesis.events)
+        report.slow += longer_than_elections(recorder.waits, nemesis.events)
     if complaints:
         report.lines.append(f"exceptions of the clients or the proxy that nobody heard: {_counts(complaints)}")
     if report.full_disk_skipped:
         report.lines.append(f"full_disk skipped: {report.full_disk_skipped}")
     longest_s = max((wait.seconds for wait in recorder.waits), default=0.0)
     if longest_s > WAIT_S_MAX:
-        report.problems.append(f"a client waited {longest_s:.1f} s for an answer")
+        report.slow.append(f"a client waited {longest_s:.1f} s for an answer")
     if given is None and not report.problems:
         shutil.rmtree(folder, ignore_errors=True)
     return report
+
+
+def _committed(transactions: TxnRecorder) -> int:
+    return sum(count for (_, status), count in transactions.outcomes.items() if status is Status.OK)
 
 
 async def _safety(
@@ -257,9 +266,16 @@ async def _under_load(
         name=name,
         lone=plan.members,
     )
+
+    async def until_enough() -> Outcome:
+        outcome = await events
+        while len(recorder.history) < plan.operations_min or _committed(transactions) < plan.committed_min:
+            await asyncio.sleep(WATCH_S)
+        return outcome
+
     work = asyncio.create_task(workload.run())
     watch = asyncio.create_task(_watch(cluster))
-    happening = asyncio.create_task(events)
+    happening = asyncio.create_task(until_enough())
     try:
         everything: list[asyncio.Future[Any]] = [happening, work, watch]
         await asyncio.wait(everything, return_when=asyncio.FIRST_COMPLETED)

@@ -1,51 +1,49 @@
-"""The short chaos of `make test-all`. The seed is printed; RAFTKV_CHAOS_SEED repeats one.
+"""Chaos on real processes with a fixed seed; RAFTKV_SEED selects another.
 
 A seed draws the faults and the load; when they meet what is up to the machine, so it repeats a run only roughly.
 Without root there is no small disk to fill: the report says that this fault was skipped, and why.
 """
 
-from __future__ import annotations
-
 import asyncio
-import os
-import random
-from pathlib import Path
+from dataclasses import replace
 
 import pytest
 
-from tests.chaos.faults import MAP, NETWORK, PROCESS
 from tests.chaos.run import Plan, run
+from tests.seeds import BASE_SEED
+
+pytestmark = pytest.mark.timeout(1_800)
+
+SHORT = Plan(
+    minutes=0,
+    each=1,
+    process=("kill_leader", "kill_coordinator_leader", "pause_leader", "graceful_stop", "crash_at_step", "full_disk"),
+    network=("leader_without_peers", "lost_answers", "half_open", "reset_midway", "cut_coordinators", "cut_groups"),
+)
 
 
-@pytest.mark.long
-@pytest.mark.timeout(1_500)
-def test_short_chaos(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    seed = int(os.environ.get("RAFTKV_CHAOS_SEED") or random.SystemRandom().randrange(1_000_000))
-    plan = Plan(minutes=3.0, seed=seed, each=2)
-    lines: list[str] = []
-    report = asyncio.run(run(plan, lines.append, tmp_path / "chaos"))
-    with capsys.disabled():
-        print(f"\n{report}")
-    assert not report.problems, "\n".join([*lines, str(report)])
-    assert report.operations >= 1_000
-    assert report.committed >= 100
-    for kind in PROCESS:
+def run_clean(plan, folder):
+    plan = replace(plan, seed=BASE_SEED, operations_min=1_000, committed_min=100)
+    report = asyncio.run(run(plan, print, folder / "chaos"))
+    print(report)
+    assert not report.problems
+    assert report.operations >= 1_000 and report.committed >= 100
+    return report
+
+
+@pytest.mark.parametrize(
+    "plan", [pytest.param(SHORT, id="short"), pytest.param(Plan(), id="every fault", marks=pytest.mark.release)]
+)
+def test_chaos(plan, tmp_path):
+    report = run_clean(plan, tmp_path)
+    for kind in (*plan.process, *plan.map_changes):
         if kind != "full_disk" or not report.full_disk_skipped:
-            assert report.faults[kind] >= 2, kind
-    assert all(report.faults[kind] for kind in NETWORK)
-    assert all(report.faults[kind] >= 2 for kind in MAP)
+            assert report.faults[kind] >= plan.each, kind
+    assert all(report.faults[kind] for kind in plan.network)
 
 
-@pytest.mark.long
-@pytest.mark.timeout(900)
-def test_members_change_under_load(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    seed = int(os.environ.get("RAFTKV_CHAOS_SEED") or random.SystemRandom().randrange(1_000_000))
-    plan = Plan(seed=seed, replicas=(3,), spares=(), members=True)
-    lines: list[str] = []
-    report = asyncio.run(run(plan, lines.append, tmp_path / "chaos"))
-    with capsys.disabled():
-        print(f"\n{report}")
-    assert not report.problems, "\n".join([*lines, str(report)])
-    assert report.operations >= 1_000
+@pytest.mark.release
+def test_members_change_under_load(tmp_path):
+    report = run_clean(Plan(replicas=(3,), spares=(), members=True), tmp_path)
     for group in ("controller", "1", "coordinator"):
         assert all(report.faults[f"replace {group}/{place}"] for place in range(3)), group

@@ -57,7 +57,7 @@ def test_nothing_is_left_after(number: signal.Signals, tmp_path: Path) -> None:
                 assert popen.wait(60) != 0
             finally:
                 popen.kill()
-        deadline_s = time.monotonic() + 10
+        deadline_s = time.monotonic() + 60
         while processes_in(folder) and time.monotonic() < deadline_s:
             time.sleep(0.1)
         assert processes_in(folder) == []

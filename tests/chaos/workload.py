@@ -285,7 +285,7 @@ class Ballast:
             if found is None or found.value != value:
                 problems.append(f"{key.decode()} is {'lost' if found is None else 'another one'}")
 
-        async with RaftKV(controllers, timeout_s=30) as kv:
+        async with RaftKV(controllers, timeout_s=60) as kv:
             await gather_ordered([look(kv, key, value) for key, value in self._values.items()], BALLAST_AT_ONCE)
         return [f"{len(problems)} values that nobody touched: {', '.join(problems[:5])}"] if problems else []
 

@@ -124,8 +124,9 @@ def test_make_has_the_targets_that_the_manual_names() -> None:
 
 
 def test_ci_runs_all_checks() -> None:
-    make, *targets = read(".ci/run").splitlines()[-1].split()
-    assert (make, targets) == ("make", ["check", "test", "test-all", "test-docker"])
+    stages = " ".join(re.findall(r"^stage (?:--jobs \d )?(.*)", read(".ci/run"), re.MULTILINE))
+    targets = set(stages.split()) - {"test-image"}
+    assert targets == {"check", "check-platforms", "test-install", "test", "test-long", "test-docker"}
     assert all(f"\n| `make {target}` |" in read("docs/testing.md") for target in targets)
 
 

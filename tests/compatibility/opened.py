@@ -25,8 +25,8 @@ class OpenedCluster:
         self.folder = folder
         self.expected = expected
         self.controllers = controllers_of(name)
-        self.kv = SyncRaftKV(self.controllers, timeout_s=30)
-        self.map = SyncControllers(self.controllers, timeout_s=30)
+        self.kv = SyncRaftKV(self.controllers, timeout_s=120)
+        self.map = SyncControllers(self.controllers, timeout_s=120)
 
     def local(self, command: str, *options: str, source: str = "") -> Ran:
         """Run `raftkv local`, today's or the release whose package is in the folder `source`."""
@@ -72,7 +72,7 @@ def opened(name: str) -> Iterator[OpenedCluster]:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def wait_until(is_so: Callable[[], bool], timeout_s: float = 30.0) -> None:
+def wait_until(is_so: Callable[[], bool], timeout_s: float = 120.0) -> None:
     deadline_s = time.monotonic() + timeout_s
     while not is_so():
         assert time.monotonic() < deadline_s

@@ -10,8 +10,6 @@ import pytest
 from tests.compatibility.opened import OpenedCluster, opened, wait_until
 from tests.system.cluster import Cluster, running
 
-pytestmark = pytest.mark.long
-
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[OpenedCluster]:
@@ -40,7 +38,7 @@ def test_transactions_are_whole(cluster: OpenedCluster) -> None:
 
 def test_the_move_is_completed(cluster: OpenedCluster) -> None:
     moving, target = cluster.expected["moving"], cluster.expected["target"]
-    assert cluster.ctl("wait", "--timeout", "30").code == 0
+    assert cluster.ctl("wait", "--timeout", "120").code == 0
     assert cluster.map.query().owners[moving] == target
     wait_until(lambda: holders(cluster, moving) == {target})
     wait_until(lambda: cluster.ctl("status").code == 0)
@@ -50,7 +48,7 @@ def test_it_is_backed_up_after_an_upgrade_and_restores(cluster: OpenedCluster, t
     """From here on the cluster is at level 1."""
     backups = str(tmp_path / "backups")
     assert "backups need level 1: `raftkv-ctl Upgrade`" in cluster.ctl("backup", backups).err
-    assert cluster.ctl("upgrade", "--timeout", "30").code == 0
+    assert cluster.ctl("upgrade", "--timeout", "120").code == 0
     assert cluster.ctl("backup", backups).code == 0
     with running(Cluster(tmp_path / "new", replicas=1, controllers=1, shards=3)) as new, new.client() as kv:
         assert cluster.ctl("restore", backups, "--controllers", new.controller_addresses[0]).code == 0

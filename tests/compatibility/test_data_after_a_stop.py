@@ -16,8 +16,6 @@ from tests.compatibility.old_release import old_environment, old_source
 from tests.compatibility.opened import OpenedCluster, opened, wait_until
 from tests.system.resp import Resp
 
-pytestmark = pytest.mark.long
-
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[OpenedCluster]:
@@ -49,7 +47,7 @@ def test_a_write_that_the_old_client_sends_again_applies_once(cluster: OpenedClu
     again = f"""
 from random import Random
 from raftkv.client.sync import SyncRaftKV
-with SyncRaftKV({cluster.controllers}, timeout_s=30, rng=Random({SEED})) as kv:
+with SyncRaftKV({cluster.controllers}, timeout_s=120, rng=Random({SEED})) as kv:
     print(kv.append({key!r}, {suffix!r}), kv.append({key!r}, b" and more"))
 """
     command = [sys.executable, "-c", again]
@@ -77,7 +75,7 @@ def test_the_outcome_of_a_transaction_is_known(cluster: OpenedCluster) -> None:
 def test_a_group_that_has_left_joins_again(cluster: OpenedCluster) -> None:
     assert [len(cluster.map.query(num).groups) for num in (0, 1, 2)] == [0, 3, 2]
     joined = f"3:{','.join(cluster.map.query(1).groups[3])}"
-    assert cluster.ctl("join", joined, "--timeout", "30") == Ran(0, b"OK\n", "")
+    assert cluster.ctl("join", joined, "--timeout", "120") == Ran(0, b"OK\n", "")
     assert 3 in cluster.map.query().owners
 
 

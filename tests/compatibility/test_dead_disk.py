@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 def ctl(cluster: Cluster, *words: str) -> None:
     """Type a command, as the manual says."""
     command = [sys.executable, "-m", "raftkv", "ctl", "--controllers", ",".join(cluster.controller_addresses)]
-    done = subprocess.run([*command, "--timeout", "30", *words], capture_output=True, text=True)
+    done = subprocess.run([*command, "--timeout", "120", *words], capture_output=True, text=True)
     assert (done.returncode, done.stdout) == (0, "OK\n"), done.stderr
 
 

@@ -56,6 +56,7 @@ def run(release: str, program: str, *arguments: object) -> str:
     ).stdout
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("writer", "reader"), [("today", "old"), ("old", "today")])
 def test_each_release_opens_what_the_other_wrote(tmp_path: Path, writer: str, reader: str) -> None:
     """All of it, also a checkpoint, and also after both have written to the same directory."""

@@ -7,8 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.compatibility.old_release import ROOT, old_command, old_environment
 from tests.system.cluster import Cluster, running
 
@@ -57,7 +55,6 @@ def typed(cluster: Cluster, *words: str, is_old: bool, stdin: bytes = b"") -> by
     return subprocess.check_output(old_command(*words, "--timeout", "60"), env=environment, input=stdin)
 
 
-@pytest.mark.long
 def test_its_data_backups_and_exports_open_and_its_clients_work(tmp_path: Path) -> None:
     script = b'put a 1\nput "b\\tc" "\\x00\\xff"\nput e ""\nbegin\nput t1 x\nput t2 y\nput t3 z\ncommit\ndelete t2\n'
     backups, export = str(tmp_path / "backups"), tmp_path / "export"

@@ -12,6 +12,7 @@ from tests.machines.streams import state_digest
 SEEDS = range(100, 130)
 
 
+@pytest.mark.long
 def test_streams_of_commands_leave_the_same_rows() -> None:
     environment = old_environment()
     environment["PYTHONPATH"] = os.pathsep.join([environment["PYTHONPATH"], str(ROOT)])  # the streams are today's

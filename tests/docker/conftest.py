@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import os
 import subprocess
-import time
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -31,10 +29,8 @@ def engine() -> Iterator[None]:
         if os.environ.get(VARIABLE) == "required":
             pytest.fail(f"{reason} (and {VARIABLE}=required)", pytrace=False)
         pytest.skip(reason)
-    began_s = time.monotonic()
     made = subprocess.run(["scripts/base-image"], cwd=stack.ROOT, check=False)
     assert made.returncode == 0, "scripts/base-image failed, see above"
-    print(f"\nbase image there after {time.monotonic() - began_s:.0f} s")
     stack.fail_on_containers_of_others()
     yield
     stack.remove()
@@ -42,29 +38,14 @@ def engine() -> Iterator[None]:
     assert stack.ours() == []
 
 
-@dataclass(frozen=True)
-class Started:
-    """How long it took from `up --build` to the first Put, and how long `up` took of that."""
-
-    first_put_s: float
-    up_s: float
-
-
 @pytest.fixture(scope="session")
-def started(engine: None) -> Started:
-    """The cluster is up; its image was made with all packages and the compiled code in the build cache."""
-    began_s = time.monotonic()
-    stack.out("docker", "build", "--build-arg", "RAFTKV_OPTIMIZE=0", "--target", "build", ".", timeout_s=580)
-    print(f"\npackages and compiled code in the build cache after {time.monotonic() - began_s:.0f} s")
-    began_s = time.monotonic()
-    stack.compose("up", "--build", "-d", timeout_s=580)
-    up_s = time.monotonic() - began_s
+def started(engine: None) -> None:
+    stack.compose("up", "--build", "-d", timeout_s=stack.BUILD_TIMEOUT_S)
     assert stack.kv("put", "first", "put") == "OK\n"
-    return Started(time.monotonic() - began_s, up_s)
 
 
 @pytest.fixture
-def cluster(started: Started) -> Iterator[None]:
+def cluster(started: None) -> Iterator[None]:
     """The cluster is up and healthy."""
     stack.wait_healthy()
     yield

@@ -14,16 +14,14 @@ import tarfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import pairwise
 from pathlib import Path
 from types import TracebackType
 from typing import IO, Self
 
-from raftkv.machines.slots import shard_of
 from raftkv.sim.check.file import check_history
-from raftkv.sim.check.history import History, Kind
+from raftkv.sim.check.history import History
 from tests.chaos.nemesis import AFTERMATH_S, Event
 from tests.chaos.run import stalls
 from tests.chaos.workload import Wait
@@ -38,26 +36,26 @@ SENT = (
 )
 FIRST_ANSWERS = 20
 FINISH_TIMEOUT_S = 180
-CHECK_DEADLINE_S = 120.0
+CHECK_DEADLINE_S = 600.0
 
 
 class Load:
     """Runs from `with` to its end, where the history is checked; `transactors` of each of the two clients run
-    transactions, and other users pause for `think_s` on average. Afterwards `history` and `waits` are there."""
+    transactions. Afterwards `history` and `waits` are there."""
 
-    def __init__(self, folder: Path, name: str, *, transactors: int = 1, think_s: float = 0.05) -> None:
+    def __init__(self, folder: Path, name: str, *, transactors: int = 1) -> None:
         self.events: list[Event] = []
         self.history = History({})
         self.waits: list[Wait] = []
         self.answers = 0
         self._name = name
-        self._numbers = (str(transactors), str(think_s))
+        self._transactors = transactors
         self._file = folder / f"{name}.jsonl"
         self._said: list[str] = []
 
     def __enter__(self) -> Self:
         send_driver()
-        driver = ("python", "-m", "tests.docker.load_driver", self._name, *self._numbers)
+        driver = ("python", "-m", "tests.docker.load_driver", self._name, str(self._transactors))
         with self._file.open("wb") as out:
             self._process = subprocess.Popen(
                 ["docker", "exec", "-i", "kv", *driver],
@@ -82,7 +80,7 @@ class Load:
             assert status == 0, f"the load ended with {status}: {self._text()}"
             self._check()
 
-    def wait_for(self, more: int, timeout_s: float = 60) -> None:
+    def wait_for(self, more: int, timeout_s: float = stack.TIMEOUT_S) -> None:
         """Until that many more answers have come."""
         goal = self.answers + more
         deadline_s = time.monotonic() + timeout_s
@@ -103,18 +101,6 @@ class Load:
         end_ns = event.end_ns + int(AFTERMATH_S * 1e9)
         met = [wait.seconds for wait in self.waits if wait.end_ns >= event.start_ns and wait.start_ns <= end_ns]
         return max(met, default=0.0)
-
-    def silence_s(self, event: Event, shards: Sequence[int]) -> float:
-        """The longest time during the fault, or just after it, in which nobody got an answer from these shards of
-        ten."""
-        end_ns = event.end_ns + int(AFTERMATH_S * 1e9)
-        answers_ns = [
-            operation.return_ns
-            for operation in self.history.operations
-            if operation.kind is not Kind.TXN and operation.return_ns and shard_of(operation.key, 10) in shards
-        ]
-        inside_ns = [event.start_ns, *sorted(at for at in answers_ns if event.start_ns < at < end_ns), end_ns]
-        return max(later - earlier for earlier, later in pairwise(inside_ns)) / 1e9
 
     def report(self) -> str:
         """Figures for people."""

@@ -1,4 +1,4 @@
-"""Users of the store, as a program inside the container `kv`: `… -m tests.docker.load_driver NAME TRANSACTORS THINK_S`.
+"""Users of the store, as a program inside the container `kv`: `… -m tests.docker.load_driver NAME TRANSACTORS`.
 
 They are those of the chaos, with keys of their own for each NAME, and go on until standard input ends. Then everything
 is read once more, and standard output gets the history (docs/histories.md), whose header has `waits`, a list of
@@ -21,11 +21,12 @@ from tests.chaos.workload import Recorder, Workload, visit_all
 CLIENTS = 2
 USERS = 3
 SLOTS = 12
+THINK_S = 0.05
 PROGRESS_S = 0.1
 FINAL_TIMEOUT_S = 60.0
 
 
-async def main(name: str, transactors: int, think_s: float) -> None:
+async def main(name: str, transactors: int) -> None:
     """Raise whatever ends a user."""
     controllers = os.environ["RAFTKV_CONTROLLERS"].split(",")
     problems: list[str] = []
@@ -41,7 +42,7 @@ async def main(name: str, transactors: int, think_s: float) -> None:
         clients=CLIENTS,
         users=USERS,
         slots=SLOTS,
-        think_s=think_s,
+        think_s=THINK_S,
         name=name,
     )
     work = asyncio.create_task(workload.run())
@@ -65,4 +66,4 @@ async def main(name: str, transactors: int, think_s: float) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1], int(sys.argv[2]), float(sys.argv[3])))
+    asyncio.run(main(sys.argv[1], int(sys.argv[2])))

@@ -32,7 +32,7 @@ def manifests(name: str) -> dict[str, Any]:
     return {found["kind"]: found for found in objects}
 
 
-def _wait_until(what: Callable[[], bool], why: Callable[[], object], timeout_s: float = 60) -> None:
+def _wait_until(what: Callable[[], bool], why: Callable[[], object], timeout_s: float = stack.TIMEOUT_S) -> None:
     deadline_s = time.monotonic() + timeout_s
     while not what():
         assert time.monotonic() < deadline_s, why()
@@ -142,7 +142,7 @@ class Pod:
         address = stack.out("docker", "inspect", "--format", shape, self.container).strip()
         assert address, f"{self.name} has ended: {self.logs()}"
         try:
-            with urllib.request.urlopen(f"http://{address}:{port}{path}", timeout=5) as answer:
+            with urllib.request.urlopen(f"http://{address}:{port}{path}", timeout=stack.TIMEOUT_S) as answer:
                 return answer.status, answer.read().decode()
         except urllib.error.HTTPError as error:
             return error.code, error.read().decode()

@@ -42,14 +42,18 @@ GROUPS: tuple[tuple[str, int | None], ...] = (
 DAEMONS = [
     f"{group}-{replica}" for group in ("controller", "shardkv1", "shardkv2", "coordinator") for replica in range(3)
 ]
-POLL_S = 0.05
+POLL_S = 0.1
+TIMEOUT_S = 180
+"""It only ends a test that hangs."""
+BUILD_TIMEOUT_S = 1_500
+PATIENT = ("-e", f"RAFTKV_TIMEOUT={TIMEOUT_S // 2}")
 
 
 def why_no_engine() -> str:
     """Why there can be no containers here; empty if there can."""
     for command in (["docker", "version"], [*COMPOSE, "version"]):
         try:
-            done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+            done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
         except (OSError, subprocess.TimeoutExpired) as error:
             return f"no containers here: {error}"
         if done.returncode:
@@ -57,7 +61,9 @@ def why_no_engine() -> str:
     return ""
 
 
-def run(*command: str, stdin: str = "", timeout_s: float = 120, **environment: str) -> subprocess.CompletedProcess[str]:
+def run(
+    *command: str, stdin: str = "", timeout_s: float = TIMEOUT_S, **environment: str
+) -> subprocess.CompletedProcess[str]:
     """Run a command in the root, as a user would there."""
     return subprocess.run(
         command,
@@ -71,14 +77,14 @@ def run(*command: str, stdin: str = "", timeout_s: float = 120, **environment: s
     )
 
 
-def out(*command: str, timeout_s: float = 120, **environment: str) -> str:
+def out(*command: str, timeout_s: float = TIMEOUT_S, **environment: str) -> str:
     """The same, for a command that must succeed: what it printed."""
     done = run(*command, timeout_s=timeout_s, **environment)
     assert done.returncode == 0, f"{command}: {done.stdout[-2000:]}{done.stderr[-4000:]}"
     return done.stdout
 
 
-def compose(*arguments: str, timeout_s: float = 280, **environment: str) -> str:
+def compose(*arguments: str, timeout_s: float = 2 * TIMEOUT_S, **environment: str) -> str:
     return out(*COMPOSE, *arguments, timeout_s=timeout_s, **environment)
 
 
@@ -151,11 +157,11 @@ def mend() -> None:
 
 def kv(*words: str) -> str:
     """One command, as a user runs it in the container `kv`."""
-    return out("docker", "exec", "kv", "raftkv-kv", *words)
+    return out("docker", "exec", *PATIENT, "kv", "raftkv-kv", *words)
 
 
 def ctl(*words: str) -> str:
-    return out("docker", "exec", "ctl", "raftkv-ctl", *words)
+    return out("docker", "exec", *PATIENT, "ctl", "raftkv-ctl", *words)
 
 
 class Shell:
@@ -163,7 +169,7 @@ class Shell:
 
     def __init__(self, container: str, *command: str, errors: int = subprocess.PIPE) -> None:
         self.process = subprocess.Popen(
-            ["docker", "exec", "-i", container, *command],
+            ["docker", "exec", "-i", *PATIENT, container, *command],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=errors,
@@ -186,7 +192,7 @@ class Shell:
 
     def end(self) -> tuple[int, str, str]:
         """Its exit status, and the rest of what it said."""
-        said, errors = self.process.communicate(timeout=60)
+        said, errors = self.process.communicate(timeout=TIMEOUT_S)
         return self.process.returncode, said, errors or ""
 
 
@@ -200,7 +206,7 @@ class Ctl:
         """The JSON object that it answers; None if it failed."""
         for _ in range(2):  # the container may be another one than the last time
             if self._shell is None:
-                command = "exec raftkv-ctl -o json --keep-going 2>&1"
+                command = "unset RAFTKV_TIMEOUT; exec raftkv-ctl -o json --keep-going 2>&1"
                 self._shell = Shell("ctl", "sh", "-c", command, errors=subprocess.DEVNULL)
             try:
                 answer = self._shell.ask(line)
@@ -225,7 +231,7 @@ CTL = Ctl()
 
 
 def status() -> dict[str, Any]:
-    deadline_s = time.monotonic() + 60
+    deadline_s = time.monotonic() + TIMEOUT_S
     while (report := CTL.ask("status")) is None:
         assert time.monotonic() < deadline_s, "`raftkv-ctl status` fails"
         time.sleep(POLL_S)
@@ -234,7 +240,7 @@ def status() -> dict[str, Any]:
 
 def leader(role: str, gid: int | None, *, but: str = "") -> dict[str, Any]:
     """What Status says of the leader, and its container as `container`, which is another one than `but`."""
-    deadline_s = time.monotonic() + 30
+    deadline_s = time.monotonic() + TIMEOUT_S
     while True:
         for replica in status()["replicas"]:
             container = replica["addr"].split(":")[0]
@@ -244,7 +250,7 @@ def leader(role: str, gid: int | None, *, but: str = "") -> dict[str, Any]:
         time.sleep(POLL_S)
 
 
-def wait_healthy(timeout_s: float = 60) -> None:
+def wait_healthy(timeout_s: float = TIMEOUT_S) -> None:
     """Until Status finds nothing wrong."""
     deadline_s = time.monotonic() + timeout_s
     while not (report := status())["healthy"]:
@@ -268,7 +274,7 @@ def in_turn() -> Iterator[str]:
 def write_to_every_shard() -> None:
     """Returns when each of them has been written to."""
     puts = "".join(f"put {key} 1\n" for shard in range(10) for key in keys_of([shard], 1, "everywhere-"))
-    done = run("docker", "exec", "-i", "-e", "RAFTKV_TIMEOUT=60", "kv", "raftkv-kv", stdin=puts)
+    done = run("docker", "exec", "-i", *PATIENT, "kv", "raftkv-kv", stdin=puts)
     assert (done.returncode, done.stdout) == (0, "OK\n" * 10), done.stderr
 
 

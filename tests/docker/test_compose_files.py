@@ -22,12 +22,14 @@ def check(path: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
 def test_it_fits_the_specification(path: Path) -> None:
     done = check(path)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.long
 def test_what_does_not_fit_is_refused_in_an_anchor_too(tmp_path: Path) -> None:
     path = tmp_path / "compose.yaml"
     text = (ROOT / "compose" / "compose.yaml").read_text(encoding="utf-8")

@@ -179,7 +179,7 @@ def test_rollout_when_kubernetes_objects(tmp_path: Path, answers: dict[str, str]
 def everybody(engine: None) -> Iterator[list[Pod]]:
     """The pods of the groups that run here: their image, network and volumes are there."""
     chosen = list(pods(*SMALL))
-    stack.compose("build", timeout_s=580)
+    stack.compose("build", timeout_s=stack.BUILD_TIMEOUT_S)
     stack.out("docker", "network", "create", "--internal", "--label", stack.LABEL, NETWORK)
     make_volumes(*chosen)
     yield chosen
@@ -202,8 +202,10 @@ def join() -> str:
 
 
 @pytest.mark.docker
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("in_order", [True, False], ids=["in order", "all at once"])
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "in_order", [pytest.param(True, marks=pytest.mark.release), False], ids=["in order", "all at once"]
+)
 def test_a_cluster_starts(everybody: list[Pod], in_order: bool) -> None:
     for pod in everybody:
         pod.start()
@@ -221,7 +223,8 @@ def test_a_cluster_starts(everybody: list[Pod], in_order: bool) -> None:
 
 
 @pytest.mark.docker
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(900)
+@pytest.mark.release
 def test_a_lost_volume(everybody: list[Pod]) -> None:
     start(everybody)
     join()
@@ -238,7 +241,8 @@ def test_a_lost_volume(everybody: list[Pod]) -> None:
 
 
 @pytest.mark.docker
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(900)
+@pytest.mark.release
 def test_the_restore_job_fills_a_new_cluster(everybody: list[Pod]) -> None:
     shell = Pod("controller", 0)
     stack.out("docker", "volume", "create", "--label", stack.LABEL, BACKUPS)

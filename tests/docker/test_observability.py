@@ -113,6 +113,7 @@ def test_every_daemon_is_scraped_where_it_listens() -> None:
         assert names == {f"shardkv{gid}" if role == "shardkv" else role}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("more", [[], ["scale.yaml"]])
 def test_compose_takes_the_files_together(more: list[str]) -> None:
     if shutil.which(COMPOSE[0]) is None:
@@ -131,6 +132,7 @@ def test_compose_takes_the_files_together(more: list[str]) -> None:
         assert (ROOT / "compose" / source.split("/compose/")[1]).is_file()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "words",
     [

@@ -26,18 +26,19 @@ def test_no_service_is_forgotten() -> None:
 
 @pytest.fixture(scope="module")
 def cluster(engine: None) -> Iterator[None]:
-    stack.compose(*WITH_TLS, "up", "--build", "-d", timeout_s=580)
+    stack.compose(*WITH_TLS, "up", "--build", "-d", timeout_s=stack.BUILD_TIMEOUT_S)
     yield
     stack.compose(*WITH_TLS, "down", "-v", "--remove-orphans")
 
 
 @pytest.mark.docker
+@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_everything_speaks_tls(cluster: None) -> None:
     assert stack.ctl("join", "3:shardkv3-0:8000,shardkv3-1:8000,shardkv3-2:8000") == "OK\n"
     stack.wait_healthy()
     across = "begin\n" + "".join(f"put key{number} {number}\n" for number in range(9)) + "commit\n"
-    assert stack.run("docker", "exec", "-i", "kv", "raftkv-kv", stdin=across).returncode == 0
+    assert stack.run("docker", "exec", "-i", *stack.PATIENT, "kv", "raftkv-kv", stdin=across).returncode == 0
     assert stack.kv("get", "key8") == "8\n"
     for container in ("controller-0", "shardkv3-2", "coordinator-1"):
         assert container.split("-")[1] in stack.out("docker", "exec", container, "raftkv", "health")

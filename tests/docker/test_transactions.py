@@ -1,7 +1,4 @@
-"""The four stories of transactions over several groups, with whole containers as machines.
-
-tests/system/test_transaction_stories.py has them on processes; here the command line is the client.
-"""
+"""The four stories of transactions over several groups, with whole containers as machines."""
 
 from __future__ import annotations
 
@@ -20,8 +17,6 @@ pytestmark = [pytest.mark.docker, pytest.mark.timeout(600), pytest.mark.usefixtu
 KV = ("kv", "raftkv-kv")
 TURNS = 3
 MORE_ANSWERS = 50
-LOCKED_S_MAX = 30
-"""Far beyond what is printed."""
 
 
 def test_three_puts_over_two_groups_commit_together() -> None:
@@ -98,7 +93,7 @@ def test_the_next_leader_clears_the_locks_of_a_coordinator_that_died(coordinator
 
 def wait_locked(*, gids: set[int]) -> None:
     """Until exactly these groups hold locks, and no transaction is open if there are none."""
-    deadline_s = time.monotonic() + LOCKED_S_MAX
+    deadline_s = time.monotonic() + stack.TIMEOUT_S
     while True:
         found = stack.CTL.ask("txns")
         if found is not None and not found["unlisted"] and not found["unanswered"]:

@@ -31,6 +31,7 @@ from tests.machines.streams import (
     new_kv,
 )
 from tests.machines.support import Replica
+from tests.seeds import seeds
 
 STREAMS: dict[str, tuple[Any, Any]] = {
     "kv": (new_kv, kv_entries),
@@ -46,7 +47,7 @@ def reload(replica: Replica[Any], make: Any) -> None:
 
 
 @pytest.mark.parametrize("role", STREAMS)
-@pytest.mark.parametrize("seed", range(12))
+@seeds(12, 0)
 def test_replicas_that_are_reloaded_around_a_new_level_stay_equal(role: str, seed: int) -> None:
     """The level isn't the machine's own row: whoever loads the machine tells it."""
     make, stream = STREAMS[role]
@@ -67,7 +68,7 @@ def test_replicas_that_are_reloaded_around_a_new_level_stay_equal(role: str, see
 
 
 @pytest.mark.parametrize("role", STREAMS)
-@pytest.mark.parametrize("seed", range(12))
+@seeds(12, 0)
 def test_reloaded_replicas_stay_equal(role: str, seed: int) -> None:
     make, stream = STREAMS[role]
     rng = random.Random(seed)
@@ -86,6 +87,7 @@ def test_reloaded_replicas_stay_equal(role: str, seed: int) -> None:
         assert replica.machine.sweep_pending == steady.machine.sweep_pending
 
 
+@pytest.mark.long
 def test_with_tight_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bounds so small that sessions are full and sweeps stop in the middle: replicas stay equal."""
     monkeypatch.setattr(sessions, "SESSION_REPLIES_MAX", 3)
@@ -108,6 +110,7 @@ def test_with_tight_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     assert pending > 100
 
 
+@pytest.mark.long
 def test_a_stream_reaches_what_it_is_meant_to_reach() -> None:
     """Every kind of answer comes up, so the equality above means something."""
     codes: Counter[int] = Counter()
@@ -148,6 +151,7 @@ def test_every_engine_ends_with_the_same_rows(role: str, tmp_path: Path) -> None
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_hash_seeds_make_no_difference() -> None:
     expected = digest(7)
     for hash_seed in ("1", "4242"):
@@ -162,7 +166,7 @@ def test_hash_seeds_make_no_difference() -> None:
         assert done.stdout.strip() == expected
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("role", STREAMS)
 def test_many_streams(role: str) -> None:
     make, stream = STREAMS[role]

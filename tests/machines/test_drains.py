@@ -265,6 +265,7 @@ class World:
             self.controllers.machine.load(self.controllers.engine)
 
 
+@pytest.mark.long
 def test_no_write_is_lost_however_late_anything_comes() -> None:
     leaves = lifted = refused = 0
     for seed in range(60):

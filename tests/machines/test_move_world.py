@@ -18,11 +18,12 @@ many pages, and lists get lost."""
 
 @pytest.mark.parametrize("bounds", BOUNDS)
 @pytest.mark.parametrize("expiries", [False, True])
-def test_worlds(monkeypatch: pytest.MonkeyPatch, bounds: tuple[int, int, int], expiries: bool) -> None:
-    run_some(monkeypatch, bounds, expiries, range(25))
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 25), marks=pytest.mark.long)], ids=str)
+def test_worlds(monkeypatch: pytest.MonkeyPatch, bounds: tuple[int, int, int], expiries: bool, seeds: range) -> None:
+    run_some(monkeypatch, bounds, expiries, seeds)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("bounds", BOUNDS)
 @pytest.mark.parametrize("expiries", [False, True])
 def test_many_worlds(monkeypatch: pytest.MonkeyPatch, bounds: tuple[int, int, int], expiries: bool) -> None:
@@ -64,6 +65,7 @@ def violated(monkeypatch: pytest.MonkeyPatch, bounds: tuple[int, int, int] = BOU
     return False
 
 
+@pytest.mark.long
 def test_a_list_that_forgets_deletes_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     note = exports.Exports.note_changes
 

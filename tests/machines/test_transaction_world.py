@@ -22,15 +22,15 @@ from tests.machines.transaction_world import World, run_world
 from tests.seeds import some
 
 
-@pytest.mark.parametrize("block", range(4))
-def test_worlds(block: int) -> None:
+@pytest.mark.parametrize("seeds", [range(10), pytest.param(range(10, 100), marks=pytest.mark.long)], ids=str)
+def test_worlds(seeds: range) -> None:
     hits: Counter[str] = Counter()
-    for seed in range(25 * block, 25 * (block + 1)):
+    for seed in seeds:
         hits += run_world(seed).hits
     print(sorted(hits.items()))
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("block", some(range(20)))
 def test_many_worlds(block: int) -> None:
     for seed in range(1_000 + 50 * block, 1_000 + 50 * (block + 1)):
@@ -68,6 +68,7 @@ def path_changed_on_retry(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(World, "commit", commit)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "rule",
     [

@@ -451,10 +451,8 @@ class Cluster:
         self.payloads: dict[bytes, int] = {}
         """Committed data → index."""
         self.reads_done = 0
-        self.messages: list[tuple[int, int, Message]] = []
         self.message_filter: Callable[[int, int, Message], bool] | None = None
         """Whether to let a message through."""
-        self.keep_messages = False
         self.message_count = 0
         self.snapshot_padding_bytes = 100
         self.keeps_log = True
@@ -498,8 +496,6 @@ class Cluster:
 
     def transmit(self, source: int, to: int, message: Message) -> None:
         self.message_count += 1
-        if self.keep_messages:
-            self.messages.append((source, to, message))
         if self.message_filter is not None and not self.message_filter(source, to, message):
             return
         faults = self.faults

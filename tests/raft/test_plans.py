@@ -260,10 +260,11 @@ def run(seeds: range, record: Callable[[str, object], None], steps: int) -> None
     assert not [name for name in PROBES if not probes[name]], probes
 
 
+@pytest.mark.long
 def test_members_change_under_faults(record_property: Callable[[str, object], None]) -> None:
     run(range(BASE_SEED, BASE_SEED + 200), record_property, 60)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_members_change_under_many_faults(record_property: Callable[[str, object], None]) -> None:
     run(some(range(BASE_SEED + 1_000_000, BASE_SEED + 1_003_000)), record_property, 90)

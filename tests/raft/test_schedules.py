@@ -1,4 +1,4 @@
-"""Random schedules: 300 in every run, 12,000 longer ones in `make test-all`.
+"""Random schedules: 300 in CI, and up to 12,000 longer ones in `make test-release`.
 
 RAFTKV_SEED moves the range of seeds. A failure names its seed; that one again, alone:
 `RAFTKV_SEED=<seed> pytest tests/raft/test_schedules.py -k one_seed`.
@@ -6,16 +6,14 @@ RAFTKV_SEED moves the range of seeds. A failure names its seed; that one again, 
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Callable
 
 import pytest
 
 from tests.raft.schedules import Schedule
-from tests.seeds import some
+from tests.seeds import BASE_SEED, some
 
-BASE_SEED = int(os.environ.get("RAFTKV_SEED", "0"))
 CHUNKS = 24
 CHUNK_SEEDS = 500
 
@@ -50,6 +48,7 @@ def run(seeds: range, record: Callable[[str, object], None], steps: int) -> Coun
     return probes
 
 
+@pytest.mark.long
 def test_schedules(record_property: Callable[[str, object], None]) -> None:
     probes = run(range(BASE_SEED, BASE_SEED + 300), record_property, 50)
     # The schedules are worth something only if they get to the rare states.
@@ -58,6 +57,10 @@ def test_schedules(record_property: Callable[[str, object], None]) -> None:
 
 def test_one_seed() -> None:
     Schedule(BASE_SEED).run()
+
+
+def test_a_few_schedules(record_property):
+    run(range(BASE_SEED, BASE_SEED + 30), record_property, 50)
 
 
 def test_a_seed_is_one_history() -> None:
@@ -72,7 +75,7 @@ def test_a_seed_is_one_history() -> None:
     assert len(first) > 100 and first == trace()
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("chunk", some(range(CHUNKS)))
 def test_many_schedules(chunk: int, record_property: Callable[[str, object], None]) -> None:
     start = BASE_SEED + 1_000_000 + chunk * CHUNK_SEEDS

@@ -65,6 +65,7 @@ def test_is_noticed_when_switched_off(rule: str, monkeypatch: pytest.MonkeyPatch
     ablation.patch(monkeypatch)
     report = first_violation(ablation, LIKELY_SEEDS.get(rule, 1))
     assert report is not None, f"{ablation.seeds} seeds without this rule, and nothing was noticed"
+    print(f"noticed with seed {report.seed}")
     assert any(name in text for name in ablation.names for text in report.violations), report.violations
 
 
@@ -84,6 +85,7 @@ def test_with_all_rules_the_same_scenarios_pass(name: str, monkeypatch: pytest.M
     assert report.passed, report.violations
 
 
+@pytest.mark.long
 def test_ownership_at_apply_is_enough_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     nothing_refused_before_the_log(monkeypatch)
     report = run_seed(1, FORGED_MAPS)

@@ -38,6 +38,7 @@ def test_the_trace_is_the_same_alone_in_a_series_and_under_any_hash_seed() -> No
     assert texts[0] != texts[1]
 
 
+@pytest.mark.long
 def test_the_history_is_the_same_too() -> None:
     first, second = (list(run_seed(SEED, SCENARIO).history.lines()) for _ in range(2))
     assert first == second

@@ -40,6 +40,7 @@ def test_text_ends_with_the_probes(capsys: pytest.CaptureFixture[str], tmp_path:
     assert len(History.read(path)) > 10
 
 
+@pytest.mark.long
 def test_a_bar_on_a_terminal() -> None:
     arguments = ["-m", "raftkv.sim", "--seeds", "1..3", "--scenario", "calm", "--virtual-seconds", "2"]
     environment = {**os.environ, "TERM": "xterm"}

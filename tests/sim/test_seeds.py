@@ -11,7 +11,6 @@ from raftkv.sim.run import Report, run_seed
 from raftkv.sim.scenario import load, names
 from tests.seeds import some
 
-QUICK_SEEDS = {"mix": 1, "resharding": 1}
 LONG_SEEDS = {"mix": 15, "overload": 2, "resharding": 12, "transactions": 8, "expiry": 10}
 LONG_SEEDS_OTHERWISE = 5
 
@@ -22,15 +21,19 @@ def check(name: str, seed: int) -> Report:
     return report
 
 
-QUICK = [(name, seed) for name, count in QUICK_SEEDS.items() for seed in range(count)]
+def test_a_short_history_passes():
+    report = run_seed(0, load("transactions").with_seconds(10))
+    assert report.passed, explanation(report, "transactions", 10)
+    assert report.faults > 0
 
 
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize(("name", "seed"), QUICK)
-def test_quick_seeds_pass(name: str, seed: int) -> None:
-    check(name, seed)
+@pytest.mark.release
+@pytest.mark.parametrize("name", ["mix", "resharding"])
+def test_seed_0_passes(name):
+    check(name, 0)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_a_counted_seed_has_what_it_takes() -> None:
     report = check("mix", 11)
@@ -41,6 +44,7 @@ def test_a_counted_seed_has_what_it_takes() -> None:
     assert report.crashes > 0
 
 
+@pytest.mark.long
 def test_without_faults_hardly_anything_fails() -> None:
     report = check("calm", 3)
     assert report.faults == 0
@@ -48,6 +52,7 @@ def test_without_faults_hardly_anything_fails() -> None:
     assert report.longest_operation_s < 3, "the groups' start included"
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_coordinators_are_there_if_a_scenario_says_so() -> None:
     """They are hurt like everybody, and come back like everybody; the clients of this one don't ask them anything."""

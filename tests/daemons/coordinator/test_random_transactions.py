@@ -220,13 +220,13 @@ def check(rig: TxnRig, clients: list[ListClient], keys: list[bytes]) -> None:
     assert verdict.passed, f"seed {rig.seed}: {verdict}"
 
 
-@seeds(2, 20)
+@seeds(2, 20, quick=False)
 def test_whatever_goes_wrong(seed: int) -> None:
     hits = run(seed)
     assert hits["several: True"] > 10 and hits["one shard: True"] > 10, hits
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_rare_things_happen() -> None:
     hits: Counter[str] = Counter()
     for seed in range(1_000, 1_010):

@@ -212,6 +212,7 @@ def test_the_coordinators_leader_dies(step: str) -> None:
         assert client.do(client.commit(client.txid(), rig.part(other))) is State.COMMITTED, "and it goes on"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", COORDINATOR_STEPS)
 def test_the_coordinators_leader_dies_and_so_does_the_next_one(step: str) -> None:
     with TxnRig(4) as rig:
@@ -336,6 +337,7 @@ def test_resolve_finds_what_went_to_one_group() -> None:
         rig.wait_clean(2.0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", ["coordinator logged fence", "coordinator got all outcomes", "coordinator answered"])
 @pytest.mark.parametrize("committed", [False, True])
 def test_the_leader_dies_while_it_resolves(step: str, committed: bool) -> None:
@@ -550,6 +552,7 @@ def test_a_new_leader_knows_nobody_who_waits() -> None:
 # ---- explicit locks
 
 
+@pytest.mark.long
 def test_an_explicit_lock_ends_some_seconds_after_its_client() -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
@@ -572,6 +575,7 @@ def test_an_explicit_lock_ends_some_seconds_after_its_client() -> None:
         assert shards_of(leader).explicit_locks == 0
 
 
+@pytest.mark.long
 def test_a_new_leader_gives_locks_when_it_knows_the_time() -> None:
     """Else they would end at once when it hears it: what the group has logged of it is old."""
     with TxnRig() as rig:
@@ -730,6 +734,7 @@ def test_a_bound_on_what_is_in_progress(monkeypatch: pytest.MonkeyPatch) -> None
         assert all(task.result is State.COMMITTED for task in tasks), "the others were told to come again"
 
 
+@pytest.mark.long
 def test_nothing_is_left_of_a_thousand_transactions() -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
