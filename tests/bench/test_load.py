@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-import selectors
 import statistics
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import pytest
 
@@ -21,6 +20,7 @@ from raftkv.bench.scenarios import Client, World
 from raftkv.client.kv import RaftKV, Value
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Busy, CommitUnknown, OutcomeUnknown, Timeout, TooLarge
+from tests.virtual import now, run_with_virtual_clock
 
 PLAN = Plan(
     scenario="get",
@@ -40,42 +40,6 @@ PLAN = Plan(
 )
 OWNERS = (1, 1, 2, 2)
 STALL_S = 0.5
-
-
-class VirtualSelector(selectors.DefaultSelector):
-    """Waits for nothing: the clock moves on instead."""
-
-    now_s = 0.0
-
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        events = super().select(0)
-        if not events:
-            assert timeout is not None, "everybody waits for ever"
-            self.now_s += timeout
-        return events
-
-
-class VirtualLoop(asyncio.SelectorEventLoop):
-    """An event loop whose time takes none, so that the load on this machine decides nothing."""
-
-    def __init__(self) -> None:
-        self._virtual = VirtualSelector()
-        super().__init__(self._virtual)
-
-    def time(self) -> float:
-        return self._virtual.now_s
-
-
-T = TypeVar("T")
-
-
-def run_virtually(main: Coroutine[Any, Any, T]) -> T:
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        return runner.run(main)
-
-
-def now_s() -> float:
-    return asyncio.get_running_loop().time()
 
 
 class MemoryKv:
@@ -99,18 +63,18 @@ class MemoryKv:
         return 1
 
     async def _answer(self) -> None:
-        await asyncio.sleep(max(0.001, self.stalled_until_s - now_s()))
+        await asyncio.sleep(max(0.001, self.stalled_until_s - now()))
         error = self._fails()
         if error is not None:
             self.retries += 1
             raise error
 
 
-def load_of(plan: Plan, kv: MemoryKv, now: Callable[[], float] = now_s) -> tuple[Load, list[dict[str, Any]]]:
+def load_of(plan: Plan, kv: MemoryKv, clock: Callable[[], float] = now) -> tuple[Load, list[dict[str, Any]]]:
     """All of the plan's load as one process, and what it will have said."""
     said: list[dict[str, Any]] = []
     clients = [Client(cast(RaftKV, kv), number, plan.seed) for number in range(plan.clients)]
-    return Load(plan, World(plan, OWNERS), clients, 0, said.append, now), said
+    return Load(plan, World(plan, OWNERS), clients, 0, said.append, clock), said
 
 
 def run(plan: Plan, kv: MemoryKv, *, stall_after_s: float | None = None, stop_after_s: float = 60) -> Report:
@@ -121,9 +85,9 @@ def run(plan: Plan, kv: MemoryKv, *, stall_after_s: float | None = None, stop_af
         kv.data = {World(plan, OWNERS).key(number): b"old" for number in range(plan.keys)}
         stop = asyncio.Event()
         loop = asyncio.get_running_loop()
-        start_s = now_s() + 0.01
+        start_s = now() + 0.01
         if stall_after_s is not None:
-            loop.call_later(stall_after_s, lambda: setattr(kv, "stalled_until_s", now_s() + STALL_S))
+            loop.call_later(stall_after_s, lambda: setattr(kv, "stalled_until_s", now() + STALL_S))
         loop.call_later(stop_after_s, stop.set)
         ending = await load.run(start_s, stop)
         series: Series = {}
@@ -132,7 +96,7 @@ def run(plan: Plan, kv: MemoryKv, *, stall_after_s: float | None = None, stop_af
             add_series(series, message["second"], kinds)
         return Report(Measured(plan, ShardMap(1, OWNERS, {1: ("a:1",), 2: ("b:1",)}), series, ending, stop.is_set()))
 
-    return run_virtually(all_of_it())
+    return run_with_virtual_clock(all_of_it())
 
 
 def slow(report: Report, above_s: float) -> int:
@@ -213,7 +177,7 @@ def test_what_is_refused_without_being_sent_leaves_it_stoppable() -> None:
         asyncio.get_running_loop().call_soon(lambda: asyncio.get_running_loop().call_soon(stop.set))
         return await load.run(0.0, stop)
 
-    ending = run_virtually(stopped_soon())
+    ending = run_with_virtual_clock(stopped_soon())
     assert ending.measured_s < 1
     assert all(set(Tally.decode(message["kinds"]["put"]).errors) == {"TooLarge"} for message in said)
 
@@ -221,7 +185,7 @@ def test_what_is_refused_without_being_sent_leaves_it_stoppable() -> None:
 def test_a_key_that_is_missing_is_an_error() -> None:
     plan = replace(PLAN, duration_s=0.1)
     load, said = load_of(plan, MemoryKv())
-    run_virtually(load.run(0.0, asyncio.Event()))
+    run_with_virtual_clock(load.run(0.0, asyncio.Event()))
     (message,) = said
     tally = Tally.decode(message["kinds"]["get"])
     assert (tally.done, set(tally.errors)) == (0, {"KeyMissing"})
@@ -232,7 +196,7 @@ def test_the_warm_up_does_not_count() -> None:
 
     def fail_early() -> Exception | None:
         nonlocal failed
-        if now_s() >= 0.29:
+        if now() >= 0.29:
             return None
         failed += 1
         return Timeout("early")
@@ -263,7 +227,7 @@ def test_keys_are_loaded_unless_they_are_there_with_the_right_size() -> None:
     load, said = load_of(PLAN, kv)
     key = World(PLAN, OWNERS).key
     kv.data = {key(0): b"abc", key(1): b"too long"}
-    run_virtually(load.load_keys())
+    run_with_virtual_clock(load.load_keys())
     assert sorted(kv.puts) == [key(number) for number in range(1, 10)]
     assert {len(value) for value in kv.data.values()} == {PLAN.value_bytes}
     assert said[-1] == {"loaded": 10}
@@ -329,8 +293,8 @@ def test_the_latest_keys_are_read_most_often() -> None:
     world = World(plan, OWNERS)
     kv = MemoryKv()
     client = Client(cast(RaftKV, kv), 0, 1)
-    run_virtually(world.insert(client))
-    run_virtually(world.insert(client))
+    run_with_virtual_clock(world.insert(client))
+    run_with_virtual_clock(world.insert(client))
     assert kv.puts == [world.key(100), world.key(101)]
     drawn = [world.latest(client) for _ in range(5_000)]
     counts = [drawn.count(world.key(number)) for number in (101, 100, 99, 98)]
