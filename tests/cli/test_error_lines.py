@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
@@ -25,10 +25,10 @@ from raftkv.client.kv import RaftKV
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Unavailable
 from raftkv.protocol.messages import Verb
-from tests.cli.golden import TESTDATA, agrees
-from tests.client.fakes import Asked, FakeCluster, Rule, drop, on_verb, refusing, run_async
+from tests.cli.golden import agrees
+from tests.client.fakes import Asked, FakeCluster, Rule, drop, on_verb, refusing
 from tests.client.txn_fakes import COORDINATORS, TxnCluster
-from tests.nobody import unanswered_address
+from tests.virtual import run_virtual
 
 FC = TypeVar("FC", bound=FakeCluster)
 
@@ -108,6 +108,11 @@ async def served(cluster: FC) -> AsyncIterator[FC]:
         cluster.stop()
 
 
+def dead_addresses(count: int) -> tuple[str, ...]:
+    """Addresses that refuse connections on the simulated network."""
+    return tuple(f"127.0.0.1:{20_000 + number}" for number in range(count))
+
+
 def names_of(cluster: FakeCluster) -> dict[str, list[str]]:
     """For `named`."""
     groups = {"controller-": cluster.controllers}
@@ -125,7 +130,7 @@ def die_with_the_group(asked: Asked) -> bool:
 
 
 async def nothing_runs() -> list[str]:
-    controllers = [unanswered_address() for _ in range(3)]
+    controllers = dead_addresses(3)
     lines = await all_said(controllers, KV_LINES)
     lines += await all_said(controllers, CTL_LINES, "raftkv-ctl")
     return named(lines, {"controller-": controllers})
@@ -141,7 +146,7 @@ async def no_controller_leads() -> list[str]:
 
 async def a_group_is_dead() -> list[str]:
     """Beside coordinators who know nothing of its transactions."""
-    dead = tuple(unanswered_address() for _ in range(3))
+    dead = dead_addresses(3)
     async with served(TxnCluster()) as cluster:
         cluster.shard_map = ShardMap(1, (1,) * cluster.shards, {1: dead})
         lines = await all_said(cluster.addresses, (*KV_LINES, "begin; put k v; commit"))
@@ -150,7 +155,7 @@ async def a_group_is_dead() -> list[str]:
 
 async def one_replica_is_left() -> list[str]:
     """It takes writes, and can't commit any."""
-    dead = tuple(unanswered_address() for _ in range(2))
+    dead = dead_addresses(2)
     async with served(FakeCluster()) as cluster:
         left = cluster.groups[1][0]
         left.rules.append(on_verb(Verb.WRITE, drop))
@@ -199,7 +204,7 @@ async def a_commit_is_lost() -> list[str]:
     return [line for lines in found for line in lines]
 
 
-CASES: dict[str, Callable[[], Awaitable[list[str]]]] = {
+CASES: dict[str, Callable[[], Coroutine[Any, Any, list[str]]]] = {
     "nothing runs": nothing_runs,
     "no controller leads": no_controller_leads,
     "a group is dead": a_group_is_dead,
@@ -212,16 +217,5 @@ CASES: dict[str, Callable[[], Awaitable[list[str]]]] = {
 
 @pytest.mark.parametrize("case", CASES)
 def test_the_line_of_a_request_that_was_given_up(case: str) -> None:
-    """Up to three times: on a busy machine the last attempt may begin so late that even a dead address times out."""
-    name = f"error_lines/{case.replace(' ', '_')}.txt"
-
-    async def shown() -> str:
-        return "".join(f"{line}\n" for line in await CASES[case]())
-
-    async def run() -> None:
-        for _ in range(2):
-            if await shown() == (TESTDATA / name).read_text(encoding="utf-8"):
-                return
-        agrees(name, await shown())
-
-    run_async(run())
+    lines = run_virtual(CASES[case]())
+    agrees(f"error_lines/{case.replace(' ', '_')}.txt", "".join(f"{line}\n" for line in lines))

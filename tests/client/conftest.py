@@ -6,11 +6,43 @@ from collections.abc import Iterator
 
 import pytest
 
+from raftkv.client.controllers import Controllers
+from raftkv.client.kv import RaftKV
+from raftkv.client.sync import SyncControllers, SyncRaftKV
 from tests.client.served import Served
+from tests.client.txn_fakes import TxnCluster
+from tests.virtual import NEVER_S
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For clients in real time: no default timeout expires, so a slow machine causes no retry and no failure."""
+    for client in (RaftKV, Controllers, SyncRaftKV, SyncControllers):
+        defaults = client.__init__.__kwdefaults__
+        assert defaults is not None
+        monkeypatch.setitem(defaults, "timeout_s", NEVER_S)
+    for name in (
+        "retry.READ_ATTEMPT_S",
+        "retry.WRITE_ATTEMPT_S",
+        "calls.DIAL_PATIENCE_S",
+        "calls.CONNECT_TIMEOUT_S",
+        "pool.CONNECT_TIMEOUT_S",
+        "controllers.CONNECT_TIMEOUT_S",
+        "locking.RELEASE_S",
+        "routing.MAP_TIME_OLD_S",
+    ):
+        monkeypatch.setattr(f"raftkv.client.{name}", NEVER_S)
+
+
+@pytest.fixture
+def served(long_timeouts: None) -> Iterator[Served]:
     made = Served()
+    yield made
+    made.stop()
+
+
+@pytest.fixture
+def transactions(long_timeouts: None) -> Iterator[Served]:
+    made = Served(TxnCluster(shards=4))
     yield made
     made.stop()

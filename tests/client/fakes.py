@@ -7,7 +7,7 @@ request and returns True if it has dealt with it (answered, dropped, closed the 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any
@@ -36,6 +36,7 @@ from raftkv.protocol.messages import (
     encode_reply,
 )
 from raftkv.protocol.txn_messages import CoordinateOp
+from tests.virtual import run_virtual
 
 CLUSTER_ID = b"C" * 16
 
@@ -295,7 +296,7 @@ class FakeCluster:
 def with_cluster(
     test: Callable[[FakeCluster], Awaitable[None]], make: type[FakeCluster] | None = None, **options: Any
 ) -> None:
-    """Run the test against a new cluster, and check that it leaves no task behind."""
+    """Run the test against a new cluster in virtual time, and check that it leaves no task behind."""
 
     async def run() -> None:
         cluster = (make or FakeCluster)(**options)
@@ -308,20 +309,7 @@ def with_cluster(
         left = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
         assert not left, left
 
-    run_async(run())
-
-
-def run_async(coroutine: Coroutine[Any, Any, None]) -> None:
-    """Run with a deadline; nothing may be reported to the loop's exception handler."""
-    reported: list[dict[str, Any]] = []
-
-    async def guarded() -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda loop, context: reported.append(context))
-        async with asyncio.timeout(30):
-            await coroutine
-
-    asyncio.run(guarded())
-    assert not reported, reported
+    run_virtual(run())
 
 
 def first(count: int, then: Rule) -> Rule:

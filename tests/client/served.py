@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Callable
 
 from raftkv.protocol.messages import Verb
 from tests.client.fakes import Asked, FakeCluster, on_verb
+from tests.virtual import HUNG_S, wait_until
 
 
 class Served:
@@ -19,13 +19,13 @@ class Served:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever)
         self._thread.start()
-        asyncio.run_coroutine_threadsafe(self.cluster.start(), self._loop).result(5)
+        asyncio.run_coroutine_threadsafe(self.cluster.start(), self._loop).result(HUNG_S)
 
     def do(self, action: Callable[[], object]) -> None:
         async def run() -> None:
             action()
 
-        asyncio.run_coroutine_threadsafe(run(), self._loop).result(5)
+        asyncio.run_coroutine_threadsafe(run(), self._loop).result(HUNG_S)
 
     def restart_groups(self) -> None:
         async def start() -> None:
@@ -33,14 +33,15 @@ class Served:
                 for server in servers:
                     await server.start()
 
-        asyncio.run_coroutine_threadsafe(start(), self._loop).result(5)
+        asyncio.run_coroutine_threadsafe(start(), self._loop).result(HUNG_S)
 
     def stop(self) -> None:
         async def stop() -> None:
             self.cluster.stop()
-            await asyncio.sleep(0.01)
+            while any(server.connections for server in self.cluster.servers):
+                await asyncio.sleep(0)
 
-        asyncio.run_coroutine_threadsafe(stop(), self._loop).result(5)
+        asyncio.run_coroutine_threadsafe(stop(), self._loop).result(HUNG_S)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
@@ -60,8 +61,7 @@ class Held:
         return True
 
     def wait_for(self, count: int) -> None:
-        while len(self.asked) < count:
-            time.sleep(0.001)
+        wait_until(lambda: len(self.asked) >= count)
 
     def answer(self) -> None:
         def answer() -> None:

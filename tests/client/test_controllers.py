@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from dataclasses import replace
 
 import pytest
@@ -31,6 +30,7 @@ from tests.client.fakes import (
     refusing,
     with_cluster,
 )
+from tests.virtual import about, now
 
 
 def test_the_client_agrees_with_the_machines() -> None:
@@ -156,11 +156,11 @@ def test_status_of_a_daemon_that_does_not_answer() -> None:
 
         cluster.controllers[2].rules.append(nonsense)
         async with client(cluster, timeout_s=0.3) as controllers:
-            started = time.monotonic()
+            started = now()
             for server in cluster.controllers[:2]:
                 with pytest.raises(errors.Unavailable, match=r"127.0.0.1:\d+: no (answer|connection) "):
                     await controllers.status_of(server.address)
-            assert time.monotonic() - started < 1.5
+            assert now() - started == about(2 * 0.3)
             with pytest.raises(errors.ServerError):
                 await controllers.status_of(cluster.controllers[2].address)
 
@@ -240,12 +240,12 @@ def test_the_deadline_without_controllers() -> None:
         for server in cluster.controllers:
             server.stop()
         async with client(cluster, timeout_s=0.4) as controllers:
-            started = time.monotonic()
+            started = now()
             with pytest.raises(Timeout, match=r"no leader of the controllers answered within 0\.4 s; tried 127"):
                 await controllers.query()
             with pytest.raises(Timeout):
                 await controllers.leave([1])
-            assert time.monotonic() - started < 1.5
+            assert now() - started == about(2 * 0.4)
 
     with_cluster(run)
 

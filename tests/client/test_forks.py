@@ -11,8 +11,7 @@ import selectors
 import signal
 import sys
 import threading
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import pytest
 import uvloop
@@ -24,8 +23,9 @@ from raftkv.machines.commands import TXN_BEAT
 from raftkv.protocol.messages import Verb
 from tests.client.served import Held, Served
 from tests.client.txn_fakes import TxnCluster, key_at
+from tests.virtual import HUNG_S, wait_until
 
-CHILD_S = 30
+CHILD_S = int(HUNG_S)
 """Then a child that hangs is killed."""
 
 
@@ -36,6 +36,14 @@ def fork_without_python() -> int:
 
 
 forks = pytest.mark.parametrize("fork", [os.fork, fork_without_python])
+
+
+@pytest.fixture(autouse=True)
+def small_collections() -> Iterator[None]:
+    """Exempt pytest's objects from the collection in each child, which would otherwise copy and scan the whole heap."""
+    gc.freeze()
+    yield
+    gc.unfreeze()
 
 
 def in_child(action: Callable[[], object], fork: Callable[[], int] = os.fork) -> str:
@@ -125,18 +133,16 @@ def test_a_child_keeps_no_connection_of_the_parent_open(served: Served) -> None:
     reader, writer = os.pipe()
     pid = os.fork()
     if pid == 0:
-        signal.alarm(CHILD_S)
         os.close(writer)
         os.read(reader, 1)  # until the parent has looked
         os._exit(0)
     kv.close()
-    deadline = time.monotonic() + 5
-    while any(server.connections for server in served.cluster.servers) and time.monotonic() < deadline:
-        time.sleep(0.01)
-    left = [server.connections for server in served.cluster.servers if server.connections]
-    os.close(writer)
+    try:
+        wait_until(lambda: not any(server.connections for server in served.cluster.servers))
+        assert os.waitpid(pid, os.WNOHANG) == (0, 0), "the child is still running"
+    finally:
+        os.close(writer)
     os.waitpid(pid, 0)
-    assert left == []
 
 
 @forks
@@ -169,9 +175,8 @@ def test_while_another_thread_is_in_the_middle_of_a_request(served: Served, fork
 
 
 @forks
-def test_the_transaction_is_the_parents(fork: Callable[[], int]) -> None:
-    served = Served(TxnCluster(shards=4))
-    cluster = served.cluster
+def test_the_transaction_is_the_parents(transactions: Served, fork: Callable[[], int]) -> None:
+    cluster = transactions.cluster
     assert isinstance(cluster, TxnCluster)
     kv = SyncRaftKV(cluster.addresses)
     txn = kv.transaction().begin()
@@ -199,7 +204,6 @@ def test_the_transaction_is_the_parents(fork: Callable[[], int]) -> None:
     txn.commit()
     kv.close()
     assert [cluster.value(key_at(shard)) for shard in (1, 2)] == [b"parent", b"child"]
-    served.stop()
 
 
 def test_controllers_without_await(served: Served) -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
-import time
 from typing import Any
 
 import pytest
@@ -15,7 +15,7 @@ from raftkv.client.sessions import WINDOW
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, Timeout, Unavailable
-from raftkv.protocol.limits import CONNECT_TIMEOUT_S, DIAL_PATIENCE_S, KEY_BYTES_MAX, VALUE_BYTES_MAX
+from raftkv.protocol.limits import DIAL_PATIENCE_S, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.messages import FOLLOWER_OK, ReadOp, Verb
 from tests.client.fakes import (
     Asked,
@@ -31,15 +31,16 @@ from tests.client.fakes import (
     reset,
     with_cluster,
 )
+from tests.virtual import about, now
 
 SHARDS = 4
 
 
 def key_of(gid: int, n: int = 0) -> bytes:
     """The nth key that group `gid` serves (shards go round the groups 1 and 2)."""
-    keys = (b"key%d" % number for number in range(10_000))
-    mine = [key for key in (next(keys) for _ in range(200)) if shard_of(key, SHARDS) % 2 == gid - 1]
-    return mine[n]
+    keys = (b"key%d" % number for number in itertools.count())
+    mine = (key for key in keys if shard_of(key, SHARDS) % 2 == gid - 1)
+    return next(itertools.islice(mine, n, None))
 
 
 def client(cluster: FakeCluster, timeout_s: float = 10.0, **options: Any) -> RaftKV:
@@ -149,9 +150,9 @@ def test_requests_are_pipelined_over_one_connection_per_server() -> None:
         cluster.groups[1][0].rules.append(count)
         async with client(cluster) as kv:
             keys = [key_of(1, n) for n in range(50)]
-            started = time.monotonic()
+            started = now()
             await asyncio.gather(*(kv.put(key, key) for key in keys))
-            assert time.monotonic() - started < 1.5  # not 50 × 40 ms
+            assert now() - started == about(0.04)  # not 50 × 40 ms
             assert most == 50
             assert [s.connections for s in cluster.groups[1]] == [1, 0, 0]
             assert sum(s.connections for s in cluster.controllers) == 1
@@ -250,14 +251,33 @@ def test_a_lost_reply_costs_the_patience_for_one_attempt_only() -> None:
     async def run(cluster: FakeCluster) -> None:
         cluster.groups[1][0].rules.append(on_verb(Verb.WRITE, apply_and_drop))
         async with client(cluster, timeout_s=2) as kv:
+            started = now()
             write = asyncio.ensure_future(kv.put(key_of(1), b"x"))
             await asyncio.sleep(0.1)
             cluster.leaders[1] = cluster.groups[1][1]  # the old leader is cut off from its group
-            started = time.monotonic()
             assert await write == 1
-            assert time.monotonic() - started < 1.5
+            assert now() - started == about(0.5)  # a quarter of the timeout
 
     with_cluster(run)
+
+
+@pytest.mark.parametrize(("verb", "timeouts_s"), [(Verb.READ, [1.0, 2.0, 2.0]), (Verb.WRITE, [2.0, 4.0, 4.0])])
+def test_the_attempt_timeout_doubles_once(verb: Verb, timeouts_s: list[float]) -> None:
+    """The durations are literals, so that a change of the client's constants fails this test."""
+    arrivals_s: list[float] = []
+
+    def lose_three(asked: Asked) -> bool:
+        arrivals_s.append(now())
+        return len(arrivals_s) <= 3
+
+    async def run(cluster: FakeCluster) -> None:
+        cluster.everywhere(1, on_verb(verb, lose_three))
+        async with client(cluster, timeout_s=60) as kv:
+            await (kv.get(key_of(1)) if verb == Verb.READ else kv.put(key_of(1), b"x"))
+
+    with_cluster(run)
+    gaps_s = [later - earlier for earlier, later in itertools.pairwise(arrivals_s[:4])]
+    assert gaps_s == pytest.approx(timeouts_s, abs=2 * retry.BACKOFF_S_MIN)
 
 
 def test_an_abandoned_seq_is_acknowledged_so_that_it_can_not_apply_later() -> None:
@@ -330,19 +350,20 @@ def test_an_expired_retry_is_unknown_and_keeps_its_stamp() -> None:
         ([reset], OutcomeUnknown),
     ],
 )
-def test_how_a_write_ends(faults: list[Rule], expected: type[RaftKVError], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retry, "ATTEMPT_S_MIN", 0.3)  # an answer that is a bit late is in time all the same
-
+def test_how_a_write_ends(faults: list[Rule], expected: type[RaftKVError]) -> None:
     async def run(cluster: FakeCluster) -> None:
         async with client(cluster, timeout_s=0.7) as kv:
             await kv.get(key_of(1))
             for fault in faults:
                 cluster.everywhere(1, on_verb(Verb.WRITE, fault))
-            started = time.monotonic()
+            started = now()
             with pytest.raises(expected) as caught:
                 await kv.put(key_of(1), b"x")
             assert type(caught.value) is expected
-            assert time.monotonic() - started < 2.5
+            if expected is errors.Locked:  # no time is left for another wait for the lock
+                assert 0.7 - retry.LOCKED_ATTEMPT_S <= now() - started < 0.7
+            else:
+                assert now() - started in (about(0), about(0.7))
             assert str(caught.value).isprintable()
 
     with_cluster(run)
@@ -397,9 +418,9 @@ def test_a_new_leader_is_found_when_the_old_one_dies() -> None:
                 cluster.leaders[1] = cluster.groups[1][1]
 
             election = asyncio.ensure_future(elect())
-            started = time.monotonic()
+            started = now()
             await asyncio.gather(*(kv.put(key_of(1, n), b"1") for n in range(20)))
-            assert time.monotonic() - started < 2.0
+            assert 0.5 < now() - started < 0.5 + retry.BACKOFF_S_MAX
             await election
 
     with_cluster(run)
@@ -414,9 +435,9 @@ def test_a_stale_hint_to_a_dead_leader_is_not_followed_for_ever() -> None:
             write = asyncio.ensure_future(kv.put(key_of(1), b"1"))
             await asyncio.sleep(0.7)
             cluster.leaders[1] = cluster.groups[1][2]
-            started = time.monotonic()
+            started = now()
             await write
-            assert time.monotonic() - started < 1.0
+            assert now() - started < retry.BACKOFF_S_MAX
 
     with_cluster(run)
 
@@ -435,7 +456,7 @@ def test_a_server_restart_is_invisible() -> None:
     with_cluster(run)
 
 
-@pytest.mark.parametrize(("silence", "found_s"), [("answers nothing", 2.5), ("says no hello", CONNECT_TIMEOUT_S)])
+@pytest.mark.parametrize(("silence", "found_s"), [("answers nothing", 1.0), ("says no hello", 0.25)])
 def test_a_silent_replica_does_not_eat_the_deadline_of_a_read(silence: str, found_s: float) -> None:
     async def run(cluster: FakeCluster) -> None:
         mute = cluster.groups[1][0]
@@ -448,12 +469,12 @@ def test_a_silent_replica_does_not_eat_the_deadline_of_a_read(silence: str, foun
             kv._cluster.router._groups.clear()
             await kv._cluster.router.shard_map(kv._cluster.call("warm up"))
             kv._cluster.router._groups[1].leader = mute.address
-            started = time.monotonic()
+            started = now()
             assert await kv.get(key_of(1)) is None
-            assert time.monotonic() - started < found_s
-            started = time.monotonic()
+            assert now() - started == about(found_s)
+            started = now()
             assert await kv.get(key_of(1)) is None
-            assert time.monotonic() - started < 0.8  # the next one knows
+            assert now() - started == about(0)  # the next one knows
 
     with_cluster(run)
 
@@ -532,10 +553,10 @@ def test_reads_may_be_spread_over_followers() -> None:
 
         cluster.groups[1][0].stop()
         async with client(cluster, reads="follower") as kv:
-            started = time.monotonic()
+            started = now()
             for _ in range(9):
                 await kv.get(key_of(1))
-            assert time.monotonic() - started < 1.0
+            assert now() - started < 2 * retry.BACKOFF_S_MIN
 
     with_cluster(run)
 
@@ -555,11 +576,11 @@ def test_the_deadline_holds_when_nobody_answers(what: str) -> None:
             else:
                 server.stop()
         async with client(cluster, timeout_s=0.7) as kv:
-            started = time.monotonic()
+            started = now()
             results = await asyncio.gather(
                 kv.get(key_of(1)), kv.put(key_of(1), b"x"), kv.append(key_of(1), b"y"), return_exceptions=True
             )
-            assert time.monotonic() - started < 1.7
+            assert now() - started == about(0.7)
             assert type(results[0]) is Timeout
             sent = what == "silent"
             assert all(type(result) is (OutcomeUnknown if sent else Timeout) for result in results[1:])
@@ -628,12 +649,12 @@ def test_closing_ends_requests_in_progress() -> None:
         while len(arrived) < 2:
             await asyncio.sleep(0.01)
         await kv.close()
-        closed_s = time.monotonic()
+        closed_s = now()
         with pytest.raises(OutcomeUnknown):
             await write
         with pytest.raises(Unavailable, match="the client was closed"):
             await read
-        assert time.monotonic() - closed_s < 10, "they went on until their deadline"
+        assert now() - closed_s == about(0), "they went on until their deadline"
         with pytest.raises(Unavailable, match="the client was closed"):
             await kv.get(key_of(1))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -28,6 +27,7 @@ from raftkv.protocol.errors import (
 )
 from raftkv.protocol.messages import ReadOp, Verb
 from tests.client.fakes import Asked, FakeCluster, on_verb, refusing, with_cluster
+from tests.virtual import run_virtual
 
 IMPORTING, SERVING, EXPORTING = ShardState.IMPORTING, ShardState.SERVING, ShardState.EXPORTING
 Rows = dict[int, list[tuple[int, ShardState, int, int]]]
@@ -114,7 +114,7 @@ def test_groups_are_asked_until_two_rounds_agree() -> None:
     moving: Rows = {1: [(0, SERVING, 0, 0)], 3: []}
     arrived: Rows = {1: [(0, SERVING, 0, 0)], 3: [(2, SERVING, 0, 0)]}
     client = Answers([moving, arrived])
-    found = asyncio.run(foresee(client, [2]))
+    found = run_virtual(foresee(client, [2]))
     assert found == Forecast("shardkv", (2,), 3, (1,))
     assert client.asked == [1, 3] * 3
 
@@ -122,20 +122,20 @@ def test_groups_are_asked_until_two_rounds_agree() -> None:
 def test_groups_that_have_left_count_if_they_answer() -> None:
     rows: Rows = {1: [(0, SERVING, 0, 0)], 3: [], 4: [(2, SERVING, 0, 0)]}
     client = Answers([rows], is_4_there=True)
-    assert asyncio.run(foresee(client, [2, 3])).shards == (1,)
+    assert run_virtual(foresee(client, [2, 3])).shards == (1,)
     assert set(client.asked) == {1, 4}
 
 
 def test_one_that_has_left_and_is_silent_is_named_if_it_may_have_what_is_missing() -> None:
     rows: Rows = {1: [(0, SERVING, 0, 0)], 3: []}
-    found = asyncio.run(foresee(Answers([rows]), [2, 3]))
+    found = run_virtual(foresee(Answers([rows]), [2, 3]))
     assert (found.shards, found.silent) == ((1, 2), (4,))
-    assert asyncio.run(foresee(Answers([{1: rows[1], 3: [(2, SERVING, 0, 0)]}]), [2])).silent == ()
+    assert run_virtual(foresee(Answers([{1: rows[1], 3: [(2, SERVING, 0, 0)]}]), [2])).silent == ()
 
 
 def test_every_other_group_has_to_answer() -> None:
     with pytest.raises(Unavailable, match=r"group 3 may have shards that belong to group 2, and has no leader"):
-        asyncio.run(foresee(Answers([{1: []}], leaderless=3), [2]))
+        run_virtual(foresee(Answers([{1: []}], leaderless=3), [2]))
 
 
 @pytest.mark.parametrize("address", ["g2:1", "elsewhere:1", "c:1"])
@@ -148,7 +148,7 @@ def test_a_replica_that_answers_with_an_error_is_not_dead(address: str, error: R
     client = Answers([{1: [], 3: []}])
     client.errors[address] = error
     with pytest.raises(BadRequest, match=f"{address} .*{error}"):
-        asyncio.run(foresee_coordinators(client, [1]) if address == "c:1" else foresee(client, [2]))
+        run_virtual(foresee_coordinators(client, [1]) if address == "c:1" else foresee(client, [2]))
 
 
 @pytest.mark.parametrize(
@@ -157,13 +157,13 @@ def test_a_replica_that_answers_with_an_error_is_not_dead(address: str, error: R
 def test_a_replica_is_dead_if_its_address_is_silent_or_belongs_to_another_cluster(error: RaftKVError) -> None:
     client = Answers([{1: [], 3: []}])
     client.errors["g2:1"] = error
-    assert asyncio.run(foresee(client, [2])).shards == (1, 2)
+    assert run_virtual(foresee(client, [2])).shards == (1, 2)
 
 
 def test_groups_that_can_not_count_their_transactions_in_doubt_are_named() -> None:
     client = Answers([])
     client.errors["g2:1"] = TlsRefused("has an expired certificate")
-    assert asyncio.run(foresee_coordinators(client, [1])).silent == (1, 2, 3)
+    assert run_virtual(foresee_coordinators(client, [1])).silent == (1, 2, 3)
 
 
 def test_a_group_says_which_shards_it_has() -> None:

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
-import time
 from typing import Any
 
 import pytest
 
 from raftkv.client.kv import RaftKV
+from raftkv.client.retry import BACKOFF_S_MAX
+from raftkv.client.routing import REFRESH_S_MIN
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import WrongPeer
 from raftkv.protocol.messages import Hello, Verb
 from tests.client.fakes import FakeCluster, FakeServer, with_cluster
+from tests.virtual import ROUND_TRIP_S, now
 
 KEY = next(key for key in (b"key%d" % number for number in range(100)) if shard_of(key, 4) == 0)
 """A key of group 1."""
@@ -53,9 +56,9 @@ def test_a_group_that_has_moved_is_found_though_the_map_is_the_same() -> None:
             await kv.put(KEY, b"1")
             for server in await cluster.move_group(1):
                 server.stop()
-            started = time.monotonic()
+            started = now()
             await kv.put(KEY, b"2")
-            assert time.monotonic() - started < 2.5
+            assert now() - started < REFRESH_S_MIN + BACKOFF_S_MAX
             assert cluster.leaders[1] is not None and len(cluster.leaders[1].asked(Verb.WRITE)) == 1
 
     with_cluster(run, MovingCluster)
@@ -77,6 +80,7 @@ def test_a_group_is_found_whose_places_others_have_taken() -> None:
                 server.stop()
                 server.hello = Hello(role="shardkv", gid=9, replica=0)
                 await server.start()
+            await asyncio.sleep(ROUND_TRIP_S)  # a write sent before the reset arrives has an unknown outcome
             with pytest.raises(WrongPeer, match="group 9"):  # the controllers don't know better
                 await kv.put(KEY, b"3")
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from typing import Any
 
 import pytest
 
 from raftkv.client import routing
 from raftkv.client.kv import RaftKV
+from raftkv.client.retry import BACKOFF_S_MIN
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
@@ -28,6 +28,7 @@ from tests.client.fakes import (
     with_cluster,
 )
 from tests.nobody import NOBODY
+from tests.virtual import about, now
 
 
 def client(cluster: FakeCluster, timeout_s: float = 10.0, **options: Any) -> RaftKV:
@@ -55,9 +56,9 @@ def test_a_newer_map_is_fetched_when_a_group_knows_of_one() -> None:
             await asyncio.gather(*(kv.put(key, b"1") for key in keys))
             cluster.shard_map = cluster.make_map(2, (2, 1, 2, 1))
             before = len(cluster.asked(Verb.CONFIG))
-            started = time.monotonic()
+            started = now()
             await asyncio.gather(*(kv.put(key, b"2") for key in keys))
-            assert time.monotonic() - started < 1.5
+            assert now() - started < 2 * BACKOFF_S_MIN
             assert len(cluster.asked(Verb.CONFIG)) == before + 1
             assert {asked.body[0] for asked in cluster.asked(Verb.WRITE)} == {1, 2}
         assert all(cluster.data[key][0] == b"2" for key in keys)
@@ -330,10 +331,10 @@ def test_writes_go_on_without_controllers(monkeypatch: pytest.MonkeyPatch) -> No
             for server in cluster.controllers:
                 server.rules.append(drop)
             await asyncio.sleep(0.06)
-            started = time.monotonic()
+            started = now()
             for n in range(5):
                 await kv.put(b"k", b"%d" % n)
-            assert time.monotonic() - started < 1.0
+            assert now() - started == about(routing.MAP_TIME_WAIT_S)  # only the first write waits
 
     with_cluster(run)
 
@@ -355,10 +356,10 @@ def test_a_group_where_controllers_should_be_is_said_at_once() -> None:
     async def run(cluster: FakeCluster) -> None:
         addresses = [server.address for server in cluster.groups[2]]
         async with RaftKV(addresses, timeout_s=10) as kv:
-            started = time.monotonic()
+            started = now()
             with pytest.raises(WrongPeer, match=r"is shardkv \d of group 2, not a controller; check the addresses"):
                 await kv.put(b"k", b"v")
-            assert time.monotonic() - started < 1.0
+            assert now() - started == about(0)
 
     with_cluster(run)
 
@@ -410,10 +411,10 @@ def test_an_earlier_owner_is_asked_when_the_owner_is_not_there() -> None:
         for server in cluster.groups[2]:
             server.stop()
         async with client(cluster) as kv:
-            started = time.monotonic()
+            started = now()
             assert await kv.put(key, b"1") == 77
             assert await kv.put(key, b"2") == 77
-            assert time.monotonic() - started < 3
+            assert now() - started < 2 * BACKOFF_S_MIN
 
     with_cluster(run)
 

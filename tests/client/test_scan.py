@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from raftkv.client.scan import HELD_BYTES_MAX, PAGE_PAIRS_MAX, Page, Pair, merged
 from raftkv.client.values import Value
 from raftkv.protocol.errors import Unavailable
-from tests.client.fakes import run_async
+from tests.virtual import run_virtual
 
 
 class Pages:
@@ -40,7 +40,7 @@ def all_of(pages: Pages, limit: int | None = None) -> list[Pair]:
         async for pair in merged(pages.fetch, range(len(pages.shards)), limit):
             got.append(pair)
 
-    run_async(run())
+    run_virtual(run())
     return got
 
 
@@ -93,7 +93,7 @@ def test_a_page_that_fails_ends_the_scan_and_nothing_runs_on() -> None:
             got.append(key)
 
     with pytest.raises(Unavailable):
-        run_async(run())
+        run_virtual(run())
     assert got == [b"a", b"b", b"c", b"d"]
 
 
@@ -106,4 +106,4 @@ def test_a_consumer_may_stop_at_any_pair() -> None:
             await pairs.aclose()  # type: ignore[attr-defined]
         assert len(asyncio.all_tasks()) == 1
 
-    run_async(run())
+    run_virtual(run())

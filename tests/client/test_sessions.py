@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.client.sessions import WINDOW, Sessions, ShardSession
-from tests.client.fakes import run_async
+from tests.virtual import run_virtual
 
 
 def take(session: ShardSession) -> int:
@@ -88,7 +88,7 @@ def test_waiters_are_served_in_order_and_cancelled_ones_pass_it_on() -> None:
         assert session.in_flight == 0
         assert session.first_unacked == max(got) + 1
 
-    run_async(run())
+    run_virtual(run())
 
 
 def test_nobody_overtakes_a_waiter() -> None:
@@ -101,7 +101,7 @@ def test_nobody_overtakes_a_waiter() -> None:
         assert session.try_begin() is None
         assert await waiting == WINDOW + 1
 
-    run_async(run())
+    run_virtual(run())
 
 
 def test_one_cancelled_in_the_turn_in_which_its_turn_comes_is_only_cancelled() -> None:
@@ -117,4 +117,4 @@ def test_one_cancelled_in_the_turn_in_which_its_turn_comes_is_only_cancelled() -
         assert session.in_flight == WINDOW - 1
         assert take(session) == WINDOW + 1
 
-    run_async(run())
+    run_virtual(run())

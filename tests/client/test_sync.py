@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
+import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
+import traceback
+from collections.abc import Callable
 from types import FrameType
 
 import pytest
@@ -20,17 +20,24 @@ from raftkv.protocol.messages import Verb
 from tests.client.fakes import drop, on_verb
 from tests.client.served import Served
 from tests.client.txn_fakes import TxnCluster, key_at
+from tests.virtual import wait_until
 
 
-def interrupt_when(condition: Callable[[], object]) -> threading.Thread:
-    """Send SIGINT to this process once the condition holds."""
+def is_blocked_in_a_request(thread: threading.Thread) -> bool:
+    """Whether the thread is inside the synchronous client, and waits for its sockets or for another thread."""
+    assert thread.ident is not None
+    names = [frame.f_code.co_qualname for frame, _ in traceback.walk_stack(sys._current_frames()[thread.ident])]
+    return "Runner._finish" in names and names[0].endswith((".select", "Condition.wait"))
+
+
+def interrupt_when(condition: Callable[[], object], number: int = signal.SIGINT) -> threading.Thread:
+    """Send a signal to this process once the condition holds and the main thread is blocked in a request."""
 
     def wait() -> None:
-        deadline = time.monotonic() + 5
-        while not condition() and time.monotonic() < deadline:
-            time.sleep(0.005)
-        time.sleep(0.05)
-        os.kill(os.getpid(), signal.SIGINT)
+        try:
+            wait_until(lambda: condition() and is_blocked_in_a_request(threading.main_thread()))
+        finally:
+            os.kill(os.getpid(), number)
 
     thread = threading.Thread(target=wait)
     thread.start()
@@ -174,22 +181,15 @@ def test_outside_of_the_main_thread(served: Served) -> None:
 def test_errors_and_deadlines(served: Served) -> None:
     for server in served.cluster.controllers:
         served.do(server.stop)
-    with SyncRaftKV(served.cluster.addresses, timeout_s=0.3) as kv, pytest.raises(Timeout):
+    with SyncRaftKV(served.cluster.addresses, timeout_s=0.05) as kv, pytest.raises(Timeout):
         kv.get(b"k")
-
-
-@pytest.fixture
-def transactions() -> Iterator[Served]:
-    made = Served(TxnCluster(shards=4))
-    yield made
-    made.stop()
 
 
 def test_transactions(transactions: Served) -> None:
     cluster = transactions.cluster
     assert isinstance(cluster, TxnCluster)
     a, c = key_at(0), key_at(1)
-    with SyncRaftKV(cluster.addresses, timeout_s=5) as kv:
+    with SyncRaftKV(cluster.addresses) as kv:
         with kv.transaction() as txn:
             assert txn.get(a) is None
             txn.put(a, b"1")
@@ -217,20 +217,19 @@ def test_run_transaction(transactions: Served) -> None:
     cluster = transactions.cluster
     assert isinstance(cluster, TxnCluster)
     a, c = key_at(0), key_at(1)
-    with SyncRaftKV(cluster.addresses, timeout_s=5) as kv, SyncRaftKV(cluster.addresses, timeout_s=0.2) as rival:
-        count = 0
+    with SyncRaftKV(cluster.addresses) as kv, SyncRaftKV(cluster.addresses) as rival:
+        locked: list[bool] = []
 
         def body(txn: SyncTransaction) -> int:
-            nonlocal count
-            count += 1
             found = txn.get(a)
-            with contextlib.suppress(errors.Locked):
-                rival.put(a, b"%d" % count)
-            txn.put(c, b"%d" % count)
+            locked.append(cluster.locks() > 0)
+            if not locked[-1]:
+                rival.put(a, b"%d" % len(locked))
+            txn.put(c, b"%d" % len(locked))
             return 0 if found is None else int(found.value)
 
         assert kv.run_transaction(body) == 3
-        assert (count, cluster.value(c), cluster.locks()) == (4, b"4", 0)
+        assert (locked, cluster.value(c), cluster.locks()) == ([False, False, False, True], b"4", 0)
         with pytest.raises(ZeroDivisionError):
             kv.run_transaction(lambda txn: 1 // 0)
 
@@ -238,7 +237,7 @@ def test_run_transaction(transactions: Served) -> None:
 def test_ctrl_c_during_a_commit_names_the_transaction(transactions: Served) -> None:
     cluster = transactions.cluster
     transactions.do(lambda: cluster.everywhere(1, on_verb(Verb.TXN, drop)))
-    with SyncRaftKV(cluster.addresses, timeout_s=20) as kv:
+    with SyncRaftKV(cluster.addresses) as kv:
         txn = kv.transaction().begin()
         txn.put(key_at(0), b"1")
         thread = interrupt_when(lambda: cluster.asked(Verb.TXN))

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftkv.client.tasks import gather_ordered
-from tests.client.fakes import run_async
+from tests.virtual import run_virtual
 
 
 def test_results_in_order_and_never_too_many_at_once() -> None:
@@ -30,7 +30,7 @@ def test_results_in_order_and_never_too_many_at_once() -> None:
         assert await gather_ordered([job(n) for n in range(20)], 4) == list(range(20))
         assert await gather_ordered([job(0) for _ in range(0)], 4) == []
 
-    run_async(run())
+    run_virtual(run())
     assert most == 4
 
 
@@ -53,7 +53,7 @@ def test_a_generators_jobs_begin_when_there_is_room() -> None:
         with pytest.raises(ValueError, match="job 10"):
             await gather_ordered(jobs(), 4)
 
-    run_async(run())
+    run_virtual(run())
     assert made < 100
 
 
@@ -80,7 +80,7 @@ def test_a_failure_is_freed_without_a_collection() -> None:
         finally:
             gc.enable()
 
-    run_async(check())
+    run_virtual(check())
 
 
 @pytest.mark.parametrize("how", ["a failure", "a cancellation"])
@@ -104,5 +104,5 @@ def test_nothing_is_left(how: str) -> None:
             await gathering
         assert len(asyncio.all_tasks()) == 1
 
-    run_async(run())
+    run_virtual(run())
     assert sorted(ended)[:3] == [0, 1, 2]

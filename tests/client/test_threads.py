@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from types import FrameType
@@ -17,6 +16,7 @@ from raftkv.protocol.errors import Interrupted, OutcomeUnknown, RaftKVError, Una
 from raftkv.protocol.messages import Verb
 from tests.client.served import Held, Served
 from tests.client.test_sync import interrupt_when
+from tests.virtual import HUNG_S, wait_until
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_every_write_is_acknowledged_and_stored(served: Served, kv: SyncRaftKV) 
                 assert [key for key, _ in kv.scan()] == [b"k"]
 
     for ended in [start(lambda thread=thread: work(thread)) for thread in range(4)]:  # type: ignore[misc]
-        ended.result(60)
+        ended.result(HUNG_S)
     work(4)
     stored = served.cluster.data[b"k"][0].split(b",")[:-1]
     assert sorted(stored) == sorted(b"%d.%d" % (thread, n) for thread in range(5) for n in range(100))
@@ -61,10 +61,10 @@ def test_requests_do_not_wait_for_each_other(served: Served, kv: SyncRaftKV) -> 
     slow = [start(lambda: kv.append(b"k", b"1")) for _ in range(3)]
     held.wait_for(3)
     assert kv.get(b"k") is not None
-    assert start(lambda: kv.get(b"k")).result(10) is not None
+    assert start(lambda: kv.get(b"k")).result(HUNG_S) is not None
     assert not any(ended.done() for ended in slow)
     held.answer()
-    assert sorted(ended.result(10) for ended in slow) == [2, 3, 4]  # type: ignore[type-var]
+    assert sorted(ended.result(HUNG_S) for ended in slow) == [2, 3, 4]  # type: ignore[type-var]
 
 
 @pytest.mark.parametrize("is_first", [True, False])
@@ -94,11 +94,11 @@ def test_ctrl_c_ends_the_request_of_the_main_thread_alone(
     finally:
         if previous is not None:
             signal.signal(signal.SIGINT, previous)
-    starting.result(10)
+    starting.result(HUNG_S)
     assert len(others) == 2 and not any(ended.done() for ended in others)
     held.answer()
     for ended in others:
-        assert ended.result(10)
+        assert ended.result(HUNG_S)
     assert kv.get(b"k") is not None
 
 
@@ -111,7 +111,7 @@ def test_ctrl_c_of_a_read_says_nothing_of_the_writes_of_others(served: Served, k
         kv.get(b"k")
     thread.join()
     writes.answer()
-    assert other.result(10) == 2
+    assert other.result(HUNG_S) == 2
 
 
 @pytest.mark.parametrize("closes_in_main_thread", [True, False])
@@ -127,10 +127,10 @@ def test_closing_ends_what_others_wait_for(served: Served, closes_in_main_thread
     if closes_in_main_thread:
         kv.close()
     else:
-        start(kv.close).result(5)
+        start(kv.close).result(HUNG_S)
     for ended in writing:
-        assert isinstance(ended.exception(5), OutcomeUnknown)
-    assert isinstance(reading.exception(5), Unavailable)
+        assert isinstance(ended.exception(HUNG_S), OutcomeUnknown)
+    assert isinstance(reading.exception(HUNG_S), Unavailable)
     with pytest.raises(Unavailable, match="closed"):
         kv.get(b"k")
 
@@ -140,11 +140,10 @@ def test_closing_ends_what_waits_for_a_connection(served: Served) -> None:
         server.says_hello = False
     kv = SyncRaftKV(served.cluster.addresses)
     reading = [start(lambda: kv.get(b"k")) for _ in range(3)]
-    while not any(server.hellos for server in served.cluster.servers):
-        time.sleep(0.001)
+    wait_until(lambda: any(server.hellos for server in served.cluster.servers))
     kv.close()
     for ended in reading:
-        assert isinstance(ended.exception(5), Unavailable)
+        assert isinstance(ended.exception(HUNG_S), Unavailable)
 
 
 def test_in_a_running_loop_nothing_is_sent(kv: SyncRaftKV) -> None:
@@ -160,7 +159,7 @@ def test_in_a_running_loop_nothing_is_sent(kv: SyncRaftKV) -> None:
 def test_a_signal_handler_cannot_wait_for_what_it_interrupts(served: Served, kv: SyncRaftKV, drives: bool) -> None:
     refused: list[str] = []
 
-    def on_alarm(number: int, frame: FrameType | None) -> None:
+    def on_signal(number: int, frame: FrameType | None) -> None:
         with pytest.raises(RuntimeError) as caught:
             kv.put(b"k", b"unseen")
         refused.append(str(caught.value))
@@ -170,12 +169,13 @@ def test_a_signal_handler_cannot_wait_for_what_it_interrupts(served: Served, kv:
     held = Held(served, Verb.READ)
     others = [] if drives else [start(lambda: kv.get(b"k"))]
     held.wait_for(len(others))
-    previous = signal.signal(signal.SIGALRM, on_alarm)
+    previous = signal.signal(signal.SIGUSR1, on_signal)
     try:
-        signal.setitimer(signal.ITIMER_REAL, 0.2)
+        thread = interrupt_when(lambda: len(held.asked) > len(others), signal.SIGUSR1)
         assert kv.get(b"k") == (b"", 1)
+        thread.join()
     finally:
-        signal.signal(signal.SIGALRM, previous)
+        signal.signal(signal.SIGUSR1, previous)
     assert len(refused) == 1
-    assert [ended.result(10) for ended in others] == [(b"", 1)] * len(others)
-    answering[0].result(10)
+    assert [ended.result(HUNG_S) for ended in others] == [(b"", 1)] * len(others)
+    answering[0].result(HUNG_S)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections import Counter
 
 import msgpack
@@ -26,10 +25,15 @@ from raftkv.sim.check.transactions import check_transactions
 from tests.client.fakes import Asked
 from tests.client.txn_fakes import COORDINATORS, SHARDS, Died, TxnCluster, key_at, with_txn_cluster
 from tests.seeds import some
+from tests.virtual import now
 
 KEYS = [key_at(shard) for shard in range(SHARDS)] + [key_at(0, 1), key_at(1, 1)]
 WORKERS = 6
 EACH = 10
+
+
+def now_ns() -> int:
+    return int(now() * 1e9)
 
 
 class Chaos:
@@ -122,7 +126,7 @@ class Client:
     async def work(self) -> None:
         for n in range(EACH):
             token = b"%d.%d" % (self.name, n)
-            began, steps = time.monotonic_ns(), list[Step]()
+            began, steps = now_ns(), list[Step]()
             try:
                 await self.one(token, steps)
                 status = Status.OK
@@ -130,7 +134,7 @@ class Client:
                 status = Status.UNKNOWN
             except RaftKVError:
                 status = Status.FAIL
-            ended = None if status is Status.UNKNOWN else time.monotonic_ns()
+            ended = None if status is Status.UNKNOWN else now_ns()
             client = f"{self.name}.{n}"
             self.history.append(Operation(client, Kind.TXN, b"", began, ended, status, steps=tuple(steps)))
 
@@ -189,9 +193,9 @@ def run_seed(seed: int) -> Counter[str]:
                 assert present == {told}, f"seed {seed}: not what its client was told: {operation}"
         for key, entries in lists.items():
             assert len(entries) == len(set(entries)), f"seed {seed}: applied twice {key!r}"
-        now = time.monotonic_ns()
+        end_ns = now_ns()
         last = tuple(Step.read(key, entries) for key, entries in lists.items())
-        final = Operation("last", Kind.TXN, b"", now, now + 1, Status.OK, steps=last)
+        final = Operation("last", Kind.TXN, b"", end_ns, end_ns + 1, Status.OK, steps=last)
         verdict = check_transactions([*history, final])
         assert verdict.passed, f"seed {seed}: {verdict}"
         hits.update(chaos.hits)
@@ -217,7 +221,7 @@ def test_each_transaction_ends_as_its_client_was_told(seed: int) -> None:
 @pytest.mark.long
 def test_without_the_definiteness_rule_it_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each attempt judged for itself: a refusal after a lost reply then passes for "nothing was written", and whoever
-    believes it runs the transaction again. Which of the two shows first is a matter of the machine's pace."""
+    believes it runs the transaction again. Which of the two shows first depends on the seed."""
     rule = retry.judge
 
     def forgetful(error: RaftKVError, *, is_write: bool, unknown: bool, what: str) -> retry.Verdict:
