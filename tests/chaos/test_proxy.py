@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
+from typing import Any
 
 import pytest
 
 from raftkv.protocol.messages import Hello, encode_hello
 from tests.chaos.proxy import CLIENT, Network
 from tests.ports import free_port
+from tests.virtual import now, run_with_virtual_clock
 
 HELLO = encode_hello(Hello.of_client())
 PEER_HELLO = encode_hello(Hello(role="shardkv", gid=3, replica=1, purpose="peer", store_id=b"s" * 16, peers=[0, 1]))
 SERVER = "group3-0"
-PATIENCE_S = 10.0
-SILENCE_S = 0.3
+SILENCE_S = 10.0
 
 End = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -65,8 +65,7 @@ async def connected(port: int, hello: bytes = HELLO) -> End:
 
 
 async def hears(end: End, wanted: bytes) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        assert await end[0].readexactly(len(wanted)) == wanted
+    assert await end[0].readexactly(len(wanted)) == wanted
 
 
 async def hears_nothing(end: End) -> None:
@@ -77,20 +76,18 @@ async def hears_nothing(end: End) -> None:
 
 async def is_reset(end: End) -> None:
     with pytest.raises(ConnectionResetError):
-        async with asyncio.timeout(PATIENCE_S):
-            while await end[0].read(65_536):
-                pass
+        while await end[0].read(65_536):
+            pass
 
 
 async def eventually(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():
-            await asyncio.sleep(0.01)
+    while not condition():
+        await asyncio.sleep(0.01)
 
 
-def in_loop(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
+def in_loop(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
     def run() -> None:
-        asyncio.run(asyncio.wait_for(test(), 60))
+        run_with_virtual_clock(test())
 
     run.__name__ = getattr(test, "__name__", "test")
     run.__doc__ = test.__doc__
@@ -235,16 +232,16 @@ async def test_delay_and_trickle_take_their_time_and_lose_nothing() -> None:
         end = await connected(port)
         await hears(end, HELLO)
         net.flow(CLIENT, SERVER).delay_s = 0.4
-        start_s = time.monotonic()
+        start_s = now()
         end[1].write(b"slow")
         await hears(end, b"slow")
-        assert time.monotonic() - start_s >= 0.2
+        assert 0.2 <= now() - start_s <= 0.6
         net.heal()
         net.flow(SERVER, CLIENT).bytes_per_s = 1_000
         end[1].write(b"y" * 400)
-        start_s = time.monotonic()
+        start_s = now()
         await hears(end, b"y" * 400)
-        assert time.monotonic() - start_s >= 0.3
+        assert 0.3 <= now() - start_s <= 0.45
 
 
 @in_loop

@@ -34,6 +34,7 @@ from raftkv.protocol.messages import (
     encode_reply,
 )
 from tests.protocol.loops import both_loops, run, until
+from tests.virtual import NEVER_S, about, now
 
 SERVER_HELLO = Hello(role="controller", replica=1, cluster_id=b"c" * 16, store_id=b"s" * 16)
 
@@ -81,7 +82,7 @@ def silent(connection: Connection, request_id: int, verb: int, body: list[Any]) 
     """Never answers."""
 
 
-async def refusal_of(address: str, timeout_s: float = 1.0) -> RaftKVError:
+async def refusal_of(address: str, timeout_s: float = NEVER_S) -> RaftKVError:
     with pytest.raises(RaftKVError) as caught:
         await Channel.open(address, Hello.of_client(), timeout_s=timeout_s)
     return caught.value
@@ -102,7 +103,7 @@ def test_requests_in_flight_are_told_apart(loop: str) -> None:
         channel = await Channel.open(await daemon.start(), Hello.of_client(b"c" * 16))
         assert str(channel.server_hello) == "controller 1"
         assert daemon.hellos[0].cluster_id == b"c" * 16
-        replies = await asyncio.gather(*(channel.request(1, [n], timeout_s=5) for n in range(100)))
+        replies = await asyncio.gather(*(channel.request(1, [n], timeout_s=NEVER_S) for n in range(100)))
         assert replies == [[n] for n in range(100)]
         assert channel.in_flight == 0
         channel.close()
@@ -121,7 +122,7 @@ def test_typed_errors(loop: str) -> None:
         daemon = Daemon(refuse)
         channel = await Channel.open(await daemon.start(), Hello.of_client())
         with pytest.raises(NotLeader) as caught:
-            await channel.request(1, [], timeout_s=5)
+            await channel.request(1, [], timeout_s=NEVER_S)
         assert caught.value.leader_address == "h:1"
         assert not channel.closed
         channel.abort()
@@ -139,11 +140,12 @@ def test_time_out_and_the_late_reply(loop: str) -> None:
         with pytest.raises(NoAnswer):
             await channel.request(1, [], timeout_s=0.05)
         assert channel.in_flight == 0
+        await until(lambda: held)
         connection, request_id = held[0]
         connection.send(encode_reply(request_id, "late"))
         await until(lambda: channel.replies_received == 1)
         daemon.on_request = echo
-        assert await channel.request(4, ["next"], timeout_s=5) == [4, "next"]
+        assert await channel.request(4, ["next"], timeout_s=NEVER_S) == [4, "next"]
         channel.abort()
         await daemon.stop()
 
@@ -155,9 +157,8 @@ def test_a_cancelled_request_leaves_nothing(loop: str) -> None:
     async def main() -> None:
         daemon = Daemon(silent)
         channel = await Channel.open(await daemon.start(), Hello.of_client())
-        request = asyncio.ensure_future(channel.request(1, [], timeout_s=5))
-        await asyncio.sleep(0.01)
-        assert channel.in_flight == 1
+        request = asyncio.ensure_future(channel.request(1, [], timeout_s=NEVER_S))
+        await until(lambda: channel.in_flight == 1)
         request.cancel()
         with pytest.raises(asyncio.CancelledError):
             await request
@@ -189,7 +190,7 @@ def test_a_broken_connection_ends_every_request_as_unknown(loop: str, how: str) 
         daemon = Daemon(break_it)
         channel = await Channel.open(await daemon.start(), Hello.of_client())
         channel.on_closed = closed.append
-        requests = [asyncio.ensure_future(channel.request(1, [n], timeout_s=5)) for n in range(3)]
+        requests = [asyncio.ensure_future(channel.request(1, [n], timeout_s=NEVER_S)) for n in range(3)]
         results = await asyncio.gather(*requests, return_exceptions=True)
         assert all(type(result) is ConnectionLost for result in results), results
         if how == "refuse":
@@ -198,7 +199,7 @@ def test_a_broken_connection_ends_every_request_as_unknown(loop: str, how: str) 
         assert closed == [channel]
         assert channel.closed
         with pytest.raises(ConnectFailed):  # nothing was sent: definite
-            await channel.request(1, [], timeout_s=5)
+            await channel.request(1, [], timeout_s=NEVER_S)
         await channel.wait_closed()
         await daemon.stop()
 
@@ -215,22 +216,23 @@ def test_nobody_there(loop: str) -> None:
         assert isinstance(error, ConnectFailed)
         assert str(error) == f"{address}: connection refused"
         unknown = "x." * 150 + "invalid"  # too long for a name: no name server is asked
-        error = await refusal_of(f"{unknown}:1", timeout_s=5)
+        error = await refusal_of(f"{unknown}:1", timeout_s=NEVER_S)
         assert isinstance(error, ConnectFailed)
 
     run(loop, main)
 
 
-@both_loops
-def test_somebody_who_never_says_hello(loop: str) -> None:
+def test_somebody_who_never_says_hello() -> None:
     async def main() -> None:
         daemon = Daemon(echo, on_hello=lambda connection: None)
+        started = now()
         error = await refusal_of(await daemon.start(), timeout_s=0.1)
+        assert now() - started == about(0.1)
         assert isinstance(error, ConnectFailed)
         assert "no answer to hello within 0.1 s" in str(error)
         await daemon.stop()
 
-    run(loop, main)
+    run("virtual", main)
 
 
 @both_loops
@@ -279,17 +281,17 @@ def test_a_server_that_stops_reading_pushes_back(loop: str) -> None:
         accepted.hold()
         requests = []
         while not (channel._connection is not None and channel._connection.congested):
-            requests.append(asyncio.ensure_future(channel.request(1, [b"x" * 500_000], timeout_s=20)))
+            requests.append(asyncio.ensure_future(channel.request(1, [b"x" * 500_000], timeout_s=NEVER_S)))
             await asyncio.sleep(0)
         with pytest.raises(ConnectFailed, match="does not read"):
             await channel.request(1, [b"y"], timeout_s=0.1)
-        waiting = asyncio.ensure_future(channel.request(2, [b"z"], timeout_s=10))
+        waiting = asyncio.ensure_future(channel.request(2, [b"z"], timeout_s=NEVER_S))
         await asyncio.sleep(0.05)
         daemon.on_request = echo
         accepted.release()
         assert await waiting == [2, b"z"]
         daemon.on_request = silent
-        late = asyncio.ensure_future(channel.request(3, [], timeout_s=10))
+        late = asyncio.ensure_future(channel.request(3, [], timeout_s=NEVER_S))
         await asyncio.sleep(0)
         channel.abort("I have had enough")
         with pytest.raises(ConnectionLost, match=r"^127.0.0.1:\d+: I have had enough$"):

@@ -257,13 +257,9 @@ def test_a_slow_reader_stops_being_read_and_hurts_nobody_else(loop: str) -> None
         sending = event_loop.create_task(event_loop.sock_sendall(slow, requests))
         await until(lambda: accepting.connections and accepting.connections[0].congested)
         connection = accepting.connections[0]
-        await asyncio.sleep(0.1)
-        handled = len(accepting.frames)
-        held = connection.out_bytes
-        assert held < 100 * WRITE_HIGH_WATER_BYTES
-        await asyncio.sleep(0.1)
-        assert len(accepting.frames) == handled, "it is still read from"
-        assert connection.out_bytes <= held
+        assert connection._transport is not None
+        assert not connection._transport.is_reading()
+        assert connection.out_bytes < 100 * WRITE_HIGH_WATER_BYTES
 
         dialled = Dialled()
         other = await dialled.connect(server.port)
@@ -280,7 +276,7 @@ def test_a_slow_reader_stops_being_read_and_hurts_nobody_else(loop: str) -> None
         server.close()
         await until(lambda: len(accepting.lost) == 2)
 
-    run(loop, main, timeout_s=40)
+    run(loop, main)
 
 
 async def fill(connection: Connection) -> None:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
 from collections.abc import Callable
 from typing import Any
 
-import pytest
-from hypothesis import assume, example, given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftkv.protocol import messages, move_messages, txn_messages
@@ -50,14 +51,11 @@ BEGINNINGS: list[list[Any]] = [[], *([kind] for kind in (*range(12), *RAFT_KINDS
 """Without a first item that it knows, a decoder looks no further."""
 
 
-@pytest.mark.parametrize("decode", DECODERS, ids=lambda decode: decode.__name__)
 @given(beginning=st.sampled_from(BEGINNINGS), rest=st.lists(values, max_size=9))
 @example(beginning=[0], rest=[0, [], 0])  # what can't be looked up in a table stands where the kind should
-def test_any_array_gives_a_message_or_a_typed_error(
-    decode: Callable[[list[Any]], Any], beginning: list[Any], rest: list[Any]
-) -> None:
-    assume(beginning or rest or decode not in WHOLE_FRAMES)
-    try:
-        decode([*beginning, *rest])
-    except (Malformed, BadVersion):
-        pass
+def test_any_array_gives_a_message_or_a_typed_error(beginning: list[Any], rest: list[Any]) -> None:
+    """Every decoder gets each example, because generating one costs far more than decoding it."""
+    for decode in DECODERS:
+        if beginning or rest or decode not in WHOLE_FRAMES:
+            with contextlib.suppress(Malformed, BadVersion):
+                decode(copy.deepcopy([*beginning, *rest]))

@@ -7,7 +7,7 @@ import contextlib
 import socket
 import subprocess
 import sys
-import time
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -21,12 +21,12 @@ from raftkv.protocol.messages import Hello
 from tests.cli.clusters import clean_environment
 from tests.protocol.loops import both_loops, run
 from tests.protocol.test_channel import Daemon, echo
+from tests.virtual import HUNG_S, NEVER_S
 
-LOOKUP_S = 30
 NAME_SERVERS_THAT_DO_NOT_ANSWER = f"""
 import socket, sys, time
 def slow(*arguments, **options):
-    time.sleep({LOOKUP_S})
+    time.sleep({NEVER_S})
 socket.getaddrinfo = slow
 """
 
@@ -53,13 +53,15 @@ def _nothing_is_known() -> None:
     lookup._under_way.clear()
 
 
-def name_servers(monkeypatch: pytest.MonkeyPatch, hosts: dict[str, list[str]], delay_s: float = 0.0) -> list[str]:
-    """What they are asked from now on."""
+def name_servers(
+    monkeypatch: pytest.MonkeyPatch, hosts: dict[str, list[str]], gate: threading.Event | None = None
+) -> list[str]:
+    """What they are asked from now on. With a `gate`, they answer only once it is set."""
     asked: list[str] = []
 
     def getaddrinfo(host: str, port: object, *_: object, **options: object) -> list[tuple[Any, ...]]:
         asked.append(host)
-        time.sleep(delay_s)
+        assert gate is None or gate.wait(HUNG_S)
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, port or 0)) for address in hosts[host]]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
@@ -77,7 +79,7 @@ def test_the_first_address_that_answers_is_taken(loop: str, monkeypatch: pytest.
             for address in silent_ones:
                 stack.enter_context(silent(address, int(port)))
             channel = await Channel.open(f"several:{port}", Hello.of_client())
-            assert await channel.request(4, ["next"], timeout_s=5) == [4, "next"]
+            assert await channel.request(4, ["next"], timeout_s=NEVER_S) == [4, "next"]
             channel.abort()
         await daemon.stop()
 
@@ -102,15 +104,15 @@ def test_a_slow_lookup_serves_whoever_asks_again(loop: str, monkeypatch: pytest.
     async def main() -> None:
         daemon = Daemon(echo)
         port = (await daemon.start()).rpartition(":")[2]
-        asked = name_servers(monkeypatch, {"slow": ["127.0.0.1"]}, delay_s=0.5)
-        failures = 0
-        while True:
-            try:
-                channel = await Channel.open(f"slow:{port}", Hello.of_client(), timeout_s=0.1)
-                break
-            except ConnectFailed:
-                failures += 1
-        assert failures and asked == ["slow"]
+        monkeypatch.setattr(lookup, "KEPT_S", HUNG_S)
+        gate = threading.Event()
+        asked = name_servers(monkeypatch, {"slow": ["127.0.0.1"]}, gate)
+        for _ in range(2):
+            with pytest.raises(ConnectFailed):
+                await Channel.open(f"slow:{port}", Hello.of_client(), timeout_s=0.01)
+        gate.set()
+        channel = await Channel.open(f"slow:{port}", Hello.of_client())
+        assert asked == ["slow"]
         channel.abort()
         await daemon.stop()
 
@@ -131,7 +133,7 @@ def test_an_address_is_no_name(address: str, monkeypatch: pytest.MonkeyPatch) ->
         ("from raftkv.cli.main import raftkv_ctl as run; sys.argv[1:] = ['status']; run()", 3),
         (
             "from raftkv.client.sync import SyncRaftKV\nfrom raftkv.protocol.errors import Timeout\n"
-            "with SyncRaftKV(['gone:1'], timeout_s=1) as kv:\n    try: kv.get(b'k')\n    except Timeout: sys.exit(3)",
+            "with SyncRaftKV(['gone:1'], timeout_s=0.2) as kv:\n    try: kv.get(b'k')\n    except Timeout: sys.exit(3)",
             3,
         ),
     ],
@@ -139,9 +141,9 @@ def test_an_address_is_no_name(address: str, monkeypatch: pytest.MonkeyPatch) ->
 def test_a_process_does_not_wait_for_name_servers(code: str, status: int) -> None:
     done = subprocess.run(
         [sys.executable, "-c", NAME_SERVERS_THAT_DO_NOT_ANSWER + code],
-        env=clean_environment(RAFTKV_CONTROLLERS="gone:1", RAFTKV_TIMEOUT="1"),
+        env=clean_environment(RAFTKV_CONTROLLERS="gone:1", RAFTKV_TIMEOUT="0.2"),
         capture_output=True,
-        timeout=LOOKUP_S,
+        timeout=HUNG_S,
         check=False,
     )
     assert done.returncode == status, done.stderr

@@ -25,6 +25,7 @@ from raftkv.protocol.messages import (
 from raftkv.protocol.peer_link import PeerLink
 from raftkv.raft.messages import Message, TimeoutNow
 from tests.protocol.loops import both_loops, run, until
+from tests.virtual import NEVER_S
 
 PEER_HELLO = Hello(role="controller", replica=1, purpose="peer")
 
@@ -91,7 +92,7 @@ class Owner:
 
     async def close(self) -> None:
         self.link.close()
-        await asyncio.sleep(0.01)
+        await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
 
 
 @both_loops
@@ -128,7 +129,7 @@ def test_it_comes_up_when_the_peer_does_and_again_after_a_crash(loop: str) -> No
         await peer.stop()
         owner = Owner(peer.port)
         owner.link.start()
-        await asyncio.sleep(0.15)
+        await until(lambda: owner.link._pause is not None)
         assert owner.events == []
         await peer.start()
         await until(lambda: owner.link.up)
@@ -145,7 +146,7 @@ def test_it_comes_up_when_the_peer_does_and_again_after_a_crash(loop: str) -> No
 
 @both_loops
 def test_it_dials_at_once_when_the_peer_gives_a_sign_of_life(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer_link, "BACKOFF_S_MIN", 600.0)
+    monkeypatch.setattr(peer_link, "BACKOFF_S_MIN", NEVER_S)
 
     async def main() -> None:
         peer = Peer()
@@ -189,8 +190,7 @@ def test_reconnect_says_hello_anew(loop: str) -> None:
     run(loop, main)
 
 
-@both_loops
-def test_refusals(loop: str) -> None:
+def test_refusals() -> None:
     async def main() -> None:
         peer = Peer()
         peer.refusal = WrongPeer("not you")
@@ -209,11 +209,10 @@ def test_refusals(loop: str) -> None:
         await owner.close()
         await peer.stop()
 
-    run(loop, main)
+    run("virtual", main)
 
 
-@both_loops
-def test_another_version_and_chatter_are_refused(loop: str) -> None:
+def test_another_version_and_chatter_are_refused() -> None:
     async def main() -> None:
         peer = Peer()
         peer.reply = encode_frame([2, 99])
@@ -228,11 +227,10 @@ def test_another_version_and_chatter_are_refused(loop: str) -> None:
         await owner.close()
         await peer.stop()
 
-    run(loop, main)
+    run("virtual", main)
 
 
-@both_loops
-def test_the_owner_may_object(loop: str) -> None:
+def test_the_owner_may_object() -> None:
     async def main() -> None:
         peer = Peer()
         await peer.start()
@@ -245,7 +243,7 @@ def test_the_owner_may_object(loop: str) -> None:
         await owner.close()
         await peer.stop()
 
-    run(loop, main)
+    run("virtual", main)
 
 
 @both_loops

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import random
-import socket
 import ssl
-import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raftkv.protocol import peer_link
 from raftkv.protocol.channel import Channel
 from raftkv.protocol.connection import Connection, Server
 from raftkv.protocol.errors import ConnectFailed, RaftKVError, TlsRefused
@@ -21,6 +20,7 @@ from raftkv.protocol.tls import BadTls, Tls, client_context
 from raftkv.protocol.tls_layer import TlsLayer
 from tests.protocol.certificates import Authority, Files, needs_openssl, openssl
 from tests.protocol.loops import both_loops, run, until
+from tests.virtual import NEVER_S, about, now
 
 pytestmark = needs_openssl
 
@@ -81,7 +81,7 @@ def test_requests_and_links(loop: str, world: World) -> None:
         context = client_context(*world.node)
         channel = await Channel.open(listening.address, Hello.of_client(), ssl=context)
         bodies = [[b"x" * size] for size in (0, 1, 16_384, 100_000, 5_000_000)]
-        assert await asyncio.gather(*(channel.request(1, b, timeout_s=10) for b in bodies)) == bodies
+        assert await asyncio.gather(*(channel.request(1, b, timeout_s=NEVER_S) for b in bodies)) == bodies
         channel.close()
         await channel.wait_closed()
         by_name = await Channel.open(f"localhost:{listening.server.port}", Hello.of_client(), ssl=context)
@@ -123,8 +123,17 @@ def test_requests_and_links(loop: str, world: World) -> None:
     ],
 )
 def test_who_is_refused_hears_why(
-    loop: str, server: str | None, client: str | None, client_hears: str, server_hears: str, world: World
+    loop: str,
+    server: str | None,
+    client: str | None,
+    client_hears: str,
+    server_hears: str,
+    world: World,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """No timeout expires here, so each end must hear the reason from the other."""
+    monkeypatch.setattr(peer_link, "BACKOFF_S_MIN", NEVER_S)
+    monkeypatch.setattr(peer_link, "BACKOFF_S_MAX", NEVER_S)
     if client == "nothing":
         context = ssl.create_default_context(cafile=world.node.ca)
     else:
@@ -133,9 +142,8 @@ def test_who_is_refused_hears_why(
     async def main() -> None:
         listening = Listening()
         await listening.start(getattr(world, server) if server else None)
-        began_s = time.monotonic()
         with pytest.raises(RaftKVError) as refusal:
-            await Channel.open(listening.address, Hello.of_client(), ssl=context, timeout_s=5)
+            await Channel.open(listening.address, Hello.of_client(), ssl=context, timeout_s=NEVER_S)
         assert type(refusal.value) is TlsRefused
         assert client_hears.replace("ADDRESS", listening.address) in str(refusal.value)
         refused: list[RaftKVError] = []
@@ -151,7 +159,6 @@ def test_who_is_refused_hears_why(
         link.start()
         await until(lambda: refused)
         assert client_hears.replace("ADDRESS", "it") in str(refused[0])
-        assert time.monotonic() - began_s < 2
         await until(lambda: len(listening.lost) == 2)
         for error in listening.lost:
             assert server_hears in str(error)
@@ -229,7 +236,7 @@ def test_a_stranger_who_ends_in_the_handshake_costs_nothing(loop: str, world: Wo
             writer.close()
         await until(lambda: len(listening.lost) == 8)
         channel = await Channel.open(listening.address, Hello.of_client(), ssl=client_context(*world.node))
-        assert await channel.request(1, [b"well"], timeout_s=5) == [b"well"]
+        assert await channel.request(1, [b"well"], timeout_s=NEVER_S) == [b"well"]
         channel.close()
         await channel.wait_closed()
         await listening.stop()
@@ -245,20 +252,21 @@ def test_a_server_that_ends_in_the_handshake_is_tried_again(loop: str, world: Wo
         with pytest.raises(ConnectFailed, match=r"handshake|reset"):
             await Channel.open(address, Hello.of_client(), ssl=client_context(*world.node))
         server.close()
-        await asyncio.sleep(0.05)
+        await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
 
     run(loop, main)
 
 
-@both_loops
-def test_a_server_that_is_silent_is_given_up(loop: str, world: World) -> None:
+def test_a_server_that_is_silent_is_given_up(world: World) -> None:
     async def main() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as silent:
-            address = f"127.0.0.1:{silent.getsockname()[1]}"
-            with pytest.raises(ConnectFailed, match=r"no answer to hello within 0.2 s"):
-                await Channel.open(address, Hello.of_client(), ssl=client_context(*world.node), timeout_s=0.2)
+        silent = await asyncio.get_running_loop().create_server(asyncio.Protocol, "127.0.0.1", 0)
+        address = f"127.0.0.1:{silent.sockets[0].getsockname()[1]}"
+        started = now()
+        with pytest.raises(ConnectFailed, match=r"no answer to hello within 0.2 s"):
+            await Channel.open(address, Hello.of_client(), ssl=client_context(*world.node), timeout_s=0.2)
+        assert now() - started == about(0.2)
 
-    run(loop, main)
+    run("virtual", main)
 
 
 # The layer alone --------------------------------------------------------------------------------------
