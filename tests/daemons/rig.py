@@ -28,7 +28,7 @@ from tests.storage.fake_disk import FakeDisk
 
 CLIENT = b"c" * 16
 MINUTE_MS = 60_000
-"""The election timeout: a machine that is busy for a second doesn't cost the replica its leadership."""
+"""The election timeout: the replica keeps its leadership while the test lets its peers stay silent."""
 
 
 class HeldDisk(FakeDisk):
@@ -158,7 +158,7 @@ class Rig:
                     self.replica.step(AppendReply(raft.term, peer, True, last, 0, 0, last, 0, heard))
 
     def _last_round(self, peer: int) -> int:
-        return max((m.round for to, m in self.sent if to == peer and isinstance(m, AppendEntries)), default=0)
+        return next((m.round for to, m in reversed(self.sent) if to == peer and isinstance(m, AppendEntries)), 0)
 
     async def until(self, condition: Any, timeout_s: float = 5.0) -> None:
         end_s = asyncio.get_running_loop().time() + timeout_s

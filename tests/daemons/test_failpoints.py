@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from raftkv.daemons.failpoints import NAMES, VARIABLE, Failpoints, from_environment
+from tests.virtual import about, run_virtual
 
 
 def passing(failpoints: Failpoints) -> list[str]:
@@ -23,10 +24,10 @@ def passing(failpoints: Failpoints) -> list[str]:
             if not done.done():
                 slow.append(name)
             await done
-            assert (name in slow) == (loop.time() - began >= 0.04)
+            assert loop.time() - began == about(0.04 if name in slow else 0)
         return slow
 
-    return asyncio.run(main())
+    return run_virtual(main())
 
 
 def test_nothing_happens_unless_it_was_armed() -> None:

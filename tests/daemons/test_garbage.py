@@ -46,7 +46,7 @@ def test_garbage_that_was_in_use_for_long_is_found_too() -> None:
     gc.collect()
     watch = GrowthWatch()
     before = resident_bytes()
-    for _ in range(20):
+    for _ in range(4 * FULL_BYTES // (GROWN_BYTES * 2)):  # twice the bound below
         kept = Kept(GROWN_BYTES * 2)
         for _ in range(3):
             gc.collect(1)  # it goes into the oldest generation

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.protocol.connection import Connection, Server
 from raftkv.protocol.errors import TlsRefused, Unavailable
 from raftkv.protocol.messages import Hello, Verb
-from tests.nobody import NOBODY
+from tests.virtual import run_virtual
 
 
 def test_tls_that_only_one_end_speaks_is_named() -> None:
@@ -21,11 +19,11 @@ def test_tls_that_only_one_end_speaks_is_named() -> None:
 
         server = await Server.listen("127.0.0.1", 0, refuse)
         address = f"127.0.0.1:{server.port}"
-        addresses = [NOBODY, address]
+        addresses = ["127.0.0.1:1", address]  # the first refuses connections
         calls = GroupCalls(Hello.of_client)
         with pytest.raises(Unavailable) as refusal:
             await calls.ask(2, addresses, Verb.STATUS, [])
         assert str(refusal.value) == f"group 2 can't be asked: {address} speaks TLS; give some"
         server.abort()
 
-    asyncio.run(main())
+    run_virtual(main())

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import fcntl
 import os
+import select
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from raftkv.daemons.log_writer import LogWriter
-
-FLUSH_S = 10.0
+from tests.virtual import HUNG_S
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def test_lines_come_out_at_once_and_in_order(pipe: tuple[int, int]) -> None:
     assert os.read(pipe[0], 100) == b"first\n"  # without a flush
     for number in range(1000):
         writer.write(f"{number}\n")
-    assert writer.flush(FLUSH_S)
+    assert writer.flush(HUNG_S)
     assert read_until(pipe[0], b"\n999\n") == b"".join(b"%d\n" % number for number in range(1000))
     assert writer.lost == 0
 
@@ -53,11 +53,13 @@ def test_a_pipe_that_nobody_reads_holds_nobody_up_and_keeps_its_mode(pipe: tuple
     line = "x" * 999 + "\n"
     writer = LogWriter(end, notice, waiting_bytes_max=10_000)
     written = 0
-    while writer.flush(1.0):
+    while select.select([], [end], [], 0)[1]:
         writer.write(line)
+        assert writer.flush(HUNG_S)
         written += 1
     for _ in range(100):
         writer.write(line)
+    assert not writer.flush(0.01)
     writer.write("the end\n", last=True)
     assert fcntl.fcntl(end, fcntl.F_GETFL) == mode
     assert writer.lost > 50
@@ -88,10 +90,10 @@ def test_a_file_that_takes_no_more(tmp_path: Path) -> None:
     os.close(reader)
     writer.write("gone\n")  # EPIPE
     writer.write("gone too\n")
-    assert writer.flush(FLUSH_S) and writer.lost == 2
+    assert writer.flush(HUNG_S) and writer.lost == 2
     with path.open("wb") as file:
         os.dup2(file.fileno(), end)
     writer.write("back\n")
-    assert writer.flush(FLUSH_S)
+    assert writer.flush(HUNG_S)
     os.close(end)
     assert path.read_text() == "2 lost\nback\n"

@@ -12,6 +12,7 @@ import pytest
 
 from raftkv.daemons import service_manager
 from raftkv.daemons.service_manager import ServiceManager
+from tests.virtual import run_virtual
 
 
 @pytest.fixture(autouse=True)
@@ -51,7 +52,7 @@ def test_it_hears_of_states_and_of_every_change_of_the_status(tmp_path: Path, is
             manager.tell("STOPPING=1")
             assert await heard(listener) == "STOPPING=1\nSTATUS=does its part"
 
-    asyncio.run(run())
+    run_virtual(run())
 
 
 def test_a_full_socket_gets_the_message_later(tmp_path: Path) -> None:
@@ -68,7 +69,7 @@ def test_a_full_socket_gets_the_message_later(tmp_path: Path) -> None:
             assert [await heard(listener) for _ in range(sent)] == ["other"] * sent
             assert await heard(listener) == "READY=1\nSTATUS=well"
 
-    asyncio.run(run())
+    run_virtual(run())
 
 
 @pytest.mark.parametrize(
@@ -91,7 +92,7 @@ def test_a_socket_that_takes_nothing_costs_one_line_of_the_log(
         ServiceManager(address_in(tmp_path), lambda: "well").tell("READY=1")
         await asyncio.sleep(0.05)
 
-    asyncio.run(run())
+    run_virtual(run())
     (line,) = caplog.messages
     assert line.startswith("NOTIFY_SOCKET takes no messages: ")
 
@@ -101,4 +102,4 @@ def test_without_a_manager_nothing_is_asked() -> None:
         ServiceManager("", lambda: pytest.fail("the status was asked for")).tell("READY=1")
         await asyncio.sleep(0.03)
 
-    asyncio.run(run())
+    run_virtual(run())

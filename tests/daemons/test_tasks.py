@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from raftkv.daemons.tasks import Tasks
+from tests.virtual import run_virtual
 
 
 def test_cancelled_in_the_order_of_their_start() -> None:
@@ -24,7 +25,7 @@ def test_cancelled_in_the_order_of_their_start() -> None:
         await tasks.cancel_all()
         return ended
 
-    assert asyncio.run(scenario()) == list(range(50))
+    assert run_virtual(scenario()) == list(range(50))
 
 
 def test_a_failure_is_reported_once_by_name() -> None:
@@ -40,4 +41,4 @@ def test_a_failure_is_reported_once_by_name() -> None:
         await tasks.cancel_all()
         return crashed
 
-    assert asyncio.run(scenario()) == [("failing", "RuntimeError('no')")]
+    assert run_virtual(scenario()) == [("failing", "RuntimeError('no')")]

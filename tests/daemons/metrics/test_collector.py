@@ -44,12 +44,10 @@ def test_a_life(tmp_path: Path) -> None:
         assert names(server) == ["raftkv_build_info", "raftkv_ready"]
 
         await daemon.start()
-        while server._readyz("").status != HTTPStatus.OK:
+        while (ready := server._readyz("verbose")).status != HTTPStatus.OK:
             await asyncio.sleep(0.01)
         assert names(server) == [metric.name for metric in METRICS if "controller" in metric.roles]
-        assert server._readyz("verbose").body == (
-            b"[+]formed ok\n[+]leader ok\n[+]disk ok\n[+]applied ok\n[+]caught_up ok\nok\n"
-        )
+        assert ready.body == (b"[+]formed ok\n[+]leader ok\n[+]disk ok\n[+]applied ok\n[+]caught_up ok\nok\n")
         assert daemon.replica is not None
 
         daemon.store.wal._ended = True  # as a failed write leaves it, just before the process ends

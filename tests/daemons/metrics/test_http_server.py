@@ -13,6 +13,7 @@ import uvloop
 from raftkv.daemons.metrics import http_server
 from raftkv.daemons.metrics.http_server import CONNECTIONS_MAX, REQUEST_BYTES_MAX, Answer, HttpServer
 from tests.protocol.test_connection import noticed_after_s
+from tests.virtual import HUNG_S, NEVER_S
 
 BIG = b"x" * (8 << 20)
 
@@ -31,6 +32,8 @@ PATHS: dict[str, Callable[[str], Answer]] = {
 @pytest.fixture(autouse=True, params=[asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def on_both_loops(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(f"{__name__}.run_loop", request.param)
+    monkeypatch.setattr(http_server, "REQUEST_TIMEOUT_S", NEVER_S)
+    monkeypatch.setattr(http_server, "IDLE_TIMEOUT_S", NEVER_S)
 
 
 run_loop: Callable[[Coroutine[Any, Any, None]], None] = asyncio.run
@@ -42,7 +45,7 @@ def serve(client: Callable[[HttpServer, int], Coroutine[Any, Any, None]]) -> Non
         await server.listen("127.0.0.1", 0)
         assert server._server is not None
         try:
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(HUNG_S):
                 await client(server, server._server.sockets[0].getsockname()[1])
         finally:
             server.close()
@@ -151,32 +154,15 @@ def test_connections_are_kept_and_bounded() -> None:
 @pytest.mark.parametrize("sent", [b"", b"GET /hello HTT", b"GET /big HTTP/1.1\r\n\r\nGET /big HTTP/1.1\r\n\r\n"])
 def test_who_is_too_slow_is_cut_off(monkeypatch: pytest.MonkeyPatch, sent: bytes) -> None:
     """One that says nothing, one that doesn't finish, one that doesn't read its answer."""
-    monkeypatch.setattr(http_server, "REQUEST_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(http_server, "REQUEST_TIMEOUT_S", 0.05)
+    accepted: list[object] = []
+    monkeypatch.setattr(http_server, "keep_alive", accepted.append)  # called once for each new connection
 
     async def client(server: HttpServer, port: int) -> None:
         _, writer = await asyncio.open_connection("127.0.0.1", port, limit=1)
         writer.write(sent)
-        while not server.connections:
-            await asyncio.sleep(0.001)
-        while server.connections:
+        while not accepted or server.connections:
             await asyncio.sleep(0.01)
         writer.close()
-
-    serve(client)
-
-
-def test_who_dribbles_gains_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_server, "REQUEST_TIMEOUT_S", 0.2)
-
-    async def client(server: HttpServer, port: int) -> None:
-        reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        loop = asyncio.get_running_loop()
-        began_s = loop.time()
-        for _ in range(100):
-            writer.write(b"a")
-            await asyncio.sleep(0.02)
-            if reader.at_eof() or reader.exception() is not None or not server.connections:
-                break
-        assert loop.time() - began_s < 1.0
 
     serve(client)

@@ -22,6 +22,7 @@ from raftkv.raft.messages import RequestVote
 from tests.daemons.redis.rig import FakeTransport, RedisRig, many
 from tests.protocol.test_connection import noticed_after_s
 from tests.system.resp import packed
+from tests.virtual import run_virtual
 
 Script = Callable[[RedisRig], Awaitable[None]]
 
@@ -30,7 +31,7 @@ def on_a_leader(script: Script) -> None:
     async def run() -> None:
         await script(await RedisRig().start())
 
-    asyncio.run(run())
+    run_virtual(run())
 
 
 def test_a_write_is_answered_when_a_majority_has_it() -> None:
@@ -305,7 +306,7 @@ def test_many_commands_that_wait_stop_the_reading() -> None:
     on_a_leader(script)
 
 
-def test_many_keys_are_read_in_steps_and_of_one_instant() -> None:
+def test_many_keys_are_read_in_steps_and_of_one_instant(monkeypatch: pytest.MonkeyPatch) -> None:
     keys = [b"%d" % n for n in range(5_000)]
 
     async def script(rig: RedisRig) -> None:
@@ -314,14 +315,15 @@ def test_many_keys_are_read_in_steps_and_of_one_instant() -> None:
         connection.data_received(packed("MSET", *(word for key in keys[-9:] for word in (key.decode(), "1"))))
         await rig.rig.commit_all()
         transport.drain()
-        direct = rig.listener.direct
-        reading = asyncio.ensure_future(direct.load_much(keys, Patience(0.0)))
-        for number in range(30):
-            await asyncio.sleep(0)
-            if number == 1:  # between the first reading of these two
-                writer.data_received(many("MSET 4999 2 0 2"))
-                await rig.rig.commit_all()
-        found = await reading
+
+        async def write_in_the_first_pause(patience: Patience) -> None:
+            """The first key has been read by now, and the last one has not."""
+            monkeypatch.undo()
+            writer.data_received(many("MSET 4999 2 0 2"))
+            await rig.rig.commit_all()
+
+        monkeypatch.setattr(direct, "_pause", write_in_the_first_pause)
+        found = await rig.listener.direct.load_much(keys, Patience(0.0))
         assert {found[key][0] for key in (b"4999", b"0")} == {b"2"}
         connection.data_received(packed("EXISTS", *map(bytes.decode, keys)))
         for _ in range(30):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 import sys
-import time
 from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
@@ -28,6 +27,7 @@ from raftkv.daemons.redis.view import View
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Busy, NotLeader, RaftKVError, ShuttingDown
+from tests.virtual import count_calls, run_virtual
 
 # ---- replies
 
@@ -171,9 +171,11 @@ def test_a_pattern_s_literal_beginning_narrows_the_scan() -> None:
 
 
 def test_no_pattern_takes_for_ever() -> None:
-    began_s = time.process_time()
-    assert not Glob(b"*a" * 30 + b"b").matches(b"a" * 8000)
-    assert time.process_time() - began_s < 5
+    """One search for each part between the stars. A backtracking regular expression would never finish."""
+    glob = Glob(b"*a" * 30 + b"b")
+    matches, calls = count_calls(lambda: glob.matches(b"a" * 8000))
+    assert not matches
+    assert calls < 3 * 30
 
 
 # ---- lanes
@@ -205,7 +207,7 @@ FOR_EVER = Patience(float("inf"))
 
 
 def test_what_waits_for_a_key_makes_one_write() -> None:
-    asyncio.run(one_write())
+    run_virtual(one_write())
 
 
 async def one_write() -> None:
@@ -227,7 +229,7 @@ async def one_write() -> None:
 
 
 def test_a_command_that_is_refused_spoils_no_other() -> None:
-    asyncio.run(one_refusal())
+    run_virtual(one_refusal())
 
 
 async def one_refusal() -> None:
@@ -248,18 +250,19 @@ async def one_refusal() -> None:
     assert held.value == b"xy"
 
 
-def test_a_key_that_very_many_wait_for_may_be_refused_at_once() -> None:
-    asyncio.run(all_refused())
+def test_a_key_that_very_many_wait_for_may_be_refused_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.daemons.redis.lanes.BATCH_MAX", 4)  # the number of batches matters, not their size
+    run_virtual(all_refused(4))
 
 
-async def all_refused() -> None:
+async def all_refused(batch_max: int) -> None:
     """As by a replica that has just lost its office, under a thousand pipelines of INCR."""
     held = Held()
     lanes = Lanes(held.transact)
     answers: list[Any] = []
     incr = find(b"incr")
     assert incr is not None
-    waiting = sys.getrecursionlimit() * BATCH_MAX // 2
+    waiting = sys.getrecursionlimit() * batch_max // 2
     command = (incr.bound([b"incr", b"k"]), lambda _, result: answers.append(result), None, FOR_EVER)
     for _ in range(waiting):
         lanes.add(b"k", *command)
@@ -294,7 +297,7 @@ def test_what_is_refused_at_once_is_heard_later() -> None:
         while len(heard) <= sys.getrecursionlimit():
             await asyncio.sleep(0)
 
-    asyncio.run(refuse())
+    run_virtual(refuse())
 
 
 # ---- cursors
@@ -335,7 +338,7 @@ async def all_of(scanner: Scanner, *options: bytes) -> list[bytes]:
 
 
 def run(coroutine: Any) -> Any:
-    return asyncio.run(coroutine)
+    return run_virtual(coroutine)
 
 
 def test_a_scan_finds_every_key_once() -> None:

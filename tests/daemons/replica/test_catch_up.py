@@ -10,6 +10,7 @@ from raftkv.daemons.replica import catch_up
 from raftkv.raft.messages import AppendEntries, AppendReply, InstallSnapshot, Message, SnapshotReply
 from raftkv.storage.kept_log import KeptLog
 from tests.daemons.rig import Rig
+from tests.virtual import run_virtual
 
 SEGMENT_BYTES = 1 << 16
 
@@ -102,7 +103,7 @@ def test_a_follower_needs_one_snapshot_although_the_log_moves_on(
         assert replica.store.kept_log.bytes_on_disk == 0
         replica.stop()
 
-    asyncio.run(main())
+    run_virtual(main())
 
 
 def test_a_chunk_that_waits_for_its_turn_is_not_queued_again_by_retries() -> None:
@@ -127,4 +128,4 @@ def test_a_chunk_that_waits_for_its_turn_is_not_queued_again_by_retries() -> Non
         assert chunks() == before + 1
         rig.replica.stop()
 
-    asyncio.run(main())
+    run_virtual(main())

@@ -11,6 +11,7 @@ import pytest
 from raftkv.daemons.replica import compaction
 from raftkv.daemons.replica.compaction import ENTRIES_A_TURN, REST_BYTES_MIN, Compaction
 from raftkv.daemons.tasks import Tasks
+from tests.virtual import run_virtual
 
 
 class Cut:
@@ -62,7 +63,7 @@ async def cut(replica: Cut) -> int:
 
 def test_a_long_log_is_forgotten_in_slices_and_others_have_their_turn_in_between() -> None:
     replica = Cut(10_000)
-    turns = asyncio.run(cut(replica))
+    turns = run_virtual(cut(replica))
     assert replica.start_index == replica.wal_start_index == 10_000
     assert max(replica.slices) == ENTRIES_A_TURN
     assert turns >= len(replica.slices) - 1
@@ -70,13 +71,13 @@ def test_a_long_log_is_forgotten_in_slices_and_others_have_their_turn_in_between
 
 def test_what_a_snapshot_in_flight_needs_is_kept() -> None:
     replica = Cut(10_000, pinned_from=601)
-    asyncio.run(cut(replica))
+    run_virtual(cut(replica))
     assert replica.start_index == replica.wal_start_index == 600
 
 
 def test_it_stops_when_a_snapshot_takes_the_place_of_the_log() -> None:
     replica = Cut(10_000, installing_after=3)
-    asyncio.run(cut(replica))
+    run_virtual(cut(replica))
     assert len(replica.slices) == 3
     assert replica.wal_start_index == 0
 
@@ -102,4 +103,4 @@ def test_what_is_worth_it_is_flushed_when_nothing_more_is_written(
         assert compacting.flushes == flushes
         await tasks.cancel_all()
 
-    asyncio.run(main())
+    run_virtual(main())

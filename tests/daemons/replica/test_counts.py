@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from zlib import crc32
 
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.messages import AppendEntries, InstallSnapshot
 from tests.daemons.rig import Rig
+from tests.virtual import run_virtual
 
 
 def counts(rig: Rig) -> tuple[int, int]:
@@ -37,7 +37,7 @@ def test_a_restart_counts_nothing_again() -> None:
         await again.until(lambda: len(again.answers) == 1)
         assert counts(again) == (2, 2)
 
-    asyncio.run(scenario())
+    run_virtual(scenario())
 
 
 def test_a_leader_that_was_there_before_is_no_change() -> None:
@@ -49,7 +49,7 @@ def test_a_leader_that_was_there_before_is_no_change() -> None:
         rig.replica.step(AppendEntries(2, 2, 0, 0, (), 0, 1))
         await rig.until(lambda: rig.replica.leader_changes == 1)
 
-    asyncio.run(scenario())
+    run_virtual(scenario())
 
 
 def test_a_snapshot_is_no_leap() -> None:
@@ -73,4 +73,4 @@ def test_a_snapshot_is_no_leap() -> None:
         rig.replica.step(AppendEntries(1, 1, 52, 1, (entry,), 53, 2))
         await rig.until(lambda: counts(rig) == (3, 3))
 
-    asyncio.run(scenario())
+    run_virtual(scenario())

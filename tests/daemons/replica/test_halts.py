@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from raftkv.daemons.replica import halts
 from raftkv.raft.halt import Halt
 from tests.daemons.rig import Rig
+from tests.virtual import run_virtual
 
 
 @pytest.mark.parametrize(
@@ -41,7 +40,7 @@ def test_commands_wait_until_the_halt_lapses(monkeypatch: pytest.MonkeyPatch) ->
         await rig.until(lambda: len(rig.answers) == 3)
         assert rig.answers == [("halt", [0, True]), (1, [0, 1]), ("go on", [0, False])]
 
-    asyncio.run(story())
+    run_virtual(story())
 
 
 def test_a_replica_that_copies_logs_on_and_applies_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -57,4 +56,4 @@ def test_a_replica_that_copies_logs_on_and_applies_nothing(monkeypatch: pytest.M
             assert (await rig.store.copy_engine()).halt == Halt(5, True)
         await rig.until(lambda: rig.store.halt == Halt(5))
 
-    asyncio.run(story())
+    run_virtual(story())

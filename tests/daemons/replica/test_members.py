@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
@@ -21,6 +20,7 @@ from raftkv.raft.entry import Entry
 from raftkv.raft.membership import Plan
 from tests.raft.network import Cluster
 from tests.raft.test_plans import admit, is_done, led_by, memberships
+from tests.virtual import run_virtual
 
 LEADER = 1
 SECOND = Hello(role="shardkv", gid=1, replica=3, store_id=b"t" * 16)
@@ -67,7 +67,7 @@ def test_a_member_that_got_its_vote_meanwhile_is_replaced_as_any_other(monkeypat
 
     monkeypatch.setattr(Members, "_who_waits", who_waits)
     request = MembersBody(MemberOp.REPLACE, 3, "second:1", -1)
-    number, is_over = asyncio.run(members()._admit(cast(Any, Leader(cluster)), request))
+    number, is_over = run_virtual(members()._admit(cast(Any, Leader(cluster)), request))
     membership = cluster.raft(LEADER).membership
     assert not is_over and membership.plan == Plan(number, first)
     assert membership.voters == (1, 2, first)
@@ -87,9 +87,9 @@ def test_another_daemon_has_to_wait_unless_it_is_where_the_first_has_lost_its_di
     monkeypatch.setattr(Members, "_who_waits", who_waits)
     refused = "the daemon at new:1 is taking the place of 1/3 already: wait until that is done, or end it by"
     with pytest.raises(BadRequest, match=refused):
-        asyncio.run(members()._admit(cast(Any, Leader(cluster)), MembersBody(MemberOp.REPLACE, 3, "other:1", -1)))
+        run_virtual(members()._admit(cast(Any, Leader(cluster)), MembersBody(MemberOp.REPLACE, 3, "other:1", -1)))
     request = MembersBody(MemberOp.REPLACE, 3, "new:1", -1)
-    assert asyncio.run(members()._admit(cast(Any, Leader(cluster)), request)) == [first + 1, False]
+    assert run_virtual(members()._admit(cast(Any, Leader(cluster)), request)) == [first + 1, False]
     assert cluster.raft(LEADER).membership.plan == Plan(first + 1, 3)
 
 
@@ -102,7 +102,7 @@ def test_a_group_has_no_more_replicas_than_the_map_can_name(monkeypatch: pytest.
     monkeypatch.setattr(Members, "_who_waits", who_waits)
     request = MembersBody(MemberOp.ADD, ADDRESSES_MAX + 1, "second:1", -1)
     with pytest.raises(BadRequest, match="a group has at most 16 replicas"):
-        asyncio.run(members()._admit(cast(Any, Leader(cluster)), request))
+        run_virtual(members()._admit(cast(Any, Leader(cluster)), request))
 
 
 def test_a_removal_is_over_only_once_it_is_committed() -> None:
@@ -110,6 +110,6 @@ def test_a_removal_is_over_only_once_it_is_committed() -> None:
     request = MembersBody(MemberOp.REMOVE, 3, None, -1)
     cluster.servers[LEADER].step(lambda raft: raft.dismiss(3, cluster.now_ms))
     with pytest.raises(Busy):
-        asyncio.run(members()._remove(cast(Any, Leader(cluster)), request))
+        run_virtual(members()._remove(cast(Any, Leader(cluster)), request))
     cluster.run(1000)
-    assert asyncio.run(members()._remove(cast(Any, Leader(cluster)), request)) == [-1, True]
+    assert run_virtual(members()._remove(cast(Any, Leader(cluster)), request)) == [-1, True]

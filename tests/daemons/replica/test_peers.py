@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 from types import SimpleNamespace
 from typing import Any, cast
@@ -17,6 +16,7 @@ from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.messages import Hello
 from raftkv.raft.membership import FIRST_GIVEN, NOBODY, Membership, Seat
 from raftkv.storage.identity import Identity
+from tests.virtual import run_virtual
 
 ADDRESSES = {0: "h:1", 1: "h:2", 2: "h:3"}
 STORES = ((0, b"0" * 16), (1, b"1" * 16), (2, b"2" * 16))
@@ -65,7 +65,7 @@ class Group:
         async def dial() -> None:
             self.peers.admit(cast(Any, connection), hello, connection.admitted_as.append)
 
-        asyncio.run(dial())
+        run_virtual(dial())
         return connection
 
 
@@ -186,7 +186,7 @@ def test_of_two_empty_daemons_for_one_place_the_second_is_told_of_the_first(monk
     monkeypatch.setattr(Peers, "who_is_at", who_is_at)
     connection = Connection()
     peers = peers_of("controller", [])
-    asyncio.run(peers._admit_unless_copy(cast(Any, connection), second, first, connection.admitted_as.append))
+    run_virtual(peers._admit_unless_copy(cast(Any, connection), second, first, connection.admitted_as.append))
     assert not connection.admitted_as
     assert [str(refusal) for refusal in connection.refusals] == [
         str(WrongPeer("the daemon at first:2 is controller/2, too: stop one of them"))

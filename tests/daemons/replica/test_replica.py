@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pytest
@@ -17,10 +17,7 @@ from raftkv.raft.messages import AppendEntries, AppendReply, VoteReply
 from raftkv.storage.engine import Range
 from raftkv.storage.errors import WriteStall
 from tests.daemons.rig import Rig
-
-
-def run(scenario: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(scenario)
+from tests.virtual import run_virtual
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 255, 65_535])
@@ -38,7 +35,7 @@ def test_all_commands_of_a_turn_share_one_entry_and_get_their_own_answers() -> N
         assert rig.replica.raft.last_index == before + 1
         assert rig.answers == [(seq, [0, seq]) for seq in range(1, 51)]
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_a_group_of_one_acknowledges_only_after_its_own_fsync() -> None:
@@ -53,7 +50,7 @@ def test_a_group_of_one_acknowledges_only_after_its_own_fsync() -> None:
         rig.disk.let_go()
         await rig.until(lambda: rig.answers == [(1, [0, 1])])
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_a_follower_acknowledges_entries_only_after_its_fsync() -> None:
@@ -67,7 +64,7 @@ def test_a_follower_acknowledges_entries_only_after_its_fsync() -> None:
         rig.disk.let_go()
         await rig.until(lambda: any(isinstance(m, AppendReply) and m.match_index == 1 for _, m in rig.sent))
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_a_vote_leaves_only_after_its_fsync_and_survives() -> None:
@@ -88,7 +85,7 @@ def test_a_vote_leaves_only_after_its_fsync_and_survives() -> None:
         await again.start()
         assert (again.replica.raft.term, again.replica.raft.vote) == (4, 2)
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_leadership_lost_ends_every_waiter_with_an_unknown_outcome() -> None:
@@ -111,7 +108,7 @@ def test_leadership_lost_ends_every_waiter_with_an_unknown_outcome() -> None:
         assert rig.answers[-1][1].leader_address == "peer:2"
         assert rig.replica.idle
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_another_leaders_entry_at_the_same_index_is_not_taken_for_ours() -> None:
@@ -130,7 +127,7 @@ def test_another_leaders_entry_at_the_same_index_is_not_taken_for_ours() -> None
         assert [type(result) for _, result in rig.answers] == [OutcomeUnknown]
         assert rig.replica.machine.get(rig.store.engine, 0, b"k") == (None, 0)  # type: ignore[attr-defined]
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_a_stalled_engine_delays_answers_and_applies_once() -> None:
@@ -158,7 +155,7 @@ def test_a_stalled_engine_delays_answers_and_applies_once() -> None:
         rig.put(3)
         await rig.until(lambda: (3, [0, 2]) in rig.answers)
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_a_stalled_write_is_tried_again_after_a_snapshot_that_was_refused() -> None:
@@ -184,7 +181,7 @@ def test_a_stalled_write_is_tried_again_after_a_snapshot_that_was_refused() -> N
         rig.replica.applier.resume()
         await rig.until(lambda: rig.answers == [(1, [0, 1])])
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_commands_share_an_entry_but_wait_for_company_no_longer_than_they_should() -> None:
@@ -205,7 +202,7 @@ def test_commands_share_an_entry_but_wait_for_company_no_longer_than_they_should
         await rig.until(lambda: raft.last_index == before + 2)
         assert len(rig.replica.writes._logged[before + 2][1]) == 5
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_the_next_entry_leaves_before_the_last_one_is_applied() -> None:
@@ -233,7 +230,7 @@ def test_the_next_entry_leaves_before_the_last_one_is_applied() -> None:
         await rig.commit_all()
         await rig.until(lambda: len(rig.answers) == writes.FEW_COMMANDS + writes.GATHERED_MAX)
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_a_few_commands_wait_for_those_that_are_arriving() -> None:
@@ -263,7 +260,7 @@ def test_a_few_commands_wait_for_those_that_are_arriving() -> None:
             await rig.commit_all()
             await rig.until(lambda: rig.replica.writes.is_empty)
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_pending_commands_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -280,7 +277,7 @@ def test_pending_commands_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
             rig.replica.read(lambda token, error: refused.append(error), None)
         assert len(refused) == 1 and isinstance(refused[0], Busy)
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_large_commands_are_split_over_entries_within_the_bound() -> None:
@@ -294,7 +291,7 @@ def test_large_commands_are_split_over_entries_within_the_bound() -> None:
         assert len(entries) == 5
         assert all(entry.size_bytes <= writes.BATCH_BYTES_MAX + 100 for entry in entries)
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_the_log_is_compacted_behind_a_flush_and_a_restart_goes_on() -> None:
@@ -322,7 +319,7 @@ def test_the_log_is_compacted_behind_a_flush_and_a_restart_goes_on() -> None:
         await again.until(lambda: len(again.answers) == 1)
         assert again.answers[0][1] == [0, 100], "a retry after the restart gets the recorded answer"
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_reads_of_a_turn_share_one_round_and_see_what_was_acknowledged() -> None:
@@ -338,7 +335,7 @@ def test_reads_of_a_turn_share_one_round_and_see_what_was_acknowledged() -> None
         await rig.commit_all()
         await rig.until(lambda: ready == [(number, None) for number in range(100)])
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_closing_takes_nothing_new_and_stopping_leaves_nobody_waiting() -> None:
@@ -354,7 +351,7 @@ def test_closing_takes_nothing_new_and_stopping_leaves_nobody_waiting() -> None:
         assert isinstance(rig.answers[-1][1], OutcomeUnknown) and rig.answers[-1][0] == 1
         assert rig.replica.idle
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_a_failed_fsync_ends_the_process_and_acknowledges_nothing() -> None:
@@ -369,4 +366,4 @@ def test_a_failed_fsync_ends_the_process_and_acknowledges_nothing() -> None:
         await asyncio.sleep(0.05)
         assert len(failures) == 1 and not rig.answers
 
-    run(scenario())
+    run_virtual(scenario())

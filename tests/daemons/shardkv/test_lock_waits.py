@@ -10,11 +10,12 @@ import pytest
 
 from raftkv.daemons.shardkv import lock_waits
 from raftkv.daemons.shardkv.lock_waits import LockWaits
+from tests.virtual import VirtualClockLoop
 
 
 def early_loop() -> asyncio.AbstractEventLoop:
     """Its timers come up to 5 ms early."""
-    loop: Any = asyncio.SelectorEventLoop()
+    loop: Any = VirtualClockLoop()
     loop._clock_resolution = 0.005
     return loop  # type: ignore[no-any-return]
 

@@ -1,9 +1,8 @@
-"""Expired keys go in time where nothing else happens: a real replica on a real clock."""
+"""Expired keys go in time where nothing else happens: a real replica in virtual time."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
 from typing import Any
 
 from raftkv.daemons.shardkv import purges
@@ -11,10 +10,7 @@ from raftkv.daemons.shardkv.purges import Purges
 from raftkv.machines.kv import PUT, PUT_EXPIRING, KvMachine
 from raftkv.raft.entry import EntryKind
 from tests.daemons.rig import CLIENT, Rig
-
-
-def run(scenario: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(scenario)
+from tests.virtual import run_virtual
 
 
 async def led() -> tuple[Rig, KvMachine, Purges]:
@@ -41,13 +37,13 @@ def test_a_key_goes_though_nobody_writes() -> None:
         await rig.until(lambda: rig.answers)
         assert machine.get(rig.store.engine, 0, b"k")[0] == b"v"
         await rig.until(lambda: machine.get(rig.store.engine, 0, b"k")[0] is None)
-        assert loop.time() - began_s >= 0.09
+        assert 0.1 <= loop.time() - began_s < 0.1 + purges.GAP_S
         await rig.until(lambda: machine.expiry.next_due() is None)
         last = rig.replica.raft.last_index
         await asyncio.sleep(0.1)
         assert rig.replica.raft.last_index == last, "nothing expires any more, and nothing is logged"
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_a_thousand_keys_share_a_few_entries() -> None:
@@ -61,7 +57,7 @@ def test_a_thousand_keys_share_a_few_entries() -> None:
         assert rig.replica.raft.last_index - last <= 12
         assert not any(key[15:16] in (b"k", b"e") for key, _ in rig.store.engine.scan(b"s", b"t"))
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 def test_time_goes_on_while_something_expires(monkeypatch: Any) -> None:
@@ -81,4 +77,4 @@ def test_time_goes_on_while_something_expires(monkeypatch: Any) -> None:
         rig.submit_raw([PUT, 0, CLIENT, 2, 2, 1 << 50, b"k", b"v", None], 2)
         await rig.until(lambda: len(rig.answers) == 2)
 
-    run(scenario())
+    run_virtual(scenario())
