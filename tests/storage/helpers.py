@@ -14,6 +14,7 @@ from raftkv.raft.membership import Membership
 from raftkv.storage.wal import Wal, WalState
 from raftkv.storage.wal_format import SECTOR_BYTES
 from tests.storage.fake_disk import FakeDisk, PowerLost
+from tests.virtual import HUNG_S
 
 T = TypeVar("T")
 
@@ -23,7 +24,7 @@ MEMBERS = Membership((1, 2, 3), (), ((1, b"a" * 16), (2, b"b" * 16), (3, b"c" * 
 
 
 def run(scenario: Coroutine[Any, Any, T]) -> T:
-    return asyncio.run(asyncio.wait_for(scenario, 30))
+    return asyncio.run(asyncio.wait_for(scenario, HUNG_S))
 
 
 async def survives(disk: FakeDisk, scenario: Coroutine[Any, Any, Any]) -> bool:

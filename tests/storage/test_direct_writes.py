@@ -30,6 +30,23 @@ from raftkv.storage.disk import Done as DiskDone
 FILE_BYTES = 1 << 16
 
 
+class Clock:
+    """Replaces the module `time` in `direct_writes`. Only the test advances it."""
+
+    now_s = 0.0
+
+    @classmethod
+    def perf_counter(cls) -> float:
+        return cls.now_s
+
+
+@pytest.fixture(autouse=True)
+def manual_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With the real clock, a stall of the machine would divert writes to the thread."""
+    monkeypatch.setattr(Clock, "now_s", 0.0)
+    monkeypatch.setattr(direct_writes, "time", Clock)
+
+
 class WatchedDisk(OsDisk):
     """Counts what the thread is given."""
 
@@ -194,28 +211,26 @@ class SlowToSubmit(DirectWrites):
             result: int = system_call(*arguments)
             if arguments[0] == io_submit:
                 select.select([self.eventfd], [], [])
-                time.sleep(self.submit_s)
+                Clock.now_s += self.submit_s
             return result
 
         self._system_call = slow
 
 
 @pytest.mark.usefixtures("can_write_directly")
-@pytest.mark.parametrize(("submit_s", "stall_s", "tries"), [(SUBMIT_S_MAX, 60.0, WAITED_MAX), (STALL_S, STALL_S, 1)])
+@pytest.mark.parametrize(("submit_s", "tries"), [(2 * SUBMIT_S_MAX, WAITED_MAX), (2 * STALL_S, 1)])
 def test_where_the_kernel_makes_the_loop_wait_the_thread_writes_for_a_while(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, submit_s: float, stall_s: float, tries: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, submit_s: float, tries: int
 ) -> None:
     monkeypatch.setattr("raftkv.storage.disk.DirectWrites", SlowToSubmit)
     monkeypatch.setattr(SlowToSubmit, "submit_s", submit_s)
-    monkeypatch.setattr(direct_writes, "STALL_S", stall_s)  # however slow this machine's disk is
-    monkeypatch.setattr(direct_writes, "REFUSE_S", 2.0)
 
     async def run() -> list[int]:
         file = disk.create(str(tmp_path / "f"), FILE_BYTES, b"")
         by_thread: list[int] = []
         for number in (*range(tries + 1), -1):
             if number < 0:
-                await asyncio.sleep(2.0)
+                Clock.now_s += direct_writes.REFUSE_S
             disk.write_and_sync(file, [(0, b"x" * BLOCK_BYTES)], lambda result, error: ended.append(error))
             while len(ended) == len(by_thread):
                 await asyncio.sleep(0.001)

@@ -22,6 +22,7 @@ from raftkv.storage.errors import DirectoryInUse, DiskFailed
 from raftkv.storage.rocks import RocksEngine
 from tests.storage.fake_disk import FakeDisk, PowerLost
 from tests.storage.helpers import run, settle
+from tests.virtual import HUNG_S
 
 
 @pytest.fixture(params=["os", "fake"])
@@ -152,7 +153,7 @@ def test_the_wal_lane_does_not_wait_for_bulk_work(tmp_path: Path) -> None:
         gate = threading.Event()
 
         def wait(self) -> None:
-            assert self.gate.wait(20)
+            assert self.gate.wait(HUNG_S)
 
     disk = SlowBulk()
 
@@ -200,7 +201,7 @@ def test_a_lane_goes_on_after_a_job_whose_loop_is_closed() -> None:
         gate = threading.Event()
 
         def wait(self, lane: int) -> None:
-            assert self.gate.wait(20)
+            assert self.gate.wait(HUNG_S)
             ended.append(lane)
 
     disk = Slow()

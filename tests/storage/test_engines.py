@@ -9,10 +9,11 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
+import threading
 from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
+from unittest.mock import Mock, patch
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
@@ -26,6 +27,7 @@ from raftkv.storage.memory import MemoryBacking, MemoryEngine
 from raftkv.storage.rocks import RECENT_BYTES_MAX, RECENT_ROWS_MAX, RocksEngine
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.helpers import run
+from tests.virtual import HUNG_S, run_virtual, wait_until
 
 T = TypeVar("T")
 Write = tuple[dict[bytes, bytes | None], list[Range]]
@@ -568,7 +570,7 @@ def test_a_stall_is_waited_for_by_the_writer_alone() -> None:
             await write_through_stalls(engine, {b"b": b"1"}, timeout_s=0.05)
         assert engine.get(b"b") is None
 
-    run(scenario())
+    run_virtual(scenario())
 
 
 FULL = """
@@ -602,7 +604,7 @@ asyncio.run(main())
 
 def test_rocksdb_on_a_disk_that_takes_no_more_fails_clearly_and_keeps_what_was_flushed(tmp_path: Path) -> None:
     directory = str(tmp_path / "db")
-    done = subprocess.run([sys.executable, "-c", FULL, directory], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, "-c", FULL, directory], capture_output=True, text=True, timeout=HUNG_S)
     assert done.returncode == 0 and done.stderr == "", done.stderr
     lines = done.stdout.splitlines()
     assert len(lines) == 3
@@ -657,10 +659,7 @@ def test_rocksdb_gives_back_the_room_of_deleted_keys_without_later_writes(tmp_pa
         for start in range(0, 20_000, 2_000):
             engine.write({b"%d" % key: change(200) for key in range(start, start + 2_000)})
             run(engine.flush())
-    deadline_s = time.monotonic() + 30
-    while engine.approximate_bytes(b"", b"a") > 0:
-        assert time.monotonic() < deadline_s, "the room is not given back"
-        time.sleep(0.05)
+    wait_until(lambda: engine.approximate_bytes(b"", b"a") == 0)
     engine.close()
 
 
@@ -728,20 +727,28 @@ def test_rocksdb_is_closed_while_it_gives_back_room(tmp_path: Path) -> None:
 
 
 def test_a_flush_of_rocksdb_leaves_the_loop_alone(tmp_path: Path) -> None:
-    engine = RocksEngine(str(tmp_path / "db"), write_buffer_bytes=256 << 20)
-    rng = random.Random(1)
-    for _ in range(100):
-        engine.write({rng.randbytes(16): rng.randbytes(1000) for _ in range(300)})
+    engine = RocksEngine(str(tmp_path / "db"))
+    engine.write({b"k": b"v"})
+    db, began, may_end = engine._db, threading.Event(), threading.Event()
 
-    async def scenario() -> int:
+    def slow_flush(wait: bool) -> None:
+        assert threading.current_thread() is not threading.main_thread()
+        began.set()
+        assert may_end.wait(HUNG_S)
+        db.flush(wait)
+
+    async def scenario() -> None:
         flushing = asyncio.ensure_future(engine.flush())
-        turns = 0
-        while not flushing.done():
-            await asyncio.sleep(0)
-            turns += 1
-        return turns
+        while not began.is_set() and not flushing.done():
+            await asyncio.sleep(0.001)
+        assert engine.get(b"k") == b"v"
+        assert not flushing.done()
+        may_end.set()
+        await flushing
 
-    assert run(scenario()) > 20
+    with patch.object(engine, "_db", Mock(wraps=db, flush=slow_flush)):
+        run(scenario())
+    assert engine.approximate_bytes(b"", b"z") > 0
     engine.close()
 
 

@@ -39,7 +39,7 @@ from raftkv.storage.identity import Identity
 from raftkv.storage.rocks import RocksEngine
 from raftkv.storage.store import APPLIED_KEY, Store
 from tests.storage.fake_disk import UNBOUNDED_BYTES
-from tests.storage.helpers import MEMBERS, entries, entry, run, settle
+from tests.storage.helpers import MEMBERS, SEGMENT_BYTES, entries, entry, run, settle
 from tests.storage.store_helpers import IDENTITY, Machine, stream
 
 
@@ -70,7 +70,8 @@ def test_a_new_directory_is_whole_after_a_power_loss() -> None:
         machine.disk.make_one_directory(machine.directory)
         found = set()
         for _ in range(2):
-            found.add(Store.open(machine.disk, machine.directory, open_engine, IDENTITY).identity.store_id)
+            store = Store.open(machine.disk, machine.directory, open_engine, IDENTITY, wal_segment_bytes=SEGMENT_BYTES)
+            found.add(store.identity.store_id)
             machine.disk.power_loss()
         assert len(found) == 1
 

@@ -6,6 +6,7 @@ keeps a random part of what was not synced. What comes back is the old state or 
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
@@ -24,6 +25,7 @@ from tests.seeds import some
 from tests.storage.fake_disk import FakeDisk, PowerLost
 from tests.storage.helpers import MEMBERS, entries, entry, run, settle, survives
 from tests.storage.store_helpers import IDENTITY, Machine, stream
+from tests.virtual import run_virtual
 
 Scenario = Callable[[Machine], Coroutine[Any, Any, None]]
 Check = Callable[[Machine, Store], None]
@@ -206,15 +208,13 @@ def test_a_crash_between_the_swap_and_the_reset_of_the_log_is_repaired() -> None
         assert resets == [1]
 
     async def survives_until(store: Store, snapshot_id: bytes) -> bool:
-        import asyncio
-
         try:
             await asyncio.wait_for(store.install(snapshot_id, 30, 3, LATER, HardState(4, 1)), 0.05)
         except TimeoutError:
             return False
         return True
 
-    run(scenario())
+    run_virtual(scenario())
     machine.acknowledged.clear()
     machine.disk.power_loss()
     store = machine.open()

@@ -26,6 +26,7 @@ from tests.storage.helpers import (
     run,
     settle,
 )
+from tests.virtual import about, now, run_virtual
 
 SECOND = f"{DIRECTORY}/000000000002.wal"
 
@@ -423,13 +424,13 @@ def test_a_slow_disk_holds_up_nothing_but_the_acknowledgements(disk: FakeDisk) -
         wal, _ = open_wal(disk)
         disk.latency_s = lambda job: 0.05
         order: list[int] = []
-        started_s = asyncio.get_running_loop().time()
+        started_s = now()
         for index in range(1, 100):
             wal.append(None, entries(index, index), lambda index=index: order.append(index))  # type: ignore[misc]
-        assert asyncio.get_running_loop().time() - started_s < 0.05
+        assert now() - started_s == about(0)
         assert order == []
         while len(order) < 99:
             await asyncio.sleep(0.01)
         assert order == list(range(1, 100))
 
-    run(scenario())
+    run_virtual(scenario())

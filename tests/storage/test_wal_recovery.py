@@ -38,6 +38,7 @@ from tests.storage.helpers import (
     run,
     settle,
 )
+from tests.virtual import run_virtual
 
 FIRST = f"{DIRECTORY}/000000000001.wal"
 SECOND = f"{DIRECTORY}/000000000002.wal"
@@ -372,7 +373,7 @@ def crash_rounds(seed: int, rounds: int, kind: type[FakeDisk] = FakeDisk) -> Non
                 disk.lose_power_after(rng.randrange(12))
                 await settle()
 
-        run(scenario())
+        run_virtual(scenario())
         if rng.random() < 0.3:
             disk.kill()
         else:
@@ -399,11 +400,11 @@ def test_one_flipped_bit_anywhere_is_refused_or_costs_no_more_than_the_last_batc
 
     run(scenario())
     images = {name: disk.read(f"{DIRECTORY}/{name}") for name in disk.list(DIRECTORY) if name.endswith(".wal")}
+    used = {name: [offset for offset, byte in enumerate(image) if byte] for name, image in images.items()}
     refused = 0
     for _ in range(60):
         name = rng.choice(list(images))
-        used = [offset for offset, byte in enumerate(images[name]) if byte]
-        disk.flip(f"{DIRECTORY}/{name}", rng.choice(used) + rng.choice((0, 0, 1)), rng.randrange(8))
+        disk.flip(f"{DIRECTORY}/{name}", rng.choice(used[name]) + rng.choice((0, 0, 1)), rng.randrange(8))
         try:
             _, found = open_wal(disk)
         except Corruption:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
-import time
 from collections import Counter
+from functools import partial
 
 import pytest
 
@@ -17,6 +17,7 @@ from tests.sim.check import generate
 from tests.sim.check.build import OPEN, append, cas, cas_refused, delete, failed, get, put, put_refused
 from tests.sim.check.generate import Shape, random_history
 from tests.sim.check.naive import naive_linearizable
+from tests.virtual import count_calls
 
 GOOD: dict[str, list[Operation]] = {
     "nothing": [],
@@ -200,11 +201,11 @@ def busy(seed: int, clients: int, *, lies: float = 0.0, unknown: float = 0.0, ve
 
 @pytest.mark.parametrize("versions", [0.0, 1.0])
 def test_ten_busy_clients_on_one_key(versions: float) -> None:
-    started = time.process_time()
     for seed in range(5):
-        verdict = check_linearizability(busy(seed, 10, unknown=0.05, versions=versions), deadline_s=None)
+        operations = busy(seed, 10, unknown=0.05, versions=versions)
+        verdict, calls = count_calls(partial(check_linearizability, operations, deadline_s=None))
         assert verdict.passed, str(verdict)
-    assert (time.process_time() - started) / 5 < 2.0
+        assert calls < 400 * len(operations)  # about 80 each
 
 
 def test_ten_busy_clients_with_a_lie() -> None:
@@ -214,18 +215,23 @@ def test_ten_busy_clients_with_a_lie() -> None:
     assert results[Result.VIOLATED] >= 4, results
 
 
-def test_many_operations_over_many_keys() -> None:
+def calls_to_check(keys: int) -> int:
+    """The cost of checking 100 operations on each of `keys` keys."""
     operations: list[Operation] = []
-    for seed in range(200):
+    for seed in range(keys):
         for operation in random_history(random.Random(seed), Shape(100, 5, versions=1.0, lies=0, unknown=0.03)):
             moved = (operation.client, operation.kind, b"k%d" % seed, operation.call_ns, operation.return_ns)
             more = (operation.status, operation.value, operation.expected, operation.if_version, operation.output)
             operations.append(Operation(*moved, *more))
-    assert len(operations) == 20_000
-    started = time.process_time()
-    verdict = check_linearizability(operations)
+    verdict, calls = count_calls(lambda: check_linearizability(operations))
     assert verdict.passed, str(verdict)
-    assert time.process_time() - started < 10.0
+    return calls
+
+
+def test_the_cost_is_linear_in_the_number_of_keys() -> None:
+    few, many = calls_to_check(5), calls_to_check(40)
+    assert few < 400 * 500  # about 80 for each operation
+    assert many < 1.25 * 8 * few
 
 
 def test_undecided_when_the_deadline_passes() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from collections import Counter
 
 import pytest
@@ -16,6 +15,7 @@ from tests.seeds import some
 from tests.sim.check.build import OPEN, txn
 from tests.sim.check.generate import random_transactions
 from tests.sim.check.naive import naive_serializable
+from tests.virtual import count_calls
 
 GOOD: dict[str, list[Operation]] = {
     "nothing": [],
@@ -125,9 +125,10 @@ def large(count: int, lies: float, seed: int = 1) -> list[Operation]:
     return random_transactions(random.Random(seed), count=count, keys=8, clients=10, lies=lies)
 
 
-def test_many_transactions() -> None:
+def calls_to_check(parts: int) -> int:
+    """The cost of checking `parts` times 500 transactions."""
     operations: list[Operation] = []
-    for part in range(40):  # fresh keys from time to time, or the lists themselves are most of the work
+    for part in range(parts):  # fresh keys from time to time, or the lists themselves are most of the work
         start_ns = part * 10**6
         for operation in large(500, 0, part):
             steps = [Step(b"%d:%s" % (part, step.key), step.element, step.elements) for step in operation.steps]
@@ -135,10 +136,15 @@ def test_many_transactions() -> None:
             operations.append(
                 Operation.txn(operation.client, steps, start_ns + operation.call_ns, end_ns, operation.status)
             )
-    assert len(operations) == 20_000
-    started = time.process_time()
-    assert check_transactions(operations).passed
-    assert time.process_time() - started < 10.0
+    verdict, calls = count_calls(lambda: check_transactions(operations))
+    assert verdict.passed
+    return calls
+
+
+def test_the_cost_is_linear_in_the_number_of_transactions() -> None:
+    few, many = calls_to_check(1), calls_to_check(6)
+    assert few < 750 * 500  # about 150 for each transaction
+    assert many < 1.25 * 6 * few
 
 
 def test_one_cycle_among_many() -> None:
