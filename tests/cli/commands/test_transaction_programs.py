@@ -16,9 +16,12 @@ from tests.cli.terminal import Terminal
 from tests.client.fakes import apply_and_drop, drop, on_verb
 from tests.client.served import Served
 from tests.client.txn_fakes import COORDINATORS, SHARDS, TxnCluster, key_at
+from tests.virtual import HUNG_S, NEVER_S
 
 A, C = key_at(0), key_at(1)
 """At group 1 and at group 2."""
+TIMEOUT = f"{NEVER_S:g}"
+"""The clients are other processes, which the fixture `long_timeouts` doesn't reach."""
 
 
 class Store(Served):
@@ -27,7 +30,7 @@ class Store(Served):
     cluster: TxnCluster
 
     def kv(self, *arguments: str | bytes, stdin: bytes = b"") -> Ran:
-        return run("raftkv-kv", *arguments, stdin=stdin, RAFTKV_CONTROLLERS=self.controllers, RAFTKV_TIMEOUT="5")
+        return run("raftkv-kv", *arguments, stdin=stdin, RAFTKV_CONTROLLERS=self.controllers, RAFTKV_TIMEOUT=TIMEOUT)
 
     @property
     def controllers(self) -> str:
@@ -59,7 +62,7 @@ def test_a_conflict_is_exit_7_and_says_on_what(store: Store) -> None:
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        env=clean_environment(),
+        env=clean_environment(RAFTKV_TIMEOUT=TIMEOUT),
     ) as script:
         assert script.stdin is not None
         assert script.stdout is not None
@@ -68,7 +71,7 @@ def test_a_conflict_is_exit_7_and_says_on_what(store: Store) -> None:
         answers = [script.stdout.readline() for _ in range(4)]
         assert answers[1].startswith(b"OK 0")
         assert store.kv("put", A, "other").code == 0
-        out, err = script.communicate(b"commit\nput %s 3\n" % C, timeout=30)
+        out, err = script.communicate(b"commit\nput %s 3\n" % C, timeout=HUNG_S)
         assert (script.returncode, out) == (7, b"")
     assert err.decode() == (
         f"raftkv-kv: line 5: Commit: conflict: somebody else was first with '{A.decode()}'; "
