@@ -175,7 +175,7 @@ def test_without_the_same_seq_for_every_attempt_it_is_noticed(monkeypatch: pytes
             run_seed(seed)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(98, 120)))
 def test_each_write_ends_as_the_client_was_told_long(seed: int) -> None:
     run_seed(seed)

@@ -233,7 +233,7 @@ def test_without_the_definiteness_rule_it_is_noticed(monkeypatch: pytest.MonkeyP
             run_seed(seed)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(100, 130)))
 def test_each_transaction_ends_as_its_client_was_told_long(seed: int) -> None:
     run_seed(seed)

@@ -6,6 +6,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from tests.compatibility.old_release import ROOT, old_environment
 from tests.machines.streams import state_digest
 

@@ -42,6 +42,7 @@ def test_garbage_that_is_large_is_found_by_its_size() -> None:
     assert resident_bytes() < before + 3 * GROWN_BYTES
 
 
+@pytest.mark.long
 def test_garbage_that_was_in_use_for_long_is_found_too() -> None:
     gc.collect()
     watch = GrowthWatch()

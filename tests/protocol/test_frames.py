@@ -54,12 +54,14 @@ def test_any_cut_gives_the_same_frames(frames: list[list[Any]], data: st.DataObj
     assert parse(stream, cuts) == (frames, None)
 
 
+@pytest.mark.long
 @given(st.lists(arrays, min_size=1, max_size=3))
 def test_byte_by_byte(frames: list[list[Any]]) -> None:
     stream = b"".join(encode_frame(frame) for frame in frames)
     assert parse(stream, list(range(len(stream)))) == (frames, None)
 
 
+@pytest.mark.long
 @given(arrays, arrays)
 def test_trailing_bytes_wait_for_the_rest(first: list[Any], second: list[Any]) -> None:
     parser = FrameParser()

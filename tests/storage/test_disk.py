@@ -250,6 +250,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rows", [50, 8_000])  # RocksDB keeps 2 MiB of the many, and flushes them by itself
 def test_rocksdb_after_kill_9_holds_a_whole_prefix_at_or_after_the_last_flush(tmp_path: Path, rows: int) -> None:
     for attempt in range(3):

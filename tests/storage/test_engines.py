@@ -449,6 +449,7 @@ def test_a_checkpoint_over_an_existing_directory_fails(tmp_path: Path) -> None:
     engine.close()
 
 
+@pytest.mark.long
 def test_rocksdb_refuses_writes_when_it_is_behind_and_loses_none(tmp_path: Path) -> None:
     """`write` never waits: it raises WriteStall at once, writes nothing, and works again soon after."""
     engine = RocksEngine(str(tmp_path / "db"), write_buffer_bytes=64 << 10)

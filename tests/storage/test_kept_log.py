@@ -11,6 +11,7 @@ from raftkv.raft.entry import Entry
 from raftkv.storage.errors import Corruption
 from raftkv.storage.kept_log import FREE_BYTES_MIN, KeptLog
 from raftkv.storage.wal import Wal
+from tests.seeds import seeds
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.helpers import DIRECTORY, MEMBERS, append, entries, entry, open_wal, reset, run, settle
 
@@ -110,7 +111,7 @@ def test_nothing_more_is_kept_when_less_room_is_left_than_the_kept_log_takes() -
     run(scenario())
 
 
-@pytest.mark.parametrize("seed", range(60))
+@seeds(60, 0)
 def test_whatever_the_log_went_through_committed_entries_are_read_back(seed: int) -> None:
     """Entries are replaced, the log restarts behind a snapshot, the process restarts, and at last the power fails."""
     rng = random.Random(seed)

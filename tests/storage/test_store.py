@@ -711,6 +711,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 def test_a_replica_killed_with_kill_9_again_and_again_loses_nothing_acknowledged(tmp_path: Path) -> None:
     directory = f"{tmp_path}/data"
     disk = OsDisk()

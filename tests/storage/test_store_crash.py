@@ -185,6 +185,7 @@ def check_install(machine: Machine, store: Store) -> None:
         assert store.hard_state in (HardState(3), HardState(4, 1), HardState(4), HardState(5))
 
 
+@pytest.mark.long
 def test_installing_a_snapshot() -> None:
     points = crash_everywhere(prepare_install, install, check_install, SEEDS)
     assert points > 100
@@ -255,6 +256,7 @@ def test_the_crash_test_notices_a_swap_that_is_not_durable(monkeypatch: pytest.M
     ablated(prepare_install, install, check_install)
 
 
+@pytest.mark.long
 def test_the_crash_test_notices_a_log_compacted_above_the_flushed_state(monkeypatch: pytest.MonkeyPatch) -> None:
     async def flush(self: MemoryEngine) -> None:
         """Says it has."""

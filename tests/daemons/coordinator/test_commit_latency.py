@@ -44,6 +44,7 @@ def in_a_row(kind: str, *, write: bool, slow_messages: bool) -> int:
         return round(min(times_s) / UNIT_S)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "write", "messages", "fsyncs"),
     [

@@ -171,6 +171,7 @@ def test_a_write_from_before_the_loss_is_refused() -> None:
         assert rig.admin.do(rig.admin.kv.get(key)) is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 106))
 def test_a_group_dies_while_shards_move(seed: int) -> None:
     """Wherever each shard is just then: what isn't said to be lost is all there."""

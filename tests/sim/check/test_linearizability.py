@@ -169,6 +169,7 @@ def agree(seeds: range) -> Counter[bool]:
     return counts
 
 
+@pytest.mark.long
 def test_all_modes_agree_with_the_exhaustive_checker() -> None:
     counts = agree(range(4000))
     assert counts[False] >= 600 and counts[True] >= 2000, counts

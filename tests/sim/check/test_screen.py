@@ -84,6 +84,7 @@ def test_no_alarm(operations: list[Operation]) -> None:
     assert screen(operations).passed
 
 
+@pytest.mark.long
 def test_it_never_contradicts_the_search_and_finds_most_lies() -> None:
     kinds = (Kind.GET, Kind.GET, Kind.PUT, Kind.APPEND)
     shapes = [Shape(40, 4, lies=1), Shape(40, 4, versions=0, lies=1), Shape(25, 4, kinds, conditional=0, lies=1)]

@@ -107,6 +107,7 @@ def agree(seeds: range) -> tuple[Counter[bool], Counter[str]]:
     return counts, names
 
 
+@pytest.mark.long
 def test_it_agrees_with_the_exhaustive_checker() -> None:
     counts, names = agree(range(4000))
     assert counts[False] >= 400 and counts[True] >= 1500, counts
