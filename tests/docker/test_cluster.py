@@ -108,13 +108,9 @@ def test_a_daemon_stops_though_its_lookups_of_names_never_return() -> None:
     stack.out("docker", "run", "--detach", *options, stack.NAME, "-c", script)
     try:
         deadline_s = time.monotonic() + stack.TIMEOUT_S
-        blocked = ("docker", "exec", name, "sh", "-c", "cat /proc/1/task/*/syscall")
         while "waiting for 1 at gone-1" not in stack.run("docker", "logs", name).stderr:
             assert time.monotonic() < deadline_s
             time.sleep(0.2)
-        print(
-            "SYSCALLS", stack.run(*blocked), stack.run("docker", "exec", name, "sh", "-c", "cat /proc/1/task/*/wchan")
-        )
         stack.out("docker", "stop", "--time", "120", name)
         assert stack.out("docker", "inspect", "--format", "{{.State.ExitCode}}", name) == "0\n"
     finally:
