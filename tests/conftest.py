@@ -1,5 +1,5 @@
 """For all tests: what they start can be interrupted, no time of day decides whether they pass, and only tests with the
-marker `cluster` start daemons."""
+marker `cluster` start daemons. Those with the marker `smoke` start only the shared cluster."""
 
 import os
 import re
@@ -13,6 +13,10 @@ from unittest.mock import patch
 
 import pytest
 from hypothesis import settings
+
+from tests import shared_cluster as shared
+
+shared_cluster = shared.shared_cluster
 
 settings.register_profile(
     "any machine",
@@ -32,6 +36,7 @@ DAEMON_STARTERS = {
     "tests.chaos.cluster.ChaosCluster",
     "tests.chaos.run.run",
     "tests.cli.clusters.LocalCluster",
+    "tests.cli.clusters.local_up",
     "tests.compatibility.opened.opened",
     "tests.system.cluster.Cluster",
     "tests.system.cluster.Process",
@@ -56,34 +61,57 @@ def starts_daemons(module: ModuleType) -> bool:
     )
 
 
+def shares_cluster(item: pytest.Item | None) -> bool:
+    return "shared_cluster" in getattr(item, "fixturenames", ())
+
+
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects by the markers, and before xdist reads the groups
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the tests that start daemons, and say which tests have to run in the same process.
 
-    Tests with a fixture of their module, such as a cluster, run in one process; the others are spread singly.
+    The users of the shared cluster run consecutively in one process. Other tests with a fixture of their module run in
+    one process per module; the rest are spread singly.
     """
+    items.sort(key=lambda item: not shares_cluster(item))
     for item in items:
         if isinstance(item, pytest.Function):
-            if item.get_closest_marker("docker") or starts_daemons(item.module):
+            if item.get_closest_marker("docker") or shares_cluster(item) or starts_daemons(item.module):
                 item.add_marker("cluster")
             if item.get_closest_marker("cluster") and not item.get_closest_marker("smoke"):
                 item.add_marker("long")
             fixtures = item._fixtureinfo.name2fixturedefs.values()
-            if any(fixture.scope == "module" for candidates in fixtures for fixture in candidates):
+            if shares_cluster(item):
+                item.add_marker(pytest.mark.xdist_group("shared_cluster"))
+            elif any(fixture.scope == "module" for candidates in fixtures for fixture in candidates):
                 item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
 
 
 @pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(nextitem: pytest.Item | None) -> Generator[None, None, None]:
+    """Stop the shared cluster after its last user, because an idle cluster costs CPU."""
+    try:
+        return (yield)
+    finally:
+        if not shares_cluster(nextitem):
+            shared.stop()
+
+
+def pytest_sessionfinish() -> None:
+    shared.stop()  # the run may have been interrupted
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Let a test fail that starts a daemon and doesn't have the marker `cluster`."""
-    if item.get_closest_marker("cluster"):
+    """Fail a test that starts a daemon of its own without the marker `cluster`, or with the marker `smoke`."""
+    if item.get_closest_marker("cluster") and not item.get_closest_marker("smoke"):
         return (yield)
     start = subprocess.Popen.__init__
 
     def start_unless_daemon(popen: subprocess.Popen[Any], args: Any, *more: Any, **options: Any) -> None:
         words = [args] if isinstance(args, str | bytes | os.PathLike) else args
-        if DAEMON_COMMAND.search(" ".join(map(os.fsdecode, words))):
-            pytest.fail("a test that starts a daemon needs the marker `cluster`")
+        command = " ".join(map(os.fsdecode, words))
+        if DAEMON_COMMAND.search(command) and f"/{shared.FOLDER_NAME}" not in command:
+            pytest.fail("a test that starts a daemon needs the marker `cluster`, and must not have the marker `smoke`")
         start(popen, args, *more, **options)
 
     with patch.object(subprocess.Popen, "__init__", start_unless_daemon):

@@ -8,12 +8,14 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from tests.ports import free_base_port
+from tests.system.waiting import HANG_S, wait_until
 
 BIN = Path(sys.executable).parent
 
@@ -22,19 +24,6 @@ def clean_environment(**more: str) -> dict[str, str]:
     """The environment without settings of raftkv from outside."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
     return {**kept, **more}
-
-
-def cpu_s(act: Callable[[], object]) -> float:
-    """What the processes that `act` starts and waits for use of the processor."""
-    before = os.times()
-    act()
-    after = os.times()
-    return after.children_user + after.children_system - before.children_user - before.children_system
-
-
-def start_python() -> None:
-    """The yardstick of start-up costs."""
-    subprocess.run([sys.executable, "-c", "import asyncio"], check=True)
 
 
 @dataclass
@@ -46,7 +35,7 @@ class Ran:
     err: str
 
 
-def run(*arguments: str | bytes, stdin: bytes = b"", timeout_s: float = 60, **environment: str) -> Ran:
+def run(*arguments: str | bytes, stdin: bytes = b"", timeout_s: float = HANG_S, **environment: str) -> Ran:
     """Run a binary of the venv."""
     program, *rest = arguments
     done = subprocess.run(
@@ -62,9 +51,9 @@ def run(*arguments: str | bytes, stdin: bytes = b"", timeout_s: float = 60, **en
 
 def until_it_works(script: str, environment: dict[str, str]) -> str:
     """Type a command again until it succeeds, as its user would while daemons start; what it prints then."""
-    deadline_s = time.monotonic() + 60
+    deadline_s = time.monotonic() + HANG_S
     while True:
-        done = subprocess.run(["bash", "-c", script], env=environment, capture_output=True, text=True, timeout=60)
+        done = subprocess.run(["bash", "-c", script], env=environment, capture_output=True, text=True, timeout=HANG_S)
         if done.returncode == 0:
             return done.stdout
         assert time.monotonic() < deadline_s, f"{script}: {done.stdout}{done.stderr}"
@@ -111,6 +100,24 @@ class LocalCluster:
         """The processes of `status` with these fields."""
         return [row for row in self.status()["processes"] if wanted.items() <= row.items()]
 
+    def leader(self, **wanted: Any) -> dict[str, Any]:
+        """Wait until a process with these fields leads, and return it."""
+        return wait_until(lambda: self.processes(state="leader", **wanted))[0]
+
+    def wait_healthy(self) -> None:
+        wait_until(lambda: self.ctl("status").code == 0, lambda: self.ctl("status").out.decode())
+
     def kill(self, process: dict[str, Any], number: signal.Signals = signal.SIGKILL) -> None:
         """Signal one process of this cluster."""
         os.kill(process["pid"], number)
+
+
+@contextmanager
+def local_up(data_dir: Path, *shape: str) -> Iterator[LocalCluster]:
+    """Start a cluster with these options of `raftkv local up`, and remove it at the end."""
+    cluster = LocalCluster(data_dir, shape)
+    try:
+        cluster.up()
+        yield cluster
+    finally:
+        cluster.down("--wipe")

@@ -11,6 +11,7 @@ import pexpect
 import pyte
 
 from tests.cli.clusters import BIN, clean_environment
+from tests.system.waiting import HANG_S
 
 COLUMNS, LINES = 80, 24
 
@@ -70,7 +71,7 @@ class Screen:
         """Whether the program has left the cursor hidden."""
         return bool(self._screen.cursor.hidden)
 
-    def wait_for(self, seen: Callable[[list[str]], object], timeout_s: float = 60) -> list[str]:
+    def wait_for(self, seen: Callable[[list[str]], object], timeout_s: float = HANG_S) -> list[str]:
         """The screen as soon as `seen` says so."""
         deadline = time.monotonic() + timeout_s
         while not seen(self.lines):
@@ -83,7 +84,7 @@ class Screen:
         self._screen.resize(lines, columns)
         self.child.setwinsize(lines, columns)
 
-    def wait_for_end(self, timeout_s: float = 30) -> int | None:
+    def wait_for_end(self, timeout_s: float = HANG_S) -> int | None:
         """The exit status once the program has ended; minus the signal's number if one ended it."""
         deadline = time.monotonic() + timeout_s
         while self.read():

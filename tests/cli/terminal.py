@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import termios
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -11,6 +12,7 @@ import pexpect
 import pyte
 
 from tests.cli.clusters import BIN, clean_environment
+from tests.system.waiting import HANG_S
 
 COLUMNS, LINES = 160, 50
 
@@ -49,11 +51,11 @@ class Terminal:
             lines.pop()
         return lines
 
-    def wait_for_prompt(self, timeout_s: float = 60) -> None:
+    def wait_for_prompt(self, timeout_s: float = HANG_S) -> None:
         """Until an empty prompt is the last line."""
         self.wait_until(lambda lines: lines[-1:] == [self.prompt], timeout_s)
 
-    def wait_until(self, holds: Callable[[list[str]], object], timeout_s: float = 60) -> None:
+    def wait_until(self, holds: Callable[[list[str]], object], timeout_s: float = HANG_S) -> None:
         """Until that holds of the lines of a screen on which nothing moves any more."""
         deadline = time.monotonic() + timeout_s
         while True:
@@ -65,6 +67,10 @@ class Terminal:
             if holds(self.lines()):
                 return
             assert time.monotonic() < deadline, "\n".join(self.lines())
+
+    def wait_for_command(self) -> None:
+        """Until a command runs: the line editor has restored the terminal's mode, so Ctrl-C is a signal."""
+        self.wait_until(lambda _: termios.tcgetattr(self.child.child_fd)[3] & termios.ISIG)
 
     def screenshot(self) -> str:
         """The screen as text, without what differs from run to run: ports, transactions' ids, durations, elections."""
@@ -111,6 +117,6 @@ class Terminal:
 
     def wait_for_end(self) -> int | None:
         """The exit status, once the program has ended."""
-        self.child.expect(pexpect.EOF, timeout=20)
+        self.child.expect(pexpect.EOF, timeout=HANG_S)
         self.child.close()
         return self.child.exitstatus

@@ -17,6 +17,7 @@ from raftkv.cli.words import split_words
 from tests.cli.clusters import BIN, clean_environment, run
 from tests.cli.fakes import Shell
 from tests.nobody import NOBODY
+from tests.system.waiting import HANG_S
 
 
 def call(line: str) -> Call:
@@ -89,7 +90,12 @@ def test_a_script_says_yes_itself(line: bytes, code: ExitCode, calls: list[str])
 def test_one_shot_on_a_terminal_asks(answer: str, code: int, said: str) -> None:
     arguments = ["--controllers", NOBODY, "--timeout", "0.3", "leave", "1", "--force"]
     child = pexpect.spawn(
-        str(BIN / "raftkv-ctl"), arguments, env=clean_environment(), encoding="utf-8", dimensions=(24, 200), timeout=20
+        str(BIN / "raftkv-ctl"),
+        arguments,
+        env=clean_environment(),
+        encoding="utf-8",
+        dimensions=(24, 200),
+        timeout=HANG_S,
     )
     child.expect_exact("Go on? (y/N) ")
     child.sendline(answer)

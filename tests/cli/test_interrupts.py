@@ -13,6 +13,7 @@ import pytest
 
 from tests.cli.clusters import BIN, clean_environment
 from tests.nobody import NOBODY
+from tests.system.waiting import HANG_S
 
 SIGNALLED_AT_IMPORT = """
 import os, signal, sys
@@ -51,7 +52,7 @@ def test_an_interrupt_during_an_import(module: str, program: str, arguments: lis
         [sys.executable, "-c", SIGNALLED_AT_IMPORT, module, program, "SIGINT", *arguments],
         env=clean_environment(RAFTKV_CONTROLLERS=NOBODY, RAFTKV_TIMEOUT="5"),
         capture_output=True,
-        timeout=60,
+        timeout=HANG_S,
         check=False,
     )
     assert done.returncode == 130, done.stderr
@@ -67,10 +68,12 @@ def test_a_daemon_that_is_stopped_during_an_import(module: str, tmp_path: Path) 
     options = ("--id", "0", "--listen", NOBODY, "--peers", f"0={NOBODY}", "--data-dir", str(tmp_path / "data"))
     program = [sys.executable, "-c", SIGNALLED_AT_IMPORT, module, "raftkv"]
     environment = clean_environment()
-    stopped = subprocess.run([*program, "SIGTERM", "controller", *options], env=environment, timeout=60, check=False)
+    stopped = subprocess.run(
+        [*program, "SIGTERM", "controller", *options], env=environment, timeout=HANG_S, check=False
+    )
     assert stopped.returncode == 0
     assert not (tmp_path / "data").exists()
-    hung_up = subprocess.run([*program, "SIGHUP", "controller", "--help"], env=environment, timeout=60, check=False)
+    hung_up = subprocess.run([*program, "SIGHUP", "controller", "--help"], env=environment, timeout=HANG_S, check=False)
     assert hung_up.returncode == 0
 
 
@@ -85,7 +88,7 @@ def test_an_interrupt_while_python_starts(program: str, tmp_path: Path) -> None:
         [BIN / program, "--version"],
         env=clean_environment(PYTHONPATH=str(tmp_path)),
         capture_output=True,
-        timeout=60,
+        timeout=HANG_S,
         check=False,
     )
     assert (done.returncode, done.stdout, done.stderr) == (130, b"", b"")
@@ -97,7 +100,7 @@ def test_the_entry_points_import_next_to_nothing() -> None:
         "import sys\nbefore = set(sys.modules)\nfrom raftkv.cli import main\n"
         "print(sorted(set(sys.modules) - before - {'__future__'}))"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=60, check=True)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=HANG_S, check=True)
     assert done.stdout.decode().strip() == "['raftkv', 'raftkv.cli', 'raftkv.cli.main']"
 
 
@@ -108,7 +111,7 @@ def test_several_in_a_row_while_nobody_answers(arguments: tuple[str, ...]) -> No
         silent.listen()
         controllers = f"127.0.0.1:{silent.getsockname()[1]}"
         with subprocess.Popen(
-            [str(BIN / "raftkv-kv"), "--controllers", controllers, "--timeout", "30", *arguments],
+            [str(BIN / "raftkv-kv"), "--controllers", controllers, "--timeout", str(HANG_S), *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -118,14 +121,14 @@ def test_several_in_a_row_while_nobody_answers(arguments: tuple[str, ...]) -> No
             if not arguments:
                 process.stdin.write(b"get k\n")
                 process.stdin.flush()
-            silent.settimeout(30)
+            silent.settimeout(HANG_S)
             connection, _ = silent.accept()
             with connection:
                 for _ in range(20):
                     if process.poll() is None:
                         process.send_signal(signal.SIGINT)
                     time.sleep(0.005)
-                out, err = process.communicate(timeout=30)
+                out, err = process.communicate(timeout=HANG_S)
     assert (process.returncode, out) == (130, b"")
     assert err.decode().rstrip().endswith("interrupted; nothing was changed")
     assert err.count(b"\n") == 1
@@ -137,7 +140,7 @@ def test_a_program_that_was_told_to_ignore_it_ignores_it() -> None:
         "interrupts.end_at_once()\nos.kill(os.getpid(), signal.SIGINT)\n"
         "interrupts.raise_once()\nos.kill(os.getpid(), signal.SIGINT)\nprint('alive')"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=60, check=False)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=HANG_S, check=False)
     assert (done.returncode, done.stdout) == (0, b"alive\n")
 
 
@@ -152,5 +155,5 @@ def test_an_interrupt_while_a_value_is_read() -> None:
         while Path(f"/proc/{process.pid}/stat").read_text().rpartition(") ")[2][0] != "S":  # it waits for more
             time.sleep(0.01)
         process.send_signal(signal.SIGINT)
-        assert process.wait(30) == 130
+        assert process.wait(HANG_S) == 130
         assert process.stderr.read() == b"raftkv-kv: Put k: interrupted; nothing was changed\n"

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.clusters import LocalCluster, clean_environment, run
+from tests.cli.clusters import LocalCluster, clean_environment, local_up, run
+from tests.system.waiting import HANG_S
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -22,12 +23,8 @@ LICENCES = Path("/usr/share/common-licenses")
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Two groups of three."""
-    cluster = LocalCluster(tmp_path_factory.mktemp("cluster"), ("--timeout", "120"))
-    try:
-        cluster.up()
+    with local_up(tmp_path_factory.mktemp("cluster"), "--coordinators", "0", "--timeout", str(HANG_S)) as cluster:
         yield cluster
-    finally:
-        cluster.down("--wipe")
 
 
 @pytest.fixture(scope="module")
@@ -56,25 +53,22 @@ def finish(process: subprocess.Popen[str]) -> str:
     return out.splitlines()[-1]
 
 
-def test_every_line_comes_back(cluster: LocalCluster, texts: list[str]) -> None:
+def test_every_line_comes_back_and_a_difference_is_noticed(cluster: LocalCluster, texts: list[str]) -> None:
     assert finish(example(cluster, "--prefix", "plain", *texts)).startswith("equal: ")
-
-
-def test_it_notices_a_difference(cluster: LocalCluster, texts: list[str]) -> None:
-    assert finish(example(cluster, "--prefix", "changed", *texts)).startswith("equal: ")
-    key = cluster.kv("scan", "changed", "--limit", "1").out.split(b"\t")[0]
+    key = cluster.kv("scan", "plain", "--limit", "1").out.split(b"\t")[0]
+    line = cluster.kv("get", key).out.removesuffix(b"\n")
     assert cluster.kv("append", key, " ").code == 0
-    verify = example(cluster, "--prefix", "changed", "--verify-only", *texts)
-    verify.communicate(timeout=120)
+    verify = example(cluster, "--prefix", "plain", "--verify-only", *texts)
+    verify.communicate(timeout=HANG_S)
     assert verify.returncode == 1
+    assert cluster.kv("put", key, "-", stdin=line).code == 0
 
 
 def test_kill_9_of_one_replica_everywhere_during_the_load(cluster: LocalCluster, texts: list[str]) -> None:
     victims = [
-        next(iter(cluster.processes(role=role, gid=gid, state="leader")))
-        for role, gid in (("controller", None), ("shardkv", 1), ("shardkv", 2))
+        cluster.leader(role=role, gid=gid) for role, gid in (("controller", None), ("shardkv", 1), ("shardkv", 2))
     ]
-    loading = example(cluster, "--prefix", "killed", "--copies", "3", *texts)
+    loading = example(cluster, "--prefix", "killed", "--copies", "2", *texts)
     assert loading.stdout is not None
     assert next(line for line in loading.stdout if line.startswith("2000 of "))
     for victim in victims:
@@ -88,16 +82,16 @@ def test_kill_9_of_one_replica_everywhere_during_the_load(cluster: LocalCluster,
         if process["state"] != "down":
             cluster.kill(process, signal.SIGKILL)
     cluster.up()
-    verify = example(cluster, "--prefix", "killed", "--copies", "3", "--verify-only", *texts)
+    verify = example(cluster, "--prefix", "killed", "--copies", "2", "--verify-only", *texts)
     assert finish(verify).startswith("equal: ")
     assert finish(example(cluster, "--prefix", "plain", "--verify-only", *texts)).startswith("equal: ")
-    assert cluster.ctl("status").code == 0
+    cluster.wait_healthy()
 
 
 def test_a_lost_replica_gets_its_data_back(cluster: LocalCluster, texts: list[str]) -> None:
     assert cluster.down().code == 0
     shutil.rmtree(cluster.data_dir / "group-1-1")
-    again = run("raftkv", "local", "up", "--data-dir", str(cluster.data_dir), timeout_s=120)
+    again = run("raftkv", "local", "up", "--data-dir", str(cluster.data_dir))
     assert again.code == 0, again.err
     assert finish(example(cluster, "--prefix", "plain", "--verify-only", *texts)).startswith("equal: ")
-    assert cluster.ctl("status").code == 0
+    cluster.wait_healthy()

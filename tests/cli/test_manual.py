@@ -14,9 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.clusters import BIN, LocalCluster, clean_environment, until_it_works
+from tests.cli.clusters import BIN, clean_environment, until_it_works
 from tests.cli.terminal import Terminal
 from tests.manual import agrees, blocks, steps
+from tests.system.cluster import Cluster
+from tests.system.waiting import HANG_S
 
 SMALL = ("--groups", "2", "--replicas", "1", "--coordinators", "1", "--redis")
 TOOLS = ("jq", "redis-cli")
@@ -34,7 +36,7 @@ class Home:
             XDG_CONFIG_HOME=str(folder),
         )
 
-    def run(self, command: str, timeout_s: float = 60) -> str:
+    def run(self, command: str, timeout_s: float = HANG_S) -> str:
         """Type a command; what a terminal would show.
 
         Our programs find no terminal here. Where they would, they are told to print tables, as they do there.
@@ -95,19 +97,9 @@ def _redis_port(home: Home) -> str:
     return found[1] if found else ""
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    made = LocalCluster(tmp_path_factory.mktemp("cluster"), SMALL)
-    try:
-        made.up()
-        yield made
-    finally:
-        made.down("--wipe")
-
-
-def test_the_first_session_of_the_readme(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_the_first_session_of_the_readme(shared_cluster: Cluster, tmp_path: Path) -> None:
     (session,) = blocks("README.md", "text")
-    shell = Terminal("raftkv-kv", controllers=cluster.controllers, state_home=tmp_path)
+    shell = Terminal("raftkv-kv", controllers=shared_cluster.addresses, state_home=tmp_path)
     prompt = shell.prompt.removesuffix(">")
     _, *parts = re.split(r"^raftkv-kv local((?: \(txn: \d\))?>) ", session.text, flags=re.MULTILINE)
     prompts, typed = parts[::2], parts[1::2]
@@ -128,11 +120,11 @@ def _answer(shell: Terminal, line: str, prompt: str) -> str:
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/python.md"])
-def test_the_programs_print_what_their_comments_say(cluster: LocalCluster, page: str) -> None:
+def test_the_programs_print_what_their_comments_say(shared_cluster: Cluster, page: str) -> None:
     programs = blocks(page, "python")
     assert programs
     for program in programs:
-        addresses = repr(cluster.controllers.split(","))
+        addresses = repr(shared_cluster.addresses.split(","))
         text, found = re.subn(r'\["\d+\.\d+\.\d+\.\d+:\d+".*?\]', addresses, program.text)
         assert found == 1, text
         printed = io.StringIO()
@@ -167,5 +159,5 @@ def test_three_machines(tmp_path: Path) -> None:
     finally:
         for process in started:
             process.send_signal(signal.SIGTERM)
-        ended = [process.wait(20) for process in started]
+        ended = [process.wait(HANG_S) for process in started]
     assert ended == [0] * 9

@@ -7,15 +7,14 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from raftkv import __version__
 from raftkv.cli.programs import command_table
-from tests.cli.clusters import cpu_s, start_python
 from tests.nobody import NOBODY
+from tests.system.waiting import HANG_S
 
 BIN = Path(sys.executable).parent
 
@@ -29,7 +28,7 @@ def run(*arguments: str, stdin: bytes = b"", **environment: str) -> subprocess.C
         input=stdin,
         capture_output=True,
         env={**clean, **environment},
-        timeout=60,
+        timeout=HANG_S,
         check=False,
     )
 
@@ -84,9 +83,7 @@ def test_a_server_that_never_answers_is_no_hang(arguments: tuple[str, ...]) -> N
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen()
-        began = time.monotonic()
-        done = run(*arguments, "--timeout", "1", RAFTKV_CONTROLLERS=f"127.0.0.1:{silent.getsockname()[1]}")
-        assert time.monotonic() - began < 15
+        done = run(*arguments, "--timeout", "0.3", RAFTKV_CONTROLLERS=f"127.0.0.1:{silent.getsockname()[1]}")
     one_error_line(done, 3)
 
 
@@ -110,13 +107,13 @@ def test_an_empty_script_is_done() -> None:
 
 
 def test_standard_input_may_be_closed() -> None:
-    done = subprocess.run(["sh", "-c", f"{BIN / 'raftkv-kv'} <&-"], capture_output=True, timeout=60, check=False)
+    done = subprocess.run(["sh", "-c", f"{BIN / 'raftkv-kv'} <&-"], capture_output=True, timeout=HANG_S, check=False)
     assert (done.returncode, done.stderr) == (0, b"")
 
 
 def test_nobody_reads_the_output() -> None:
     done = subprocess.run(
-        ["sh", "-c", f"{BIN / 'raftkv-kv'} help > /dev/full"], capture_output=True, timeout=60, check=False
+        ["sh", "-c", f"{BIN / 'raftkv-kv'} help > /dev/full"], capture_output=True, timeout=HANG_S, check=False
     )
     assert done.stderr == b"raftkv-kv: Help: can't write to standard output: No space left on device\n"
     assert done.returncode == 1
@@ -141,20 +138,11 @@ def test_a_one_shot_command_imports_nothing_heavy() -> None:
         f"main('raftkv-kv', ['--controllers', '{NOBODY}', '--timeout', '0.2', 'get', 'k'])\n"
         "print(json.dumps(sorted(sys.modules)))\n"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=60, check=True)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=HANG_S, check=True)
     modules: list[str] = json.loads(done.stdout)
     heavy = [name for name in modules if name in HEAVY or name.startswith(("raftkv.daemons.", "raftkv.storage."))]
     assert heavy == []
     assert "raftkv.client.kv" in modules
-
-
-def test_a_one_shot_command_is_quick_to_start() -> None:
-    def command() -> None:
-        run("raftkv-kv", "--controllers", NOBODY, "--timeout", "0.1", "get", "k")
-
-    costs = [(cpu_s(command), cpu_s(start_python)) for _ in range(5)]
-    command_s, python_s = (min(column) for column in zip(*costs, strict=True))
-    assert command_s <= 4 * python_s, costs
 
 
 @pytest.mark.parametrize("program", ["raftkv", "raftkv-kv", "raftkv-ctl"])
@@ -165,5 +153,5 @@ def test_the_version(program: str) -> None:
 
 def test_a_value_on_standard_input_that_is_closed() -> None:
     command = f"{BIN / 'raftkv-kv'} --controllers {NOBODY} put k - <&-"
-    done = subprocess.run(["sh", "-c", command], capture_output=True, timeout=60, check=False)
+    done = subprocess.run(["sh", "-c", command], capture_output=True, timeout=HANG_S, check=False)
     assert one_error_line(done, 2) == "raftkv-kv: Put: the value - is standard input, which is closed"

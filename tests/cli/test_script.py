@@ -18,6 +18,7 @@ from raftkv.cli.printers import OutputClosed, Printer
 from raftkv.cli.script import Script
 from raftkv.protocol.errors import Busy, OutcomeUnknown, Timeout
 from tests.cli.fakes import Shell
+from tests.system.waiting import HANG_S
 
 
 def make_script(shell: Shell, *, keep_going: bool = False, window: int = 1) -> Script:
@@ -301,7 +302,7 @@ def drive(
 
         async def next_output() -> bytes:
             nonlocal shown
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(HANG_S):
                 while len(shell.out.getvalue()) == shown:
                     await asyncio.sleep(0.001)
             new = shell.out.getvalue()[shown:]

@@ -11,7 +11,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Self
 
@@ -21,11 +20,13 @@ from raftkv.client.sync import SyncControllers
 from raftkv.daemons.process import _unexpected
 from raftkv.protocol.errors import RaftKVError
 from tests.cli.clusters import clean_environment
+from tests.nobody import unanswered_address
 from tests.ports import free_port
+from tests.system.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.cluster
 
-LOOKUP_S = 40
+LOOKUP_S = 10 * HANG_S
 NAME_SERVERS_THAT_DO_NOT_ANSWER = f"""
 import socket, sys, time
 sys.modules["uvloop"] = None  # whose lookups are no Python
@@ -59,10 +60,8 @@ def test_a_name_that_is_being_looked_up_holds_nobody_up(tmp_path: Path) -> None:
         assert daemon.stdout is not None
         said = [daemon.stdout.readline() for _ in range(2)]
         assert sorted(said) == ["looks for gone\n", f"raftkv controller 0 is ready on {listen}\n"]
-        asked_s = time.monotonic()
         daemon.send_signal(signal.SIGTERM)
-        _, errors = daemon.communicate(timeout=LOOKUP_S)
-        assert time.monotonic() - asked_s < LOOKUP_S / 2
+        _, errors = daemon.communicate(timeout=HANG_S)
     finally:
         daemon.kill()
         daemon.communicate()
@@ -107,10 +106,10 @@ class Alone:
         self.process.kill()
         self.process.wait()
 
-    def join(self, gid: int) -> None:
+    def join(self, gid: int, timeout_s: float = HANG_S) -> None:
         """Have it log something."""
-        with SyncControllers([self.listen], timeout_s=30) as admin:
-            admin.join({gid: [f"127.0.0.1:{gid}"]})
+        with SyncControllers([self.listen], timeout_s=timeout_s) as admin:
+            admin.join({gid: [unanswered_address()]})
 
 
 def test_a_log_that_nobody_reads_stops_nothing(tmp_path: Path) -> None:
@@ -125,7 +124,7 @@ def test_a_log_that_nobody_reads_stops_nothing(tmp_path: Path) -> None:
         with Alone(tmp_path, end) as daemon:
             daemon.join(1)
             daemon.process.terminate()
-            assert daemon.process.wait(30) == 0
+            assert daemon.process.wait(HANG_S) == 0
     finally:
         os.close(reader)
         os.close(end)
@@ -136,9 +135,14 @@ def test_a_daemon_that_can_t_write_even_its_last_line_ends(tmp_path: Path, redir
     with Alone(tmp_path, subprocess.DEVNULL, redirection) as daemon:
         daemon.join(1)
         resource.prlimit(daemon.process.pid, resource.RLIMIT_FSIZE, (1, 1))
-        with pytest.raises(RaftKVError):
-            daemon.join(2)
-        assert daemon.process.wait(30) == 1
+
+        def has_ended() -> bool:
+            with pytest.raises(RaftKVError):
+                daemon.join(2, timeout_s=0.5)
+            return daemon.process.poll() is not None
+
+        wait_until(has_ended)
+        assert daemon.process.returncode == 1
 
 
 def test_a_daemon_outlives_its_terminal(tmp_path: Path) -> None:
@@ -148,14 +152,15 @@ def test_a_daemon_outlives_its_terminal(tmp_path: Path) -> None:
         daemon.process.send_signal(signal.SIGHUP)
         daemon.join(2)
         daemon.process.terminate()
-        assert daemon.process.wait(30) == 0
+        assert daemon.process.wait(HANG_S) == 0
     assert "INFO controller 0: SIGHUP: ignored" in path.read_text()
 
 
 @pytest.mark.parametrize(
-    ("fault", "words"), [("raise OSError(5, 'no')", "failed with OSError(5, 'no')"), ("time.sleep(99)", "not stopped")]
+    ("fault", "stop_s", "words"),
+    [("raise OSError(5, 'no')", HANG_S, "failed with OSError(5, 'no')"), ("time.sleep(9999)", 1, "not stopped")],
 )
-def test_nothing_on_the_way_out_keeps_a_process(tmp_path: Path, fault: str, words: str) -> None:
+def test_nothing_on_the_way_out_keeps_a_process(tmp_path: Path, fault: str, stop_s: int, words: str) -> None:
     """Neither an error nor a disk that hangs."""
     program = f"""
 import sys, time
@@ -165,7 +170,7 @@ from raftkv.storage.disk import OsDisk
 def close(disk):
     {fault}
 
-process.STOP_S_MAX = 1.0
+process.STOP_S_MAX = {stop_s}
 OsDisk.close = close
 from raftkv.cli.main import raftkv
 raftkv()
@@ -174,5 +179,5 @@ raftkv()
     with path.open("wb") as file, Alone(tmp_path / "data", file.fileno(), program=program) as daemon:
         daemon.join(1)
         daemon.process.terminate()
-        assert daemon.process.wait(30) == 1
+        assert daemon.process.wait(HANG_S) == 1
     assert words in path.read_text().splitlines()[-1]

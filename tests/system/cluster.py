@@ -21,15 +21,22 @@ from typing import Any
 from raftkv.cli.commands.arrival import wait_for_level
 from raftkv.client.controllers import Controllers
 from raftkv.client.sync import SyncControllers, SyncRaftKV
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello, Verb
+from tests.cli.clusters import Ran, run
 from tests.compiled import DAEMONS_ENVIRONMENT
 from tests.ports import free_port
+from tests.system.waiting import HANG_S
 
 _OTHER_PYTHON = os.environ.get("RAFTKV_DAEMON_PYTHON")
 """That of another installation, a compiled one for instance, whose daemons are to be started instead of this one's."""
 _DAEMON = [_OTHER_PYTHON, "-P"] if _OTHER_PYTHON else [sys.executable]
+STABLE_LEADERS = ("--election-timeout", "5s")
+"""Daemon options for tests that a spontaneous election would fail. Every election then takes 5 to 10 s."""
+PROBE_S = 3.0
+"""A daemon that doesn't answer in this time may be paused, so the search for a leader asks the next one."""
 
 
 class Process:
@@ -57,7 +64,7 @@ class Process:
                 env={**os.environ, **DAEMONS_ENVIRONMENT, **(environment or {})},
             )
 
-    def wait_ready(self, timeout_s: float = 15.0) -> None:
+    def wait_ready(self, timeout_s: float = HANG_S) -> None:
         """Until this start has printed its ready line: from then on it handles signals."""
         deadline_s = time.monotonic() + timeout_s
         while time.monotonic() < deadline_s:
@@ -86,14 +93,14 @@ class Process:
             self.popen.kill()
             self.popen.wait()
 
-    def terminate(self, timeout_s: float = 15.0) -> int:
+    def terminate(self, timeout_s: float = HANG_S) -> int:
         """SIGTERM; the exit status."""
         assert self.popen is not None
         self.wait_ready()
         self.popen.terminate()
         return self.popen.wait(timeout_s)
 
-    def wait(self, timeout_s: float = 15.0) -> int:
+    def wait(self, timeout_s: float = HANG_S) -> int:
         assert self.popen is not None
         return self.popen.wait(timeout_s)
 
@@ -109,8 +116,8 @@ class Process:
         [kib] = [line.split()[1] for line in status.splitlines() if line.startswith("VmRSS")]
         return int(kib) * 1024
 
-    def status(self, ssl: SSLContext | None = None) -> dict[str, Any]:
-        return asyncio.run(status_of(self.address, ssl))
+    def status(self, ssl: SSLContext | None = None, timeout_s: float = HANG_S) -> dict[str, Any]:
+        return asyncio.run(status_of(self.address, ssl, timeout_s))
 
 
 class Cluster:
@@ -139,6 +146,8 @@ class Cluster:
         self.groups: dict[int, list[Process]] = {}
         peers = [f"127.0.0.1:{free_port()}" for _ in range(controllers)]
         self.controller_addresses = tuple(peers)
+        self.addresses = ",".join(peers)
+        """The value of `--controllers`."""
         for number, address in enumerate(peers):
             arguments = [
                 "controller", "--id", str(number), "--listen", address, "--peers", _peers(peers),
@@ -192,38 +201,53 @@ class Cluster:
     async def _wait_for_level(self) -> None:
         """As `raftkv-ctl Join` does."""
         async with Controllers(self.controller_addresses, ssl=self.ssl) as client:
-            await wait_for_level(client, self.controller_addresses, [p.address for p in self.processes], 30.0)
+            await wait_for_level(client, self.controller_addresses, [p.address for p in self.processes], HANG_S)
 
-    def wait_registered(self, timeout_s: float = 30.0) -> None:
+    def wait_registered(self, timeout_s: float = HANG_S) -> None:
         """Until the controllers know of the coordinators."""
         deadline_s = time.monotonic() + timeout_s
         while self.coordinators and not self.leader(0).status(self.ssl)["coordinators"]:
             assert time.monotonic() < deadline_s, "the coordinators are not registered"
             time.sleep(0.05)
 
-    def wait_serving(self, timeout_s: float = 30.0) -> None:
+    def wait_serving(self, timeout_s: float = HANG_S) -> None:
         """Until every shard has answered a read."""
         with self.client(timeout_s=timeout_s) as client:
             for _ in client.scan(b"", limit=1):
                 pass
 
-    def admin(self, timeout_s: float = 30.0) -> SyncControllers:
+    def admin(self, timeout_s: float = HANG_S) -> SyncControllers:
         return SyncControllers(self.controller_addresses, timeout_s=timeout_s, ssl=self.ssl)
 
-    def client(self, timeout_s: float = 30.0) -> SyncRaftKV:
+    def client(self, timeout_s: float = HANG_S) -> SyncRaftKV:
         return SyncRaftKV(self.controller_addresses, timeout_s=timeout_s, ssl=self.ssl)
 
-    def leader(self, gid: int, timeout_s: float = 15.0) -> Process:
+    def kv(self, *arguments: str | bytes, stdin: bytes = b"") -> Ran:
+        """Run raftkv-kv."""
+        return run("raftkv-kv", *arguments, stdin=stdin, RAFTKV_CONTROLLERS=self.addresses, RAFTKV_TIMEOUT=str(HANG_S))
+
+    def ctl(self, *arguments: str | bytes, stdin: bytes = b"") -> Ran:
+        """Run raftkv-ctl."""
+        return run("raftkv-ctl", *arguments, stdin=stdin, RAFTKV_CONTROLLERS=self.addresses)
+
+    def key_of(self, gid: int, prefix: str = "k") -> bytes:
+        """Return a key that this group serves."""
+        with self.admin() as admin:
+            owners = admin.query().owners
+        keys = (f"{prefix}-{number}".encode() for number in range(1000))
+        return next(key for key in keys if owners[shard_of(key, len(owners))] == gid)
+
+    def leader(self, gid: int, timeout_s: float = HANG_S) -> Process:
         """The process that leads group `gid` (0: the controllers)."""
         return self.leader_of(self.groups[gid] if gid else self.controllers, f"group {gid}", timeout_s)
 
-    def leader_of(self, processes: Sequence[Process], name: str, timeout_s: float = 15.0) -> Process:
+    def leader_of(self, processes: Sequence[Process], name: str, timeout_s: float = HANG_S) -> Process:
         deadline_s = time.monotonic() + timeout_s
         while time.monotonic() < deadline_s:
             for process in processes:
                 if process.running:
                     try:
-                        if process.status(self.ssl)["state"] == "leader":
+                        if process.status(self.ssl, PROBE_S)["state"] == "leader":
                             return process
                     except (RaftKVError, OSError):
                         continue
@@ -254,11 +278,11 @@ def running(cluster: Cluster, *, join: bool = True, environment: dict[str, str] 
         cluster.stop()
 
 
-async def status_of(address: str, ssl: SSLContext | None = None) -> dict[str, Any]:
+async def status_of(address: str, ssl: SSLContext | None = None, timeout_s: float = HANG_S) -> dict[str, Any]:
     """What the daemon at `address` says of itself."""
     channel = await Channel.open(address, Hello.of_client(), ssl=ssl)
     try:
-        report: dict[str, Any] = await channel.request(Verb.STATUS, [], timeout_s=3.0)
+        report: dict[str, Any] = await channel.request(Verb.STATUS, [], timeout_s=timeout_s)
         return report
     finally:
         channel.close()

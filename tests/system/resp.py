@@ -14,12 +14,13 @@ from typing import Any
 import hiredis
 
 from tests.ports import free_port
+from tests.system.waiting import HANG_S
 
 
 class Resp:
     """A connection to a Redis listener on loopback."""
 
-    def __init__(self, port: int, timeout_s: float = 30.0) -> None:
+    def __init__(self, port: int, timeout_s: float = HANG_S) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), timeout=timeout_s)
         self._reader = hiredis.Reader()
 
@@ -75,7 +76,7 @@ def redis_server(folder: Path) -> Iterator[int]:
         stderr=subprocess.DEVNULL,
     )
     try:
-        deadline_s = time.monotonic() + 15
+        deadline_s = time.monotonic() + HANG_S
         while True:
             try:
                 with Resp(port) as resp:

@@ -20,8 +20,8 @@ from raftkv.backup.restoring import Mark
 from raftkv.client.txn_status import TxnStatus
 from raftkv.machines.txn_commands import make_txid
 from tests.cli.clusters import BIN, Ran, clean_environment, run
-from tests.compatibility.opened import wait_until
 from tests.system.cluster import Cluster, running
+from tests.system.waiting import HANG_S, wait_until
 
 PAIRS = {b"user:%d" % n: random.Random(n).randbytes(30_000) for n in range(100)}
 PAIRS |= {b"": b"", b"\xff\x00" * 4096: bytes(1 << 20), b"expires": b"soon"}
@@ -29,17 +29,17 @@ KEPT = Path(__file__).parents[1] / "compatibility" / "data" / "backup-of-level-1
 
 
 def ctl(cluster: Cluster, *words: object, stdin: bytes = b"") -> Ran:
-    return run("raftkv-ctl", *map(str, words), stdin=stdin, RAFTKV_CONTROLLERS=",".join(cluster.controller_addresses))
+    return run("raftkv-ctl", *map(str, words), stdin=stdin, RAFTKV_CONTROLLERS=cluster.addresses)
 
 
 def begin(cluster: Cluster, *words: object) -> subprocess.Popen[str]:
-    environment = clean_environment(RAFTKV_CONTROLLERS=",".join(cluster.controller_addresses))
+    environment = clean_environment(RAFTKV_CONTROLLERS=cluster.addresses)
     return subprocess.Popen([BIN / "raftkv-ctl", *map(str, words)], env=environment, stderr=subprocess.PIPE, text=True)
 
 
 def interrupt(command: subprocess.Popen[str], number: int = signal.SIGINT) -> str:
     command.send_signal(number)
-    _, said = command.communicate(timeout=30)
+    _, said = command.communicate(timeout=HANG_S)
     assert command.returncode == 130, said
     return said
 
@@ -122,7 +122,7 @@ def test_an_interrupted_restore_leaves_no_unpacked_data(tmp_path: Path, number: 
         command.stdin.flush()
         wait_until(lambda: any(tmp_path.glob("*/files/*/*")))
         os.killpg(command.pid, number)
-        assert command.wait(30) in (130, -signal.SIGKILL)
+        assert command.wait(HANG_S) in (130, -signal.SIGKILL)
     wait_until(lambda: not any(tmp_path.iterdir()))
 
 
@@ -136,7 +136,7 @@ def test_keep_fails_if_it_can_not_remove_old_backups(source: Cluster, tmp_path: 
 @pytest.mark.long
 def test_an_interrupted_restore_keeps_the_cluster_closed_and_goes_on(backup: Path, target: Cluster) -> None:
     async def until_pairs_are_marked() -> None:
-        async with BackupClient(target.controller_addresses) as client, asyncio.timeout(60):
+        async with BackupClient(target.controller_addresses) as client, asyncio.timeout(HANG_S):
             while not (mark := (await client.standing()).restore.mark) or not Mark(*msgpack.unpackb(mark)).pairs:
                 assert command.poll() is None
                 await asyncio.sleep(0.05)
@@ -149,9 +149,14 @@ def test_an_interrupted_restore_keeps_the_cluster_closed_and_goes_on(backup: Pat
         process.start()
     for gid in target.groups:
         target.leader(gid)
-    read = run("raftkv-kv", "get", "user:1", "--timeout", "3", RAFTKV_CONTROLLERS=target.controller_addresses[0])
-    assert read.code == 1 and "closed while a backup is restored" in read.err
-    assert ctl(target, "status").out.count(b"UNHEALTHY") == 1
+
+    def is_refused() -> bool:
+        read = target.kv("get", "user:1", "--timeout", "1")
+        assert read.code in (1, 3), read
+        return read.code == 1 and "closed while a backup is restored" in read.err
+
+    wait_until(is_refused)
+    wait_until(lambda: ctl(target, "status").out.count(b"UNHEALTHY") == 1)
     assert "Restore --cancel" in ctl(target, "leave", 1).err
     resumed = ctl(target, "restore", backup)
     assert resumed.out.startswith(b"OK 103 keys") and "goes on behind" in resumed.err
@@ -199,7 +204,7 @@ def test_a_group_that_is_down_holds_nobody_up(target: Cluster, tmp_path: Path) -
 def test_what_a_replicas_disk_has_damaged_is_no_backup(tmp_path: Path) -> None:
     with running(Cluster(tmp_path / "cluster", replicas=1, controllers=1)) as cluster, cluster.client() as kv:
         for key in (b"{k}1", b"{k}2", b"{k}3"):  # no seek caches the middle one, which a compaction would then repair
-            kv.put(key, random.randbytes(500_000))
+            kv.put(key, random.Random(key).randbytes(500_000))
         assert ctl(cluster, "backup", tmp_path / "backups").code == 0
         for table in cluster.groups[1][0].data_dir.glob("engine/*/*.sst"):
             if table.stat().st_size > 1_500_000:

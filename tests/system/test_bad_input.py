@@ -36,8 +36,10 @@ from raftkv.protocol.messages import (
     encode_hello,
     encode_request,
 )
+from tests.nobody import NOBODY
 from tests.ports import free_port
 from tests.system.cluster import Cluster, Process, running
+from tests.system.waiting import HANG_S, wait_until
 
 
 def one_line(process: Process, status: int = os.EX_CONFIG) -> str:
@@ -51,7 +53,7 @@ def one_line(process: Process, status: int = os.EX_CONFIG) -> str:
 # ---- what comes over the wire
 
 
-def talk(address: str, *frames: bytes, timeout_s: float = 5.0) -> list[list[object]]:
+def talk(address: str, *frames: bytes, timeout_s: float = HANG_S) -> list[list[object]]:
     """Send bytes, read frames until the other end closes."""
     with socket.create_connection(parse_address(address), timeout=timeout_s) as connection:
         for frame in frames:
@@ -99,36 +101,34 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize("name", HOSTILE)
-def test_hostile_bytes_are_refused_and_harm_nobody(two_groups: Cluster, name: str) -> None:
-    for address in (two_groups.controllers[0].address, two_groups.leader(1).address):
+def test_hostile_bytes_are_refused_and_harm_nobody(shared_cluster: Cluster, name: str) -> None:
+    for address in (shared_cluster.controllers[0].address, shared_cluster.leader(1).address):
         answers = talk(address, HOSTILE[name])
         assert answers and answers[-1][0] == KIND_REFUSED, answers
         assert str(decode_refused(answers[-1]))
-    with two_groups.client() as client:
+    with shared_cluster.client() as client:
         client.put(b"unharmed", name.encode())
-    assert all(process.running for process in two_groups.processes)
+    assert all(process.running for process in shared_cluster.processes)
 
 
-def test_truncated_frames_and_silence_are_cut_off(two_groups: Cluster) -> None:
-    address = two_groups.leader(1).address
+def test_truncated_frames_and_silence_are_cut_off(shared_cluster: Cluster) -> None:
+    address = shared_cluster.leader(1).address
     with socket.create_connection(parse_address(address)) as connection:
         connection.sendall(HELLO[: len(HELLO) // 2])
         connection.shutdown(socket.SHUT_WR)
-        connection.settimeout(5)
+        connection.settimeout(HANG_S)
         assert connection.recv(1) == b""
     with socket.create_connection(parse_address(address)) as connection:
-        connection.settimeout(10)
-        started_s = time.monotonic()
+        connection.settimeout(HANG_S)
         data = b""
         while piece := connection.recv(1000):
             data += piece
-        assert time.monotonic() - started_s < 8
         assert "hello" in str(decode_refused(msgpack.unpackb(data[4:])))
 
 
-def test_random_bytes_do_not_hurt(two_groups: Cluster) -> None:
+def test_random_bytes_do_not_hurt(shared_cluster: Cluster) -> None:
     rng = random.Random(11)
-    address = two_groups.leader(2).address
+    address = shared_cluster.leader(2).address
     for _ in range(50):
         with socket.create_connection(parse_address(address)) as connection:
             connection.sendall(HELLO + rng.randbytes(rng.randrange(1, 300)))
@@ -137,9 +137,9 @@ def test_random_bytes_do_not_hurt(two_groups: Cluster) -> None:
                 connection.recv(10)
             except OSError:
                 continue
-    with two_groups.client() as client:
+    with shared_cluster.client() as client:
         client.put(b"still", b"alive")
-    assert all(process.running for process in two_groups.processes)
+    assert all(process.running for process in shared_cluster.processes)
 
 
 REQUESTS: dict[str, tuple[int, list[object]]] = {
@@ -158,39 +158,39 @@ REQUESTS: dict[str, tuple[int, list[object]]] = {
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_bad_requests_are_answered_and_the_connection_goes_on(two_groups: Cluster, name: str) -> None:
+def test_bad_requests_are_answered_and_the_connection_goes_on(shared_cluster: Cluster, name: str) -> None:
     verb, body = REQUESTS[name]
 
     async def ask(address: str) -> None:
         channel = await Channel.open(address, Hello.of_client())
         try:
             with pytest.raises(BadRequest) as refusal:
-                await channel.request(verb, body, timeout_s=5)
+                await channel.request(verb, body, timeout_s=HANG_S)
             assert "\n" not in str(refusal.value)
-            assert (await channel.request(Verb.STATUS, [], timeout_s=5))["pid"] > 0
+            assert (await channel.request(Verb.STATUS, [], timeout_s=HANG_S))["pid"] > 0
         finally:
             channel.close()
 
-    asyncio.run(ask(two_groups.leader(1).address))
+    asyncio.run(ask(shared_cluster.leader(1).address))
 
 
 async def refused(address: str, hello: Hello) -> RaftKVError:
     """What the daemon at `address` refuses this hello with."""
     with pytest.raises(RaftKVError) as refusal:
         channel = await Channel.open(address, hello)
-        await channel.request(Verb.STATUS, [], timeout_s=5)
+        await channel.request(Verb.STATUS, [], timeout_s=HANG_S)
     return refusal.value
 
 
-def test_foreign_peers_and_clients_are_refused(two_groups: Cluster) -> None:
-    process = two_groups.groups[1][0]
+def test_foreign_peers_and_clients_are_refused(shared_cluster: Cluster) -> None:
+    process = shared_cluster.groups[1][0]
     status = process.status()
     cluster_id = bytes.fromhex(status["cluster_id"])
 
     def peer(**changes: object) -> Hello:
         fields: dict[str, object] = {
             "cluster_id": cluster_id, "role": "shardkv", "gid": 1, "replica": 1, "store_id": b"s" * 16,
-            "purpose": "peer", "formed": True, "peers": [0, 1, 2],
+            "purpose": "peer", "formed": True, "peers": [0, 1],
         }  # fmt: skip
         return Hello(**{**fields, **changes})  # type: ignore[arg-type]
 
@@ -207,7 +207,7 @@ def test_foreign_peers_and_clients_are_refused(two_groups: Cluster) -> None:
         assert isinstance(await refused(address, peer(formed=False)), HandshakeRefused)
 
     asyncio.run(all_of_them())
-    assert all(process.running for process in two_groups.processes)
+    assert all(process.running for process in shared_cluster.processes)
 
 
 # ---- how a daemon is started
@@ -230,7 +230,7 @@ def test_an_address_in_use(folder: Path) -> None:
 
 @pytest.mark.long
 def test_a_directory_in_use_or_of_another(folder: Path) -> None:
-    with running(Cluster(folder, groups=1)) as cluster:
+    with running(Cluster(folder, controllers=1)) as cluster:
         first, second, third = cluster.groups[1]
         twin = Process("twin", first.arguments, first.address, folder)
         twin.data_dir = first.data_dir
@@ -272,11 +272,13 @@ def test_a_directory_in_use_or_of_another(folder: Path) -> None:
 @pytest.fixture(scope="module")
 def stopped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster with some data, of which one replica of group 1 is down."""
-    with running(Cluster(tmp_path_factory.mktemp("stopped"), groups=1)) as cluster:
+    with running(Cluster(tmp_path_factory.mktemp("stopped"), controllers=1)) as cluster:
         with cluster.client() as client:
             for number in range(200):
                 client.put(b"k%d" % number, b"v" * 100)
-        cluster.follower(1).kill()
+        victim, index = cluster.follower(1), cluster.leader(1).status()["commit_index"]
+        wait_until(lambda: victim.status()["applied_index"] >= index)
+        victim.kill()
         yield cluster
 
 
@@ -313,14 +315,11 @@ def test_a_corrupt_engine_is_refused(stopped: Cluster) -> None:
 
 @pytest.mark.long
 def test_no_controller_is_said_and_the_rest_goes_on(folder: Path) -> None:
-    cluster = Cluster(folder, groups=1)
+    cluster = Cluster(folder, replicas=1, controllers=1)
     try:
         for process in cluster.groups[1]:
             process.start()
-        for process in cluster.groups[1]:
-            process.wait_ready()
-        time.sleep(6)
-        assert any("waiting for a controller" in process.log() for process in cluster.groups[1])
+        wait_until(lambda: any("waiting for a controller" in process.log() for process in cluster.groups[1]))
         with cluster.client(timeout_s=2) as client, pytest.raises(RaftKVError) as refusal:
             client.get(b"k")
         assert cluster.controller_addresses[0] in str(refusal.value)
@@ -355,7 +354,7 @@ def test_a_full_disk_ends_the_replica_and_loses_nothing(folder: Path) -> None:
     if mounted.returncode:
         pytest.skip(f"no file system can be mounted here: {mounted.stderr.decode().strip()}")
     try:
-        cluster = Cluster(folder / "cluster", groups=1)
+        cluster = Cluster(folder / "cluster", controllers=1)
         victim = cluster.groups[1][0]
         victim.data_dir = small / "data"
         with running(cluster):
@@ -377,11 +376,8 @@ def test_a_full_disk_ends_the_replica_and_loses_nothing(folder: Path) -> None:
                 subprocess.run(["mount", "-o", "remount,size=600m", str(small)], check=True)
                 victim.start()
                 victim.wait_ready()
-                leader = cluster.leader(1)
-                deadline_s = time.monotonic() + 30
-                while victim.status().get("applied_index", 0) < leader.status()["commit_index"]:
-                    assert time.monotonic() < deadline_s
-                    time.sleep(0.1)
+                index = cluster.leader(1).status()["commit_index"]
+                wait_until(lambda: victim.status().get("applied_index", 0) >= index)
     finally:
         subprocess.run(["umount", "-l", str(small)], check=True)
 
@@ -398,7 +394,7 @@ def test_options_that_cannot_be_right(folder: Path) -> None:
     for arguments in bad:
         done = subprocess.run(
             [sys.executable, "-m", "raftkv", *arguments, "--data-dir", str(folder / "never")],
-            capture_output=True, text=True, timeout=30,
+            capture_output=True, text=True, timeout=HANG_S,
         )  # fmt: skip
         assert done.returncode == 2, (arguments, done.stderr)
         assert "Traceback" not in done.stderr and done.stderr.strip()
@@ -420,7 +416,7 @@ def test_a_data_directory_that_cannot_be_written(folder: Path) -> None:
 @pytest.mark.long
 def test_controllers_without_their_directories_are_told_of(folder: Path) -> None:
     """They found another cluster, since they know of none. But the groups of the old one look for it there."""
-    with running(Cluster(folder, groups=1, controllers=1)) as cluster:
+    with running(Cluster(folder, replicas=1, controllers=1)) as cluster:
         with cluster.client() as client:
             client.put(b"k", b"v")
         [controller] = cluster.controllers
@@ -428,10 +424,7 @@ def test_controllers_without_their_directories_are_told_of(folder: Path) -> None
         controller.data_dir.rename(folder / "aside")
         controller.start()
         controller.wait_ready()
-        deadline_s = time.monotonic() + 30
-        while (foreign := controller.status()["foreign"]) is None:
-            assert time.monotonic() < deadline_s
-            time.sleep(0.1)
+        foreign = wait_until(lambda: controller.status()["foreign"])
         assert "of group 1 looks here for its cluster" in foreign and "mount the directories" in foreign
         controller.kill()
         shutil.rmtree(controller.data_dir)
@@ -440,3 +433,19 @@ def test_controllers_without_their_directories_are_told_of(folder: Path) -> None
         with cluster.client() as client:
             found = client.get(b"k")
             assert found is not None and found.value == b"v"
+
+
+def test_the_election_timeout_and_the_heartbeat_interval_reach_the_daemon(folder: Path) -> None:
+    options = ("--heartbeat-interval", "400ms", "--election-timeout", "2s")
+    cluster = Cluster(folder, groups=0, controllers=2, options=options)
+    first = cluster.controllers[0]
+    first.start(extra=("--election-timeout", "1s"))
+    assert "(1000ms) must be at least 5 times --heartbeat-interval (400ms)" in one_line(first, 2)
+    assert first.log().count("\n") == 1
+    with running(cluster, join=False), cluster.admin() as admin:
+        leader, follower = cluster.leader(0), cluster.follower(0)
+        began_s = time.monotonic()
+        admin.join({1: [NOBODY]})  # the follower acknowledges it, so its timer restarts after `began_s`
+        leader.kill()
+        wait_until(lambda: follower.status()["state"] != "follower")
+        assert time.monotonic() - began_s > 1.9

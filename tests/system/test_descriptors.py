@@ -16,6 +16,7 @@ from raftkv.protocol.errors import Busy, from_wire
 from raftkv.protocol.frames import FrameParser
 from raftkv.protocol.messages import Hello, encode_hello
 from tests.cli.clusters import BIN, clean_environment, run
+from tests.system.waiting import HANG_S
 
 pytestmark = pytest.mark.cluster
 
@@ -43,7 +44,7 @@ def addresses(tmp_path: Path) -> Iterator[dict[str, str]]:
 
 def connect(stack: ExitStack, address: str) -> socket.socket:
     host, _, port = address.rpartition(":")
-    return stack.enter_context(socket.create_connection((host, int(port)), timeout=20))
+    return stack.enter_context(socket.create_connection((host, int(port)), timeout=HANG_S))
 
 
 @pytest.mark.long
@@ -80,7 +81,7 @@ def test_idle_clients_never_get_the_last_descriptors(addresses: dict[str, str], 
             refused = len(errors)
         assert LIMIT / 2 < CLIENTS - refused < LIMIT
 
-        out, _ = writer.communicate("".join(f"put k{n} @{value}\n" for n in range(PUTS)).encode(), timeout=120)
+        out, _ = writer.communicate("".join(f"put k{n} @{value}\n" for n in range(PUTS)).encode(), timeout=HANG_S)
         assert out == b"OK\n" * PUTS
-        with urllib.request.urlopen(f"http://{addresses['metrics']}/livez", timeout=5) as answer:
+        with urllib.request.urlopen(f"http://{addresses['metrics']}/livez", timeout=HANG_S) as answer:
             assert answer.read() == b"ok\n"

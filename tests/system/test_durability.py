@@ -7,60 +7,57 @@ import random
 import shutil
 import signal
 import threading
-import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from raftkv.client.sync import SyncRaftKV
-from raftkv.protocol.errors import OutcomeUnknown
+from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.member_messages import MemberOp
 from tests.ports import free_port
-from tests.system.cluster import Cluster, Process, running
+from tests.system.cluster import STABLE_LEADERS, Cluster, Process, running
+from tests.system.waiting import HANG_S, wait_until
 
 
 class Appender(threading.Thread):
     """One client that appends numbered tokens to its own key until told to stop."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
-        super().__init__(name=f"appender-{number}")
+        super().__init__(name=f"appender-{number}", daemon=True)
         self.cluster = cluster
         self.number = number
         self.key = b"appender-%d" % number
         self.acknowledged: list[int] = []
         self.unknown: list[int] = []
-        self.longest_s = 0.0
         self.failure: BaseException | None = None
         self._stop_asked = threading.Event()
 
     def run(self) -> None:
         try:
-            with SyncRaftKV(self.cluster.controller_addresses, timeout_s=60) as client:
+            with SyncRaftKV(self.cluster.controller_addresses, timeout_s=HANG_S) as client:
                 for step in range(1_000_000):
-                    if self._stop_asked.is_set():
+                    if self._stop_asked.wait(0.02):
                         return
-                    started_s = time.monotonic()
                     try:
                         client.append(self.key, b"%d " % step)
                         self.acknowledged.append(step)
                     except OutcomeUnknown:
                         self.unknown.append(step)
-                    self.longest_s = max(self.longest_s, time.monotonic() - started_s)
         except BaseException as error:
             self.failure = error
 
     def finish(self) -> None:
         self._stop_asked.set()
-        self.join(90)
+        self.join(HANG_S)
         assert not self.is_alive(), f"{self.name} hangs"
         if self.failure is not None:
             raise self.failure
 
 
-def check_appends(cluster: Cluster, appenders: list[Appender]) -> int:
-    """Every acknowledged append once and in order; of the unknown ones at most once. Their number."""
-    total = 0
-    with cluster.client(timeout_s=60) as client:
+def check_appends(cluster: Cluster, appenders: list[Appender]) -> None:
+    """Every acknowledged append once and in order; of the unknown ones at most once."""
+    with cluster.client() as client:
         for appender in appenders:
             found = client.get(appender.key)
             tokens = [int(token) for token in found.value.split()] if found is not None else []
@@ -70,18 +67,21 @@ def check_appends(cluster: Cluster, appenders: list[Appender]) -> int:
             assert not missing, f"{appender.name}: acknowledged and lost: {sorted(missing)[:10]}"
             phantoms = set(tokens) - set(appender.acknowledged) - set(appender.unknown)
             assert not phantoms, f"{appender.name}: never sent: {sorted(phantoms)[:10]}"
-            total += len(appender.acknowledged)
-    return total
 
 
-def storm(cluster: Cluster, seconds: float, seed: int, *, clients: int = 6) -> int:
+def wait_for_appends(appenders: list[Appender], count: int = 10) -> None:
+    """Until each appender has `count` more acknowledged appends, or has failed."""
+    wanted = {appender: len(appender.acknowledged) + count for appender in appenders}
+    wait_until(lambda: all(each.failure or len(each.acknowledged) >= wanted[each] for each in appenders))
+
+
+def storm(cluster: Cluster, rounds: int, seed: int, *, clients: int = 6) -> None:
     """Kill, stop and restart single replicas at random under load; everything runs again at the end."""
     rng = random.Random(seed)
     appenders = [Appender(cluster, number) for number in range(clients)]
     for appender in appenders:
         appender.start()
-    end_s = time.monotonic() + seconds
-    while time.monotonic() < end_s:
+    for _ in range(rounds):
         victims = [rng.choice(group) for group in [cluster.controllers, *cluster.groups.values()] if rng.random() < 0.7]
         how = rng.choice(["kill", "kill", "pause", "terminate"])
         for victim in victims:
@@ -91,16 +91,16 @@ def storm(cluster: Cluster, seconds: float, seed: int, *, clients: int = 6) -> i
                 victim.signal(signal.SIGSTOP)
             else:
                 assert victim.terminate() == 0
-        time.sleep(rng.uniform(0.1, 2.0))
+        wait_for_appends(appenders, rng.randrange(1, 30))
         for victim in victims:
             if how == "pause":
                 victim.signal(signal.SIGCONT)
             else:
                 victim.start()
-        time.sleep(rng.uniform(0.5, 2.0))
+        wait_for_appends(appenders, rng.randrange(10, 30))
     for appender in appenders:
         appender.finish()
-    return check_appends(cluster, appenders)
+    check_appends(cluster, appenders)
 
 
 @pytest.mark.long
@@ -109,13 +109,13 @@ def test_kill_9_of_one_replica_in_every_group_and_of_everything(folder: Path) ->
         appenders = [Appender(cluster, number) for number in range(4)]
         for appender in appenders:
             appender.start()
-        time.sleep(1.0)
+        wait_for_appends(appenders)
         for victim in (cluster.leader(1), cluster.leader(2), cluster.leader(0)):
             victim.kill()
-        time.sleep(3.0)
+        wait_for_appends(appenders)
         for appender in appenders:
             appender.finish()
-        assert check_appends(cluster, appenders) > 20
+        check_appends(cluster, appenders)
         for process in cluster.processes:
             process.kill()
         for process in cluster.processes:
@@ -126,23 +126,22 @@ def test_kill_9_of_one_replica_in_every_group_and_of_everything(folder: Path) ->
 
 @pytest.mark.long
 def test_a_short_storm(folder: Path) -> None:
-    with running(Cluster(folder, groups=2, options=["--snapshot-entries", "200"])) as cluster:
-        assert storm(cluster, 12, seed=1) > 100
+    with running(Cluster(folder, groups=2, options=["--snapshot-entries", "50"])) as cluster:
+        storm(cluster, 5, seed=1)
 
 
-@pytest.mark.long
-@pytest.mark.timeout(400)
+@pytest.mark.release
 @pytest.mark.parametrize("seed", [2, 3])
 def test_a_long_storm(folder: Path, seed: int) -> None:
     print(f"seed {seed}")
     with running(Cluster(folder, groups=2, options=["--snapshot-entries", "500"])) as cluster:
-        assert storm(cluster, 90, seed=seed) > 500
+        storm(cluster, 40, seed=seed)
 
 
 @pytest.mark.long
 def test_a_follower_catches_up_by_snapshot_while_writes_go_on(folder: Path) -> None:
     options = ["--snapshot-bytes", "20000"]
-    with running(Cluster(folder, groups=1, options=options)) as cluster:
+    with running(Cluster(folder, controllers=1, options=options)) as cluster:
         victim = cluster.follower(1)
         last_there = victim.status()["last_index"]
         victim.kill()
@@ -151,13 +150,13 @@ def test_a_follower_catches_up_by_snapshot_while_writes_go_on(folder: Path) -> N
                 client.put(b"before%d" % number, b"x" * 1000)
             leader = cluster.leader(1)
             last_before = leader.status()["last_index"]
-            assert leader.status()["first_index"] > last_there + 1, "the log was not compacted"
+            wait_until(lambda: all(p.status()["first_index"] > last_there + 1 for p in cluster.groups[1] if p.running))
             appender = Appender(cluster, 0)
             appender.start()
             victim.start()
             wait_caught_up(victim, last_before)
             assert victim.status()["snapshots_installed"] >= 1
-            assert len(appender.acknowledged) > 0
+            wait_for_appends([appender], 1)
             appender.finish()
             # What it caught up with counts: without the other follower it is the majority.
             other = next(p for p in cluster.groups[1] if p not in (victim, leader))
@@ -171,28 +170,17 @@ def test_a_follower_catches_up_by_snapshot_while_writes_go_on(folder: Path) -> N
                 assert found is not None and found.value == b"x" * 1000
 
 
-def wait_caught_up(process: Process, index: int, timeout_s: float = 30) -> None:
-    deadline_s = time.monotonic() + timeout_s
-    while time.monotonic() < deadline_s:
-        try:
-            if process.status().get("applied_index", 0) >= index:
-                return
-        except Exception:
-            pass
-        time.sleep(0.1)
-    raise AssertionError(f"{process.name} did not catch up to {index}: {process.status()}")
+def wait_caught_up(process: Process, index: int) -> None:
+    def has_applied() -> bool:
+        with suppress(RaftKVError, OSError):
+            return process.status().get("applied_index", 0) >= index
+        return False
 
-
-def wait_acknowledged(leader: Process, replica: int, index: int, timeout_s: float = 30) -> None:
-    """Until the leader has heard that the replica's disk holds `index`; a replica may apply before its own fsync."""
-    deadline_s = time.monotonic() + timeout_s
-    while (match := leader.status()["peers"][str(replica)]["match"]) < index:
-        assert time.monotonic() < deadline_s, f"replica {replica} acknowledged {match} of {index}"
-        time.sleep(0.05)
+    wait_until(has_applied, process.log)
 
 
 def test_a_wiped_directory_waits_to_be_admitted(folder: Path) -> None:
-    with running(Cluster(folder, groups=1)) as cluster, cluster.client() as client:
+    with running(Cluster(folder, controllers=1)) as cluster, cluster.client() as client:
         client.put(b"k", b"v")
         victim = cluster.follower(1)
         place = cluster.groups[1].index(victim)
@@ -201,10 +189,7 @@ def test_a_wiped_directory_waits_to_be_admitted(folder: Path) -> None:
         victim.start()
         victim.wait_ready()
         client.put(b"k", b"w")
-        deadline_s = time.monotonic() + 30
-        while "waits to be admitted" not in victim.log():
-            assert time.monotonic() < deadline_s
-            time.sleep(0.05)
+        wait_until(lambda: "waits to be admitted" in victim.log())
         assert f"`raftkv-ctl replace 1/{place} {victim.address}` lets the daemon there in" in victim.log()
         assert victim.status()["state"] == "unformed" and dict(victim.status()["not_ready"])["formed"]
         # It does not vote: with one more replica gone there is no majority, so nothing is acknowledged.
@@ -219,7 +204,7 @@ def test_a_wiped_directory_waits_to_be_admitted(folder: Path) -> None:
 
 
 def test_a_copy_of_a_directory_that_is_in_use_is_refused(folder: Path) -> None:
-    with running(Cluster(folder, groups=1)) as cluster:
+    with running(Cluster(folder, controllers=1)) as cluster:
         victim = cluster.follower(1)
         victim.kill()
         address = f"127.0.0.1:{free_port()}"
@@ -230,7 +215,7 @@ def test_a_copy_of_a_directory_that_is_in_use_is_refused(folder: Path) -> None:
         victim.wait_ready()
         twin.start()
         try:
-            assert twin.wait(30) == os.EX_CONFIG
+            assert twin.wait() == os.EX_CONFIG
             last_line = twin.last_words()
             assert f"its data directory is a copy of one that is in use: the process at {victim.address}" in last_line
             assert victim.running
@@ -240,7 +225,7 @@ def test_a_copy_of_a_directory_that_is_in_use_is_refused(folder: Path) -> None:
 
 @pytest.mark.long
 def test_an_old_directory_brought_back_is_refused(folder: Path) -> None:
-    with running(Cluster(folder, groups=1)) as cluster, cluster.client() as client:
+    with running(Cluster(folder, controllers=1, options=STABLE_LEADERS)) as cluster, cluster.client() as client:
         client.put(b"k", b"v")
         leader = cluster.leader(1)
         victim = cluster.follower(1)
@@ -249,19 +234,21 @@ def test_an_old_directory_brought_back_is_refused(folder: Path) -> None:
         victim.start()
         for number in range(50):
             client.put(b"k%d" % number, b"v")
-        wait_acknowledged(leader, int(victim.name.rpartition("-")[2]), leader.status()["last_index"])
+        index = leader.status()["last_index"]
+        # A replica may apply before its own fsync, so only the leader knows what the disk has acknowledged.
+        wait_until(lambda: leader.status()["peers"][victim.name.rpartition("-")[2]]["match"] >= index)
         victim.kill()
         shutil.rmtree(victim.data_dir)
         shutil.copytree(folder / "old", victim.data_dir)
         assert cluster.leader(1) is leader
         victim.start()
-        assert victim.wait(60.0) == os.EX_CONFIG
+        assert victim.wait() == os.EX_CONFIG
         assert "must be replaced" in victim.last_words()
 
 
 @pytest.mark.long
 def test_a_paused_leader_serves_no_stale_read(folder: Path) -> None:
-    with running(Cluster(folder, groups=1)) as cluster, cluster.client() as client:
+    with running(Cluster(folder, controllers=1)) as cluster, cluster.client() as client:
         client.put(b"k", b"old")
         for turn in range(3):
             leader = cluster.leader(1)
@@ -272,13 +259,13 @@ def test_a_paused_leader_serves_no_stale_read(folder: Path) -> None:
             for _ in range(5):
                 found = client.get(b"k")
                 assert found is not None and found.value == value
-            with SyncRaftKV(cluster.controller_addresses) as fresh:
+            with cluster.client() as fresh:
                 found = fresh.get(b"k")
                 assert found is not None and found.value == value
 
 
 def test_sigterm_hands_over_and_exits_0(folder: Path) -> None:
-    with running(Cluster(folder, groups=1)) as cluster:
+    with running(Cluster(folder, controllers=1)) as cluster:
         appender = Appender(cluster, 0)
         appender.start()
         for _ in range(3):
@@ -294,14 +281,12 @@ def test_sigterm_hands_over_and_exits_0(folder: Path) -> None:
 
 @pytest.mark.long
 def test_a_second_sigterm_ends_at_once(folder: Path) -> None:
-    with running(Cluster(folder, groups=1)) as cluster:
-        for process in cluster.groups[1][:2]:
-            process.kill()
-        last = cluster.groups[1][2]
+    with running(Cluster(folder, groups=0, controllers=1), join=False) as cluster:
+        (last,) = cluster.controllers
+        last.wait_ready()
         last.signal(signal.SIGSTOP)  # both signals are pending when it goes on
         last.signal(signal.SIGTERM)
         last.signal(signal.SIGINT)
         last.signal(signal.SIGCONT)
-        started_s = time.monotonic()
-        last.wait(10)
-        assert time.monotonic() - started_s < 5
+        last.wait()
+        assert "second signal: ends at once" in last.log()

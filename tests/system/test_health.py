@@ -6,7 +6,7 @@ import itertools
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -20,22 +20,15 @@ from tests.protocol.certificates import Authority, needs_openssl
 from tests.system.cluster import Cluster, Process, running
 from tests.system.test_metrics import fetch, total
 from tests.system.test_space import total_bytes
+from tests.system.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
-HANG_S = 120
 
 
 def with_metrics(cluster: Cluster) -> Cluster:
     for process in cluster.processes:
         process.arguments += ["--metrics-listen", f"127.0.0.1:{free_port()}"]
     return cluster
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline_s = time.monotonic() + HANG_S
-    while not condition():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.02)
 
 
 def is_ready(process: Process) -> bool:

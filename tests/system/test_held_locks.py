@@ -6,7 +6,6 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,31 +13,19 @@ import pytest
 from raftkv.client.sync import SyncRaftKV
 from raftkv.machines.locks import LOCK_MS
 from raftkv.protocol.errors import Locked
-from tests.system.cluster import Cluster, running
+from tests.system.cluster import Cluster
+from tests.system.waiting import HANG_S, wait_until
 
 LONGER_S = LOCK_MS / 1000 + 2
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running(Cluster(tmp_path_factory.mktemp("locks"), replicas=1, controllers=1)) as cluster:
-        yield cluster
 
 
 def keepers() -> int:
     return sum(thread.name == "locks of a transaction" for thread in threading.enumerate())
 
 
-def wait_until_no_keeper() -> None:
-    deadline_s = time.monotonic() + 10
-    while keepers():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.05)
-
-
 @pytest.mark.long
-def test_a_program_may_think_for_as_long_as_it_wants(cluster: Cluster) -> None:
-    with cluster.client() as kv, cluster.client(timeout_s=1) as other:
+def test_a_program_may_think_for_as_long_as_it_wants(shared_cluster: Cluster) -> None:
+    with shared_cluster.client() as kv, shared_cluster.client(timeout_s=3) as other:
         kv.put(b"job", b"0")
 
         def body(txn: object) -> None:
@@ -50,35 +37,35 @@ def test_a_program_may_think_for_as_long_as_it_wants(cluster: Cluster) -> None:
 
         kv.run_transaction(body)
         assert kv.get(b"job").value == b"01"  # type: ignore[union-attr]
-        wait_until_no_keeper()
+        wait_until(lambda: not keepers())
         other.put(b"job", b"other")
 
 
-def test_a_transaction_that_nobody_can_end_lets_go(cluster: Cluster) -> None:
-    with cluster.client() as kv, cluster.client(timeout_s=20) as other:
+def test_a_transaction_that_nobody_can_end_lets_go(shared_cluster: Cluster) -> None:
+    with shared_cluster.client() as kv, shared_cluster.client() as other:
         txn = kv.transaction().begin()
         txn.lock(b"forgotten")
         assert keepers() == 1
         del txn
-        wait_until_no_keeper()
+        wait_until(lambda: not keepers())
         other.put(b"forgotten", b"1")  # once the group has heard nothing for a while
 
 
-def test_a_closed_client_has_no_thread(cluster: Cluster) -> None:
-    kv = SyncRaftKV(cluster.controller_addresses)
+def test_a_closed_client_has_no_thread(shared_cluster: Cluster) -> None:
+    kv = SyncRaftKV(shared_cluster.controller_addresses)
     txn = kv.transaction().begin()
     txn.lock(b"closed")
     kv.close()
-    wait_until_no_keeper()
+    wait_until(lambda: not keepers())
 
 
-def test_a_program_ends_with_a_lock_in_hand(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_program_ends_with_a_lock_in_hand(shared_cluster: Cluster, tmp_path: Path) -> None:
     program = f"""
 from raftkv.client.sync import SyncRaftKV
-kv = SyncRaftKV({list(cluster.controller_addresses)!r})
+kv = SyncRaftKV({list(shared_cluster.controller_addresses)!r})
 txn = kv.transaction().begin()
 txn.lock(b"in hand")
 print("locked")
 """
-    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=20, check=False)
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=HANG_S, check=False)
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "locked\n", "")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pytest
@@ -11,12 +10,17 @@ from raftkv.protocol.errors import BadRequest, LastGroup
 from tests.cli.clusters import run
 from tests.nobody import NOBODY
 from tests.system.cluster import Cluster, running
+from tests.system.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
 
 def test_the_last_group_leaves_when_it_is_empty(folder: Path) -> None:
-    with running(Cluster(folder, groups=1)) as cluster, cluster.admin() as admin, cluster.client() as client:
+    with (
+        running(Cluster(folder, replicas=1, controllers=1)) as cluster,
+        cluster.admin() as admin,
+        cluster.client() as client,
+    ):
         controllers = ",".join(cluster.controller_addresses)
         addresses = [process.address for process in cluster.groups[1]]
         client.put(b"key", b"value")
@@ -39,7 +43,7 @@ def test_the_last_group_leaves_when_it_is_empty(folder: Path) -> None:
 
 
 def test_a_last_group_that_does_not_answer_stays(folder: Path) -> None:
-    with running(Cluster(folder, groups=1)) as cluster, cluster.admin() as admin:
+    with running(Cluster(folder, replicas=1, controllers=1)) as cluster, cluster.admin() as admin:
         for process in cluster.groups[1]:
             process.kill()
         with pytest.raises(LastGroup, match="--force gives the data up"):
@@ -50,7 +54,11 @@ def test_a_last_group_that_does_not_answer_stays(folder: Path) -> None:
 
 def test_a_last_group_that_has_nothing_is_not_forced_out_over_one_that_has(folder: Path) -> None:
     """Group 1 has left for a group that is not there: it still has everything."""
-    with running(Cluster(folder, groups=1)) as cluster, cluster.admin() as admin, cluster.client() as client:
+    with (
+        running(Cluster(folder, replicas=1, controllers=1)) as cluster,
+        cluster.admin() as admin,
+        cluster.client() as client,
+    ):
         client.put(b"key", b"value")
         addresses = [process.address for process in cluster.groups[1]]
         admin.join({7: [NOBODY]})
@@ -65,7 +73,7 @@ def test_a_last_group_that_has_nothing_is_not_forced_out_over_one_that_has(folde
 
 def test_a_leader_that_the_map_does_not_name_is_asked(folder: Path) -> None:
     with (
-        running(Cluster(folder, groups=2), join=False) as cluster,
+        running(Cluster(folder, groups=2, controllers=1), join=False) as cluster,
         cluster.admin() as admin,
         cluster.client() as client,
     ):
@@ -74,9 +82,6 @@ def test_a_leader_that_the_map_does_not_name_is_asked(folder: Path) -> None:
         client.put(b"key", b"value")
         admin.join({2: [process.address for process in cluster.groups[2]]})
         admin.leave([1])
-        deadline_s = time.monotonic() + 20
-        while leader.status()["shards"]:
-            assert time.monotonic() < deadline_s, "the shards do not move"
-            time.sleep(0.1)
+        wait_until(lambda: not leader.status()["shards"])
         found = client.get(b"key")
         assert found is not None and found.value == b"value"

@@ -11,6 +11,7 @@ from tests.cli.clusters import run
 from tests.nobody import NOBODY
 from tests.ports import free_port
 from tests.system.cluster import Process
+from tests.system.waiting import HANG_S
 
 
 def has_ipv6() -> bool:
@@ -24,7 +25,7 @@ def has_ipv6() -> bool:
 
 def answers(host: str, port: int) -> bool:
     try:
-        socket.create_connection((host, port), timeout=5).close()
+        socket.create_connection((host, port), timeout=HANG_S).close()
     except ConnectionRefusedError:
         return False
     return True

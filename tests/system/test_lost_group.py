@@ -11,6 +11,7 @@ import pytest
 from raftkv.machines.slots import shard_of
 from tests.cli.clusters import BIN, Ran, clean_environment, run
 from tests.system.cluster import Cluster, running
+from tests.system.waiting import HANG_S
 
 pytestmark = pytest.mark.long
 
@@ -20,7 +21,7 @@ KEYS = [b"%d" % number for number in range(100)]
 def leave_on_a_terminal(cluster: Cluster, answer: str) -> int | None:
     """Return the exit status."""
     arguments = ["--controllers", ",".join(cluster.controller_addresses), "leave", "2", "--lost"]
-    child = pexpect.spawn(str(BIN / "raftkv-ctl"), arguments, env=clean_environment(), encoding="utf-8", timeout=30)
+    child = pexpect.spawn(str(BIN / "raftkv-ctl"), arguments, env=clean_environment(), encoding="utf-8", timeout=HANG_S)
     child.expect("begin again, empty")
     child.expect_exact("Go on? (y/N) ")
     child.sendline(answer)
@@ -33,7 +34,11 @@ def leave_on_a_terminal(cluster: Cluster, answer: str) -> int | None:
 
 def test_a_lost_group_is_given_up_and_founded_anew(folder: Path) -> None:
     """Its daemons come back with empty directories, as containers with new volumes do."""
-    with running(Cluster(folder, groups=2)) as cluster, cluster.admin() as admin, cluster.client() as client:
+    with (
+        running(Cluster(folder, groups=2, controllers=1)) as cluster,
+        cluster.admin() as admin,
+        cluster.client() as client,
+    ):
 
         def ctl(*words: str) -> Ran:
             return run("raftkv-ctl", *words, RAFTKV_CONTROLLERS=",".join(cluster.controller_addresses))

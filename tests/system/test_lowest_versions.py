@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.clusters import clean_environment
+from tests.system.waiting import HANG_S
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = b"put a 1\nbegin\nappend a 2\nput b x\ncommit\nget a\nscan\n"
@@ -60,7 +61,7 @@ def test_the_lowest_versions_carry_a_cluster(tmp_path: Path) -> None:
         assert run("raftkv", "bench", "--duration", "1", "--scenario", "put", "--controllers", controllers)
         processes = json.loads(run("raftkv", "local", "status", "-o", "json", *where))["processes"]
         [shardkv] = [process for process in processes if process["gid"] == 1 and process["role"] == "shardkv"]
-        with urllib.request.urlopen(f"http://{shardkv['metrics']}/metrics", timeout=5) as answer:
+        with urllib.request.urlopen(f"http://{shardkv['metrics']}/metrics", timeout=HANG_S) as answer:
             assert b"raftkv_raft_is_leader 1.0" in answer.read()
     finally:
         run("raftkv", "local", "down", "--wipe", *where)

@@ -6,7 +6,6 @@ import json
 import signal
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -19,7 +18,8 @@ from raftkv.daemons.metrics.table import HISTOGRAM, METRICS, PROCESS_METRICS
 from tests.cli.clusters import run
 from tests.nobody import NOBODY
 from tests.ports import free_port
-from tests.system.cluster import Cluster, Process, running
+from tests.system.cluster import STABLE_LEADERS, Cluster, Process, running
+from tests.system.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
 
@@ -29,9 +29,9 @@ Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """One controller, a group of three and one of one, one coordinator; each serves metrics and logs JSON."""
-    json_logs = ("--log-format", "json")
-    cluster = Cluster(tmp_path_factory.mktemp("metrics"), controllers=1, coordinators=1, options=json_logs)
-    cluster.add_group(2, 1, json_logs)
+    options = ("--log-format", "json", *STABLE_LEADERS)
+    cluster = Cluster(tmp_path_factory.mktemp("metrics"), controllers=1, coordinators=1, options=options)
+    cluster.add_group(2, 1, options)
     for process in cluster.processes:
         process.arguments += ["--metrics-listen", f"127.0.0.1:{free_port()}"]
     with running(cluster):
@@ -45,7 +45,7 @@ def address_of(process: Process) -> str:
 def fetch(process: Process, path: str) -> tuple[int, str]:
     """Status and body; they come without anything else than HTTP/1.1 being asked for."""
     try:
-        with urllib.request.urlopen(f"http://{address_of(process)}{path}", timeout=5) as answer:
+        with urllib.request.urlopen(f"http://{address_of(process)}{path}", timeout=HANG_S) as answer:
             return answer.status, answer.read().decode()
     except urllib.error.HTTPError as error:
         return error.code, error.read().decode()
@@ -71,14 +71,6 @@ def total(processes: list[Process], name: str, **labels: str) -> float:
         for (found, its), value in scrape(process).items()
         if found == name and labels.items() <= dict(its).items()
     )
-
-
-def eventually(what: object, timeout_s: float = 10.0) -> None:
-    assert callable(what)
-    deadline_s = time.monotonic() + timeout_s
-    while not what():
-        assert time.monotonic() < deadline_s, "it did not happen in time"
-        time.sleep(0.05)
 
 
 def test_every_role_exposes_what_the_table_says(cluster: Cluster) -> None:
@@ -119,16 +111,16 @@ def test_counters_go_up_with_what_clients_do(cluster: Cluster) -> None:
             for number in range(20):
                 txn.put(b"k%d" % number, b"w")
     for name in names:
-        eventually(lambda name=name: total(group, name) >= before[name] + 3)
+        wait_until(lambda name=name: total(group, name) >= before[name] + 3)
     assert total(groups, "raftkv_requests_total", verb="write", outcome="ok") >= writes + 20
     assert total(groups, "raftkv_request_duration_seconds_count", verb="write") >= writes + 20
     assert total(groups, "raftkv_requests_total", verb="read", outcome="ok") > 0
     assert total(groups, "raftkv_txn_commits_total", way="one_group", outcome="committed") == 1
     assert total(cluster.coordinators, "raftkv_txn_commits_total", way="coordinated", outcome="committed") == 1
-    eventually(lambda: total([*groups, *cluster.coordinators], "raftkv_txn_open") == 0)
+    wait_until(lambda: total([*groups, *cluster.coordinators], "raftkv_txn_open") == 0)
     leader = cluster.leader(1)
     assert total([leader], "raftkv_raft_is_leader") == total(group, "raftkv_raft_is_leader") == 1
-    assert total(group, "raftkv_raft_has_leader") == 3
+    wait_until(lambda: total(group, "raftkv_raft_has_leader") == 3)
     assert total([leader], "raftkv_shards_serving") == 5
     assert total([leader], "raftkv_config_num") == 1
     assert {dict(labels)["peer"] for name, labels in scrape(leader) if name == "raftkv_raft_peer_lag_entries"} == {
@@ -145,16 +137,16 @@ def test_a_move_is_measured_where_the_shard_arrives(cluster: Cluster) -> None:
         for number in range(50):
             client.put(b"move%d" % number, b"v" * 100)
         admin.move(0, 2)
-    eventually(lambda: total([target], "raftkv_shards_serving") == before + 1)
+    wait_until(lambda: total([target], "raftkv_shards_serving") == before + 1)
     assert total([target], "raftkv_migration_duration_seconds_count") == 1
     assert total([target], "raftkv_migration_bytes_total") > 100
-    eventually(lambda: total([target], "raftkv_migrations") == total([target], "raftkv_shards_importing") == 0)
+    wait_until(lambda: total([target], "raftkv_migrations") == total([target], "raftkv_shards_importing") == 0)
     assert total(cluster.controllers, "raftkv_controller_config_num") == 2
 
 
 def test_all_are_ready_and_health_agrees(cluster: Cluster) -> None:
     for process in cluster.processes:
-        eventually(lambda process=process: fetch(process, "/readyz") == (200, "ok\n"))
+        wait_until(lambda process=process: fetch(process, "/readyz") == (200, "ok\n"))
         assert fetch(process, "/livez") == (200, "ok\n")
         assert total([process], "raftkv_ready") == 1
         assert process.status()["not_ready"] == []
@@ -179,7 +171,7 @@ def test_without_a_quorum_a_replica_lives_and_is_not_ready(cluster: Cluster) -> 
         process.signal(signal.SIGSTOP)
     try:
         reason = "[-]leader failed: no leader of the group is known\n"
-        eventually(lambda: fetch(one, "/readyz") == (503, reason))
+        wait_until(lambda: fetch(one, "/readyz") == (503, reason))
         status, verbose = fetch(one, "/readyz?verbose")
         assert status == 503 and reason in verbose and "[+]formed ok" in verbose and verbose.endswith("not ok\n")
         assert fetch(one, "/livez") == (200, "ok\n")
@@ -189,7 +181,7 @@ def test_without_a_quorum_a_replica_lives_and_is_not_ready(cluster: Cluster) -> 
     finally:
         for process in others:
             process.signal(signal.SIGCONT)
-    eventually(lambda: all(fetch(process, "/readyz")[0] == 200 for process in cluster.groups[1]))
+    wait_until(lambda: all(fetch(process, "/readyz")[0] == 200 for process in cluster.groups[1]))
 
 
 def test_every_line_of_a_log_is_an_object(cluster: Cluster) -> None:

@@ -1,4 +1,4 @@
-"""Shards move between real processes, under load, with the numbers that matter: nothing lost, no long stall."""
+"""Shards move between real processes, under load, and nothing is lost. bench/stall.py measures the stall."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
 from tests.system.cluster import Cluster, running
+from tests.system.waiting import HANG_S
 
-KEYS = 3_000
+KEYS = 1_000
 VALUE_BYTES = 2_000
 
 
@@ -28,22 +29,18 @@ async def load(kv: RaftKV, rng: random.Random) -> dict[bytes, bytes]:
 
 async def under_load(
     kv: RaftKV, values: dict[bytes, bytes], rng: random.Random, work: Callable[[], Coroutine[Any, Any, None]]
-) -> float:
-    """Do `work` while keys are written, read and scanned; the longest that any of it took, in seconds."""
-    longest_s = 0.0
+) -> None:
+    """Do `work` while keys are written, read and scanned."""
     done = False
 
     async def write(mine: list[bytes]) -> None:
-        nonlocal longest_s
         while not done:
             key = rng.choice(mine)
-            began_s = time.monotonic()
             await kv.append(key, b"+")
             values[key] += b"+"
             found = await kv.get(key)
-            longest_s = max(longest_s, time.monotonic() - began_s)
             assert found is not None and found.value == values[key], key
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(0.02)
 
     async def scan() -> None:
         """What is there throughout is seen once, in order."""
@@ -61,12 +58,11 @@ async def under_load(
 
     keys = sorted(values)
     await gather_ordered([main(), scan(), *(write(keys[start::8]) for start in range(8))], 10)
-    return longest_s
 
 
 async def settled(cluster: Cluster, gids: set[int]) -> None:
     """Until the groups together serve every shard, and nothing is on its way or left elsewhere."""
-    deadline_s = time.monotonic() + 60
+    deadline_s = time.monotonic() + HANG_S
     while time.monotonic() < deadline_s:
         await asyncio.sleep(0.1)
         shards: list[int] = []
@@ -83,29 +79,28 @@ async def settled(cluster: Cluster, gids: set[int]) -> None:
 
 @pytest.mark.long
 def test_shards_move_under_load(folder: Path) -> None:
-    with running(Cluster(folder, groups=3), join=False) as cluster:
+    with running(Cluster(folder, groups=3, replicas=2, controllers=1), join=False) as cluster:
         with cluster.admin() as admin:
             admin.join({1: [process.address for process in cluster.groups[1]]})
         rng = random.Random(5)
 
         async def main() -> None:
-            async with RaftKV(cluster.controller_addresses, timeout_s=30, rng=random.Random(6)) as kv:
+            async with RaftKV(cluster.controller_addresses, timeout_s=HANG_S, rng=random.Random(6)) as kv:
                 values = await load(kv, rng)
 
                 async def grow_and_shrink() -> None:
-                    async with Controllers(cluster.controller_addresses, timeout_s=30) as admin:
+                    async with Controllers(cluster.controller_addresses, timeout_s=HANG_S) as admin:
                         await admin.join({gid: [p.address for p in cluster.groups[gid]] for gid in (2, 3)})
                         await settled(cluster, {1, 2, 3})
                         await admin.leave([1])
                         await settled(cluster, {2, 3})
 
-                stall_s = await under_load(kv, values, rng, grow_and_shrink)
+                await under_load(kv, values, rng, grow_and_shrink)
                 for process in cluster.groups[1]:
                     process.kill()
                 for key, value in values.items():
                     found = await kv.get(key)
                     assert found is not None and found.value == value
-                print(f"longest append and get: {stall_s:.3f} s")
 
         asyncio.run(main())
 
@@ -120,7 +115,7 @@ def test_status_says_what_holds_a_copy_back(folder: Path) -> None:
         with cluster.admin() as admin:
             admin.leave([2])
         throttled, turn = "throttled to 0.01 MB/s (--move-bytes-per-s)", "its turn: 4 shards are copied from group 2"
-        deadline_s = time.monotonic() + 20
+        deadline_s = time.monotonic() + HANG_S
         while time.monotonic() < deadline_s:
             rows = cluster.groups[1][0].status()["migrations"]
             told = sorted(row["slowed_by"] or "" for row in rows)

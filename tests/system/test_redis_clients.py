@@ -8,42 +8,37 @@ import shutil
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 import redis
 
 from raftkv.protocol.errors import VersionMismatch
-from tests.system.cluster import Cluster, running
+from tests.system.cluster import Cluster
 from tests.system.resp import Resp, packed
-
-pytestmark = pytest.mark.long
+from tests.system.waiting import HANG_S, wait_until
 
 needs_tools = pytest.mark.skipif(
     shutil.which("redis-cli") is None, reason="there is no redis-cli: apt-get install redis-tools"
 )
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running(
-        Cluster(tmp_path_factory.mktemp("plain"), groups=2, controllers=1, coordinators=1, redis="plain")
-    ) as cluster:
-        yield cluster
-
-
 @pytest.fixture
-def ports(cluster: Cluster) -> list[int]:
+def ports(shared_cluster: Cluster) -> list[int]:
     """A leader's, a follower's, another group's."""
-    return [cluster.leader(1).redis_port, cluster.follower(1).redis_port, cluster.follower(2).redis_port]
+    return [
+        shared_cluster.leader(1).redis_port,
+        shared_cluster.follower(1).redis_port,
+        shared_cluster.leader(2).redis_port,
+    ]
 
 
 def client(port: int, protocol: int = 3) -> Any:
-    return redis.Redis(port=port, protocol=protocol, socket_timeout=30)
+    return redis.Redis(port=port, protocol=protocol, socket_timeout=HANG_S)
 
 
-@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("protocol", [2, pytest.param(3, marks=pytest.mark.smoke)])
 def test_redis_py(ports: list[int], protocol: int) -> None:
     for number, port in enumerate(ports):
         with client(port, protocol) as kv:
@@ -70,13 +65,13 @@ def test_redis_py(ports: list[int], protocol: int) -> None:
             assert sorted(kv.scan_iter(match=f"{key}-*", count=3)) == sorted(f"{key}-{n}".encode() for n in range(20))
             assert kv.delete(key, *(f"{key}-{n}" for n in range(21))) == 21
             began_s = time.monotonic()
-            assert kv.set(key, "v", ex=10)
-            assert 0 <= 10 - kv.pttl(key) / 1000 <= time.monotonic() - began_s + 0.1
+            assert kv.set(key, "v", ex=1000)
+            assert 0 <= 1000 - kv.pttl(key) / 1000 <= time.monotonic() - began_s + 0.1
             assert kv.persist(key)
             assert kv.ttl(key) == -1
-            assert kv.expire(key, 100, nx=True)
-            assert not kv.expire(key, 100, nx=True)
-            assert 0 <= 100 - kv.ttl(key) <= round(time.monotonic() - began_s + 0.1)
+            assert kv.expire(key, 1000, nx=True)
+            assert not kv.expire(key, 1000, nx=True)
+            assert 0 <= 1000 - kv.ttl(key) <= round(time.monotonic() - began_s + 0.1)
             with pytest.raises(redis.ResponseError, match="unknown command 'LPUSH'"):
                 kv.lpush(key, "v")
             assert kv.client_id() > 0
@@ -116,11 +111,11 @@ def test_transactions_of_redis_py(ports: list[int]) -> None:
         assert one.transaction(move, "from", "to") == [True, 11]
 
 
-def test_watch_notices_every_write_at_any_node(cluster: Cluster, ports: list[int]) -> None:
+def test_watch_notices_every_write_at_any_node(shared_cluster: Cluster, ports: list[int]) -> None:
     """Also that an absent key was there for a while; and nothing else, but for a new leader."""
 
     def terms() -> list[int]:
-        return [cluster.leader(gid).status()["term"] for gid in cluster.groups]
+        return [shared_cluster.leader(gid).status()["term"] for gid in shared_cluster.groups]
 
     for number, port in enumerate(ports):
         with Resp(port) as one, client(ports[number - 1]) as other:
@@ -157,11 +152,11 @@ def in_threads(count: int, work: Callable[[int], None]) -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(120)
+        thread.join(HANG_S)
     assert not failures, failures
 
 
-def test_many_increment_one_counter_through_all_nodes(cluster: Cluster, ports: list[int]) -> None:
+def test_many_increment_one_counter_through_all_nodes(shared_cluster: Cluster, ports: list[int]) -> None:
     """And others set it to what it is, natively: what a command has read must be what it writes over."""
 
     def increment(number: int) -> None:
@@ -172,7 +167,7 @@ def test_many_increment_one_counter_through_all_nodes(cluster: Cluster, ports: l
     stopping = threading.Event()
 
     def rewrite() -> None:
-        with cluster.client() as native:
+        with shared_cluster.client() as native:
             while not stopping.is_set():
                 found = native.get(b"hot")
                 if found is not None:
@@ -222,6 +217,7 @@ def test_transactions_keep_a_sum_while_everybody_moves(ports: list[int]) -> None
         watcher.start()
         try:
             in_threads(6, transfer)
+            wait_until(lambda: totals)
         finally:
             stopping.set()
             watcher.join()
@@ -279,10 +275,10 @@ def test_limits(ports: list[int]) -> None:
             assert resp.rest() == b"-ERR Protocol error: invalid multibulk length\r\n"
 
 
-def test_a_client_that_does_not_read_is_not_read_from(cluster: Cluster) -> None:
+def test_a_client_that_does_not_read_is_not_read_from(shared_cluster: Cluster) -> None:
     """What it asks for would be 2 GB; the daemon's memory doesn't show it, and others are served."""
-    leader = cluster.leader(1)
-    with client(leader.redis_port) as kv, Resp(leader.redis_port, timeout_s=3) as greedy:
+    leader = shared_cluster.leader(1)
+    with client(leader.redis_port) as kv, Resp(leader.redis_port) as greedy:
         kv.set("large", b"x" * 1_000_000)
         before = leader.resident_bytes()
         asked = packed("GET", "large") * 2_000
@@ -303,20 +299,23 @@ def test_redis_cli(ports: list[int]) -> None:
         done = subprocess.run(
             ["redis-cli", "-p", str(port)],
             input='set cli "hello world"\nget cli\nincr cli\nkeys cli*\nmulti\nset cli 5\nincr cli\nexec\ndel cli\n',
-            capture_output=True, text=True, timeout=60, check=True,
+            capture_output=True, text=True, timeout=HANG_S, check=True,
         )  # fmt: skip
         assert done.stdout.splitlines() == [
             "OK", "hello world", "ERR value is not an integer or out of range", "", "cli",
             "OK", "QUEUED", "QUEUED", "OK", "6", "1",
         ]  # fmt: skip
         names = subprocess.run(
-            ["redis-cli", "-p", str(port), "--scan", "--pattern", "nobody*"], capture_output=True, text=True, timeout=60
+            ["redis-cli", "-p", str(port), "--scan", "--pattern", "nobody*"],
+            capture_output=True,
+            text=True,
+            timeout=HANG_S,
         )
         assert (names.returncode, names.stdout) == (0, "")
         pipe = subprocess.run(
             ["redis-cli", "-p", str(port), "--pipe"],
             input=b"".join(packed("SET", f"piped-{number}", "v" * 500) for number in range(3_000)),
-            capture_output=True, timeout=60,
+            capture_output=True, timeout=HANG_S,
         )  # fmt: skip
         assert b"errors: 0, replies: 3000" in pipe.stdout
 
@@ -329,7 +328,7 @@ def test_redis_benchmark(ports: list[int], pipelined: int) -> None:
             "redis-benchmark", "-p", str(ports[0]), "-t", "ping,set,get,incr,mset", "-n", "500", "-c", "10",
             "-P", str(pipelined), "-r", "100000", "--csv",
         ],
-        capture_output=True, text=True, timeout=120,
+        capture_output=True, text=True, timeout=HANG_S,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     rows = list(csv.DictReader(done.stdout.splitlines()))

@@ -15,17 +15,18 @@ import redis
 
 from raftkv.client.controllers import Controllers
 from raftkv.machines.slots import SLOTS, shard_of, slot_of
-from tests.system.cluster import Cluster, Process, running
+from tests.system.cluster import STABLE_LEADERS, Cluster, Process, running
 from tests.system.resp import Resp
+from tests.system.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running(
-        Cluster(tmp_path_factory.mktemp("cluster"), groups=2, controllers=1, coordinators=1, redis="cluster")
-    ) as cluster:
+    folder = tmp_path_factory.mktemp("cluster")
+    cluster = Cluster(folder, groups=2, controllers=1, coordinators=1, options=STABLE_LEADERS, redis="cluster")
+    with running(cluster):
         for node in nodes_of(cluster):
             wait_until_known(node)
         yield cluster
@@ -35,7 +36,7 @@ def nodes_of(cluster: Cluster) -> list[Process]:
     return [process for group in cluster.groups.values() for process in group]
 
 
-def wait_until_known(node: Process, timeout_s: float = 30.0) -> None:
+def wait_until_known(node: Process, timeout_s: float = HANG_S) -> None:
     """Until the node knows the leaders of all slots, and all nodes."""
     deadline_s = time.monotonic() + timeout_s
     while True:
@@ -48,18 +49,11 @@ def wait_until_known(node: Process, timeout_s: float = 30.0) -> None:
 
 
 def clustered(node: Process) -> Any:
-    return redis.RedisCluster(host="127.0.0.1", port=node.redis_port, protocol=3, socket_timeout=30)
-
-
-def key_of_group(cluster: Cluster, gid: int, tag: str) -> bytes:
-    """A key that this group serves."""
-    with cluster.admin() as admin:
-        owners = admin.query().owners
-    return next(key for n in range(1000) if owners[shard_of(key := b"%s-%d" % (tag.encode(), n), len(owners))] == gid)
+    return redis.RedisCluster(host="127.0.0.1", port=node.redis_port, protocol=3, socket_timeout=HANG_S)
 
 
 def test_a_script_may_use_the_keys_of_its_node_only(cluster: Cluster) -> None:
-    declared, near, far = (key_of_group(cluster, gid, tag) for gid, tag in ((1, "declared"), (1, "near"), (2, "far")))
+    declared, near, far = (cluster.key_of(gid, tag) for gid, tag in ((1, "declared"), (1, "near"), (2, "far")))
     script = "return redis.call('exists', ARGV[1])"
     with clustered(cluster.leader(2)) as kv:
         assert kv.eval(script, 1, declared, near) == 0
@@ -98,7 +92,7 @@ def test_redis_cluster_of_redis_py(cluster: Cluster) -> None:
 
 
 def test_moved_and_crossslot(cluster: Cluster) -> None:
-    key = key_of_group(cluster, 2, "moved")
+    key = cluster.key_of(2, "moved")
     slot = slot_of(key)
     to = f"MOVED {slot} 127.0.0.1:{cluster.leader(2).redis_port}"
     for node in (cluster.leader(1), cluster.follower(1), cluster.follower(2)):
@@ -123,7 +117,7 @@ def test_moved_and_crossslot(cluster: Cluster) -> None:
 
 
 def test_a_replica_serves_reads_that_are_linearizable(cluster: Cluster) -> None:
-    key = key_of_group(cluster, 1, "replica")
+    key = cluster.key_of(1, "replica")
     with Resp(cluster.leader(1).redis_port) as leader, Resp(cluster.follower(1).redis_port) as follower:
         assert follower.ask("READONLY") == b"OK"
         for number in range(100):
@@ -154,14 +148,14 @@ def test_what_cluster_shows(cluster: Cluster) -> None:
 
 def test_clients_follow_a_new_leader(cluster: Cluster) -> None:
     """A client that knows the old one goes on when it is dead."""
-    keys = [key_of_group(cluster, gid, "failover") for gid in (1, 2)]
+    keys = [cluster.key_of(gid, "failover") for gid in (1, 2)]
     with clustered(cluster.follower(2)) as kv:
         for key in keys:
             kv.set(key, "before")
         leader = cluster.leader(1)
         leader.kill()
         try:
-            deadline_s = time.monotonic() + 30
+            deadline_s = time.monotonic() + HANG_S
             while True:
                 try:
                     assert kv.set(keys[0], "after")
@@ -179,11 +173,11 @@ def test_clients_follow_a_new_leader(cluster: Cluster) -> None:
 
 @pytest.mark.skipif(shutil.which("redis-cli") is None, reason="there is no redis-cli: apt-get install redis-tools")
 def test_redis_cli_follows_moved(cluster: Cluster) -> None:
-    keys = [key_of_group(cluster, gid, "cli").decode() for gid in (1, 2)]
+    keys = [cluster.key_of(gid, "cli").decode() for gid in (1, 2)]
     done = subprocess.run(
         ["redis-cli", "-c", "-p", str(cluster.follower(1).redis_port)],
         input="".join(f"set {key} {key}\nget {key}\n" for key in keys),
-        capture_output=True, text=True, timeout=60, check=True,
+        capture_output=True, text=True, timeout=HANG_S, check=True,
     )  # fmt: skip
     assert [line for line in done.stdout.splitlines() if line == "OK" or line in keys] == ["OK", keys[0], "OK", keys[1]]
 
@@ -212,7 +206,7 @@ def move(cluster: Cluster, shards: list[int], gid: int) -> None:
     with cluster.admin() as admin:
         for shard in shards:
             admin.move(shard, gid)
-    deadline_s = time.monotonic() + 30
+    deadline_s = time.monotonic() + HANG_S
     while True:
         served = dict(cluster.leader(gid).status()["shards"])
         others = [shard for other in {1, 2} - {gid} for shard, _ in cluster.leader(other).status()["shards"]]
@@ -258,7 +252,6 @@ def test_every_replica_answers_for_its_group(cluster: Cluster) -> None:
         assert other.ask("DBSIZE") == one.ask("DBSIZE") == len(everything)
         cursor, found = scanned(one, 0, "COUNT", 7)
         asyncio.run(hand_over(cluster, leader))
-        while cluster.leader(1) is leader:
-            time.sleep(0.05)
+        wait_until(lambda: cluster.leader(1) is not leader)
         found += rest_of_scan(one, cursor)
         assert {*found} == everything

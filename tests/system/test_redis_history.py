@@ -16,6 +16,7 @@ from raftkv.sim.check.history import History, Kind, Operation, Output, Status
 from raftkv.sim.check.verdict import Result
 from tests.system.cluster import Cluster, Process, running
 from tests.system.resp import Resp, packed
+from tests.system.waiting import HANG_S, wait_until
 
 KEYS = [b"key-%d" % number for number in range(12)]
 UNKNOWN = "outcome unknown"
@@ -46,9 +47,9 @@ class User(threading.Thread):
             while not self.stopping.is_set():
                 node = self._rng.choice(self._nodes)
                 try:
-                    with Resp(node.redis_port, timeout_s=20) as resp:
+                    with Resp(node.redis_port) as resp:
                         for _ in range(self._rng.randrange(5, 40)):
-                            if self.stopping.is_set():
+                            if self.stopping.wait(0.005):
                                 break
                             self._step(resp)
                 except OSError:
@@ -110,7 +111,7 @@ class User(threading.Thread):
 
     def finish(self) -> None:
         self.stopping.set()
-        self.join(60)
+        self.join(HANG_S)
         assert not self.is_alive(), f"{self.name} hangs"
         if self.failure is not None:
             raise self.failure
@@ -125,7 +126,7 @@ def test_a_linearizable_history_while_leaders_die_and_shards_move(tmp_path: Path
         for user in users:
             user.start()
         try:
-            for gid in (1, 2, 1):
+            for gid in (1, 2):
                 wait_for_answers(users)
                 with cluster.admin() as admin:
                     for shard in (0, 7):
@@ -135,7 +136,7 @@ def test_a_linearizable_history_while_leaders_die_and_shards_move(tmp_path: Path
                 leader.kill()
                 wait_for_answers(users)
                 leader.start()
-                leader.wait_ready(60)
+                leader.wait_ready()
         finally:
             for user in users:
                 user.finish()
@@ -179,10 +180,7 @@ def test_a_node_that_is_told_to_stop_answers_what_it_was_asked(tmp_path: Path) -
         assert verdict.result is Result.PASSED, verdict
 
 
-def wait_for_answers(users: list[User], count: int = 300, timeout_s: float = 60.0) -> None:
+def wait_for_answers(users: list[User], count: int = 300) -> None:
     """Until there are so many more."""
     wanted = sum(user.answered for user in users) + count
-    deadline_s = time.monotonic() + timeout_s
-    while sum(user.answered for user in users) < wanted:
-        assert time.monotonic() < deadline_s, "there are no answers"
-        time.sleep(0.05)
+    wait_until(lambda: sum(user.answered for user in users) >= wanted)

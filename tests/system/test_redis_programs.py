@@ -6,7 +6,6 @@ import hashlib
 import os
 import select
 import signal
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -18,7 +17,7 @@ import redis
 
 from tests.system.cluster import Cluster, Process, running
 from tests.system.resp import Resp, packed
-from tests.system.test_redis_cluster_mode import key_of_group
+from tests.system.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
 
@@ -27,34 +26,22 @@ INCR = "return redis.call('incr', KEYS[1])"
 ENDLESS = "redis.call('set', KEYS[1], 'spoilt') while true do pcall(function() while true do end end) end"
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running(two_nodes(tmp_path_factory.mktemp("programs"))) as cluster:
-        yield cluster
-
-
 def two_nodes(folder: Path) -> Cluster:
     return Cluster(folder, groups=2, replicas=1, controllers=1, coordinators=1, redis="plain")
 
 
 @pytest.fixture
-def at(cluster: Cluster) -> Iterator[Connect]:
-    """Connects to the node of a group. The store is empty, and each node has a worker."""
+def at(shared_cluster: Cluster) -> Iterator[Connect]:
+    """Connects to the leader of a group. The store is empty, and each leader has a worker."""
+    ports = {gid: shared_cluster.leader(gid).redis_port for gid in shared_cluster.groups}
     with ExitStack() as stack:
 
         def connect(gid: int) -> Resp:
-            return stack.enter_context(Resp(cluster.groups[gid][0].redis_port))
+            return stack.enter_context(Resp(ports[gid]))
 
-        until(lambda: connect(1).ask("flushall") == b"OK")
-        until(lambda: connect(1).ask("eval", "return 1", 0) == connect(2).ask("eval", "return 1", 0) == 1)
+        wait_until(lambda: connect(1).ask("flushall") == b"OK")
+        wait_until(lambda: connect(1).ask("eval", "return 1", 0) == connect(2).ask("eval", "return 1", 0) == 1)
         yield connect
-
-
-def until(is_so: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + 30
-    while not is_so():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.05)
 
 
 def ask(resp: Resp, lines: str) -> list[Any]:
@@ -88,7 +75,7 @@ def test_a_script_past_a_limit_writes_nothing_and_holds_nobody_up(at: Connect, s
     assert other.ask("incr", "n") == 1
     assert script != ENDLESS or is_silent(greedy)
     assert "Script killed, and nothing of it was written" in str(greedy.reply())
-    until(lambda: greedy.ask("eval", "return redis.call('mget', 'n', 1)", 0) == [b"1", None])
+    wait_until(lambda: greedy.ask("eval", "return redis.call('mget', 'n', 1)", 0) == [b"1", None])
 
 
 def test_script_kill_at_another_node_spares_those_that_wait_for_the_same_key(at: Connect) -> None:
@@ -97,17 +84,17 @@ def test_script_kill_at_another_node_spares_those_that_wait_for_the_same_key(at:
     endless.send(packed("eval", ENDLESS, 1, "n"))
     assert is_silent(endless, 0.1)
     waiting.send(packed("eval", INCR, 1, "n"))
-    until(lambda: killer.ask("script", "kill") == b"OK")
+    wait_until(lambda: killer.ask("script", "kill") == b"OK")
     assert "SCRIPT KILL" in str(endless.reply())
     assert waiting.reply() == 1
 
 
-def test_a_worker_that_has_died_is_replaced(at: Connect, cluster: Cluster) -> None:
-    pids = workers_of(cluster.groups[1][0])
+def test_a_worker_that_has_died_is_replaced(at: Connect, shared_cluster: Cluster) -> None:
+    pids = workers_of(shared_cluster.leader(1))
     assert pids
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
-    until(lambda: at(1).ask("eval", INCR, 1, "n") == 1)
+    wait_until(lambda: at(1).ask("eval", INCR, 1, "n") == 1)
 
 
 def test_scripts_and_execs_that_conflict_write_and_publish_once(at: Connect) -> None:
@@ -128,15 +115,15 @@ def test_scripts_and_execs_that_conflict_write_and_publish_once(at: Connect) -> 
     assert listener.ask("ping") == [b"pong", b""]
 
 
-def test_a_pipeline_of_scripts_keeps_its_order_around_those_that_fail(at: Connect, cluster: Cluster) -> None:
+def test_a_pipeline_of_scripts_keeps_its_order_around_those_that_fail(at: Connect, shared_cluster: Cluster) -> None:
     resp = at(1)
     some = packed("eval", INCR, 1, "n") * 100
     greedy = packed("eval", "redis.call('set', 'n', 0) error('not enough memory', 0)", 0)  # as Lua itself says it
-    entries = sum(nodes[0].status()["last_index"] for nodes in cluster.groups.values())
+    entries = sum(shared_cluster.leader(gid).status()["last_index"] for gid in (1, 2))
     resp.send(some + greedy + some + packed("eval", INCR, 5) + some)
     replies = [reply if isinstance(reply := resp.reply(), int) else None for _ in range(302)]
     assert replies == [*range(1, 101), None, *range(101, 201), None, *range(201, 301)]
-    assert sum(nodes[0].status()["last_index"] for nodes in cluster.groups.values()) < entries + 100
+    assert sum(shared_cluster.leader(gid).status()["last_index"] for gid in (1, 2)) < entries + 100
 
 
 def test_scripts_on_a_hot_key_that_they_do_not_declare_all_get_their_turn(at: Connect) -> None:
@@ -148,9 +135,9 @@ def test_scripts_on_a_hot_key_that_they_do_not_declare_all_get_their_turn(at: Co
 
 def test_while_a_group_is_away_its_scripts_fail_as_with_a_redis_that_is_and_others_run(tmp_path: Path) -> None:
     with running(two_nodes(tmp_path)) as cluster, ExitStack() as stack:
-        near, far = (key_of_group(cluster, gid, "k") for gid in (1, 2))
+        near, far = (cluster.key_of(gid, "k") for gid in (1, 2))
         healthy, writer, *readers = (stack.enter_context(Resp(cluster.groups[1][0].redis_port)) for _ in range(10))
-        until(lambda: healthy.ask("eval", INCR, 1, far) == 1)
+        wait_until(lambda: healthy.ask("eval", INCR, 1, far) == 1)
         cluster.groups[2][0].signal(signal.SIGSTOP)
         writer.send(packed("eval", "return redis.call('set', ARGV[1], 1)", 0, far))
         for resp in readers:
@@ -168,9 +155,11 @@ def test_an_exec_that_would_fill_the_memory_does_so_in_a_worker(at: Connect) -> 
     assert "nothing of it was written" in str(ask(at(1), f"multi; {many}; exec")[-1])
 
 
-def test_a_worker_that_gets_no_processor_is_not_taken_for_a_group_without_leader(at: Connect, cluster: Cluster) -> None:
-    keys = [key_of_group(cluster, gid, "k") for gid in (1, 2)]
-    pids = workers_of(cluster.groups[1][0])
+def test_a_worker_that_gets_no_processor_is_not_taken_for_a_group_without_leader(
+    at: Connect, shared_cluster: Cluster
+) -> None:
+    keys = [shared_cluster.key_of(gid, "k") for gid in (1, 2)]
+    pids = workers_of(shared_cluster.leader(1))
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     try:
@@ -190,8 +179,8 @@ def test_a_script_reads_the_keys_that_it_has_listed(at: Connect) -> None:
     assert (resp.ask("eval", script, 0), resp.ask("dbsize")) == (4950, 0)
 
 
-def test_a_declared_key_that_is_not_read_is_no_condition(at: Connect, cluster: Cluster) -> None:
-    with cluster.client() as native, native.transaction() as txn:
+def test_a_declared_key_that_is_not_read_is_no_condition(at: Connect, shared_cluster: Cluster) -> None:
+    with shared_cluster.client() as native, native.transaction() as txn:
         txn.lock(b"unread")
         assert at(1).ask("eval", INCR, 2, "n", "unread") == 1
 
@@ -222,9 +211,9 @@ def test_a_watch_guards_a_script(at: Connect, meanwhile: str) -> None:
     assert ask(resp, "exec; get n") == [None, None]
 
 
-def test_a_lock_of_redis_py(at: Connect, cluster: Cluster) -> None:
-    with redis.Redis(port=cluster.groups[1][0].redis_port, db=3) as client:
-        with client.lock("lock", timeout=100) as lock:
+def test_a_lock_of_redis_py(at: Connect, shared_cluster: Cluster) -> None:
+    with redis.Redis(port=shared_cluster.leader(1).redis_port, db=3) as client:
+        with client.lock("lock", timeout=1000) as lock:
             assert not client.lock("lock").acquire(blocking=False)
             assert lock.extend(1000)
             assert ask(at(2), "select 3; ttl lock")[1] > 1000
@@ -264,14 +253,14 @@ def test_too_many_channels_are_not_listed(at: Connect) -> None:
 # ---- databases
 
 
-def test_databases_are_apart_and_their_prefix_shows_only_natively(at: Connect, cluster: Cluster) -> None:
+def test_databases_are_apart_and_their_prefix_shows_only_natively(at: Connect, shared_cluster: Cluster) -> None:
     resp = at(1)
     ask(resp, "set zero 0; select 1; set one 1 ex 1000; select 10; set ten 10; select 1")
     assert ask(resp, "keys *; scan 0; randomkey; dbsize") == [[b"one"], [b"0", [b"one"]], b"one", 1]
     assert ask(at(2), "keys *; randomkey") == [[b"zero"], b"zero"]
     assert "database 1 takes 11 of them" in str(resp.ask("set", "k" * 8192, 1))
-    until(lambda: b"db1:keys=1,expires=1," in resp.ask("info"))
-    with cluster.client() as native:
+    wait_until(lambda: b"db1:keys=1,expires=1," in resp.ask("info"))
+    with shared_cluster.client() as native:
         assert [key for key, _ in native.scan()] == [b"zero", b"\xffredis-db10:ten", b"\xffredis-db1:one"]
         assert ask(resp, "flushdb; select 0; flushdb; randomkey") == [b"OK", b"OK", b"OK", None]
         assert [key for key, _ in native.scan()] == [b"\xffredis-db10:ten"]
@@ -281,16 +270,16 @@ def test_a_copy_in_any_shard_lives_as_long(at: Connect) -> None:
     resp = at(1)
     resp.ask("set", "k0", "v", "ex", 1000)
     for number in range(10):
-        assert 900 < ask(resp, f"rename k{number} k{number + 1}; ttl k{number + 1}")[1] <= 1000
+        assert 1000 - HANG_S < ask(resp, f"rename k{number} k{number + 1}; ttl k{number + 1}")[1] <= 1000
 
 
-def test_flushdb_waits_for_a_key_that_is_locked(at: Connect, cluster: Cluster) -> None:
+def test_flushdb_waits_for_a_key_that_is_locked(at: Connect, shared_cluster: Cluster) -> None:
     resp = at(1)
     assert resp.ask("mset", *(word for number in range(1_500) for word in (f"{{t}}{number}", 1))) == b"OK"
-    with cluster.client() as native, native.transaction() as txn:
+    with shared_cluster.client() as native, native.transaction() as txn:
         txn.lock(b"{t}7")
         resp.send(packed("flushdb"))
-        until(lambda: at(2).ask("dbsize") == 1)
+        wait_until(lambda: at(2).ask("dbsize") == 1)
         txn.put(b"{t}7", b"2")
     assert (resp.reply(), resp.ask("dbsize")) == (b"OK", 0)
 
@@ -306,7 +295,7 @@ def test_messages_reach_other_nodes_in_order_and_all_nodes_count(at: Connect) ->
     for listener in (near, far):
         assert [int(listener.reply()[-1]) for _ in range(2_000)] == list(range(2_000))
     asked = "publish news x; pubsub numsub news; pubsub numpat; pubsub channels n*"
-    until(lambda: ask(sender, asked) == [2, [b"news", 1], 1, [b"news"]])
+    wait_until(lambda: ask(sender, asked) == [2, [b"news", 1], 1, [b"news"]])
 
 
 def test_who_does_not_read_is_closed_and_the_others_go_on(at: Connect) -> None:
@@ -332,7 +321,7 @@ def test_subscribers_stay_through_a_restart_but_not_when_a_node_is_lost_or_their
                     other.start()
                     other.wait_ready()
                 with Resp(other.redis_port) as sender:
-                    until(lambda: isinstance(sender.ask("publish", "news", "here"), int))
+                    wait_until(lambda: isinstance(sender.ask("publish", "news", "here"), int))
                 assert listener.reply()[2] == b"here"
             other.signal(signal.SIGSTOP)
             assert listener.rest() == b""
@@ -341,7 +330,7 @@ def test_subscribers_stay_through_a_restart_but_not_when_a_node_is_lost_or_their
             listener.ask("subscribe", "news")
             admin.leave([1])
             assert listener.rest() == b""
-            until(lambda: one.status()["config_num"] == admin.query().num)
+            wait_until(lambda: one.status()["config_num"] == admin.query().num)
             assert "not part of the cluster" in str(late.ask("subscribe", "news"))
 
 
@@ -350,13 +339,13 @@ def test_subscribers_stay_through_a_restart_but_not_when_a_node_is_lost_or_their
 
 def test_a_pause_and_a_kill_reach_all_nodes(at: Connect) -> None:
     operator, writer, impatient = at(1), at(2), at(2)
-    until(lambda: operator.ask("client", "pause", 60_000, "write") == b"OK")
+    wait_until(lambda: operator.ask("client", "pause", 1000 * HANG_S, "write") == b"OK")
     for resp in (writer, impatient):
         resp.send(packed("get", "n") + packed("incr", "n"))
         assert resp.reply() is None
     impatient.close()
     assert is_silent(writer, 0.2)
-    until(lambda: b"blocked_clients:1" in at(2).ask("info", "clients"))
+    wait_until(lambda: b"blocked_clients:1" in at(2).ask("info", "clients"))
     operator.ask("client", "unpause")
     assert (writer.reply(), writer.ask("get", "n")) == (1, b"1")
     number = writer.ask("client", "id")

@@ -12,7 +12,7 @@ from typing import Any
 import hiredis
 import pytest
 
-from tests.system.cluster import Cluster, running
+from tests.system.cluster import Cluster
 from tests.system.redis_commands import commands
 from tests.system.resp import Resp, packed, redis_server
 
@@ -27,12 +27,10 @@ Ports = tuple[int, list[int]]
 
 
 @pytest.fixture(scope="module")
-def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:
+def ports(shared_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:
     """Of a real Redis; and of a leader, a follower, and a replica of another group."""
-    folder = tmp_path_factory.mktemp("same")
-    cluster = Cluster(folder / "cluster", groups=2, controllers=1, coordinators=1, redis="plain")
-    with redis_server(folder) as real, running(cluster):
-        nodes = [cluster.leader(1), cluster.follower(1), cluster.follower(2)]
+    nodes = [shared_cluster.leader(1), shared_cluster.follower(1), shared_cluster.leader(2)]
+    with redis_server(tmp_path_factory.mktemp("redis")) as real:
         yield real, [node.redis_port for node in nodes]
 
 

@@ -1,4 +1,4 @@
-"""What a daemon refuses leaves nothing behind: a thousand large requests of each kind, and the process is weighed."""
+"""What a daemon refuses leaves nothing behind: many large requests of each kind, and the process is weighed."""
 
 from __future__ import annotations
 
@@ -16,14 +16,18 @@ from raftkv.protocol.limits import FRAME_BYTES_MAX, KEY_BYTES_MAX, TXN_KEYS_MAX,
 from raftkv.protocol.messages import Hello, ReadOp, Verb, encode_hello
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp, packed
+from tests.system.waiting import HANG_S, wait_until
 
-TIMES = 1_000
-KEPT_BYTES_MAX = 48 * 1024 * 1024
-"""Of what is refused a thousand times. The smallest of these requests has 16 kB, most have a quarter of a megabyte."""
+MIB = 1024 * 1024
+SIZES = pytest.mark.parametrize(
+    ("times", "kept_bytes_max"), [(100, 16 * MIB), pytest.param(1_000, 48 * MIB, marks=pytest.mark.release)]
+)
+"""The smallest of these requests has 16 kB; most take a quarter of a megabyte or more."""
 
 
 @pytest.fixture(scope="module")
 def one_replica(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Not the shared cluster: memory that earlier tests have freed would hide a leak."""
     folder = tmp_path_factory.mktemp("refused")
     with running(Cluster(folder, replicas=1, controllers=1, redis="plain")) as cluster:
         yield cluster
@@ -45,9 +49,9 @@ REDIS = {
 }
 
 
-@pytest.mark.long
+@SIZES
 @pytest.mark.parametrize("name", REDIS)
-def test_refused_redis_commands_leave_nothing(one_replica: Cluster, name: str) -> None:
+def test_refused_redis_commands_leave_nothing(one_replica: Cluster, name: str, times: int, kept_bytes_max: int) -> None:
     [process] = one_replica.groups[1]
     with Resp(process.redis_port) as client:
         assert client.ask("SET", "large", LARGE[:-1]) == b"OK"
@@ -60,9 +64,9 @@ def test_refused_redis_commands_leave_nothing(one_replica: Cluster, name: str) -
         for _ in range(20):
             refuse()
         before = process.resident_bytes()
-        for _ in range(TIMES):
+        for _ in range(times):
             refuse()
-        assert process.resident_bytes() - before < KEPT_BYTES_MAX
+        assert process.resident_bytes() - before < kept_bytes_max
 
 
 def command(*items: object) -> bytes:
@@ -80,9 +84,9 @@ NATIVE: dict[str, tuple[int, list[object]]] = {
 }
 
 
-@pytest.mark.long
+@SIZES
 @pytest.mark.parametrize("name", NATIVE)
-def test_refused_requests_leave_nothing(one_replica: Cluster, name: str) -> None:
+def test_refused_requests_leave_nothing(one_replica: Cluster, name: str, times: int, kept_bytes_max: int) -> None:
     [process] = one_replica.groups[1]
     verb, body = NATIVE[name]
 
@@ -90,15 +94,15 @@ def test_refused_requests_leave_nothing(one_replica: Cluster, name: str) -> None
         channel = await Channel.open(process.address, Hello.of_client())
         before = 0
         try:
-            for turn in range(TIMES + 20):
+            for turn in range(times + 20):
                 before = before if turn != 20 else process.resident_bytes()
                 with pytest.raises(RaftKVError):
-                    await channel.request(verb, body, timeout_s=20)
+                    await channel.request(verb, body, timeout_s=HANG_S)
         finally:
             channel.close()
         return process.resident_bytes() - before
 
-    assert asyncio.run(refuse()) < KEPT_BYTES_MAX
+    assert asyncio.run(refuse()) < kept_bytes_max
 
 
 UNFINISHED = {
@@ -115,4 +119,4 @@ def test_what_never_came_in_whole_goes_with_its_connection(one_replica: Cluster,
     for _ in range(40):
         with socket.create_connection(("127.0.0.1", port)) as client:
             client.sendall(UNFINISHED[kind])
-    assert process.resident_bytes() - before < KEPT_BYTES_MAX
+    wait_until(lambda: process.resident_bytes() - before < 48 * MIB)

@@ -22,6 +22,7 @@ from raftkv.daemons.process import STOP_S_MAX
 from raftkv.protocol.descriptors import WANTED
 from tests.cli.clusters import BIN, clean_environment, until_it_works
 from tests.manual import ROOT, script_with
+from tests.system.waiting import HANG_S
 
 pytestmark = pytest.mark.cluster
 
@@ -71,7 +72,7 @@ class Service:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         address = f"raftkv-test-{os.getpid()}-{machine}-{name}"
         self._socket.bind(f"\0{address}")
-        self._socket.settimeout(30)
+        self._socket.settimeout(HANG_S)
         variables = {"NOTIFY_SOCKET": f"@{address}"}
         assigned = settings("Environment")
         for path in settings("EnvironmentFile"):
@@ -96,7 +97,7 @@ class Service:
 
     def stop(self) -> int:
         self.process.send_signal(signal.SIGTERM)
-        status = self.process.wait(STOP_S_MAX + 8)
+        status = self.process.wait(HANG_S)
         self._socket.close()
         return status
 

@@ -27,6 +27,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import GroupExists, NoSuchGroup, Timeout
 from tests.cli.commands.test_ctl import run
 from tests.cli.fakes import FakeControllers, Shell
+from tests.system.waiting import HANG_S
 
 GROUPS = {1: ("g1:1",), 2: ("g2:1",)}
 BEFORE = ShardMap(1, (1, 1, 1, 1), {1: GROUPS[1]})
@@ -85,7 +86,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arrival, "POLL_S_MAX", 0.02)
 
 
-def wait(client: FakeControllers, timeout_s: float = 5.0) -> None:
+def wait(client: FakeControllers, timeout_s: float = HANG_S) -> None:
     asyncio.run(wait_for_change(client, "Join 2", 2, "configuration 2 is made", timeout_s))
 
 
@@ -174,7 +175,7 @@ def waiting_shell() -> Shell:
 
 
 async def until_it_waits(shell: Shell) -> None:
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(HANG_S):
         while shell.session.config_made is None:
             await asyncio.sleep(0)
 

@@ -24,11 +24,17 @@ def test_it_waits_while_too_much_is_under_way(name: str, size_bytes: int, monkey
         client = FakeKv(gates={b"k0": asyncio.Event()})
         writes = BulkWrites(client, 4, 0)
         taken = 0
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0.05):
-                while True:
-                    await writes.add(record(taken, size_bytes))
-                    taken += 1
+
+        async def add_all() -> None:
+            nonlocal taken
+            while True:
+                await writes.add(record(taken, size_bytes))
+                taken += 1
+
+        adding = asyncio.create_task(add_all())
+        for _ in range(1_000):
+            await asyncio.sleep(0)
+        adding.cancel()
         assert 20 <= taken <= 21
         assert (writes.lines, writes.last) == (0, None)
         client.gates[b"k0"].set()

@@ -16,9 +16,10 @@ from tests.cli.commands.test_importing import filled, one, run, stored
 from tests.cli.fakes import FakeValue, Shell
 from tests.cli.files.test_dialects import ANY
 from tests.cli.test_script import run as run_script
+from tests.system.waiting import HANG_S
 
 STORES = st.dictionaries(ANY, ANY, max_size=4)
-ONE_FILE = settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
+ONE_FILE = settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 
 @pytest.fixture(autouse=True)
@@ -93,7 +94,7 @@ def test_keys_that_expire_are_stored_for_the_rest_of_their_time(form: str) -> No
     assert run(target, "import", "pairs") is ExitCode.DONE
     found = target.fakes.kv_client.data
     assert found[b"a"].ttl_s is None
-    assert 990 < (found[b"b"].ttl_s or 0) <= 1000
+    assert 1000 - HANG_S < (found[b"b"].ttl_s or 0) <= 1000
 
 
 def test_a_tsv_says_that_it_leaves_expiries_out(capsys: pytest.CaptureFixture[str]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -150,16 +149,13 @@ def test_the_shell(store: Store, tmp_path: Path) -> None:
     assert ask(f"get {key} --for-update", inside(1)) == ["1"]
     question = "A transaction is open. Abort it and leave? (y/n)"
     shell.send("\x04")
-    time.sleep(0.3)
     shell.prompt = question
     shell.wait_for_prompt()
     shell.prompt = inside(1)
     shell.send("n\r")
-    time.sleep(0.3)
     shell.wait_for_prompt()
     assert store.cluster.locks() == 1
     shell.send("exit\r")
-    time.sleep(0.3)
     shell.prompt = question
     shell.wait_for_prompt()
     shell.send("y\r")
@@ -172,5 +168,5 @@ def test_plain_commands_do_not_load_transactions() -> None:
         "import sys\nimport raftkv.cli.programs, raftkv.cli.commands.kv, raftkv.client.kv\n"
         "print([name for name in sys.modules if 'transactions' in name or 'commit' in name or 'attempts' in name])"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=60, check=True)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=HANG_S, check=True)
     assert done.stdout.decode().strip() == "[]"

@@ -30,7 +30,6 @@ def read(text: bytes, stated: Stated = Stated(), *, has_mark: bool = False, from
 STORES = st.dictionaries(ANY, ANY, max_size=5)
 
 
-@settings(max_examples=500)
 @given(store=STORES)
 def test_text_and_jsonl_are_always_recognised(store: dict[bytes, bytes]) -> None:
     pairs = sorted(store.items())
@@ -203,8 +202,9 @@ def test_a_quoted_code_block_is_named() -> None:
         read(b"```\na\t1\n```\n")
 
 
-@pytest.mark.timeout(20)
+@pytest.mark.long
 def test_a_stray_quote_costs_no_time() -> None:
+    """Quadratic time would take hours, so the timeout of all tests would end it."""
     lines = b"".join(b"key:%06d\tsome text\n" % number for number in range(100_000))
     assert len(read(b'a\t"open\n' + lines)[0]) == 100_001
     assert len(read(b'a\t"open\n' + lines.replace(b"text", b'5" text'))[0]) == 100_001

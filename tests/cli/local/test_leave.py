@@ -11,20 +11,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.clusters import BIN, LocalCluster, clean_environment
+from tests.cli.clusters import BIN, LocalCluster, clean_environment, local_up
 from tests.nobody import NOBODY
+from tests.system.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    found = LocalCluster(tmp_path / "cluster", ("--groups", "2", "--replicas", "1", "--shards", "4"))
-    found.up()
-    try:
-        yield found
-    finally:
-        found.down("--wipe")
+    with local_up(
+        tmp_path / "cluster", "--groups", "2", "--replicas", "1", "--coordinators", "0", "--shards", "4"
+    ) as cluster:
+        yield cluster
 
 
 def test_up_does_not_undo_a_leave(cluster: LocalCluster) -> None:
@@ -46,12 +45,10 @@ def test_status_shows_what_a_dead_group_does_not_fetch(cluster: LocalCluster) ->
     assert cluster.ctl("join", f"3:{NOBODY}", "--no-wait").code == 0
     command = [str(BIN / "raftkv-ctl"), "--controllers", cluster.controllers, "leave", "1,2"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=clean_environment()) as leave:
-        deadline = time.monotonic() + 20
-        while b"#3" not in cluster.ctl("query").out and time.monotonic() < deadline:
-            time.sleep(0.1)
+        wait_until(lambda: b"#3" in cluster.ctl("query").out)
         time.sleep(0.3)
         leave.send_signal(signal.SIGINT)
-        out, err = leave.communicate(timeout=20)
+        out, err = leave.communicate(timeout=HANG_S)
     assert (leave.returncode, out) == (130, b"")
     assert err.decode() == (
         "raftkv-ctl: Leave 1,2: interrupted; configuration 3 is made, and the shards go on moving: "

@@ -12,7 +12,7 @@ from raftkv.cli.commands.members import Place
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.local.members import new_process
 from raftkv.cli.local.state import add_groups, add_metrics, add_redis, new_state
-from tests.cli.clusters import LocalCluster, Ran, run
+from tests.cli.clusters import LocalCluster, Ran, local_up, run
 
 
 def test_one_more_process_gets_ports_that_are_free() -> None:
@@ -49,14 +49,9 @@ def test_one_more_group_gets_ports_that_are_free() -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    shape = ("--groups", "1", "--replicas", "3", "--coordinators", "1")
-    cluster = LocalCluster(tmp_path_factory.mktemp("cluster"), shape)
-    try:
-        cluster.up()
+    with local_up(tmp_path_factory.mktemp("cluster"), "--groups", "1", "--coordinators", "1") as cluster:
         assert cluster.kv("put", "k", "v").code == 0
         yield cluster
-    finally:
-        cluster.down("--wipe")
 
 
 def local(cluster: LocalCluster, *words: str) -> Ran:
@@ -72,7 +67,7 @@ def test_up_gives_lost_replicas_their_data_back(cluster: LocalCluster) -> None:
     said = cluster.up().err
     assert "whose directory is empty, takes the place of controller/1\n" in said
     assert "whose directory is empty, takes the place of 1/1\n" in said
-    assert cluster.ctl("status").code == 0
+    cluster.wait_healthy()
     assert cluster.up().err == ""
 
 
@@ -91,7 +86,7 @@ def test_add_and_remove(cluster: LocalCluster) -> None:
     assert removed.code == 0, removed.err
     assert [row["id"] for row in cluster.processes(gid=1)] == [1, 2, 3]
     assert not (cluster.data_dir / "group-1-0").exists()
-    assert cluster.ctl("status").code == 0
+    cluster.wait_healthy()
     assert cluster.kv("get", "k").out == b"v\n"
     for process in cluster.processes():
         cluster.kill(process)
@@ -113,7 +108,7 @@ def test_a_group_of_one_gets_a_second_replica_and_loses_the_first(cluster: Local
     assert refused.code == 1
     assert "is the last one that has the data" in refused.err
     cluster.up()
-    assert cluster.ctl("status").code == 0
+    cluster.wait_healthy()
 
 
 @pytest.mark.long
@@ -123,7 +118,7 @@ def test_a_group_without_a_majority_is_not_begun_anew(cluster: LocalCluster) -> 
     for process in lost:
         cluster.kill(process)
         shutil.rmtree(cluster.data_dir / f"group-1-{process['id']}")
-    failed = run("raftkv", "local", "up", "--data-dir", str(cluster.data_dir), "--timeout", "20")
+    failed = run("raftkv", "local", "up", "--data-dir", str(cluster.data_dir))
     assert failed.code == 1
     assert "has lost its data, and too few others of its group have theirs: bring its own" in failed.err
     sick = cluster.ctl("status")
@@ -132,9 +127,7 @@ def test_a_group_without_a_majority_is_not_begun_anew(cluster: LocalCluster) -> 
 
 @pytest.mark.long
 def test_more_groups_join_a_running_cluster(tmp_path: Path) -> None:
-    cluster = LocalCluster(tmp_path, ("--groups", "1", "--replicas", "1", "--coordinators", "0"))
-    try:
-        cluster.up()
+    with local_up(tmp_path, "--groups", "1", "--replicas", "1", "--coordinators", "0") as cluster:
         assert cluster.kv("put", "k", "v").code == 0
         assert local(cluster, "up", "--groups", "3", "--base-port", "1024").code == 2
         assert local(cluster, "up").code == 0, "what was refused is forgotten"
@@ -148,5 +141,3 @@ def test_more_groups_join_a_running_cluster(tmp_path: Path) -> None:
         assert cluster.ctl("leave", "3").code == 0
         assert local(cluster, "up").code == 0
         assert b" 3:[" not in cluster.ctl("query", "-o", "plain").out, "a group that has left stays away"
-    finally:
-        cluster.down("--wipe")

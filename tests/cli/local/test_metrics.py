@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.clusters import run
+from tests.system.waiting import HANG_S
 
 pytestmark = pytest.mark.cluster
 
@@ -24,7 +25,7 @@ def test_every_process_serves_metrics(tmp_path: Path) -> None:
         processes = json.loads(run("raftkv", "local", "status", "-o", "json", *where).out)["processes"]
         assert len(processes) == 5
         for process in processes:
-            with urllib.request.urlopen(f"http://{process['metrics']}/metrics", timeout=5) as answer:
+            with urllib.request.urlopen(f"http://{process['metrics']}/metrics", timeout=HANG_S) as answer:
                 text = answer.read().decode()
             gid = {"controller": 0, "coordinator": 1, "shardkv": process["gid"]}[process["role"]]
             who = f'gid="{gid}",replica="{process["id"]}",role="{process["role"]}"'

@@ -18,6 +18,7 @@ from raftkv.cli.local import cluster as local_cluster
 from raftkv.cli.local.state import CLAIM_PORT, HOST, command_line, is_running, load
 from tests.cli.clusters import BIN, clean_environment, run
 from tests.ports import free_base_port
+from tests.system.waiting import HANG_S
 
 pytestmark = pytest.mark.cluster
 
@@ -38,7 +39,7 @@ def test_two_at_once_on_the_same_ports_have_one_winner(tmp_path: Path) -> None:
     directories = [tmp_path / "a", tmp_path / "b"]
     base_port = str(free_base_port())
     ups = [start_up(directory, *SMALL, "--base-port", base_port) for directory in directories]
-    ends = [process.communicate(timeout=90) for process in ups]
+    ends = [process.communicate(timeout=HANG_S) for process in ups]
     try:
         assert sorted(process.returncode for process in ups) == [0, 1], ends
         (lost,) = [number for number in (0, 1) if ups[number].returncode]
@@ -110,7 +111,7 @@ def test_ctrl_c_while_a_process_is_started_leaves_none_behind(tmp_path: Path, mo
             )
         assert len(children) == 1
         local_cluster.down(tmp_path, wipe=True, say=lambda line: None)
-        deadline_s = time.monotonic() + 10
+        deadline_s = time.monotonic() + HANG_S
         while os.waitpid(children[0].pid, os.WNOHANG) == (0, 0):  # its memory goes first, so `down` was done already
             assert time.monotonic() < deadline_s, "it goes on"
             time.sleep(0.01)
@@ -127,7 +128,7 @@ def test_ctrl_c_says_what_goes_on(tmp_path: Path) -> None:
             time.sleep(0.01)  # before the first one is started there is nothing to say
             assert process.poll() is None
         process.send_signal(signal.SIGINT)
-        _, said = process.communicate(timeout=30)
+        _, said = process.communicate(timeout=HANG_S)
         assert process.returncode == 130
         assert b"go on: `raftkv local down --data-dir" in said.splitlines()[-1]
         assert b"Traceback" not in said

@@ -12,7 +12,7 @@ from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.local import cluster as local_cluster
 from raftkv.cli.local.state import LocalProcess, load, new_state
 from raftkv.cli.local.traces import Shape, find_processes, shape_of
-from tests.cli.clusters import LocalCluster, run
+from tests.cli.clusters import LocalCluster, local_up, run
 from tests.cli.local.test_state import sleeper
 from tests.ports import free_base_port
 
@@ -105,9 +105,7 @@ def test_a_cluster_without_its_state_can_be_stopped_and_goes_on(tmp_path: Path, 
 
 def test_nobody_else_can_read_the_data(tmp_path: Path) -> None:
     """That of earlier releases neither."""
-    cluster = LocalCluster(tmp_path / "new" / "cluster", SMALL)
-    try:
-        cluster.up()
+    with local_up(tmp_path / "new" / "cluster", *SMALL) as cluster:
         folders = [path for path in (cluster.data_dir, *cluster.data_dir.iterdir()) if path.is_dir()]
         assert len(folders) == 6
         assert {path.stat().st_mode & 0o777 for path in folders} == {0o700}
@@ -115,5 +113,3 @@ def test_nobody_else_can_read_the_data(tmp_path: Path) -> None:
             path.chmod(0o755)
         cluster.up()
         assert {path.stat().st_mode & 0o777 for path in folders[1:]} == {0o700}
-    finally:
-        cluster.down("--wipe")

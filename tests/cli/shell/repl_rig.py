@@ -21,9 +21,9 @@ from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.printers import Printer
 from raftkv.cli.shell import repl
 from tests.cli.fakes import Fakes, Shell
+from tests.system.waiting import HANG_S
 
 COLUMNS, LINES = 100, 30
-WAIT_S = 60.0
 UP, RIGHT, TAB, ENTER = "\x1b[A", "\x1b[C", "\t", "\r"
 CTRL_C, CTRL_D, CTRL_R = "\x03", "\x04", "\x12"
 PASTE_BEGIN, PASTE_END = "\x1b[200~", "\x1b[201~"
@@ -95,7 +95,7 @@ class Rig:
 
     async def until(self, holds: Callable[[], object]) -> None:
         """Wait; fails with the screen when it takes too long."""
-        deadline_s = time.monotonic() + WAIT_S
+        deadline_s = time.monotonic() + HANG_S
         while not holds():
             assert time.monotonic() < deadline_s, "\n".join(self.screen.lines())
             await asyncio.sleep(0.005)
@@ -135,7 +135,7 @@ async def at_the_prompt(
             yield rig
             if not running.done():
                 rig.type(CTRL_C + CTRL_D)
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(HANG_S):
                 assert await running is ExitCode.DONE
         finally:
             sys.stderr = stderr

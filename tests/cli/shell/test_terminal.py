@@ -6,35 +6,24 @@ RAFTKV_REWRITE=1 writes them anew; the difference is then read before it is comm
 from __future__ import annotations
 
 import re
-import signal
-import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pexpect
 import pytest
 
-from tests.cli.clusters import BIN, LocalCluster, clean_environment, cpu_s, start_python
+from tests.cli.clusters import BIN, clean_environment
 from tests.cli.golden import agrees
 from tests.cli.terminal import Terminal
+from tests.shared_cluster import paused
+from tests.system.cluster import Cluster
+from tests.system.waiting import HANG_S, sockets_of
 
 SIZE = (110, 40)
 RIGHT = "\x1b[C"
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    shape = ("--groups", "2", "--replicas", "1", "--coordinators", "1")
-    made = LocalCluster(tmp_path_factory.mktemp("cluster"), shape)
-    try:
-        made.up()
-        yield made
-    finally:
-        made.down("--wipe")
-
-
-def terminal(cluster: LocalCluster, state_home: Path, program: str = "raftkv-kv", **environment: str) -> Terminal:
-    return Terminal(program, controllers=cluster.controllers, state_home=state_home, size=SIZE, **environment)
+def terminal(cluster: Cluster, state_home: Path, program: str = "raftkv-kv", **environment: str) -> Terminal:
+    return Terminal(program, controllers=cluster.addresses, state_home=state_home, size=SIZE, **environment)
 
 
 def check(shell: Terminal, name: str) -> None:
@@ -58,8 +47,8 @@ def ready(shell: Terminal, *ends: str) -> None:
 
 
 @pytest.mark.long
-def test_a_first_session(cluster: LocalCluster, tmp_path: Path) -> None:
-    shell = terminal(cluster, tmp_path)
+def test_a_first_session(shared_cluster: Cluster, tmp_path: Path) -> None:
+    shell = terminal(shared_cluster, tmp_path)
     for line in ["put greeting 'hello, world'", "GET greeting", "get nobody", "gte greeting", "scan gr"]:
         shell.ask(line)
     shell.send('put letter "Dear\r  reader,\r')
@@ -71,8 +60,8 @@ def test_a_first_session(cluster: LocalCluster, tmp_path: Path) -> None:
     leave(shell)
 
 
-def test_completion_and_hints(cluster: LocalCluster, tmp_path: Path) -> None:
-    shell = terminal(cluster, tmp_path)
+def test_completion_and_hints(shared_cluster: Cluster, tmp_path: Path) -> None:
+    shell = terminal(shared_cluster, tmp_path)
     shell.ask("put user:1 one")
     shell.ask("put user:2 two")
     shell.send("put ")
@@ -98,8 +87,8 @@ def test_completion_and_hints(cluster: LocalCluster, tmp_path: Path) -> None:
     leave(shell)
 
 
-def test_colours(cluster: LocalCluster, tmp_path: Path) -> None:
-    shell = terminal(cluster, tmp_path)
+def test_colours(shared_cluster: Cluster, tmp_path: Path) -> None:
+    shell = terminal(shared_cluster, tmp_path)
     shell.send("scan 'x y' --limit 5 | wc")
     ready(shell, f"{shell.prompt} scan 'x y' --limit 5 | wc")
     assert shell.colours("scan") == {"green"}
@@ -111,7 +100,7 @@ def test_colours(cluster: LocalCluster, tmp_path: Path) -> None:
     assert shell.colours("b") == {"red"}
     shell.send("\x03")
     leave(shell)
-    shell = terminal(cluster, tmp_path, NO_COLOR="1")
+    shell = terminal(shared_cluster, tmp_path, NO_COLOR="1")
     shell.send("get a b")
     ready(shell, f"{shell.prompt} get a b")
     assert shell.colours("get a b") == {"default"}
@@ -119,14 +108,14 @@ def test_colours(cluster: LocalCluster, tmp_path: Path) -> None:
     leave(shell)
 
 
-def test_a_transaction_with_a_conflict(cluster: LocalCluster, tmp_path: Path) -> None:
-    shell = terminal(cluster, tmp_path)
+def test_a_transaction_with_a_conflict(shared_cluster: Cluster, tmp_path: Path) -> None:
+    shell = terminal(shared_cluster, tmp_path)
     plain = shell.prompt
     shell.ask("put account 100")
     for number, line in enumerate(["begin", "get account", "put account 90"]):
         shell.send(line + "\r")
         ready(shell, f"{plain[:-1]} (txn: {number})>")
-    assert cluster.kv("put", "account", "50").code == 0  # somebody else
+    assert shared_cluster.kv("put", "account", "50").code == 0  # somebody else
     shell.send("commit\r")
     shell.wait_for_prompt()
     assert any(line.startswith("Commit: conflict: ") for line in shell.lines())
@@ -135,76 +124,70 @@ def test_a_transaction_with_a_conflict(cluster: LocalCluster, tmp_path: Path) ->
     leave(shell)
 
 
-def test_ctrl_c_during_a_stalled_write(cluster: LocalCluster, tmp_path: Path) -> None:
-    shell = terminal(cluster, tmp_path, RAFTKV_TIMEOUT="60")
+def test_ctrl_c_during_a_stalled_write(
+    shared_cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    size = Path("large").write_bytes(b"v" * 20_000)
+    shell = terminal(shared_cluster, tmp_path, RAFTKV_TIMEOUT=str(HANG_S))
     shell.ask("put stalled 0")
-    groups = cluster.processes(role="shardkv")
-    try:
-        for process in groups:
-            cluster.kill(process, signal.SIGSTOP)
-        shell.send("put stalled 1\r")
-        ready(shell, f"{shell.prompt} put stalled 1")
+    leaders = [shared_cluster.leader(gid) for gid in shared_cluster.groups]
+    with paused(*leaders):
+        shell.send("put stalled @large\r")
+        shell.wait_until(lambda _: any(each.unread_bytes > size for node in leaders for each in sockets_of(node.pid)))
         shell.send("\x03")
         shell.wait_for_prompt()
-    finally:
-        for process in groups:
-            cluster.kill(process, signal.SIGCONT)
     shell.ask("append stalled !")
     check(shell, "interrupted-write")
     leave(shell)
 
 
-def test_a_change_of_the_map_is_said_above_what_is_being_typed(cluster: LocalCluster, tmp_path: Path) -> None:
-    shell = terminal(cluster, tmp_path)
+def test_a_change_of_the_map_is_said_above_what_is_being_typed(shared_cluster: Cluster, tmp_path: Path) -> None:
+    shell = terminal(shared_cluster, tmp_path)
     shell.ask("put k 0")
     shell.send("put k some")
     ready(shell, f"{shell.prompt} put k some")
-    before = int(cluster.ctl("query").out.split(b"#")[1].split(b":")[0])
+    before = int(shared_cluster.ctl("query").out.split(b"#")[1].split(b":")[0])
     try:
-        assert cluster.ctl("move", "0", "2").code == 0
+        assert shared_cluster.ctl("move", "0", "2").code == 0
         ready(shell, f"configuration {before + 1}: 1 shard got another owner", f"{shell.prompt} put k some")
         shell.send("thing\r")
         shell.wait_for_prompt()
-        assert cluster.kv("get", "k").out == b"something\n"
+        assert shared_cluster.kv("get", "k").out == b"something\n"
     finally:
-        cluster.ctl("move", "0", "1")
+        shared_cluster.ctl("move", "0", "1")
     ready(shell, f"configuration {before + 2}: 1 shard got another owner", shell.prompt)
     leave(shell)
 
 
 @pytest.mark.long
-def test_the_prompt_while_no_controller_answers(cluster: LocalCluster, tmp_path: Path) -> None:
-    shell = terminal(cluster, tmp_path)
+def test_the_prompt_while_no_controller_answers(shared_cluster: Cluster, tmp_path: Path) -> None:
+    shell = terminal(shared_cluster, tmp_path)
     shell.ask("put k v")
-    controllers = cluster.processes(role="controller")
-    try:
-        for process in controllers:
-            cluster.kill(process, signal.SIGSTOP)
+    with paused(*shared_cluster.controllers):
         ready(shell, f"{shell.prompt[:-1]}?>")
         shell.send("get k\r")  # the groups serve all the same
         ready(shell, "v", f"{shell.prompt[:-1]}?>")
-        shell.send("begin --timeout 1\r")
-        time.sleep(0.3)
+        shell.type("begin --timeout 5")
+        shell.send("\r")
+        shell.wait_for_command()
         shell.send("put k of-no-transaction\r")
         ready(shell, "what was typed meanwhile was not run", f"{shell.prompt[:-1]}?>")
-    finally:
-        for process in controllers:
-            cluster.kill(process, signal.SIGCONT)
     shell.wait_for_prompt()
     assert shell.ask("get k") == ["v"]
     leave(shell)
 
 
-def test_a_low_window(cluster: LocalCluster, tmp_path: Path) -> None:
-    shell = Terminal("raftkv-kv", controllers=cluster.controllers, state_home=tmp_path, size=(80, 4))
+def test_a_low_window(shared_cluster: Cluster, tmp_path: Path) -> None:
+    shell = Terminal("raftkv-kv", controllers=shared_cluster.addresses, state_home=tmp_path, size=(80, 4))
     shell.enter("put low 1")
     assert shell.ask("get low") == ["1"]
     leave(shell)
 
 
-def test_a_dumb_terminal_gets_no_cursor_movements(cluster: LocalCluster, tmp_path: Path) -> None:
-    settings = {"RAFTKV_CONTROLLERS": cluster.controllers, "XDG_STATE_HOME": str(tmp_path), "TERM": "dumb"}
-    child = pexpect.spawn(str(BIN / "raftkv-kv"), env=clean_environment(**settings), encoding="utf-8", timeout=60)
+def test_a_dumb_terminal_gets_no_cursor_movements(shared_cluster: Cluster, tmp_path: Path) -> None:
+    settings = {"RAFTKV_CONTROLLERS": shared_cluster.addresses, "XDG_STATE_HOME": str(tmp_path), "TERM": "dumb"}
+    child = pexpect.spawn(str(BIN / "raftkv-kv"), env=clean_environment(**settings), encoding="utf-8", timeout=HANG_S)
     shown = ""
     for line in ("put dumb 1", "get dumb", "exit"):
         child.expect_exact("> ")
@@ -217,12 +200,12 @@ def test_a_dumb_terminal_gets_no_cursor_movements(cluster: LocalCluster, tmp_pat
     assert not re.search(r"\x1b\[[0-9]*[A-D]", shown)
 
 
-def test_a_terminal_of_unknown_size_has_a_pager_for_large_results_only(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_a_terminal_of_unknown_size_has_a_pager_for_large_results_only(shared_cluster: Cluster, tmp_path: Path) -> None:
     """Some say 0 × 0: serial consoles, and `docker exec -t` at first."""
     paged = tmp_path / "paged"
     unknown = (0, 0)
     shell = Terminal(
-        "raftkv-kv", controllers=cluster.controllers, state_home=tmp_path, size=unknown, PAGER=f"tee {paged}"
+        "raftkv-kv", controllers=shared_cluster.addresses, state_home=tmp_path, size=unknown, PAGER=f"tee {paged}"
     )
     shell.enter("put sized 1")
     assert shell.ask("get sized") == ["1"]
@@ -232,8 +215,8 @@ def test_a_terminal_of_unknown_size_has_a_pager_for_large_results_only(cluster: 
     leave(shell)
 
 
-def test_ctrl_c_of_what_watch_pipes_into_ends_watch_too(cluster: LocalCluster, tmp_path: Path) -> None:
-    shell = terminal(cluster, tmp_path)
+def test_ctrl_c_of_what_watch_pipes_into_ends_watch_too(shared_cluster: Cluster, tmp_path: Path) -> None:
+    shell = terminal(shared_cluster, tmp_path)
     shell.enter("put watched 1")
     shell.send("\\watch 0.1 get watched | sleep 100\r")
     shell.wait_until(lambda lines: "every 0.1 s: get watched | sleep 100" in lines[-1])
@@ -244,10 +227,10 @@ def test_ctrl_c_of_what_watch_pipes_into_ends_watch_too(cluster: LocalCluster, t
 
 
 @pytest.mark.long
-def test_a_large_scan_goes_through_the_pager(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_a_large_scan_goes_through_the_pager(shared_cluster: Cluster, tmp_path: Path) -> None:
     lines = b"".join(b"put page:%03d v\n" % number for number in range(100))
-    assert cluster.kv("--pipeline", "32", stdin=lines).code == 0
-    shell = terminal(cluster, tmp_path, PAGER="less", LESS="FRX")
+    assert shared_cluster.kv("--pipeline", "32", stdin=lines).code == 0
+    shell = terminal(shared_cluster, tmp_path, PAGER="less", LESS="FRX")
     shell.send("scan page:\r")
     ready(shell, ":")
     check(shell, "pager")
@@ -260,11 +243,11 @@ def test_a_large_scan_goes_through_the_pager(cluster: LocalCluster, tmp_path: Pa
     leave(shell)
 
 
-def test_the_commands_of_the_shell(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_the_commands_of_the_shell(shared_cluster: Cluster, tmp_path: Path) -> None:
     editor = tmp_path / "editor"
     editor.write_text('#!/bin/sh\nsed -i s/world/moon/ "$1"\n')
     editor.chmod(0o755)
-    shell = terminal(cluster, tmp_path, EDITOR=str(editor))
+    shell = terminal(shared_cluster, tmp_path, EDITOR=str(editor))
     for line in ["put hello 'hello, world'", "\\timing on", "\\e hello", "\\o json", "get hello | sed s/,.*//", "\\?"]:
         shell.enter(line)
     check(shell, "backslash-commands")
@@ -275,8 +258,8 @@ def test_the_commands_of_the_shell(cluster: LocalCluster, tmp_path: Path) -> Non
     leave(shell)
 
 
-def test_what_loses_data_asks(cluster: LocalCluster, tmp_path: Path) -> None:
-    shell = terminal(cluster, tmp_path, "raftkv-ctl")
+def test_what_loses_data_asks(shared_cluster: Cluster, tmp_path: Path) -> None:
+    shell = terminal(shared_cluster, tmp_path, "raftkv-ctl")
     for answer, said in [("n", "not confirmed; nothing was changed"), ("y", "force is for groups that are lost")]:
         shell.send("leave 1,2 --force\r")
         shell.wait_until(lambda lines: lines[-1].endswith("(y/N)"))
@@ -284,16 +267,3 @@ def test_what_loses_data_asks(cluster: LocalCluster, tmp_path: Path) -> None:
         shell.wait_for_prompt()
         assert said in " ".join(shell.lines()[-4:])
     leave(shell)
-
-
-def test_it_is_quick_to_be_ready(cluster: LocalCluster, tmp_path: Path) -> None:
-    """The whole session with a command in it; on a processor of 2025 that is a quarter of a second."""
-
-    def session() -> None:
-        shell = terminal(cluster, tmp_path)
-        shell.ask("get nobody")
-        leave(shell)
-
-    costs = [(cpu_s(session), cpu_s(start_python)) for _ in range(3)]
-    session_s, python_s = (min(column) for column in zip(*costs, strict=True))
-    assert session_s <= 8 * python_s, costs

@@ -13,6 +13,7 @@ from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.watcher import Notice, Watcher, describe_change, leader_among
 from raftkv.machines.shard_map import ShardMap
 from tests.cli.fakes import FakeControllers
+from tests.system.waiting import HANG_S
 
 GROUPS = {1: ("g1:1", "g1:2"), 2: ("g2:1",)}
 
@@ -46,7 +47,7 @@ class World:
         self.changes += 1
 
     async def until(self, holds: Callable[[], object]) -> None:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_S):
             while not holds():
                 await asyncio.sleep(0.002)
 
@@ -65,7 +66,7 @@ def watch(story: Callable[[World], Awaitable[None]]) -> None:
         assert world.said == []  # how it is, is no news
         await story(world)
         watching.cancel()
-        await asyncio.wait([watching], timeout=5)
+        await asyncio.wait([watching], timeout=HANG_S)
         assert watching.done()
         assert world.client.calls[-1] == ("close", None)
 

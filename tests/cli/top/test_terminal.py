@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.clusters import BIN, LocalCluster, run
+from tests.cli.clusters import BIN, LocalCluster, local_up, run
 from tests.cli.golden import agrees
 from tests.cli.screen import Screen
 from tests.nobody import NOBODY
@@ -22,13 +22,8 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    shape = ("--groups", "1", "--replicas", "3", "--coordinators", "1")
-    cluster = LocalCluster(tmp_path_factory.mktemp("cluster"), shape)
-    try:
-        cluster.up()
+    with local_up(tmp_path_factory.mktemp("cluster"), "--groups", "1", "--coordinators", "1") as cluster:
         yield cluster
-    finally:
-        cluster.down("--wipe")
 
 
 class Top(Screen):
@@ -69,7 +64,7 @@ def test_a_leader_dies_while_it_is_open(cluster: LocalCluster) -> None:
     top = Top(cluster, "top", "--sort", "state", "--interval", "0.5")
     top.wait_for(lambda lines: "  healthy" in lines[0] and not any(re.search(r" - +\S+$", line) for line in lines))
     agrees("top-terminal-before.txt", shape(top))
-    (leader,) = cluster.processes(role="shardkv", state="leader")
+    leader = cluster.leader(role="shardkv")
     cluster.kill(leader)
     address = leader["addr"]
     down = f"group 1: the replica at {address} is down"
@@ -84,7 +79,7 @@ def test_a_leader_dies_while_it_is_open(cluster: LocalCluster) -> None:
     agrees("top-terminal-leader-killed.txt", shape(top))
     assert cluster.kv("put", "k", "v").code == 0
     cluster.up()
-    top.wait_for(lambda lines: "  healthy" in lines[0] and top.row("1", str(leader["id"]), address, "follower"))
+    top.wait_for(lambda lines: "  healthy" in lines[0] and top.row("1", str(leader["id"]), address))
     top.child.send("q")
     assert top.wait_for_end() == 0
     assert not top.cursor_hidden
@@ -185,6 +180,7 @@ def test_ctrl_z_gives_the_terminal_back_and_fg_takes_it_again(cluster: LocalClus
 
 
 def test_without_a_terminal_it_prints_once(cluster: LocalCluster) -> None:
+    cluster.wait_healthy()
     ran = run("raftkv", "top", "--interval", "0.2", RAFTKV_CONTROLLERS=cluster.controllers)
     assert (ran.code, ran.err) == (0, "")
     lines = ran.out.decode().splitlines()

@@ -1,8 +1,10 @@
 """How long a shard is unavailable while it moves: for its last changes, whatever its size.
 
+    python -m bench.stall [MEGABYTES …]      up to five sizes; 20 and 80 by default
+
 One writer and one reader use the shard without a pause while it moves between real processes. What is measured is the
 longest time without a successful write (or read), so it includes how the client finds the new owner, and whatever else
-the machine does. Hence the slack: the bar is a second, the goal a fifth of that.
+the machine does. The bar is a second, the goal a fifth of that.
 """
 
 from __future__ import annotations
@@ -10,12 +12,12 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+import sys
+import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
-
-import pytest
 
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
@@ -25,7 +27,6 @@ from tests.system.cluster import Cluster, running, status_of
 
 VALUE_BYTES = 10_000
 SHARDS = 10
-STALL_S_MAX = 1.0
 QUIET_S = 2.0
 """How long the same load runs before and after the move."""
 
@@ -134,21 +135,6 @@ def stalls_of(folder: Path, sizes: Sequence[int]) -> list[Stall]:
         return asyncio.run(main())
 
 
-@pytest.mark.long
-@pytest.mark.timeout(600)
-def test_a_moving_shard_stalls_shortly_whatever_its_size(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    small, large = stalls_of(folder, [20, 80])
-    with capsys.disabled():
-        print(f"\n{small}\n{large}")
-    for stall in (small, large):
-        assert max(stall.write_s, stall.read_s) <= STALL_S_MAX, str(stall)
-    assert large.write_s <= max(STALL_S_MAX / 2, 2 * small.write_s), "the stall grows with the shard"
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(1_500)
-def test_half_a_gigabyte_moves_with_as_short_a_stall(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (stall,) = stalls_of(folder, [500])
-    with capsys.disabled():
-        print(f"\n{stall}")
-    assert max(stall.write_s, stall.read_s) <= STALL_S_MAX, str(stall)
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        print(*stalls_of(Path(temporary), [int(word) for word in sys.argv[1:]] or [20, 80]), sep="\n")

@@ -1,0 +1,49 @@
+"""The CPU time of a one-shot `raftkv-kv get` and of a shell session, beside that of Python importing asyncio.
+
+    python -m bench.startup
+
+The targets are at most 4 and 8 times Python's. Each figure is the least of five runs.
+"""
+
+from __future__ import annotations
+
+import resource
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from tests.cli.terminal import Terminal
+from tests.system.cluster import Cluster, running
+
+
+def cpu_s(act: Callable[[], object]) -> float:
+    """Return the CPU time of the processes that `act` starts and waits for."""
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    act()
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+
+
+def main() -> None:
+    with tempfile.TemporaryDirectory() as folder, running(Cluster(Path(folder), replicas=1, controllers=1)) as cluster:
+
+        def session() -> None:
+            shell = Terminal("raftkv-kv", controllers=cluster.addresses, state_home=Path(folder))
+            shell.ask("get k")
+            shell.send("\x04")
+            shell.wait_for_end()
+
+        acts = {
+            "python": lambda: subprocess.run([sys.executable, "-c", "import asyncio"], check=True),
+            "one-shot get": lambda: cluster.kv("get", "k"),
+            "shell session": session,
+        }
+        costs_s = {name: min(cpu_s(act) for _ in range(5)) for name, act in acts.items()}
+    for name, cost_s in costs_s.items():
+        print(f"{name:14} {1000 * cost_s:4.0f} ms  × {cost_s / costs_s['python']:.1f}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,52 @@
+"""The cluster that tests share unless they kill daemons, change its shape or need special options.
+
+It has one controller, one coordinator, group 1 with a leader and a follower, and group 2 with one replica. The groups
+have Redis listeners in plain mode. A test may pause a daemon or move a shard if it undoes that.
+
+conftest.py runs all users consecutively in one process, and stops the cluster after the last.
+"""
+
+import signal
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from tests.system.cluster import STABLE_LEADERS, Cluster, running
+from tests.system.resp import Resp
+from tests.system.waiting import wait_until
+
+FOLDER_NAME = "shared-cluster"
+
+_stack = ExitStack()
+_cluster = None
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory):
+    """The shared cluster, with a keyspace that is empty at the start of each module."""
+    global _cluster
+    if _cluster is None:
+        folder = tmp_path_factory.mktemp(FOLDER_NAME)
+        cluster = Cluster(folder, replicas=2, controllers=1, coordinators=1, options=STABLE_LEADERS, redis="plain")
+        cluster.add_group(2, 1, STABLE_LEADERS)
+        _cluster = _stack.enter_context(running(cluster))
+    with Resp(_cluster.leader(1).redis_port) as resp:
+        wait_until(lambda: resp.ask("FLUSHALL") == b"OK")
+    return _cluster
+
+
+def stop():
+    global _cluster
+    _cluster = None
+    _stack.close()
+
+
+@contextmanager
+def paused(*processes):
+    try:
+        for process in processes:
+            process.signal(signal.SIGSTOP)
+        yield
+    finally:
+        for process in processes:
+            process.signal(signal.SIGCONT)
