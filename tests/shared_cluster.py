@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from tests.system.cluster import STABLE_LEADERS, Cluster, running
+from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp
 from tests.system.waiting import wait_until
 
@@ -27,8 +27,8 @@ def shared_cluster(tmp_path_factory):
     global _cluster
     if _cluster is None:
         folder = tmp_path_factory.mktemp(FOLDER_NAME)
-        cluster = Cluster(folder, replicas=2, controllers=1, coordinators=1, options=STABLE_LEADERS, redis="plain")
-        cluster.add_group(2, 1, STABLE_LEADERS)
+        cluster = Cluster(folder, replicas=2, controllers=1, coordinators=1, redis="plain", stable_leaders=True)
+        cluster.add_group(2, 1)
         _cluster = _stack.enter_context(running(cluster))
     with Resp(_cluster.leader(1).redis_port) as resp:
         wait_until(lambda: resp.ask("FLUSHALL") == b"OK")

@@ -33,8 +33,6 @@ from tests.system.waiting import HANG_S
 _OTHER_PYTHON = os.environ.get("RAFTKV_DAEMON_PYTHON")
 """That of another installation, a compiled one for instance, whose daemons are to be started instead of this one's."""
 _DAEMON = [_OTHER_PYTHON, "-P"] if _OTHER_PYTHON else [sys.executable]
-STABLE_LEADERS = ("--election-timeout", "5s")
-"""Daemon options for tests that a spontaneous election would fail. Every election then takes 5 to 10 s."""
 PROBE_S = 3.0
 """A daemon that doesn't answer in this time may be paused, so the search for a leader asks the next one."""
 
@@ -135,13 +133,19 @@ class Cluster:
         options: Sequence[str] = (),
         ssl: SSLContext | None = None,
         redis: str = "",
+        stable_leaders: bool = False,
     ) -> None:
         """`options` are for all daemons; `ssl` is what this object dials them with; `redis` is the mode of the groups'
-        Redis listeners, if they are to have any."""
+        Redis listeners, if they are to have any.
+
+        `stable_leaders` is for tests that a spontaneous election would fail. Elections in the groups 1 … N then take 5
+        to 10 s, also the first.
+        """
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
         self.ssl = ssl
         self.redis = redis
+        self.stable_leaders = stable_leaders
         self.controllers: list[Process] = []
         self.groups: dict[int, list[Process]] = {}
         peers = [f"127.0.0.1:{free_port()}" for _ in range(controllers)]
@@ -174,6 +178,8 @@ class Cluster:
                 "--controllers", ",".join(self.controller_addresses), *options,
             ]  # fmt: skip
             process = Process(f"group{gid}-{number}", arguments, address, self.folder)
+            if self.stable_leaders and replicas > 1:
+                process.arguments += ["--election-timeout", "5s"]
             if self.redis:
                 process.redis_port = free_port()
                 process.arguments += ["--redis-listen", f"127.0.0.1:{process.redis_port}", "--redis-mode", self.redis]
@@ -234,7 +240,7 @@ class Cluster:
         """Return a key that this group serves."""
         with self.admin() as admin:
             owners = admin.query().owners
-        keys = (f"{prefix}-{number}".encode() for number in range(1000))
+        keys = (f"{prefix}{number}".encode() for number in range(1000))
         return next(key for key in keys if owners[shard_of(key, len(owners))] == gid)
 
     def leader(self, gid: int, timeout_s: float = HANG_S) -> Process:

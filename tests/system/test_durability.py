@@ -16,7 +16,7 @@ from raftkv.client.sync import SyncRaftKV
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.member_messages import MemberOp
 from tests.ports import free_port
-from tests.system.cluster import STABLE_LEADERS, Cluster, Process, running
+from tests.system.cluster import Cluster, Process, running
 from tests.system.waiting import HANG_S, wait_until
 
 
@@ -225,7 +225,7 @@ def test_a_copy_of_a_directory_that_is_in_use_is_refused(folder: Path) -> None:
 
 @pytest.mark.long
 def test_an_old_directory_brought_back_is_refused(folder: Path) -> None:
-    with running(Cluster(folder, controllers=1, options=STABLE_LEADERS)) as cluster, cluster.client() as client:
+    with running(Cluster(folder, controllers=1, stable_leaders=True)) as cluster, cluster.client() as client:
         client.put(b"k", b"v")
         leader = cluster.leader(1)
         victim = cluster.follower(1)

@@ -18,7 +18,7 @@ from raftkv.daemons.metrics.table import HISTOGRAM, METRICS, PROCESS_METRICS
 from tests.cli.clusters import run
 from tests.nobody import NOBODY
 from tests.ports import free_port
-from tests.system.cluster import STABLE_LEADERS, Cluster, Process, running
+from tests.system.cluster import Cluster, Process, running
 from tests.system.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
@@ -29,8 +29,8 @@ Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """One controller, a group of three and one of one, one coordinator; each serves metrics and logs JSON."""
-    options = ("--log-format", "json", *STABLE_LEADERS)
-    cluster = Cluster(tmp_path_factory.mktemp("metrics"), controllers=1, coordinators=1, options=options)
+    options = ("--log-format", "json")
+    cluster = Cluster(tmp_path_factory.mktemp("metrics"), controllers=1, coordinators=1, options=options, stable_leaders=True)
     cluster.add_group(2, 1, options)
     for process in cluster.processes:
         process.arguments += ["--metrics-listen", f"127.0.0.1:{free_port()}"]

@@ -15,7 +15,7 @@ import redis
 
 from raftkv.client.controllers import Controllers
 from raftkv.machines.slots import SLOTS, shard_of, slot_of
-from tests.system.cluster import STABLE_LEADERS, Cluster, Process, running
+from tests.system.cluster import Cluster, Process, running
 from tests.system.resp import Resp
 from tests.system.waiting import HANG_S, wait_until
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.long
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     folder = tmp_path_factory.mktemp("cluster")
-    cluster = Cluster(folder, groups=2, controllers=1, coordinators=1, options=STABLE_LEADERS, redis="cluster")
+    cluster = Cluster(folder, groups=2, controllers=1, coordinators=1, stable_leaders=True, redis="cluster")
     with running(cluster):
         for node in nodes_of(cluster):
             wait_until_known(node)
