@@ -138,6 +138,7 @@ def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path: Path) -
     assert " within 0.75 s" in script.err  # on a line too
 
 
+@pytest.mark.long
 def test_a_broken_file_is_a_usage_error_but_help_is_there(tmp_path: Path) -> None:
     path = write(tmp_path, "timeout = 'x'\n")
     for arguments in (("raftkv-kv", "get", "k"), ("raftkv-ctl", "status"), ("raftkv", "local", "status")):
@@ -193,6 +194,7 @@ def test_daemons_of_a_local_cluster_read_no_file(monkeypatch: pytest.MonkeyPatch
     assert started["env"]["RAFTKV_CONFIG"] == ""
 
 
+@pytest.mark.long
 def test_the_parser_is_imported_only_if_there_is_a_file(tmp_path: Path) -> None:
     code = (
         "import json, sys\n"

@@ -79,6 +79,7 @@ def test_a_script_says_yes_itself(line: bytes, code: ExitCode, calls: list[str])
     assert [name for name, _ in shell.fakes.controllers_client.calls if name != "close"] == calls
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("answer", "code", "said"),
     [

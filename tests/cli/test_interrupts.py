@@ -32,6 +32,7 @@ program()
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("module", "program", "arguments"),
     [
@@ -104,6 +105,7 @@ def test_the_entry_points_import_next_to_nothing() -> None:
     assert done.stdout.decode().strip() == "['raftkv', 'raftkv.cli', 'raftkv.cli.main']"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("arguments", [("get", "k"), ("scan",), ()])
 def test_several_in_a_row_while_nobody_answers(arguments: tuple[str, ...]) -> None:
     with socket.socket() as silent:

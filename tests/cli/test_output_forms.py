@@ -130,6 +130,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "pairs").write_bytes(b"a\t1\nb\t2\n")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("form", OUTPUTS)
 @pytest.mark.parametrize("program", ["raftkv-kv", "raftkv-ctl"])
 def test_one_shot_and_script(program: str, form: str, tmp_path: Path) -> None:
@@ -143,6 +144,7 @@ def test_one_shot_and_script(program: str, form: str, tmp_path: Path) -> None:
     agrees(f"output-{program}-{form}.txt", shown)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("form", OUTPUTS)
 @pytest.mark.parametrize("program", ["raftkv-kv", "raftkv-ctl"])
 def test_shell(program: str, form: str, tmp_path: Path) -> None:

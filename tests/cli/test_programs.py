@@ -43,6 +43,7 @@ def one_error_line(done: subprocess.CompletedProcess[bytes], code: int) -> str:
     return lines[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
@@ -68,6 +69,7 @@ def test_usage_errors(arguments: tuple[str, ...], complaint: str) -> None:
     assert complaint in one_error_line(run(*arguments), 2)
 
 
+@pytest.mark.long
 def test_nobody_there() -> None:
     done = run("raftkv-kv", "--controllers", NOBODY, "--timeout", "0.5", "get", "k")
     assert NOBODY in one_error_line(done, 3)
@@ -75,6 +77,7 @@ def test_nobody_there() -> None:
     assert one_error_line(done, 3).startswith("raftkv-kv: line 1: Get k: ")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "arguments",
     [("raftkv-kv", "get", "k"), ("raftkv-kv", "put", "k", "v"), ("raftkv-kv", "scan"), ("raftkv-ctl", "status")],
@@ -87,6 +90,7 @@ def test_a_server_that_never_answers_is_no_hang(arguments: tuple[str, ...]) -> N
     one_error_line(done, 3)
 
 
+@pytest.mark.long
 def test_help_needs_no_server() -> None:
     for program in ("raftkv-kv", "raftkv-ctl"):
         for arguments in (["--help"], ["-h"], ["help"]):
@@ -101,6 +105,7 @@ def test_help_needs_no_server() -> None:
     assert run("raftkv", "--version").stdout.startswith(b"raftkv, version ")
 
 
+@pytest.mark.long
 def test_an_empty_script_is_done() -> None:
     assert run("raftkv-kv").returncode == 0
     assert run("raftkv-kv", stdin=b"# nothing\n\nhelp\nexit\nget k\n").returncode == 0

@@ -30,7 +30,9 @@ Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """One controller, a group of three and one of one, one coordinator; each serves metrics and logs JSON."""
     options = ("--log-format", "json")
-    cluster = Cluster(tmp_path_factory.mktemp("metrics"), controllers=1, coordinators=1, options=options, stable_leaders=True)
+    cluster = Cluster(
+        tmp_path_factory.mktemp("metrics"), controllers=1, coordinators=1, options=options, stable_leaders=True
+    )
     cluster.add_group(2, 1, options)
     for process in cluster.processes:
         process.arguments += ["--metrics-listen", f"127.0.0.1:{free_port()}"]

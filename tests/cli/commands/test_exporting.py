@@ -28,6 +28,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "words",
     [
@@ -52,6 +53,7 @@ def test_whatever_is_stored_comes_back_and_goes_out_the_same(words: tuple[str, .
     assert again.out.getvalue() == written
 
 
+@pytest.mark.long
 @ONE_FILE
 @given(pairs=STORES)
 def test_what_get_prints_as_json_comes_back(pairs: dict[bytes, bytes]) -> None:
@@ -64,6 +66,7 @@ def test_what_get_prints_as_json_comes_back(pairs: dict[bytes, bytes]) -> None:
     assert stored(target) == {key: value for key, value in pairs.items() if b"\0" not in key and key}
 
 
+@pytest.mark.long
 @ONE_FILE
 @given(pairs=STORES)
 def test_put_lines_store_the_same_bytes(pairs: dict[bytes, bytes], tmp_path: Path) -> None:

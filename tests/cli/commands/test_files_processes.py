@@ -32,12 +32,14 @@ def test_pairs_go_in_and_out_and_an_interrupted_import_goes_on(shared_cluster: C
     source = tmp_path / "pairs.tsv"
     source.write_bytes(b"".join(encode_tsv(*pair) + b"\n" for pair in pairs(random.Random(1))))
 
-    screen = Screen(
-        "raftkv-kv", "import", "pairs.tsv", columns=200, cwd=tmp_path, RAFTKV_CONTROLLERS=shared_cluster.addresses
-    )
-    screen.wait_for(lambda lines: lines and re.match(r"Import pairs.tsv [━╺╸ ]+ +[1-9]\d?% [\d,]+ pairs", lines[-1]))
-    screen.child.sendintr()
-    assert screen.wait_for_end() == 130
+    with shared_cluster.client() as kv, kv.transaction() as txn:
+        txn.lock(b"pair:025000")  # so that the import can't finish before Ctrl-C
+        environment = {"RAFTKV_CONTROLLERS": shared_cluster.addresses, "RAFTKV_TIMEOUT": str(HANG_S)}
+        screen = Screen("raftkv-kv", "import", "pairs.tsv", columns=200, cwd=tmp_path, **environment)
+        bar = r"Import pairs.tsv [━╺╸ ]+ +[1-9]\d?% [\d,]+ pairs"
+        screen.wait_for(lambda lines: lines and re.match(bar, lines[-1]))
+        screen.child.sendintr()
+        assert screen.wait_for_end() == 130
     said = screen.text.strip()
     found = re.search(
         r"^raftkv-kv: Import pairs.tsv: interrupted; the lines up to (\d+) are in, others may be: "

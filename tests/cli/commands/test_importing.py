@@ -93,6 +93,7 @@ def test_many_go_together_and_those_of_one_key_in_order(tmp_path: Path) -> None:
     assert len(client.committed) <= 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("bad", "why"),
     [
@@ -171,6 +172,7 @@ def test_the_form_that_is_given_wins(tmp_path: Path) -> None:
     assert stored(shell) == {b"a": b"1"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("error", "code"),
     [
@@ -249,6 +251,7 @@ def test_ctrl_c_is_heard_while_lines_are_skipped(tmp_path: Path) -> None:
     assert stored(shell) == {}
 
 
+@pytest.mark.long
 def test_it_goes_on_after_a_line_that_is_too_long(tmp_path: Path) -> None:
     shell = Shell()
     path = file_of(tmp_path, b"a\t1\nb\t" + b"x" * (LINE_BYTES_MAX + 100_000) + b"\nc\t3\n")
@@ -375,6 +378,7 @@ def test_nothing_of_a_damaged_gzip_file_is_stored(
         assert capsys.readouterr().err.endswith("0 replaced\n" if pairs else "; nothing was stored\n")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", COMPRESS)
 def test_memory_does_not_grow_with_what_a_file_expands_to(kind: str, tmp_path: Path) -> None:
     path = file_of(tmp_path, COMPRESS[kind](b"k\t" + b"x" * 1_000_000 + b"\n") * 60)

@@ -99,7 +99,9 @@ def test_ctrl_c_between_lines_says_where(lines: bytes, said: str, capsys: pytest
         read_end, write_end = os.pipe()
         os.write(write_end, lines)
         running = asyncio.create_task(make_script(shell).run(read_end))
-        await asyncio.sleep(0.2)
+        while shell.out.getvalue().count(b"\n") < lines.count(b"\n"):
+            await asyncio.sleep(0.001)
+        await asyncio.sleep(0.01)
         running.cancel()
         with pytest.raises(asyncio.CancelledError):
             await running

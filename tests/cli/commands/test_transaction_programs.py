@@ -43,6 +43,7 @@ def store() -> Iterator[Store]:
     made.stop()
 
 
+@pytest.mark.long
 def test_a_script_commits_over_two_groups(store: Store) -> None:
     lines = [b"begin", b"put %s 1" % A, b"get %s" % A, b"append %s 2" % C, b"lock %s" % C, b"commit", b"get %s" % C]
     ran = store.kv(stdin=b"\n".join(lines))
@@ -55,6 +56,7 @@ def test_a_script_commits_over_two_groups(store: Store) -> None:
     assert store.kv("txn", "status", "0" * 32).out == b"expired\n"
 
 
+@pytest.mark.long
 def test_a_conflict_is_exit_7_and_says_on_what(store: Store) -> None:
     with subprocess.Popen(
         [str(BIN / "raftkv-kv"), "--controllers", store.controllers],
@@ -79,6 +81,7 @@ def test_a_conflict_is_exit_7_and_says_on_what(store: Store) -> None:
     assert store.cluster.value(C) is None
 
 
+@pytest.mark.long
 def test_an_unknown_outcome_is_exit_6_and_the_status_tells_later(store: Store) -> None:
     store.do(lambda: store.cluster.everywhere(1, on_verb(Verb.TXN, apply_and_drop)))
     store.do(lambda: store.cluster.everywhere(COORDINATORS, drop))
@@ -95,12 +98,14 @@ def test_an_unknown_outcome_is_exit_6_and_the_status_tells_later(store: Store) -
     assert store.kv("txn", "status", txid).out == b"committed\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("arguments", [("begin",), ("commit",), ("get", "k", "--for-update"), ("lock", "k")])
 def test_one_shot_commands_have_none(store: Store, arguments: tuple[str, ...]) -> None:
     ran = store.kv(*arguments)
     assert (ran.code, ran.out, ran.err.count("\n")) == (2, b"", 1)
 
 
+@pytest.mark.long
 def test_a_script_that_ends_inside_one(store: Store) -> None:
     ran = store.kv(stdin=b"begin\nput %s 1\nlock %s\n" % (A, C))
     assert ran.code == 2

@@ -36,6 +36,7 @@ def pairs(text: str, layout: Layout, from_line: int = 1) -> list[tuple[bytes, by
     return [record[:2] for record in [*reader.feed(text.encode()), *reader.end()] if record.value is not None]
 
 
+@pytest.mark.long
 @given(rows=st.lists(st.lists(FIELDS, min_size=2, max_size=3), max_size=4), cut=st.integers(0, 60))
 def test_what_python_writes_is_read_however_it_arrives(rows: list[list[str]], cut: int) -> None:
     text = io.StringIO(newline="")

@@ -138,6 +138,7 @@ def test_ctrl_c_clears_the_line_and_ctrl_d_leaves(tmp_path: Path) -> None:
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_completion_hints_and_suggestions_on_the_screen(tmp_path: Path) -> None:
     def prepare(rig: Rig) -> None:
         rig.fakes.kv_client.data = {b"user:1": FakeValue(b"x", 1), b"user:2": FakeValue(b"y", 2)}
@@ -236,6 +237,7 @@ def test_the_prompt_counts_what_is_in_a_transaction_and_leaving_asks(tmp_path: P
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_what_loses_data_is_asked_for(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         client, prompt = rig.fakes.controllers_client, "raftkv-ctl c:1>"
@@ -299,6 +301,7 @@ def test_timing_and_the_form_of_output(tmp_path: Path) -> None:
     play(tmp_path, dialogue, RAFTKV_OUTPUT="plain")  # \o wins over the variable
 
 
+@pytest.mark.long
 def test_watch_repeats_a_command_until_ctrl_c(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         client = rig.fakes.kv_client
@@ -322,6 +325,7 @@ def test_watch_repeats_a_command_until_ctrl_c(tmp_path: Path) -> None:
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_output_goes_to_a_shell_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
@@ -342,6 +346,7 @@ def test_output_goes_to_a_shell_command(tmp_path: Path, monkeypatch: pytest.Monk
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("value_bytes", [1, 300_000], ids=["before the output", "with a full pipe"])
 def test_a_shell_command_that_stops_reading_disturbs_no_later_prompt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, value_bytes: int

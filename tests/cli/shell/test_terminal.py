@@ -138,7 +138,8 @@ def test_ctrl_c_during_a_stalled_write(
         shell.send("\x03")
         shell.wait_for_prompt()
     shell.ask("append stalled !")
-    check(shell, "interrupted-write")
+    # The manual shows this screen. The value is large only so that the write stands out in the socket's buffer.
+    agrees("interrupted-write.screen", shell.screenshot().replace("@large", "1"))
     leave(shell)
 
 
