@@ -23,7 +23,7 @@ from tests.system.waiting import HANG_S, wait_until
 
 pytestmark = needs_openssl
 
-NO_TIMEOUT = "1h"
+NO_TIMEOUT = "3600"
 """For commands that must fail without waiting for their timeout."""
 
 
