@@ -60,10 +60,18 @@ def shape(screen: Screen) -> str:
     return "".join(re.sub(r" {2,}", "  ", line) + "\n" for line in lines)
 
 
+def wait_for_shape(screen: Screen, name: str) -> None:
+    """Wait for the recorded screen. Frames before it may be half drawn, or show an election."""
+    if not os.environ.get("RAFTKV_REWRITE"):
+        recorded = (Path(__file__).parents[1] / "testdata" / name).read_text(encoding="utf-8")
+        screen.wait_for(lambda _: shape(screen) == recorded)
+    agrees(name, shape(screen))
+
+
 def test_a_leader_dies_while_it_is_open(cluster: LocalCluster) -> None:
     top = Top(cluster, "top", "--sort", "state", "--interval", "0.5")
     top.wait_for(lambda lines: "  healthy" in lines[0] and not any(re.search(r" - +\S+$", line) for line in lines))
-    agrees("top-terminal-before.txt", shape(top))
+    wait_for_shape(top, "top-terminal-before.txt")
     leader = cluster.leader(role="shardkv")
     cluster.kill(leader)
     address = leader["addr"]
@@ -76,7 +84,7 @@ def test_a_leader_dies_while_it_is_open(cluster: LocalCluster) -> None:
             and any(re.match(rf"1 +[^{leader['id']}] +\S+ +leader ", line) for line in lines)
         )
     )
-    agrees("top-terminal-leader-killed.txt", shape(top))
+    wait_for_shape(top, "top-terminal-leader-killed.txt")
     assert cluster.kv("put", "k", "v").code == 0
     cluster.up()
     top.wait_for(lambda lines: "  healthy" in lines[0] and top.row("1", str(leader["id"]), address))
