@@ -159,9 +159,7 @@ def size(folder: Path, keys: int, backups: int) -> None:
         began_s = time.perf_counter()
         restored = ctl(target, "restore", folder / "backups")["keys"]
         took_s = time.perf_counter() - began_s
-        print(
-            f"{restored} restored in {took_s:.1f} s, {keys * VALUE_BYTES / took_s / 1e6:.1f} MB/s; {memory(target)}"
-        )
+        print(f"{restored} restored in {took_s:.1f} s, {keys * VALUE_BYTES / took_s / 1e6:.1f} MB/s; {memory(target)}")
 
 
 def main() -> None:

@@ -12,7 +12,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from tests import shared_cluster as shared
 
@@ -21,8 +21,9 @@ shared_cluster = shared.shared_cluster
 settings.register_profile(
     "any machine",
     deadline=None,
-    # CI tries the same examples each time, and judges the change alone. HYPOTHESIS_EXAMPLES searches for longer.
-    derandomize="CI" in os.environ,
+    # The same examples each time, so that a run judges the change alone. HYPOTHESIS_EXAMPLES searches fresh ones.
+    derandomize="HYPOTHESIS_EXAMPLES" not in os.environ,
+    suppress_health_check=[HealthCheck.too_slow],
     max_examples=int(os.environ.get("HYPOTHESIS_EXAMPLES", "100")),
 )
 settings.load_profile("any machine")

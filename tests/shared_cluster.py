@@ -13,7 +13,7 @@ import pytest
 
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp
-from tests.system.waiting import wait_until
+from tests.waiting import wait_until
 
 FOLDER_NAME = "shared-cluster"
 

@@ -5,7 +5,7 @@ run_with_virtual_clock   asyncio's loop and real sockets, for code that needs th
 count_calls              the cost of a computation, in place of its CPU time
 
 Tests that need threads, processes or uvloop run in real time. They wait for conditions, raise the timeouts of the code
-under test to NEVER_S, and fail after HUNG_S.
+under test to NEVER_S, and fail after HANG_S.
 """
 
 from __future__ import annotations
@@ -24,13 +24,12 @@ from unittest.mock import patch
 import pytest
 
 from tests.sim.support import SmallWorld
+from tests.waiting import HANG_S
 
 T = TypeVar("T")
 
-HUNG_S = 120.0
-"""Real time after which a test counts as hung."""
 NEVER_S = 3600.0
-"""A timeout that must not expire. It exceeds HUNG_S, so a test fails if the code under test waits for it."""
+"""A timeout that must not expire. It exceeds HANG_S, so a test fails if the code under test waits for it."""
 VIRTUAL_S_MAX = 600.0
 """Virtual time after which a test counts as hung."""
 ROUND_TRIP_S = 0.001
@@ -97,14 +96,14 @@ class _SkippingSelector(selectors.DefaultSelector):
     def __init__(self) -> None:
         super().__init__()
         self.now_s = 0.0
-        self._hung_at_s = time.monotonic() + HUNG_S
+        self._hung_at_s = time.monotonic() + HANG_S
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if time.monotonic() > self._hung_at_s:
-            self._hung_at_s += HUNG_S  # the runner still has to cancel the tasks
-            raise AssertionError(f"not finished after {HUNG_S:g} s")
+            self._hung_at_s += HANG_S  # the runner still has to cancel the tasks
+            raise AssertionError(f"not finished after {HANG_S:g} s")
         if timeout is None:
-            return super().select(HUNG_S)
+            return super().select(HANG_S)
         events = super().select(0)
         if not events:
             self.now_s += timeout
@@ -129,14 +128,6 @@ def run_with_virtual_clock(main: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, on a `VirtualClockLoop`."""
     with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
         return runner.run(main)
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    """Block until another thread or process makes the condition true."""
-    hung_at_s = time.monotonic() + HUNG_S
-    while not condition():
-        assert time.monotonic() < hung_at_s, f"the condition is still false after {HUNG_S:g} s"
-        time.sleep(0.001)
 
 
 def count_calls(action: Callable[[], T]) -> tuple[T, int]:

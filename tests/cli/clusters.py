@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.ports import free_base_port
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 BIN = Path(sys.executable).parent
 

@@ -11,7 +11,7 @@ import pexpect
 import pyte
 
 from tests.cli.clusters import BIN, clean_environment
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 COLUMNS, LINES = 80, 24
 

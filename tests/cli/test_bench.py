@@ -19,7 +19,7 @@ from raftkv.bench.scenarios import SCENARIOS
 from tests.cli.clusters import BIN, Ran, clean_environment, run
 from tests.nobody import NOBODY
 from tests.system.cluster import Cluster
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
 

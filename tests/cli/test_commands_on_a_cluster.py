@@ -16,7 +16,7 @@ from tests.cli.terminal import Terminal
 from tests.nobody import NOBODY
 from tests.shared_cluster import paused
 from tests.system.cluster import Cluster
-from tests.system.waiting import HANG_S, sockets_of, wait_until
+from tests.waiting import HANG_S, sockets_of, wait_until
 
 RAFTKV_KV = [str(BIN / "raftkv-kv")]
 

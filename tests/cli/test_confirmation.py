@@ -17,7 +17,7 @@ from raftkv.cli.words import split_words
 from tests.cli.clusters import BIN, clean_environment, run
 from tests.cli.fakes import Shell
 from tests.nobody import NOBODY
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 
 def call(line: str) -> Call:

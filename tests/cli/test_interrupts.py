@@ -13,7 +13,7 @@ import pytest
 
 from tests.cli.clusters import BIN, clean_environment
 from tests.nobody import NOBODY
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 SIGNALLED_AT_IMPORT = """
 import os, signal, sys

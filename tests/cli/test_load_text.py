@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.clusters import LocalCluster, clean_environment, local_up, run
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 

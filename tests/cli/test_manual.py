@@ -18,7 +18,7 @@ from tests.cli.clusters import BIN, clean_environment, until_it_works
 from tests.cli.terminal import Terminal
 from tests.manual import agrees, blocks, steps
 from tests.system.cluster import Cluster
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 SMALL = ("--groups", "2", "--replicas", "1", "--coordinators", "1", "--redis")
 TOOLS = ("jq", "redis-cli")

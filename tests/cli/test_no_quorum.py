@@ -9,7 +9,7 @@ import pytest
 
 from tests.cli.clusters import LocalCluster, Ran, local_up, run
 from tests.cli.screen import Screen
-from tests.system.waiting import wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 

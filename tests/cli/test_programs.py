@@ -14,7 +14,7 @@ import pytest
 from raftkv import __version__
 from raftkv.cli.programs import command_table
 from tests.nobody import NOBODY
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 BIN = Path(sys.executable).parent
 

@@ -18,7 +18,7 @@ from raftkv.cli.printers import OutputClosed, Printer
 from raftkv.cli.script import Script
 from raftkv.protocol.errors import Busy, OutcomeUnknown, Timeout
 from tests.cli.fakes import Shell
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 
 def make_script(shell: Shell, *, keep_going: bool = False, window: int = 1) -> Script:

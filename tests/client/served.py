@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from raftkv.protocol.messages import Verb
 from tests.client.fakes import Asked, FakeCluster, on_verb
-from tests.virtual import HUNG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 
 class Served:
@@ -19,13 +19,13 @@ class Served:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever)
         self._thread.start()
-        asyncio.run_coroutine_threadsafe(self.cluster.start(), self._loop).result(HUNG_S)
+        asyncio.run_coroutine_threadsafe(self.cluster.start(), self._loop).result(HANG_S)
 
     def do(self, action: Callable[[], object]) -> None:
         async def run() -> None:
             action()
 
-        asyncio.run_coroutine_threadsafe(run(), self._loop).result(HUNG_S)
+        asyncio.run_coroutine_threadsafe(run(), self._loop).result(HANG_S)
 
     def restart_groups(self) -> None:
         async def start() -> None:
@@ -33,7 +33,7 @@ class Served:
                 for server in servers:
                     await server.start()
 
-        asyncio.run_coroutine_threadsafe(start(), self._loop).result(HUNG_S)
+        asyncio.run_coroutine_threadsafe(start(), self._loop).result(HANG_S)
 
     def stop(self) -> None:
         async def stop() -> None:
@@ -41,7 +41,7 @@ class Served:
             while any(server.connections for server in self.cluster.servers):
                 await asyncio.sleep(0)
 
-        asyncio.run_coroutine_threadsafe(stop(), self._loop).result(HUNG_S)
+        asyncio.run_coroutine_threadsafe(stop(), self._loop).result(HANG_S)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()

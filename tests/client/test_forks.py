@@ -23,9 +23,9 @@ from raftkv.machines.commands import TXN_BEAT
 from raftkv.protocol.messages import Verb
 from tests.client.served import Held, Served
 from tests.client.txn_fakes import TxnCluster, key_at
-from tests.virtual import HUNG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
-CHILD_S = int(HUNG_S)
+CHILD_S = int(HANG_S)
 """Then a child that hangs is killed."""
 
 

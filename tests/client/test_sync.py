@@ -20,7 +20,7 @@ from raftkv.protocol.messages import Verb
 from tests.client.fakes import drop, on_verb
 from tests.client.served import Served
 from tests.client.txn_fakes import TxnCluster, key_at
-from tests.virtual import wait_until
+from tests.waiting import wait_until
 
 
 def is_blocked_in_a_request(thread: threading.Thread) -> bool:

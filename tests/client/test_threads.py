@@ -16,7 +16,7 @@ from raftkv.protocol.errors import Interrupted, OutcomeUnknown, RaftKVError, Una
 from raftkv.protocol.messages import Verb
 from tests.client.served import Held, Served
 from tests.client.test_sync import interrupt_when
-from tests.virtual import HUNG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_every_write_is_acknowledged_and_stored(served: Served, kv: SyncRaftKV) 
                 assert [key for key, _ in kv.scan()] == [b"k"]
 
     for ended in [start(lambda thread=thread: work(thread)) for thread in range(4)]:  # type: ignore[misc]
-        ended.result(HUNG_S)
+        ended.result(HANG_S)
     work(4)
     stored = served.cluster.data[b"k"][0].split(b",")[:-1]
     assert sorted(stored) == sorted(b"%d.%d" % (thread, n) for thread in range(5) for n in range(100))
@@ -61,10 +61,10 @@ def test_requests_do_not_wait_for_each_other(served: Served, kv: SyncRaftKV) -> 
     slow = [start(lambda: kv.append(b"k", b"1")) for _ in range(3)]
     held.wait_for(3)
     assert kv.get(b"k") is not None
-    assert start(lambda: kv.get(b"k")).result(HUNG_S) is not None
+    assert start(lambda: kv.get(b"k")).result(HANG_S) is not None
     assert not any(ended.done() for ended in slow)
     held.answer()
-    assert sorted(ended.result(HUNG_S) for ended in slow) == [2, 3, 4]  # type: ignore[type-var]
+    assert sorted(ended.result(HANG_S) for ended in slow) == [2, 3, 4]  # type: ignore[type-var]
 
 
 @pytest.mark.parametrize("is_first", [True, False])
@@ -94,11 +94,11 @@ def test_ctrl_c_ends_the_request_of_the_main_thread_alone(
     finally:
         if previous is not None:
             signal.signal(signal.SIGINT, previous)
-    starting.result(HUNG_S)
+    starting.result(HANG_S)
     assert len(others) == 2 and not any(ended.done() for ended in others)
     held.answer()
     for ended in others:
-        assert ended.result(HUNG_S)
+        assert ended.result(HANG_S)
     assert kv.get(b"k") is not None
 
 
@@ -111,7 +111,7 @@ def test_ctrl_c_of_a_read_says_nothing_of_the_writes_of_others(served: Served, k
         kv.get(b"k")
     thread.join()
     writes.answer()
-    assert other.result(HUNG_S) == 2
+    assert other.result(HANG_S) == 2
 
 
 @pytest.mark.parametrize("closes_in_main_thread", [True, False])
@@ -127,10 +127,10 @@ def test_closing_ends_what_others_wait_for(served: Served, closes_in_main_thread
     if closes_in_main_thread:
         kv.close()
     else:
-        start(kv.close).result(HUNG_S)
+        start(kv.close).result(HANG_S)
     for ended in writing:
-        assert isinstance(ended.exception(HUNG_S), OutcomeUnknown)
-    assert isinstance(reading.exception(HUNG_S), Unavailable)
+        assert isinstance(ended.exception(HANG_S), OutcomeUnknown)
+    assert isinstance(reading.exception(HANG_S), Unavailable)
     with pytest.raises(Unavailable, match="closed"):
         kv.get(b"k")
 
@@ -143,7 +143,7 @@ def test_closing_ends_what_waits_for_a_connection(served: Served) -> None:
     wait_until(lambda: any(server.hellos for server in served.cluster.servers))
     kv.close()
     for ended in reading:
-        assert isinstance(ended.exception(HUNG_S), Unavailable)
+        assert isinstance(ended.exception(HANG_S), Unavailable)
 
 
 def test_in_a_running_loop_nothing_is_sent(kv: SyncRaftKV) -> None:
@@ -177,5 +177,5 @@ def test_a_signal_handler_cannot_wait_for_what_it_interrupts(served: Served, kv:
     finally:
         signal.signal(signal.SIGUSR1, previous)
     assert len(refused) == 1
-    assert [ended.result(HUNG_S) for ended in others] == [(b"", 1)] * len(others)
-    answering[0].result(HUNG_S)
+    assert [ended.result(HANG_S) for ended in others] == [(b"", 1)] * len(others)
+    answering[0].result(HANG_S)

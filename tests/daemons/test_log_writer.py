@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.daemons.log_writer import LogWriter
-from tests.virtual import HUNG_S
+from tests.waiting import HANG_S
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def test_lines_come_out_at_once_and_in_order(pipe: tuple[int, int]) -> None:
     assert os.read(pipe[0], 100) == b"first\n"  # without a flush
     for number in range(1000):
         writer.write(f"{number}\n")
-    assert writer.flush(HUNG_S)
+    assert writer.flush(HANG_S)
     assert read_until(pipe[0], b"\n999\n") == b"".join(b"%d\n" % number for number in range(1000))
     assert writer.lost == 0
 
@@ -55,7 +55,7 @@ def test_a_pipe_that_nobody_reads_holds_nobody_up_and_keeps_its_mode(pipe: tuple
     written = 0
     while select.select([], [end], [], 0)[1]:
         writer.write(line)
-        assert writer.flush(HUNG_S)
+        assert writer.flush(HANG_S)
         written += 1
     for _ in range(100):
         writer.write(line)
@@ -90,10 +90,10 @@ def test_a_file_that_takes_no_more(tmp_path: Path) -> None:
     os.close(reader)
     writer.write("gone\n")  # EPIPE
     writer.write("gone too\n")
-    assert writer.flush(HUNG_S) and writer.lost == 2
+    assert writer.flush(HANG_S) and writer.lost == 2
     with path.open("wb") as file:
         os.dup2(file.fileno(), end)
     writer.write("back\n")
-    assert writer.flush(HUNG_S)
+    assert writer.flush(HANG_S)
     os.close(end)
     assert path.read_text() == "2 lost\nback\n"

@@ -22,7 +22,7 @@ from raftkv.protocol.errors import RaftKVError
 from tests.cli.clusters import clean_environment
 from tests.nobody import unanswered_address
 from tests.ports import free_port
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.cluster
 

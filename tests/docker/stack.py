@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 
 from raftkv.machines.slots import shard_of
+from tests.waiting import HANG_S
 
 ROOT = Path(__file__).parents[2]
 NAME = f"raftkv-test-{os.getpid()}"
@@ -43,10 +44,9 @@ DAEMONS = [
     f"{group}-{replica}" for group in ("controller", "shardkv1", "shardkv2", "coordinator") for replica in range(3)
 ]
 POLL_S = 0.1
-TIMEOUT_S = 180
-"""It only ends a test that hangs."""
+TIMEOUT_S = 2 * HANG_S
 BUILD_TIMEOUT_S = 1_500
-PATIENT = ("-e", f"RAFTKV_TIMEOUT={TIMEOUT_S // 2}")
+PATIENT = ("-e", f"RAFTKV_TIMEOUT={HANG_S}")
 
 
 def why_no_engine() -> str:

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 import uvloop
 
-from tests.virtual import HUNG_S, run_virtual
+from tests.virtual import run_virtual
+from tests.waiting import HANG_S
 
 both_loops = pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 
@@ -19,7 +20,7 @@ def run(loop: str, main: Callable[[], Coroutine[Any, Any, None]]) -> None:
     reported: list[dict[str, Any]] = []
 
     async def guarded() -> None:
-        async with asyncio.timeout(HUNG_S):
+        async with asyncio.timeout(HANG_S):
             await main()
         await asyncio.sleep(0)
         left = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
@@ -37,6 +38,6 @@ def run(loop: str, main: Callable[[], Coroutine[Any, Any, None]]) -> None:
 
 async def until(condition: Callable[[], object]) -> None:
     """Wait until the condition holds."""
-    async with asyncio.timeout(HUNG_S):
+    async with asyncio.timeout(HANG_S):
         while not condition():
             await asyncio.sleep(0.002)

@@ -21,7 +21,8 @@ from raftkv.protocol.messages import Hello
 from tests.cli.clusters import clean_environment
 from tests.protocol.loops import both_loops, run
 from tests.protocol.test_channel import Daemon, echo
-from tests.virtual import HUNG_S, NEVER_S
+from tests.virtual import NEVER_S
+from tests.waiting import HANG_S
 
 NAME_SERVERS_THAT_DO_NOT_ANSWER = f"""
 import socket, sys, time
@@ -61,7 +62,7 @@ def name_servers(
 
     def getaddrinfo(host: str, port: object, *_: object, **options: object) -> list[tuple[Any, ...]]:
         asked.append(host)
-        assert gate is None or gate.wait(HUNG_S)
+        assert gate is None or gate.wait(HANG_S)
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, port or 0)) for address in hosts[host]]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
@@ -104,7 +105,7 @@ def test_a_slow_lookup_serves_whoever_asks_again(loop: str, monkeypatch: pytest.
     async def main() -> None:
         daemon = Daemon(echo)
         port = (await daemon.start()).rpartition(":")[2]
-        monkeypatch.setattr(lookup, "KEPT_S", HUNG_S)
+        monkeypatch.setattr(lookup, "KEPT_S", HANG_S)
         gate = threading.Event()
         asked = name_servers(monkeypatch, {"slow": ["127.0.0.1"]}, gate)
         for _ in range(2):
@@ -143,7 +144,7 @@ def test_a_process_does_not_wait_for_name_servers(code: str, status: int) -> Non
         [sys.executable, "-c", NAME_SERVERS_THAT_DO_NOT_ANSWER + code],
         env=clean_environment(RAFTKV_CONTROLLERS="gone:1", RAFTKV_TIMEOUT="0.2"),
         capture_output=True,
-        timeout=HUNG_S,
+        timeout=HANG_S,
         check=False,
     )
     assert done.returncode == status, done.stderr

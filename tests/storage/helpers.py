@@ -14,7 +14,7 @@ from raftkv.raft.membership import Membership
 from raftkv.storage.wal import Wal, WalState
 from raftkv.storage.wal_format import SECTOR_BYTES
 from tests.storage.fake_disk import FakeDisk, PowerLost
-from tests.virtual import HUNG_S
+from tests.waiting import HANG_S
 
 T = TypeVar("T")
 
@@ -24,7 +24,7 @@ MEMBERS = Membership((1, 2, 3), (), ((1, b"a" * 16), (2, b"b" * 16), (3, b"c" * 
 
 
 def run(scenario: Coroutine[Any, Any, T]) -> T:
-    return asyncio.run(asyncio.wait_for(scenario, HUNG_S))
+    return asyncio.run(asyncio.wait_for(scenario, HANG_S))
 
 
 async def survives(disk: FakeDisk, scenario: Coroutine[Any, Any, Any]) -> bool:

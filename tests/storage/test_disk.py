@@ -22,7 +22,7 @@ from raftkv.storage.errors import DirectoryInUse, DiskFailed
 from raftkv.storage.rocks import RocksEngine
 from tests.storage.fake_disk import FakeDisk, PowerLost
 from tests.storage.helpers import run, settle
-from tests.virtual import HUNG_S
+from tests.waiting import HANG_S
 
 
 @pytest.fixture(params=["os", "fake"])
@@ -153,7 +153,7 @@ def test_the_wal_lane_does_not_wait_for_bulk_work(tmp_path: Path) -> None:
         gate = threading.Event()
 
         def wait(self) -> None:
-            assert self.gate.wait(HUNG_S)
+            assert self.gate.wait(HANG_S)
 
     disk = SlowBulk()
 
@@ -201,7 +201,7 @@ def test_a_lane_goes_on_after_a_job_whose_loop_is_closed() -> None:
         gate = threading.Event()
 
         def wait(self, lane: int) -> None:
-            assert self.gate.wait(HUNG_S)
+            assert self.gate.wait(HANG_S)
             ended.append(lane)
 
     disk = Slow()

@@ -27,7 +27,8 @@ from raftkv.storage.memory import MemoryBacking, MemoryEngine
 from raftkv.storage.rocks import RECENT_BYTES_MAX, RECENT_ROWS_MAX, RocksEngine
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.helpers import run
-from tests.virtual import HUNG_S, run_virtual, wait_until
+from tests.virtual import run_virtual
+from tests.waiting import HANG_S, wait_until
 
 T = TypeVar("T")
 Write = tuple[dict[bytes, bytes | None], list[Range]]
@@ -605,7 +606,7 @@ asyncio.run(main())
 
 def test_rocksdb_on_a_disk_that_takes_no_more_fails_clearly_and_keeps_what_was_flushed(tmp_path: Path) -> None:
     directory = str(tmp_path / "db")
-    done = subprocess.run([sys.executable, "-c", FULL, directory], capture_output=True, text=True, timeout=HUNG_S)
+    done = subprocess.run([sys.executable, "-c", FULL, directory], capture_output=True, text=True, timeout=HANG_S)
     assert done.returncode == 0 and done.stderr == "", done.stderr
     lines = done.stdout.splitlines()
     assert len(lines) == 3
@@ -735,7 +736,7 @@ def test_a_flush_of_rocksdb_leaves_the_loop_alone(tmp_path: Path) -> None:
     def slow_flush(wait: bool) -> None:
         assert threading.current_thread() is not threading.main_thread()
         began.set()
-        assert may_end.wait(HUNG_S)
+        assert may_end.wait(HANG_S)
         db.flush(wait)
 
     async def scenario() -> None:

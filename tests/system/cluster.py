@@ -28,7 +28,7 @@ from raftkv.protocol.messages import Hello, Verb
 from tests.cli.clusters import Ran, run
 from tests.compiled import DAEMONS_ENVIRONMENT
 from tests.ports import free_port
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 _OTHER_PYTHON = os.environ.get("RAFTKV_DAEMON_PYTHON")
 """That of another installation, a compiled one for instance, whose daemons are to be started instead of this one's."""

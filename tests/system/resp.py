@@ -14,7 +14,7 @@ from typing import Any
 import hiredis
 
 from tests.ports import free_port
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 
 class Resp:

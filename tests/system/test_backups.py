@@ -21,7 +21,7 @@ from raftkv.client.txn_status import TxnStatus
 from raftkv.machines.txn_commands import make_txid
 from tests.cli.clusters import BIN, Ran, clean_environment, run
 from tests.system.cluster import Cluster, running
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 PAIRS = {b"user:%d" % n: random.Random(n).randbytes(30_000) for n in range(100)}
 PAIRS |= {b"": b"", b"\xff\x00" * 4096: bytes(1 << 20), b"expires": b"soon"}

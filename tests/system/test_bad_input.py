@@ -39,7 +39,7 @@ from raftkv.protocol.messages import (
 from tests.nobody import NOBODY
 from tests.ports import free_port
 from tests.system.cluster import Cluster, Process, running
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 
 def one_line(process: Process, status: int = os.EX_CONFIG) -> str:

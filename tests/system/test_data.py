@@ -12,7 +12,7 @@ from raftkv.client.txn_status import TxnStatus
 from raftkv.protocol.errors import CasMismatch, TooLarge, VersionMismatch
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.system.cluster import Cluster
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 KEYS = [
     b"plain",

@@ -14,7 +14,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError
 from tests.system.cluster import Cluster, Process, running
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 LOCKED_TRANSACTIONS = 200
 KEYS_EACH = 20

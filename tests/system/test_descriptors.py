@@ -16,7 +16,7 @@ from raftkv.protocol.errors import Busy, from_wire
 from raftkv.protocol.frames import FrameParser
 from raftkv.protocol.messages import Hello, encode_hello
 from tests.cli.clusters import BIN, clean_environment, run
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 pytestmark = pytest.mark.cluster
 

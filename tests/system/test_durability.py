@@ -17,7 +17,7 @@ from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.member_messages import MemberOp
 from tests.ports import free_port
 from tests.system.cluster import Cluster, Process, running
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 
 class Appender(threading.Thread):

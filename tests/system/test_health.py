@@ -20,7 +20,7 @@ from tests.protocol.certificates import Authority, needs_openssl
 from tests.system.cluster import Cluster, Process, running
 from tests.system.test_metrics import fetch, total
 from tests.system.test_space import total_bytes
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
 

@@ -14,7 +14,7 @@ from raftkv.client.sync import SyncRaftKV
 from raftkv.machines.locks import LOCK_MS
 from raftkv.protocol.errors import Locked
 from tests.system.cluster import Cluster
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 LONGER_S = LOCK_MS / 1000 + 2
 

@@ -10,7 +10,7 @@ from raftkv.protocol.errors import BadRequest, LastGroup
 from tests.cli.clusters import run
 from tests.nobody import NOBODY
 from tests.system.cluster import Cluster, running
-from tests.system.waiting import wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 

@@ -11,7 +11,7 @@ from tests.cli.clusters import run
 from tests.nobody import NOBODY
 from tests.ports import free_port
 from tests.system.cluster import Process
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 
 def has_ipv6() -> bool:

@@ -11,7 +11,7 @@ import pytest
 from raftkv.machines.slots import shard_of
 from tests.cli.clusters import BIN, Ran, clean_environment, run
 from tests.system.cluster import Cluster, running
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 pytestmark = pytest.mark.long
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.clusters import clean_environment
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = b"put a 1\nbegin\nappend a 2\nput b x\ncommit\nget a\nscan\n"

@@ -19,7 +19,7 @@ from tests.cli.clusters import run
 from tests.nobody import NOBODY
 from tests.ports import free_port
 from tests.system.cluster import Cluster, Process, running
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
 

@@ -15,7 +15,7 @@ from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
 from tests.system.cluster import Cluster, running
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 KEYS = 1_000
 VALUE_BYTES = 2_000

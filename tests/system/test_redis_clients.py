@@ -17,7 +17,7 @@ import redis
 from raftkv.protocol.errors import VersionMismatch
 from tests.system.cluster import Cluster
 from tests.system.resp import Resp, packed
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 needs_tools = pytest.mark.skipif(
     shutil.which("redis-cli") is None, reason="there is no redis-cli: apt-get install redis-tools"

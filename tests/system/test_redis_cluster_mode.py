@@ -17,7 +17,7 @@ from raftkv.client.controllers import Controllers
 from raftkv.machines.slots import SLOTS, shard_of, slot_of
 from tests.system.cluster import Cluster, Process, running
 from tests.system.resp import Resp
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
 

@@ -16,7 +16,7 @@ from raftkv.sim.check.history import History, Kind, Operation, Output, Status
 from raftkv.sim.check.verdict import Result
 from tests.system.cluster import Cluster, Process, running
 from tests.system.resp import Resp, packed
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 KEYS = [b"key-%d" % number for number in range(12)]
 UNKNOWN = "outcome unknown"

@@ -17,7 +17,7 @@ import redis
 
 from tests.system.cluster import Cluster, Process, running
 from tests.system.resp import Resp, packed
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
 

@@ -10,7 +10,7 @@ import hiredis
 from raftkv.daemons.redis.connection import PATIENCE_S
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp, packed
-from tests.system.waiting import wait_until
+from tests.waiting import wait_until
 
 GIVEN_UP_S = 5.0
 """After so long redis-py takes a connection for dead, and sends the command again."""

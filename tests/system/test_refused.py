@@ -16,7 +16,7 @@ from raftkv.protocol.limits import FRAME_BYTES_MAX, KEY_BYTES_MAX, TXN_KEYS_MAX,
 from raftkv.protocol.messages import Hello, ReadOp, Verb, encode_hello
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp, packed
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 MIB = 1024 * 1024
 SIZES = pytest.mark.parametrize(

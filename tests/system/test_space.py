@@ -19,7 +19,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
 from tests.system.cluster import Cluster, running, status_of
 from tests.system.engines import engine_bytes, misplaced
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 MEGABYTES = 20
 VALUE_BYTES = 10_000

@@ -22,7 +22,7 @@ from raftkv.daemons.process import STOP_S_MAX
 from raftkv.protocol.descriptors import WANTED
 from tests.cli.clusters import BIN, clean_environment, until_it_works
 from tests.manual import ROOT, script_with
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 pytestmark = pytest.mark.cluster
 

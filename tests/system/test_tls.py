@@ -19,7 +19,7 @@ from tests.nobody import NOBODY
 from tests.ports import free_port
 from tests.protocol.certificates import Authority, Files, needs_openssl
 from tests.system.cluster import Cluster, Process, running
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = needs_openssl
 

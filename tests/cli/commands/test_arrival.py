@@ -27,7 +27,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import GroupExists, NoSuchGroup, Timeout
 from tests.cli.commands.test_ctl import run
 from tests.cli.fakes import FakeControllers, Shell
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 GROUPS = {1: ("g1:1",), 2: ("g2:1",)}
 BEFORE = ShardMap(1, (1, 1, 1, 1), {1: GROUPS[1]})

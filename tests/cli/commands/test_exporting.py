@@ -16,7 +16,7 @@ from tests.cli.commands.test_importing import filled, one, run, stored
 from tests.cli.fakes import FakeValue, Shell
 from tests.cli.files.test_dialects import ANY
 from tests.cli.test_script import run as run_script
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 STORES = st.dictionaries(ANY, ANY, max_size=4)
 ONE_FILE = settings(suppress_health_check=[HealthCheck.function_scoped_fixture])

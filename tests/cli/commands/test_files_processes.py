@@ -15,7 +15,7 @@ from raftkv.cli.files.dialects import encode_tsv
 from tests.cli.clusters import BIN, clean_environment
 from tests.cli.screen import Screen
 from tests.system.cluster import Cluster
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 PAIRS = 50_000
 

@@ -15,7 +15,8 @@ from tests.cli.terminal import Terminal
 from tests.client.fakes import apply_and_drop, drop, on_verb
 from tests.client.served import Served
 from tests.client.txn_fakes import COORDINATORS, SHARDS, TxnCluster, key_at
-from tests.virtual import HUNG_S, NEVER_S
+from tests.virtual import NEVER_S
+from tests.waiting import HANG_S
 
 A, C = key_at(0), key_at(1)
 """At group 1 and at group 2."""
@@ -72,7 +73,7 @@ def test_a_conflict_is_exit_7_and_says_on_what(store: Store) -> None:
         answers = [script.stdout.readline() for _ in range(4)]
         assert answers[1].startswith(b"OK 0")
         assert store.kv("put", A, "other").code == 0
-        out, err = script.communicate(b"commit\nput %s 3\n" % C, timeout=HUNG_S)
+        out, err = script.communicate(b"commit\nput %s 3\n" % C, timeout=HANG_S)
         assert (script.returncode, out) == (7, b"")
     assert err.decode() == (
         f"raftkv-kv: line 5: Commit: conflict: somebody else was first with '{A.decode()}'; "

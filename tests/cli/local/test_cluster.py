@@ -15,7 +15,7 @@ from raftkv.cli.local import notes as local_notes
 from raftkv.cli.local.state import command_line, new_state, save
 from tests.cli.clusters import LocalCluster, local_up, run
 from tests.cli.terminal import Terminal
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 
 @pytest.fixture(scope="module")

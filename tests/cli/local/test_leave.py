@@ -13,7 +13,7 @@ import pytest
 
 from tests.cli.clusters import BIN, LocalCluster, clean_environment, local_up
 from tests.nobody import NOBODY
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
 

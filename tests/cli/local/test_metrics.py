@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.clusters import run
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 pytestmark = pytest.mark.cluster
 

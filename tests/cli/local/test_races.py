@@ -18,7 +18,7 @@ from raftkv.cli.local import cluster as local_cluster
 from raftkv.cli.local.state import CLAIM_PORT, HOST, command_line, is_running, load
 from tests.cli.clusters import BIN, clean_environment, run
 from tests.ports import free_base_port
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 pytestmark = pytest.mark.cluster
 

@@ -21,7 +21,7 @@ from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.printers import Printer
 from raftkv.cli.shell import repl
 from tests.cli.fakes import Fakes, Shell
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 COLUMNS, LINES = 100, 30
 UP, RIGHT, TAB, ENTER = "\x1b[A", "\x1b[C", "\t", "\r"

@@ -16,7 +16,7 @@ from tests.cli.golden import agrees
 from tests.cli.terminal import Terminal
 from tests.shared_cluster import paused
 from tests.system.cluster import Cluster
-from tests.system.waiting import HANG_S, sockets_of
+from tests.waiting import HANG_S, sockets_of
 
 SIZE = (110, 40)
 RIGHT = "\x1b[C"

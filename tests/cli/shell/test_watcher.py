@@ -13,7 +13,7 @@ from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.watcher import Notice, Watcher, describe_change, leader_among
 from raftkv.machines.shard_map import ShardMap
 from tests.cli.fakes import FakeControllers
-from tests.system.waiting import HANG_S
+from tests.waiting import HANG_S
 
 GROUPS = {1: ("g1:1", "g1:2"), 2: ("g2:1",)}
 

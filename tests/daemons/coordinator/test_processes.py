@@ -19,7 +19,7 @@ from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.txn_messages import CoordinateOp, State, decode_state_reply
 from tests.cli.clusters import LocalCluster, run
-from tests.system.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, wait_until
 
 SHAPE = ("--groups", "2", "--replicas", "1")
 

@@ -13,7 +13,8 @@ import uvloop
 from raftkv.daemons.metrics import http_server
 from raftkv.daemons.metrics.http_server import CONNECTIONS_MAX, REQUEST_BYTES_MAX, Answer, HttpServer
 from tests.protocol.test_connection import noticed_after_s
-from tests.virtual import HUNG_S, NEVER_S
+from tests.virtual import NEVER_S
+from tests.waiting import HANG_S
 
 BIG = b"x" * (8 << 20)
 
@@ -45,7 +46,7 @@ def serve(client: Callable[[HttpServer, int], Coroutine[Any, Any, None]]) -> Non
         await server.listen("127.0.0.1", 0)
         assert server._server is not None
         try:
-            async with asyncio.timeout(HUNG_S):
+            async with asyncio.timeout(HANG_S):
                 await client(server, server._server.sockets[0].getsockname()[1])
         finally:
             server.close()

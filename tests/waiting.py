@@ -1,4 +1,4 @@
-"""Waiting for real processes. Tests wait for conditions; a timeout only ends a test that hangs."""
+"""Waiting for real processes and threads. Tests wait for conditions; a timeout only ends a test that hangs."""
 
 import time
 from contextlib import suppress
