@@ -127,14 +127,18 @@ def stalls_of(folder: Path, sizes: Sequence[int]) -> list[Stall]:
     """One move for each size, in megabytes, of another shard each time."""
     with running(Cluster(folder, groups=2, shards=SHARDS)) as cluster:
 
-        async def main() -> list[Stall]:
+        async def measure() -> list[Stall]:
             async with Controllers(cluster.controller_addresses) as controllers:
                 shards = (await controllers.query()).shards_of(1)
             return [await stall_of(cluster, shard, size) for shard, size in zip(shards, sizes, strict=False)]
 
-        return asyncio.run(main())
+        return asyncio.run(measure())
+
+
+def main() -> None:
+    with tempfile.TemporaryDirectory() as temporary:
+        print(*stalls_of(Path(temporary), [int(word) for word in sys.argv[1:]] or [20, 80]), sep="\n")
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as temporary:
-        print(*stalls_of(Path(temporary), [int(word) for word in sys.argv[1:]] or [20, 80]), sep="\n")
+    main()

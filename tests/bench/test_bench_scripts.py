@@ -50,6 +50,8 @@ SCRIPTS = {
         r"^(?:memory of the leader: ([\d]+) MB at the start, ([\d]+) at most|([\d,]+) requests of the client)",
         2,
     ),
+    "stall": (["2"], r"^ +(2) MB: moved in .* longest gap between writes +(\d+) ms", 1),
+    "startup": ([], r"^(?:python|one-shot get|shell session) +(\d+) ms", 3),
     "redis_gateway": (
         ["--requests", "640", "--connections", "64"],
         r"^(?:set|get) +pipelined: ([\d.]+) × the rate",

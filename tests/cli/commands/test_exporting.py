@@ -19,7 +19,7 @@ from tests.cli.test_script import run as run_script
 from tests.waiting import HANG_S
 
 STORES = st.dictionaries(ANY, ANY, max_size=4)
-ONE_FILE = settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+ONE_FILE = settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 
 
 @pytest.fixture(autouse=True)

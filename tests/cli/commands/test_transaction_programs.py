@@ -86,7 +86,7 @@ def test_a_conflict_is_exit_7_and_says_on_what(store: Store) -> None:
 def test_an_unknown_outcome_is_exit_6_and_the_status_tells_later(store: Store) -> None:
     store.do(lambda: store.cluster.everywhere(1, on_verb(Verb.TXN, apply_and_drop)))
     store.do(lambda: store.cluster.everywhere(COORDINATORS, drop))
-    ran = store.kv("--timeout", "2", stdin=b"put %s 0\nbegin\nput %s 1\ncommit\n" % (A, A))
+    ran = store.kv(stdin=b"put %s 0\nbegin\nput %s 1\ncommit --timeout 2\n" % (A, A))
     assert ran.code == 6
     txid = ran.out.split()[2].decode()
     assert ran.err.startswith(
