@@ -35,7 +35,8 @@ ELECTION_TIMEOUT_MS_MIN, ELECTION_TIMEOUT_MS_MAX = 100, 5_000
 ELECTION_TIMEOUT_MS_FOR_LEASES = LEASE_MS_MAX * 4 // 3
 """With at least this election timeout, a follower refuses votes for as long as any leader's lease lasts."""
 HEARTBEAT_MS_DEFAULT = 100
-HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX = 10, 500
+HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX = 10, LEASE_MS_MAX * 2 // 3
+"""A heartbeat renews a lease before it expires."""
 HEARTBEATS_PER_TIMEOUT_MIN = 5
 
 
@@ -145,11 +146,6 @@ class DaemonOptions:
             raise BadOptions(
                 f"--reads lease needs an --election-timeout of at least {ELECTION_TIMEOUT_MS_FOR_LEASES}ms, not "
                 f"{timeout_ms}ms, or a new leader could be elected while the old one still holds its lease"
-            )
-        if self.reads == "lease" and heartbeat_ms >= LEASE_MS_MAX:
-            raise BadOptions(
-                f"--reads lease needs a --heartbeat-interval below {LEASE_MS_MAX}ms, not {heartbeat_ms}ms, or the "
-                "lease would expire between heartbeats"
             )
 
     @property

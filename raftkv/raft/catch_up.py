@@ -20,8 +20,8 @@ from raftkv.raft.progress import SNAPSHOT, Progress
 from raftkv.raft.state import Node
 
 SILENT_TIMEOUTS_MAX = 300
-"""The log is kept for a follower until it has been silent for so many election timeouts (the longest ones): 5 minutes,
-in which a machine can restart. Copying a large snapshot once more would take longer."""
+"""The log is kept for a follower until it has been silent for so many election timeouts (the longest ones): by default
+5 minutes, in which a machine can restart. Copying a large snapshot once more would take longer."""
 
 
 class CatchUp:
