@@ -80,5 +80,8 @@ def install_wheel_of_image(target: Path) -> bool:
     return fits
 
 
-if __name__ == "__main__" and CAN_COMPILE:
-    print(compiled(from_image="--image" in sys.argv))
+if __name__ == "__main__":
+    if CAN_COMPILE:
+        print(compiled(from_image="--image" in sys.argv))
+    else:
+        print("there is no C compiler or no Python.h, so the daemons of the tests are interpreted", file=sys.stderr)

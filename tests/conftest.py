@@ -1,6 +1,7 @@
 """For all tests: what they start can be interrupted, no time of day decides whether they pass, and only tests with the
 marker `cluster` start daemons. Those with the marker `smoke` start only the shared cluster."""
 
+import gc
 import os
 import re
 import signal
@@ -62,6 +63,17 @@ def starts_daemons(module: ModuleType) -> bool:
     )
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """What the collection creates lives until the end, so no garbage collection needs to look at it."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 def shares_cluster(item: pytest.Item | None) -> bool:
     return "shared_cluster" in getattr(item, "fixturenames", ())
 
@@ -95,6 +107,14 @@ def pytest_runtest_teardown(nextitem: pytest.Item | None) -> Generator[None, Non
     finally:
         if not shares_cluster(nextitem):
             shared.stop()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    report = yield
+    if report.failed and shares_cluster(item):
+        report.sections.append(("logs of the shared cluster", shared.note_failure()))
+    return report
 
 
 def pytest_sessionfinish() -> None:

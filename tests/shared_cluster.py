@@ -19,12 +19,15 @@ FOLDER_NAME = "shared-cluster"
 
 _stack = ExitStack()
 _cluster = None
+_suspect = False
 
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory):
     """The shared cluster, with a keyspace that is empty at the start of each module."""
     global _cluster
+    if _suspect:
+        stop()
     if _cluster is None:
         folder = tmp_path_factory.mktemp(FOLDER_NAME)
         cluster = Cluster(folder, replicas=2, controllers=1, coordinators=1, redis="plain", stable_leaders=True)
@@ -35,9 +38,16 @@ def shared_cluster(tmp_path_factory):
     return _cluster
 
 
+def note_failure():
+    """Return the daemons' logs. The next module gets a new cluster, because the test may have left changes."""
+    global _suspect
+    _suspect = True
+    return "\n".join(f"--- {each.name}\n{each.log()[-3000:]}" for each in (_cluster.processes if _cluster else ()))
+
+
 def stop():
-    global _cluster
-    _cluster = None
+    global _cluster, _suspect
+    _cluster, _suspect = None, False
     _stack.close()
 
 

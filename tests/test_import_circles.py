@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[1]
 MODULES = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
@@ -57,6 +59,7 @@ def test_no_module_needs_itself() -> None:
     TopologicalSorter({module: set(imports(module, types=False)) - {module} for module in MODULES}).prepare()
 
 
+@pytest.mark.long
 def test_only_these_know_each_other() -> None:
     together = {f"raftkv.{module}": reason for reason, circle in KNOW_EACH_OTHER.items() for module in circle}
     assert together.keys() <= MODULES.keys()

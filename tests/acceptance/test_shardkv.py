@@ -238,6 +238,7 @@ def test_5b_concurrent_2(seed: int) -> None:
         rig.settle()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("max_raft_state", [300, -1])
 @seeds(1, 2, quick=False)
 def test_5b_concurrent_3(seed: int, max_raft_state: int) -> None:

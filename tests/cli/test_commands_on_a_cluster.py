@@ -90,7 +90,7 @@ def test_a_script_can_be_driven_line_by_line(shared_cluster: Cluster) -> None:
         [*RAFTKV_KV, "--controllers", shared_cluster.addresses],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        env=clean_environment(),
+        env=clean_environment(RAFTKV_TIMEOUT=str(HANG_S)),
     ) as process:
         assert process.stdin is not None
         assert process.stdout is not None
@@ -138,7 +138,7 @@ def test_a_missing_controller_is_no_trouble(shared_cluster: Cluster) -> None:
 
 @pytest.mark.smoke
 def test_the_shell(shared_cluster: Cluster, tmp_path: Path) -> None:
-    shell = Terminal("raftkv-kv", controllers=shared_cluster.addresses, state_home=tmp_path)
+    shell = Terminal("raftkv-kv", "--timeout", str(HANG_S), controllers=shared_cluster.addresses, state_home=tmp_path)
     assert shell.lines()[0] == f"raftkv-kv: {shared_cluster.addresses}"
     dialogue = [
         ('put shell "a b"', "OK"),

@@ -258,7 +258,9 @@ COMMANDS = st.one_of(
 
 
 @pytest.mark.long
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
+@settings(
+    max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
+)
 @given(
     lines=st.lists(COMMANDS, max_size=25),
     delays_ms=st.lists(st.integers(0, 3), min_size=4, max_size=4),

@@ -11,7 +11,7 @@ import selectors
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import pytest
 import uvloop
@@ -36,14 +36,6 @@ def fork_without_python() -> int:
 
 
 forks = pytest.mark.parametrize("fork", [os.fork, fork_without_python])
-
-
-@pytest.fixture(autouse=True)
-def small_collections() -> Iterator[None]:
-    """Exempt pytest's objects from the collection in each child, which would otherwise copy and scan the whole heap."""
-    gc.freeze()
-    yield
-    gc.unfreeze()
 
 
 def in_child(action: Callable[[], object], fork: Callable[[], int] = os.fork) -> str:

@@ -214,7 +214,7 @@ def test_large_values_leave_nothing_in_the_sessions() -> None:
     assert sum(map(len, session_rows(replica).values())) <= 5 * 100
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_memory_per_client() -> None:
     """100,000 clients with one put each: the process grows by ≤ 300 bytes a client and shard, engine in
     memory included; 1 MiB values leave nothing behind in the sessions."""

@@ -80,6 +80,7 @@ def test_any_bytes_give_frames_or_malformed(stream: bytes, data: st.DataObject) 
     assert (frames, str(error)) == (parse(stream, [])[0], str(parse(stream, [])[1]))
 
 
+@pytest.mark.long
 @given(st.lists(arrays, max_size=2), st.binary(max_size=100), st.data())
 def test_any_body_gives_a_frame_or_malformed(good: list[list[Any]], body: bytes, data: st.DataObject) -> None:
     """The frames before the bad one are delivered however the stream is cut."""

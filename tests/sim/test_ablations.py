@@ -34,16 +34,23 @@ LIKELY_SEEDS = {
     "a backup aborts all that is prepared": 5,
     "a frozen shard is read": 15,
     "a member that was admitted later is heard": 44,
+    "a new leader doesn't know of the halt": 2,
     "a refused checkpoint is not offered again": 11,
     "a shard is read while it is imported": 5,
     "abort answered without logging it": 7,
+    "acks of an earlier round confirm a read": 2,
     "checkpoints are released after their readers": 5,
     "install not idempotent": 6,
     "level checked before the log": 3,
     "one-group outcome not kept": 7,
+    "one change of members at a time": 6,
     "path changed on retry": 7,
+    "prepared holder wounded": 2,
+    "read before the no-op": 3,
     "read without a quorum": 4,
     "tombstone missing": 3,
+    "torn tail kept": 3,
+    "writes share sectors": 4,
 }
 """Seeds that are tried first, which saves minutes. When a change gives them other histories, the rest is searched."""
 
@@ -75,7 +82,7 @@ CONTROLS = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("name", sorted(CONTROLS))
 def test_with_all_rules_the_same_scenarios_pass(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     control = CONTROLS[name]

@@ -13,6 +13,8 @@ from tests.seeds import some
 
 LONG_SEEDS = {"mix": 15, "overload": 2, "resharding": 12, "transactions": 8, "expiry": 10}
 LONG_SEEDS_OTHERWISE = 5
+SHORT_S = 10
+"""A history that lacks the operations or faults of its scenario goes on for twice as long."""
 
 
 def check(name: str, seed: int) -> Report:
@@ -21,10 +23,18 @@ def check(name: str, seed: int) -> Report:
     return report
 
 
-def test_a_short_history_passes():
-    report = run_seed(0, load("transactions").with_seconds(10))
-    assert report.passed, explanation(report, "transactions", 10)
-    assert report.faults > 0
+def test_a_few_seconds_of_transactions_under_faults_pass():
+    report = run_seed(0, load("transactions").with_seconds(4))
+    assert report.passed, explanation(report, "transactions", 4)
+    assert report.operations > 0 and report.faults > 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", names())
+def test_a_short_history_passes(name):
+    report = run_seed(1000, load(name).with_seconds(SHORT_S))
+    assert report.passed, explanation(report, name, SHORT_S)
+    assert report.operations > 0
 
 
 @pytest.mark.release
@@ -63,7 +73,7 @@ def test_coordinators_are_there_if_a_scenario_says_so() -> None:
     assert first.trace_hash == second.trace_hash
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", names())
 def test_more_seeds_pass(name: str) -> None:

@@ -257,11 +257,11 @@ few = settings(
 )
 TestMemoryEngine = MemoryContract.TestCase
 TestMemoryEngine.settings = settings(few, max_examples=60)
-TestRocksEngine = RocksContract.TestCase
+TestRocksEngine = pytest.mark.long(RocksContract.TestCase)
 TestRocksEngine.settings = few
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(300)
 def test_rocks_engine_long() -> None:
     run_state_machine_as_test(

@@ -121,6 +121,7 @@ async def live(machine: Machine) -> None:
     await settle()
 
 
+@pytest.mark.long
 def test_a_life() -> None:
     points = crash_everywhere(nothing, live, Machine.check, SEEDS)
     assert points > 150
@@ -265,7 +266,7 @@ def test_the_crash_test_notices_a_log_compacted_above_the_flushed_state(monkeypa
     ablated(nothing, live, Machine.check)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("scenario", ["making", "living", "installing"])
 def test_many_seeds(scenario: str) -> None:
     {

@@ -197,6 +197,8 @@ class Cluster:
         for process in self.processes:
             process.start(environment=environment)
         if join:
+            for process in self.processes:
+                process.wait_ready()
             with self.admin() as admin:
                 admin.join({gid: [p.address for p in group] for gid, group in self.groups.items()})
             self.wait_serving()
@@ -234,7 +236,7 @@ class Cluster:
 
     def ctl(self, *arguments: str | bytes, stdin: bytes = b"") -> Ran:
         """Run raftkv-ctl."""
-        return run("raftkv-ctl", *arguments, stdin=stdin, RAFTKV_CONTROLLERS=self.addresses)
+        return run("raftkv-ctl", *arguments, stdin=stdin, RAFTKV_CONTROLLERS=self.addresses, RAFTKV_TIMEOUT=str(HANG_S))
 
     def key_of(self, gid: int, prefix: str = "k") -> bytes:
         """Return a key that this group serves."""

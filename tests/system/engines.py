@@ -40,10 +40,6 @@ def engine_bytes(data_dir: Path) -> int:
     return sum(path.stat().st_size for path in engine_dir(data_dir).glob("*.sst"))
 
 
-def wal_bytes(data_dir: Path) -> int:
-    return sum(path.stat().st_size for path in (data_dir / "wal").iterdir())
-
-
 def misplaced(groups: Mapping[int, Sequence[Path]], owners: Sequence[int]) -> tuple[list[str], int]:
     """Problems, and how many rows the shards have: `groups` are the data directories of each group's replicas.
 

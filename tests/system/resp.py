@@ -83,6 +83,7 @@ def redis_server(folder: Path) -> Iterator[int]:
                     assert resp.ask("PING") == b"PONG"
                     break
             except OSError:
+                assert server.poll() is None, "redis-server has ended"
                 assert time.monotonic() < deadline_s, "redis-server doesn't answer"
                 time.sleep(0.02)
         yield port

@@ -38,7 +38,7 @@ def test_a_program_may_think_for_as_long_as_it_wants(shared_cluster: Cluster) ->
         kv.run_transaction(body)
         assert kv.get(b"job").value == b"01"  # type: ignore[union-attr]
         wait_until(lambda: not keepers())
-        other.put(b"job", b"other")
+        kv.put(b"job", b"free")
 
 
 def test_a_transaction_that_nobody_can_end_lets_go(shared_cluster: Cluster) -> None:

@@ -1,4 +1,4 @@
-"""What Redis clients send while a group has no leader: they hear so before they give up, and nothing is done late."""
+"""What Redis clients send while a group has no leader: they hear so, and nothing is done late."""
 
 from __future__ import annotations
 
@@ -7,13 +7,9 @@ from pathlib import Path
 
 import hiredis
 
-from raftkv.daemons.redis.connection import PATIENCE_S
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp, packed
 from tests.waiting import wait_until
-
-GIVEN_UP_S = 5.0
-"""After so long redis-py takes a connection for dead, and sends the command again."""
 
 
 def test_a_command_does_not_outlive_its_client(tmp_path: Path) -> None:
@@ -27,7 +23,6 @@ def test_a_command_does_not_outlive_its_client(tmp_path: Path) -> None:
 
             answer = patient.ask("INCR", "n")
             assert isinstance(answer, hiredis.ReplyError) and str(answer).startswith("CLUSTERDOWN"), answer
-            assert PATIENCE_S < GIVEN_UP_S
 
             impatient = [Resp(staying.redis_port) for _ in range(10)]
             for number, resp in enumerate(impatient):

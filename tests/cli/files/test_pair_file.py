@@ -70,8 +70,7 @@ def check_round_trip(path: Path, form: str, pairs: Pairs) -> bool:
     return is_restored
 
 
-@pytest.mark.long
-@seeds(quick=1, long=80)
+@seeds(1, 80, quick=False)
 @pytest.mark.parametrize("form", ENCODERS)
 def test_an_export_is_restored_exactly_or_refused(form: str, seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
@@ -79,8 +78,7 @@ def test_an_export_is_restored_exactly_or_refused(form: str, seed: int, tmp_path
     assert restored > 0.8 * FILES
 
 
-@pytest.mark.long
-@seeds(quick=1, long=24)
+@seeds(1, 24, quick=False)
 @pytest.mark.parametrize("form", ENCODERS)
 def test_so_is_one_with_the_largest_values(form: str, seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
@@ -91,8 +89,7 @@ def test_so_is_one_with_the_largest_values(form: str, seed: int, tmp_path: Path)
     check_round_trip(tmp_path / "export", form, [pair, *others])
 
 
-@pytest.mark.long
-@seeds(quick=1, long=80)
+@seeds(1, 80, quick=False)
 def test_the_output_of_scan_that_shows_its_format_is_restored_or_refused(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
     for _ in range(FILES):
@@ -146,8 +143,7 @@ def arbitrary_table(rng: random.Random) -> str:
     return text.getvalue()
 
 
-@pytest.mark.long
-@seeds(quick=2, long=80)
+@seeds(2, 80, quick=False)
 def test_each_row_that_python_reads_is_stored_or_reported_with_its_line(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
     accepted = 0

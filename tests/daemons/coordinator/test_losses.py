@@ -100,6 +100,7 @@ def prepare(rig: TxnRig, client: TxnClient) -> tuple[bytes, list[Part]]:
     return txid, parts
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_committed", [True, False])
 def test_other_coordinators_end_what_lost_ones_have_prepared(is_committed: bool) -> None:
     with TxnRig() as rig:

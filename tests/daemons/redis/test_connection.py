@@ -621,6 +621,18 @@ def test_a_client_that_wants_no_replies_gets_none() -> None:
     on_a_leader(script)
 
 
+def test_a_command_is_given_up_before_its_client_sends_it_again():
+    """redis-py takes a connection for dead after 5 s."""
+
+    async def script(rig):
+        connection, _ = rig.connect()
+        connection.data_received(many("INCR n"))
+        assert 1 < connection.patience.deadline_s - asyncio.get_running_loop().time() < 5
+        await settle(rig)
+
+    on_a_leader(script)
+
+
 def test_what_waits_for_its_turn_is_not_done_when_its_client_has_gone() -> None:
     async def script(rig: RedisRig) -> None:
         pairs = [rig.connect() for _ in range(4)]

@@ -175,7 +175,7 @@ def test_all_modes_agree_with_the_exhaustive_checker() -> None:
     assert counts[False] >= 600 and counts[True] >= 2000, counts
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("first", some(range(10_000, 90_000, 20_000)))
 def test_all_modes_agree_with_the_exhaustive_checker_on_many(first: int) -> None:
     counts = agree(range(first, first + 20_000))

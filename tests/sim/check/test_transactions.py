@@ -114,7 +114,7 @@ def test_it_agrees_with_the_exhaustive_checker() -> None:
     assert names.keys() >= COMMON_ANOMALIES, names
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("first", some(range(10_000, 90_000, 20_000)))
 def test_it_agrees_with_the_exhaustive_checker_on_many(first: int) -> None:
     counts, names = agree(range(first, first + 20_000))
