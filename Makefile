@@ -25,7 +25,7 @@ NEWEST := $(lastword $(PYTHON_VERSIONS))
 PYTEST := $(BIN)/python -m pytest --dist loadgroup --durations 10
 COMPILED := compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED="$$compiled"
 
-.PHONY: run stop test test-long test-all test-docker test-release base-image test-image soak
+.PHONY: run stop test test-long test-in-process test-daemons test-all test-docker test-release soak
 .PHONY: check check-platforms $(PLATFORM_CHECKS) test-install wheel help
 
 help:
@@ -40,8 +40,13 @@ stop: $(VENV)/.installed
 test: $(VENV)/.installed-dev
 	$(PYTEST) -n $(WORKERS) -m 'not long and not release and not soak'
 
-test-long: $(VENV)/.installed-dev
-	$(COMPILED) $(PYTEST) -n $(WORKERS) -m 'long and not release and not soak and not docker'
+test-long: test-in-process test-daemons
+
+test-in-process: $(VENV)/.installed-dev
+	$(PYTEST) -n $(WORKERS) -m 'long and not release and not soak and not cluster'
+
+test-daemons: $(VENV)/.installed-dev
+	$(COMPILED) $(PYTEST) -n $(WORKERS) -m 'long and not release and not soak and cluster and not docker'
 
 test-all: test test-long
 
@@ -52,13 +57,6 @@ test-docker: $(VENV)/.installed-dev
 test-release: $(VENV)/.installed-dev $(if $(filter all,$(SEEDS)),test-long)
 	$(COMPILED) $(PYTEST) -n $(WORKERS) -m 'release and not docker'
 	$(PYTEST) -m 'release and docker' tests/docker
-
-base-image:
-	scripts/base-image
-
-# Compiles once, for both test-docker and test-long.
-test-image: base-image $(VENV)/.installed-dev
-	$(BIN)/python -m tests.compiled --image
 
 soak: $(VENV)/.installed-dev
 	@$(BIN)/python scripts/soak $(MINUTES) $(SEED)

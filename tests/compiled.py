@@ -3,7 +3,7 @@
     python -m tests.compiled            compile it if necessary, and print its folder; nothing without a compiler
     python -m tests.compiled --image    build the Docker image first, and reuse its wheel if this Python can load it
 
-`make test-long` passes the folder on as RAFTKV_TEST_COMPILED. Without that, daemons run the source.
+`make test-daemons` passes the folder on as RAFTKV_TEST_COMPILED. Without that, daemons run the source.
 """
 
 from __future__ import annotations

@@ -124,9 +124,17 @@ def test_make_has_the_targets_that_the_manual_names() -> None:
 
 
 def test_ci_runs_all_checks() -> None:
-    stages = " ".join(re.findall(r"^stage (?:--jobs \d )?(.*)", read(".ci/run"), re.MULTILINE))
-    targets = set(stages.split()) - {"test-image"}
-    assert targets == {"check", "check-platforms", "test-install", "test", "test-long", "test-docker"}
+    stages = " ".join(re.findall(r"^stage make (?:--jobs 2 --output-sync )?([a-z -]+)", read(".ci/run"), re.MULTILINE))
+    targets = set(stages.split())
+    assert targets == {
+        "check",
+        "check-platforms",
+        "test-install",
+        "test",
+        "test-in-process",
+        "test-daemons",
+        "test-docker",
+    }
     assert all(f"\n| `make {target}` |" in read("docs/testing.md") for target in targets)
 
 
