@@ -17,6 +17,7 @@ pytestmark = pytest.mark.timeout(1_800)
 SHORT = Plan(
     minutes=0,
     each=1,
+    think_s=0.1,
     process=("kill_leader", "kill_coordinator_leader", "pause_leader", "graceful_stop", "crash_at_step", "full_disk"),
     network=("leader_without_peers", "lost_answers", "half_open", "reset_midway", "cut_coordinators", "cut_groups"),
 )

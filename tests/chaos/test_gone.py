@@ -35,7 +35,7 @@ def mounts_in(folder: Path) -> list[str]:
     return [line.split()[1] for line in lines if str(folder) in line]
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_nothing_is_left_after(number: signal.Signals, tmp_path: Path) -> None:

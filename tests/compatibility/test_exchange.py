@@ -14,12 +14,18 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
 @pytest.mark.parametrize(
     ("version", "end", "each", "map_changes"),
-    [("0.1.0", "back", 3, [*MAP]), ("0.1.0", "upgrade", 1, []), ("0.2.0", "back", 3, [*MAP])],
+    [
+        ("0.1.0", "back", 2, [*MAP]),
+        ("0.1.0", "upgrade", 1, []),
+        ("0.2.0", "back", 2, [*MAP]),
+        pytest.param("0.1.0", "back", 6, [*MAP], marks=pytest.mark.release),
+        pytest.param("0.2.0", "back", 6, [*MAP], marks=pytest.mark.release),
+    ],
 )
 def test_an_exchange_that_ends_with(version, end, each, map_changes, tmp_path):
     """In an upgrade shards move while the level rises."""
     old = old_release(version)
-    plan = Plan(minutes=0, each=each, spares=(), network=(), map_changes=map_changes, old=old, ends=[end])
+    plan = Plan(minutes=0, each=each, think_s=0.15, spares=(), network=(), map_changes=map_changes, old=old, ends=[end])
     report = run_clean(plan, tmp_path)
     assert report.faults["exchange_stopped"] >= each
     assert report.faults["exchange_killed"] >= each

@@ -31,7 +31,7 @@ CLIENTS = Path(__file__).parent / "clients"
 RECORDER = Path(__file__).parent / "recorded_command.py"
 IS_OLD = os.environ.get("RAFTKV_TEST_RELEASE") == VERSION
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.xdist_group("old clients")  # groups start first, and the script takes minutes
 
 
 @pytest.fixture(autouse=True)

@@ -436,11 +436,11 @@ def test_controllers_without_their_directories_are_told_of(folder: Path) -> None
 
 
 def test_the_election_timeout_and_the_heartbeat_interval_reach_the_daemon(folder: Path) -> None:
-    options = ("--heartbeat-interval", "400ms", "--election-timeout", "2s")
+    options = ("--heartbeat-interval", "250ms", "--election-timeout", "2s")
     cluster = Cluster(folder, groups=0, controllers=2, options=options)
     first = cluster.controllers[0]
     first.start(extra=("--election-timeout", "1s"))
-    assert "(1000ms) must be at least 5 times --heartbeat-interval (400ms)" in one_line(first, 2)
+    assert "(1000ms) must be at least 5 times --heartbeat-interval (250ms)" in one_line(first, 2)
     assert first.log().count("\n") == 1
     with running(cluster, join=False), cluster.admin() as admin:
         leader, follower = cluster.leader(0), cluster.follower(0)

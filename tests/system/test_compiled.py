@@ -39,7 +39,14 @@ def raftkv(*arguments: str, packages: Path | None = None, cwd: Path | None = Non
 
 
 @pytest.mark.parametrize(
-    ("scenario", "seed"), [("mix", 1), ("resharding", 2), ("transactions", 3), ("expiry", 4), ("members", 600009)]
+    ("scenario", "seed"),
+    [
+        ("mix", 1),
+        ("transactions", 3),
+        pytest.param("resharding", 2, marks=pytest.mark.release),
+        pytest.param("expiry", 4, marks=pytest.mark.release),
+        pytest.param("members", 600009, marks=pytest.mark.release),
+    ],
 )
 def test_a_seed_has_the_same_history(compiled: Path, tmp_path: Path, scenario: str, seed: int) -> None:
     """All that every daemon, client and disk did, to the last message, is in the trace."""

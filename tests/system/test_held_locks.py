@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import subprocess
 import sys
 import threading
@@ -47,6 +48,7 @@ def test_a_transaction_that_nobody_can_end_lets_go(shared_cluster: Cluster) -> N
         txn.lock(b"forgotten")
         assert keepers() == 1
         del txn
+        gc.collect()  # the traceback of a retried request may refer to it
         wait_until(lambda: not keepers())
         other.put(b"forgotten", b"1")  # once the group has heard nothing for a while
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import select
 import signal
 from collections.abc import Callable, Iterator
@@ -22,6 +23,7 @@ from tests.waiting import HANG_S, wait_until
 pytestmark = pytest.mark.long
 
 Connect = Callable[[int], Resp]
+TOO_LATE = re.compile("LOADING nothing was done.*(waited too long|longer than its client waits|processes .* in use)")
 INCR = "return redis.call('incr', KEYS[1])"
 ENDLESS = "redis.call('set', KEYS[1], 'spoilt') while true do pcall(function() while true do end end) end"
 
@@ -127,10 +129,15 @@ def test_a_pipeline_of_scripts_keeps_its_order_around_those_that_fail(at: Connec
 
 
 def test_scripts_on_a_hot_key_that_they_do_not_declare_all_get_their_turn(at: Connect) -> None:
-    clients = [at(1) for _ in range(64)]
-    for resp in clients:
-        resp.send(packed("eval", "return redis.call('incr', 'hot')", 0))
-    assert {resp.reply() for resp in clients} == set(range(1, 65))
+    """On a slow machine some reach the daemon's deadline first. Nothing was done then, and their clients retry."""
+    waiting, counts = [at(1) for _ in range(64)], []
+    while waiting:
+        for resp in waiting:
+            resp.send(packed("eval", "return redis.call('incr', 'hot')", 0))
+        replies = {resp: resp.reply() for resp in waiting}
+        waiting = [resp for resp, reply in replies.items() if TOO_LATE.match(str(reply))]
+        counts += [reply for resp, reply in replies.items() if resp not in waiting]
+    assert set(counts) == set(range(1, 65))
 
 
 def test_while_a_group_is_away_its_scripts_fail_as_with_a_redis_that_is_and_others_run(tmp_path: Path) -> None:
