@@ -54,7 +54,7 @@ test-docker: $(VENV)/.installed-dev
 	$(PYTEST) -m 'docker and not release' tests/docker
 
 # With SEEDS=all the long tests have more seeds, too.
-test-release: $(VENV)/.installed-dev $(if $(filter all,$(SEEDS)),test-long)
+test-release: $(VENV)/.installed-dev test-install $(if $(filter all,$(SEEDS)),test-long)
 	$(COMPILED) $(PYTEST) -n $(WORKERS) -m 'release and not docker'
 	$(PYTEST) -m 'release and docker' tests/docker
 

@@ -113,6 +113,7 @@ async def status(address: str) -> dict[str, Any]:
         channel.close()
 
 
+@pytest.mark.release
 def test_persist_concurrent_4a(tmp_path: Path, record_property: Record) -> None:
     with running(Cluster(tmp_path, replicas=5, controllers=1)) as cluster:
         restart_rows(cluster, 5, record_property, state_bytes_max=None)

@@ -220,6 +220,7 @@ def test_5b_concurrent_1(seed: int) -> None:
         rig.settle()
 
 
+@pytest.mark.release
 @seeds(1, 9, quick=False)
 def test_5b_concurrent_2(seed: int) -> None:
     """Three full rotations of ownership; two of the groups stop for a second."""

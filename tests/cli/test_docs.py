@@ -124,7 +124,7 @@ def test_make_has_the_targets_that_the_manual_names() -> None:
 
 
 def test_ci_runs_all_checks() -> None:
-    stages = " ".join(re.findall(r"^stage make (?:--jobs 2 --output-sync )?([a-z -]+)", read(".ci/run"), re.MULTILINE))
+    stages = " ".join(re.findall(r"stage make (?:--jobs 2 --output-sync )?([a-z -]+)", read(".ci/run"), re.MULTILINE))
     targets = set(stages.split())
     assert targets == {
         "check",

@@ -64,6 +64,7 @@ def test_every_line_comes_back_and_a_difference_is_noticed(cluster: LocalCluster
     assert cluster.kv("put", key, "-", stdin=line).code == 0
 
 
+@pytest.mark.release
 def test_kill_9_of_one_replica_everywhere_during_the_load(cluster: LocalCluster, texts: list[str]) -> None:
     victims = [
         cluster.leader(role=role, gid=gid) for role, gid in (("controller", None), ("shardkv", 1), ("shardkv", 2))

@@ -15,7 +15,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 @pytest.mark.parametrize(
     ("version", "end", "each", "map_changes"),
     [
-        ("0.1.0", "back", 2, [*MAP]),
         ("0.1.0", "upgrade", 1, []),
         ("0.2.0", "back", 2, [*MAP]),
         pytest.param("0.1.0", "back", 6, [*MAP], marks=pytest.mark.release),

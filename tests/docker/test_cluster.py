@@ -99,6 +99,7 @@ def test_names_of_containers_are_not_looked_up_outside() -> None:
     assert stack.run("docker", "exec", "kv", "getent", "hosts", "shardkv9-0").returncode != 0
 
 
+@pytest.mark.release
 def test_a_daemon_stops_though_its_lookups_of_names_never_return() -> None:
     """The resolver opens HOSTALIASES for a name without a dot, and opening a FIFO that nobody writes to blocks."""
     name = f"{stack.NAME}-alone"

@@ -10,14 +10,13 @@ import pytest
 from tests.docker import stack
 from tests.docker.load import Load
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(600), pytest.mark.usefixtures("cluster")]
+pytestmark = [pytest.mark.docker, pytest.mark.release, pytest.mark.timeout(600), pytest.mark.usefixtures("cluster")]
 
 MORE_ANSWERS = 50
 ATTEMPTS = 5
 GROUP_1 = ("shardkv", 1)
 
 
-@pytest.mark.release
 def test_one_container_of_each_group_is_killed(tmp_path: Path) -> None:
     with Load(tmp_path, "killed") as load:
         victims = [stack.leader(role, gid)["container"] for role, gid in stack.GROUPS]
@@ -31,11 +30,7 @@ def test_one_container_of_each_group_is_killed(tmp_path: Path) -> None:
     print(load.report())
 
 
-@pytest.mark.parametrize(
-    ("role", "gid"),
-    [pytest.param(*group, marks=() if group == GROUP_1 else pytest.mark.release) for group in stack.GROUPS],
-    ids=lambda item: str(item or ""),
-)
+@pytest.mark.parametrize(("role", "gid"), stack.GROUPS, ids=lambda item: str(item or ""))
 def test_a_leader_is_cut_off(tmp_path: Path, role: str, gid: int | None) -> None:
     with Load(tmp_path, f"cut-{role}{gid or ''}-") as load:
         victim = stack.leader(role, gid)["container"]
@@ -51,7 +46,6 @@ def test_a_leader_is_cut_off(tmp_path: Path, role: str, gid: int | None) -> None
     print(load.report())
 
 
-@pytest.mark.release
 def test_leaders_are_frozen_and_thaw(tmp_path: Path) -> None:
     with Load(tmp_path, "frozen") as load:
         victims = {(role, gid): stack.leader(role, gid)["container"] for role, gid in stack.GROUPS}
@@ -66,7 +60,6 @@ def test_leaders_are_frozen_and_thaw(tmp_path: Path) -> None:
     print(load.report())
 
 
-@pytest.mark.release
 def test_everything_is_restarted_in_turn(tmp_path: Path) -> None:
     """As for an upgrade: each container ends on SIGTERM, and the next one's turn comes when all is well again."""
     began_s = time.monotonic()
@@ -97,7 +90,6 @@ def test_a_leader_that_is_stopped_hands_over() -> None:
     pytest.fail(f"it had no successor when it ended: {log}")
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("with_volume", [False, True], ids=["its container", "its volume, too"])
 def test_a_replica_is_removed_and_comes_back(with_volume: bool, tmp_path: Path) -> None:
     """By the commands of the manual: with its volume it needs nothing, with an empty one a `replace`."""

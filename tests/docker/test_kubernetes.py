@@ -203,9 +203,8 @@ def join() -> str:
 
 @pytest.mark.docker
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "in_order", [pytest.param(True, marks=pytest.mark.release), False], ids=["in order", "all at once"]
-)
+@pytest.mark.parametrize("in_order", [True, False], ids=["in order", "all at once"])
+@pytest.mark.release
 def test_a_cluster_starts(everybody: list[Pod], in_order: bool) -> None:
     for pod in everybody:
         pod.start()

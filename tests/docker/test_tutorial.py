@@ -21,6 +21,7 @@ def nothing(engine: None) -> None:
     stack.remove()
 
 
+@pytest.mark.release
 def test_containers_of_others_are_left_alone(nothing: None) -> None:
     label = f"raftkv.test={stack.NAME}"
     stack.out("docker", "create", "--name", "ctl", "--label", label, stack.base_image(), "true")
@@ -42,6 +43,7 @@ def bystander(nothing: None) -> Iterator[str]:
     stack.out("docker", "volume", "rm", BYSTANDER)
 
 
+@pytest.mark.release
 def test_the_tutorial(bystander: str) -> None:
     (walk,) = blocks("docs/operations.md", "console", "Containers")
     assert len(steps(walk)) >= 12

@@ -29,7 +29,7 @@ def in_a_process_of_its_own(hash_seed: int) -> str:
     return ran.stdout.strip()
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_trace_is_the_same_alone_in_a_series_and_under_any_hash_seed() -> None:
     alone = [in_a_process_of_its_own(hash_seed) for hash_seed in (0, 4242)]
     series = [run_seed(seed, SCENARIO) for seed in (SEED - 1, SEED, SEED)]

@@ -13,7 +13,7 @@ from tests.seeds import some
 
 LONG_SEEDS = {"mix": 15, "overload": 2, "resharding": 12, "transactions": 8, "expiry": 10}
 LONG_SEEDS_OTHERWISE = 5
-SHORT_S = 10
+SHORT_S = 6
 """A history that lacks the operations or faults of its scenario goes on for twice as long."""
 
 

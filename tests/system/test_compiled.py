@@ -42,7 +42,7 @@ def raftkv(*arguments: str, packages: Path | None = None, cwd: Path | None = Non
     ("scenario", "seed"),
     [
         ("mix", 1),
-        ("transactions", 3),
+        pytest.param("transactions", 3, marks=pytest.mark.release),
         pytest.param("resharding", 2, marks=pytest.mark.release),
         pytest.param("expiry", 4, marks=pytest.mark.release),
         pytest.param("members", 600009, marks=pytest.mark.release),

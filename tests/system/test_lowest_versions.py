@@ -27,8 +27,8 @@ def lowest(requirement: str) -> str:
     return f"{found[1]}=={found[2]}"
 
 
+@pytest.mark.release
 @pytest.mark.cluster
-@pytest.mark.long
 def test_the_lowest_versions_carry_a_cluster(tmp_path: Path) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     constraints = tmp_path / "constraints.txt"

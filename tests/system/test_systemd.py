@@ -172,7 +172,7 @@ def test_a_lost_disk(services: dict[tuple[int, str], Service]) -> None:
         pass
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_rolling_restart_of_one_machine(services: dict[tuple[int, str], Service]) -> None:
     systemctl = 'systemctl() { echo "systemctl $*"; read -r; }\n'
     script, environment = shell_for(systemctl + script_with("systemctl restart", "docs/deploy.md", "With systemd"))

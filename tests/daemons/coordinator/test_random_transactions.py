@@ -220,7 +220,7 @@ def check(rig: TxnRig, clients: list[ListClient], keys: list[bytes]) -> None:
     assert verdict.passed, f"seed {rig.seed}: {verdict}"
 
 
-@seeds(2, 20, quick=False)
+@seeds(1, 28, quick=False)
 def test_whatever_goes_wrong(seed: int) -> None:
     hits = run(seed)
     assert hits["several: True"] > 10 and hits["one shard: True"] > 10, hits
