@@ -7,12 +7,13 @@ import sys
 
 import pytest
 
+from raftkv.protocol.messages import Hello, encode_hello
 from tests.compatibility import old_release
 from tests.compatibility.old_release import ROOT, old_command, old_environment, old_source
 
 
-def output(command: list[str]) -> str:
-    return subprocess.run(command, env=old_environment(), cwd=ROOT, capture_output=True, text=True, check=True).stdout
+def output(command: list[str], version: str = old_release.VERSION) -> str:
+    return subprocess.check_output(command, env=old_environment(version), cwd=ROOT, text=True)
 
 
 def test_it_says_its_version() -> None:
@@ -22,6 +23,17 @@ def test_it_says_its_version() -> None:
 def test_its_package_is_that_of_the_history() -> None:
     where = output([sys.executable, "-c", "import raftkv.cli.main as main; print(main.__file__)"])
     assert where == f"{old_source() / 'raftkv' / 'cli' / 'main.py'}\n"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", old_release.COMMITS)
+def test_it_accepts_the_hello_of_a_replica_with_a_short_election_timeout(version: str) -> None:
+    frame = encode_hello(Hello(role="shardkv", gid=7, replica=2, breaks_leases=True))
+    program = (
+        "from raftkv.protocol import frames, messages\n"
+        f"print(*map(messages.decode_hello, frames.FrameParser().feed({frame!r})))"
+    )
+    assert output([sys.executable, "-c", program], version) == "shardkv 2 of group 7\n"
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("true", pytest.fail.Exception), ("", pytest.skip.Exception)])

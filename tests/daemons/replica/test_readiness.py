@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from raftkv.daemons.replica.lag_probe import LagProbe
+from raftkv.daemons.replica.lag_probe import PERIOD_S, LagProbe
 from raftkv.daemons.replica.readiness import Check, readiness
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.messages import AppendEntries, ReadIndexReply, ReadIndexRequest
 from raftkv.storage.errors import WriteStall
 from tests.daemons.rig import Rig
+from tests.virtual import now, run_virtual
 
 
 def problems(rig: Rig, later_s: float = 0.0, config_num: int | None = None) -> dict[str, str]:
@@ -116,3 +118,24 @@ def test_a_follower_is_caught_up_only_while_it_applies_what_the_leader_has_commi
         probing.cancel()
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize(("election_timeout_ms", "tolerance_s"), [(100, 3), (500, 3), (5000, 30)])
+def test_reads_may_fail_for_six_election_timeouts_and_at_least_three_seconds(election_timeout_ms, tolerance_s):
+    errors = iter([None])
+    replica = SimpleNamespace(
+        read=lambda deliver, token, follower_ok: deliver(token, next(errors, TimeoutError())),
+        applied_index=9,
+        raft=SimpleNamespace(role="follower"),
+    )
+
+    async def run():
+        probe = LagProbe(replica, election_timeout_ms)
+        probing = asyncio.create_task(probe.run())
+        await asyncio.sleep(PERIOD_S + tolerance_s - 0.1)
+        assert probe.problem(now()) is None
+        await asyncio.sleep(0.2)
+        assert probe.problem(now()) == f"it has been behind the leader for {tolerance_s} s; it is at entry 9"
+        probing.cancel()
+
+    run_virtual(run())
