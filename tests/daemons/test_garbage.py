@@ -8,13 +8,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.daemons.garbage import FULL_BYTES, GROWN_BYTES, GrowthWatch, collect_rarely, resident_bytes
+from raftkv.daemons.garbage import FULL_BYTES, GROWN_BYTES, GrowthWatch, _give_back, collect_rarely, resident_bytes
 
 pytestmark = pytest.mark.skipif(not resident_bytes(), reason="there is no /proc")
 
 
 @pytest.fixture(autouse=True)
 def rare_collections() -> Iterator[None]:
+    gc.collect()
+    _give_back()  # otherwise allocations reuse what earlier tests have freed, and the process doesn't grow
     thresholds = gc.get_threshold()
     collect_rarely()
     yield
@@ -30,7 +32,6 @@ class Kept:
 
 
 def test_garbage_that_is_large_is_found_by_its_size() -> None:
-    gc.collect()
     watch = GrowthWatch()
     before = resident_bytes()
     assert not watch.look()
@@ -44,7 +45,6 @@ def test_garbage_that_is_large_is_found_by_its_size() -> None:
 
 @pytest.mark.long
 def test_garbage_that_was_in_use_for_long_is_found_too() -> None:
-    gc.collect()
     watch = GrowthWatch()
     before = resident_bytes()
     for _ in range(4 * FULL_BYTES // (GROWN_BYTES * 2)):  # twice the bound below
