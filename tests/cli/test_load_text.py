@@ -21,9 +21,10 @@ LICENCES = Path("/usr/share/common-licenses")
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Two groups of three."""
+def cluster(tmp_path_factory: pytest.TempPathFactory, texts: list[str]) -> Iterator[LocalCluster]:
+    """Two groups of three, which hold the texts under the prefix `plain`."""
     with local_up(tmp_path_factory.mktemp("cluster"), "--coordinators", "0", "--timeout", str(HANG_S)) as cluster:
+        assert finish(example(cluster, "--prefix", "plain", *texts)).startswith("equal: ")
         yield cluster
 
 
@@ -53,8 +54,7 @@ def finish(process: subprocess.Popen[str]) -> str:
     return out.splitlines()[-1]
 
 
-def test_every_line_comes_back_and_a_difference_is_noticed(cluster: LocalCluster, texts: list[str]) -> None:
-    assert finish(example(cluster, "--prefix", "plain", *texts)).startswith("equal: ")
+def test_a_difference_is_noticed(cluster: LocalCluster, texts: list[str]) -> None:
     key = cluster.kv("scan", "plain", "--limit", "1").out.split(b"\t")[0]
     line = cluster.kv("get", key).out.removesuffix(b"\n")
     assert cluster.kv("append", key, " ").code == 0
