@@ -111,20 +111,26 @@ async def wait_until_served(
                 await admit(state, process, max(ADMISSION_S_MIN, deadline - time.monotonic()))
             except (LocalFailure, RaftKVError) as error:
                 failures[process.name] = LocalFailure(f"{process.title} ({process.addr}) has no data yet: {error}")
-        await _wait_for_catch_up([each.addr for each in state.processes if each.name in started], controllers, deadline)
+        children = {each.addr: started[each.name] for each in state.processes if each.name in started}
+        await _wait_for_catch_up(children, controllers, deadline)
         failures |= await _look_again(data_dir, state, started, controllers)
     if failures:
         raise LocalFailure(f"the cluster serves, but {'; '.join(map(str, failures.values()))}")
 
 
-async def _wait_for_catch_up(addresses: Sequence[str], controllers: ControllersClient, deadline: float) -> None:
-    """Wait until the replicas have caught up with their leaders, so that `Status` finds the cluster healthy."""
+async def _wait_for_catch_up(children: Children, controllers: ControllersClient, deadline: float) -> None:
+    """Wait until each of the `children`, by address, has caught up with its leader or has exited.
+
+    A daemon that is exiting stops answering before it has an exit status, so silence means neither.
+    """
+    addresses = list(children)
     while addresses:
         answers = await ask(controllers, addresses, STATUS_TIMEOUT_S)
         addresses = [
             address
             for address, answer in answers.items()
-            if answer and {"leader", "caught_up"} & dict(answer.get("not_ready", ())).keys()
+            if children[address].poll() is None
+            and (answer is None or {"leader", "caught_up"} & dict(answer.get("not_ready", ())).keys())
         ]
         if addresses and time.monotonic() > deadline:
             note(f"raftkv: still catching up: {', '.join(addresses)}; `raftkv-ctl status` shows how far they are")

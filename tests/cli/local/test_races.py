@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
+import math
 import os
 import signal
 import subprocess
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.local import cluster as local_cluster
+from raftkv.cli.local import ready
 from raftkv.cli.local.state import CLAIM_PORT, HOST, command_line, is_running, load
 from tests.cli.clusters import BIN, clean_environment, run
 from tests.ports import free_base_port
@@ -135,3 +139,16 @@ def test_ctrl_c_says_what_goes_on(tmp_path: Path) -> None:
     finally:
         process.kill()
         run("raftkv", "local", "down", "--wipe", "--data-dir", str(tmp_path))
+
+
+def test_a_daemon_that_is_exiting_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has closed its port and has no exit status yet. `up` once took that for a replica that had caught up."""
+    statuses = [None, None, 9]
+    child = SimpleNamespace(poll=lambda: statuses.pop(0))
+
+    async def silence(controllers, addresses, timeout_s):
+        return dict.fromkeys(addresses)
+
+    monkeypatch.setattr(ready, "ask", silence)
+    asyncio.run(ready._wait_for_catch_up({"127.0.0.1:1": child}, None, math.inf))
+    assert not statuses
