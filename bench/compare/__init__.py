@@ -1,8 +1,12 @@
 """RaftKV beside etcd, Redis and PySyncObj on one machine, with the same work.
 
     python -m bench.compare [--rounds 3] [--seconds 5] [--connections 1,64,256] [--systems raftkv,etcd,…]
+                            [--workloads put-get,txn,scan] [--txn-cells 1/0,64/10,…] [--scan-clients 1,64]
                             [-o FILE.json] [--chart FILE.png]
     python -m bench.compare --from FILE.json [--chart FILE.png]      # the tables of an earlier run again
+
+The default workload is `put-get`. `RAFTKV_TEST_COMPILED=FOLDER` takes RaftKV's daemons and its load process from the
+package in that folder; otherwise they run the package that this program imports.
 
 Starts one group of three RaftKV replicas (with three controllers), three members of etcd, one Redis with `appendfsync
 always`, and three nodes of PySyncObj whose journal is synced; all on loopback, their data in one temporary folder. Then
@@ -32,9 +36,31 @@ What isn't equal:
   `--unbatched` sends each at once, which helps one connection and harms many.
 * Three replicas and the load share one machine, which favours whoever needs the least CPU.
 
+The workloads `txn` and `scan` compare RaftKV (three controllers, three coordinators, two groups of three replicas) with
+three members of etcd, each loaded by one process through its own client library, with a connection per client. They
+need Debian's golang-go and golang-etcd-server-dev. Any error or unknown outcome ends the comparison, except that
+`raftkv bench` does not report those of its warm-up. CPU seconds per 1,000 are milliseconds per commit or request.
+
+* `txn` is `raftkv bench --scenario txn`: read and write one key, read and write another, commit. etcd runs it as
+  serializable STM. In the cell 64/10, 64 clients take 10 % of their transactions' keys from four common keys per group,
+  the rest from their own. Latency is from the first attempt to the commit.
+* `scan` is `raftkv bench --scenario ycsb-e`: 95 % scans of 1 to 100 keys of a Zipfian prefix, 5 % inserts. etcd gets
+  linearizable range requests with the same keys, limits and distribution. The figures cover both kinds of request.
+
+What isn't equal in these:
+
+* RaftKV's client is Python on one core; etcd's is Go and may use all cores.
+* RaftKV commits across two Raft groups. etcd has one; its "groups" are the even and the odd keys.
+* etcd's STM retries immediately, with the values that the failed commit returned. RaftKV uses its SDK's retry policy.
+* An etcd scan is one request and a consistent snapshot. RaftKV's client merges pages of ten shards from two groups,
+  and each page is a snapshot of its shard only.
+* etcd keeps old revisions and is never compacted here. In both, inserts overwrite the keys that earlier loads inserted.
+
     measurements.py    a sample, the processor time of processes, how long a sync takes
     loads.py           redis-benchmark and h2load: how they are called and what they print
     systems.py         the systems: start, stop, stop for a while, load
+    sdk_loads.py       `raftkv bench` and etcd_load.go: transactions and scans
+    sdk_systems.py     the clusters for those
     pysyncobj_node.py  a node of PySyncObj that talks to redis-benchmark
     table.py           medians, ratios, bars, as text
     chart.py           the same as a picture

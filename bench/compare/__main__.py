@@ -7,6 +7,7 @@ import json
 import os
 import platform
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -21,13 +22,15 @@ from pathlib import Path
 from typing import Any
 
 import bench.compare
-from bench.compare import systems
+from bench.compare import sdk_systems, systems
 from bench.compare.chart import draw
-from bench.compare.measurements import CompareError, Sample, sync_times
+from bench.compare.measurements import Cell, CompareError, Load, Sample, sync_times
+from bench.compare.sdk_loads import PACKAGES
+from bench.compare.sdk_systems import SdkSystem
 from bench.compare.systems import Etcd, System
 from bench.compare.table import figures_table, ratios_table
 
-OPERATIONS = ("put", "get")
+WORKLOADS = ("put-get", "txn", "scan")
 WARM_UP_S = 0.5
 FIRST_REQUESTS = 4
 """Of each connection, when nothing is known of the rate yet."""
@@ -44,9 +47,9 @@ TITLES = {system.name: system.title for system in systems.ALL}
 class Measurement:
     """The systems in turn, round by round."""
 
-    def __init__(self, running: Sequence[System], connections: Sequence[int], seconds: float) -> None:
+    def __init__(self, running: Sequence[System], cells: Sequence[Cell], seconds: float) -> None:
         self.running = running
-        self.connections = connections
+        self.cells = cells
         self.seconds = seconds
         self.rates: dict[tuple[str, str, int], float] = {}
 
@@ -54,41 +57,47 @@ class Measurement:
         """All cells once; every other round the systems have the opposite order."""
         order = list(self.running) if number % 2 else list(reversed(self.running))
         samples = []
-        for operation in OPERATIONS:
-            for connections in self.connections:
-                for system in order:
+        for cell in self.cells:
+            for system in order:
+                if cell.operation in system.operations:
                     system.resume()
                     try:
-                        sample = self.sample(system, operation, connections, number)
+                        sample = self.sample(system, cell, number)
                     finally:
                         system.pause()
                     print(
-                        f"round {number}: {operation} {connections:4} {system.title:10} {sample.rate:9,.0f}/s  "
-                        f"p99 {sample.p99_ms:8.2f} ms  CPU/1,000 {sample.cpu_s_per_1000:.3f} s",
+                        f"round {number}: {cell.operation:4} {cell.clients:>6} {system.title:10} "
+                        f"{sample.rate:9,.0f}/s  p99 {sample.p99_ms:8.2f} ms  CPU/1,000 {sample.cpu_s_per_1000:.3f} s",
                         file=sys.stderr, flush=True,
                     )  # fmt: skip
                     samples.append(sample)
         return samples
 
-    def sample(self, system: System, operation: str, connections: int, number: int) -> Sample:
+    def sample(self, system: System, cell: Cell, number: int) -> Sample:
         """Load the leader for about `seconds`. A load during which the leadership moved is done again."""
         for _ in range(ATTEMPTS):
             leader = system.settle()
-            requests = self.warm_up(system, leader, operation, connections)
-            os.sync()  # what others left to be written is not to be waited for in this load
-            figures, used_s, load_s = system.load(leader, operation, connections, requests)
+            figures, used_s, load_s = self.load(system, leader, cell)
             if system.leader() == leader:
-                self.rates[system.name, operation, connections] = figures.rate
+                self.rates[system.name, cell.operation, cell.connections] = figures.rate
                 return Sample(
                     system=system.name,
-                    operation=operation,
-                    connections=connections,
+                    **cell._asdict(),
                     round=number,
-                    cpu_s_per_1000=used_s / requests * 1000,
-                    load_cpu_s_per_1000=load_s / requests * 1000,
+                    cpu_s_per_1000=used_s / figures.requests * 1000,
+                    load_cpu_s_per_1000=load_s / figures.requests * 1000,
                     **asdict(figures),
                 )
         raise CompareError(f"the leadership of {system.title} moves during each load")
+
+    def load(self, system: System, leader: str, cell: Cell) -> Load:
+        """Warm up, then measure."""
+        if isinstance(system, SdkSystem):
+            os.sync()
+            return system.load_for(leader, cell, self.seconds)
+        requests = self.warm_up(system, leader, cell.operation, cell.connections)
+        os.sync()  # what others left to be written is not to be waited for in this load
+        return system.load(leader, cell.operation, cell.connections, requests)
 
     def warm_up(self, system: System, leader: str, operation: str, connections: int) -> int:
         """Load a little, longer until it says something of the rate; how many requests take `seconds`."""
@@ -110,11 +119,13 @@ def versions(names: Sequence[str]) -> dict[str, str]:
     """Of the systems and loading programs."""
     found = {"Python": platform.python_version(), "RaftKV": version("raftkv")}
     programs = {
-        "etcd": (("etcd", "--version"), ("h2load", "--version")),
+        "etcd": (("etcd", "--version"), ("h2load", "--version"), ("go", "version")),
         "redis": (("redis-server", "--version"), ("redis-benchmark", "--version")),
     }
     for name in names:
         for command in programs.get(name, ()):
+            if shutil.which(command[0]) is None:  # the chosen workloads don't need it
+                continue
             ran = subprocess.run(command, capture_output=True, text=True, timeout=15, check=False)
             number = re.search(r"\d+\.\d+\.\d+", ran.stdout)
             found[command[0]] = number[0] if number else "?"
@@ -136,6 +147,8 @@ def run(arguments: argparse.Namespace, chosen: Sequence[type[System]], keep: Cal
             "load_average": round(os.getloadavg()[0], 2),
             "sync": sync_times(folder)._asdict(),
             "versions": versions([each.name for each in chosen]),
+            "packages": str(PACKAGES),
+            "compiled": any(PACKAGES.glob("raftkv/raft/*.so")),
             "seconds": arguments.seconds,
             "keys": arguments.keys,
             "etcd_keys": arguments.etcd_keys,
@@ -144,14 +157,14 @@ def run(arguments: argparse.Namespace, chosen: Sequence[type[System]], keep: Cal
         warn(report)
         running: list[System] = []
         for kind in chosen:
-            (folder / kind.name).mkdir()
-            system = kind(folder / kind.name, arguments.etcd_keys if kind is Etcd else arguments.keys)
+            (folder / kind.__name__).mkdir()
+            system = kind(folder / kind.__name__, arguments.etcd_keys if kind is Etcd else arguments.keys)
             stack.callback(system.stop)
             system.start()
             system.fill()
             system.pause()
             running.append(system)
-        measurement = Measurement(running, arguments.connections, arguments.seconds)
+        measurement = Measurement(running, cells_of(arguments), arguments.seconds)
         for number in range(1, arguments.rounds + 1):
             report["samples"] += map(asdict, measurement.round(number))
             keep(report)
@@ -175,6 +188,8 @@ def show(report: dict[str, Any]) -> None:
         f"synced in {report['sync']['append_ms']} ms, in {report['sync']['overwrite_ms']} over old ones; "
         f"rounds: {rounds}, {report['seconds']:g} s for each load; {programs}.\n"
     )
+    if "packages" in report:
+        print(f"RaftKV from {report['packages']}, {'compiled' if report['compiled'] else 'interpreted'}.\n")
     for line in figures_table(samples, TITLES):
         print(line)
     print()
@@ -193,7 +208,40 @@ def picture(report: dict[str, Any], path: Path) -> None:
     draw(path, samples, present, f"{report['processors']} processors, median of rounds: {rounds} ({report['date']})")
 
 
-def parsed() -> argparse.Namespace:
+def cells_of(arguments: argparse.Namespace) -> list[Cell]:
+    """Return the cells of the chosen workloads. Raise CompareError."""
+    cells = {
+        "put-get": [Cell(operation, count) for operation in System.operations for count in arguments.connections],
+        "txn": arguments.txn_cells,
+        "scan": [Cell("scan", count) for count in arguments.scan_clients],
+    }
+    try:
+        return [cell for workload in arguments.workloads.split(",") for cell in cells[workload]]
+    except KeyError as error:
+        raise CompareError(f"no such workload: {error}; there are {', '.join(WORKLOADS)}") from None
+
+
+def systems_of(arguments: argparse.Namespace) -> list[type[System]]:
+    """Return the chosen systems that run one of the chosen workloads. Raise CompareError."""
+    names = arguments.systems.split(",")
+    if unknown := set(names) - set(TITLES):
+        raise CompareError(f"no such system: {', '.join(sorted(unknown))}; there are {', '.join(TITLES)}")
+    operations = {cell.operation for cell in cells_of(arguments)}
+    named = [system for system in (*systems.ALL, *sdk_systems.ALL) if system.name in names]
+    if missing := operations.difference(*(system.operations for system in named)):
+        raise CompareError(f"only raftkv and etcd run {', '.join(sorted(missing))}")
+    return [system for system in named if operations.intersection(system.operations)]
+
+
+def txn_cells(text: str) -> list[Cell]:
+    """Parse CLIENTS/CONFLICT,…. Raise ValueError."""
+    pairs = [[int(number) for number in part.split("/")] for part in text.split(",")]
+    if not all(clients >= 1 and 0 <= conflict <= 100 for clients, conflict in pairs):
+        raise ValueError
+    return [Cell("txn", clients, conflict) for clients, conflict in pairs]
+
+
+def parsed(argv: Sequence[str] | None = None) -> argparse.Namespace:
     def numbers(text: str) -> list[int]:
         found = [int(part) for part in text.split(",")]
         if min(found) < 1:
@@ -202,10 +250,16 @@ def parsed() -> argparse.Namespace:
 
     parser = argparse.ArgumentParser(prog="bench.compare", description=(bench.compare.__doc__ or "").splitlines()[0])
     parser.add_argument("--systems", default=",".join(TITLES), help="some of them: " + ",".join(TITLES))
-    parser.add_argument("--connections", type=numbers, default="1,64,256")
+    parser.add_argument("--workloads", default="put-get", help="some of them: " + ",".join(WORKLOADS))
+    parser.add_argument("--connections", type=numbers, default="1,64,256", help="of put-get")
+    parser.add_argument(
+        "--txn-cells", type=txn_cells, default="1/0,64/0,64/10,64/50,16/100", metavar="CLIENTS/CONFLICT,…",
+        help="CONFLICT is the percentage of transactions on common keys",
+    )  # fmt: skip
+    parser.add_argument("--scan-clients", type=numbers, default="1,64")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5.0, help="of each load")
-    parser.add_argument("--keys", type=int, default=10_000, help="of RaftKV, Redis and PySyncObj")
+    parser.add_argument("--keys", type=int, default=10_000, help="of scans, and of put-get except in etcd")
     parser.add_argument(
         "--etcd-keys", type=int, default=1, choices=range(1, ETCD_KEYS_MAX + 1), metavar="N",
         help="of etcd: so many h2loads share the connections",
@@ -215,7 +269,7 @@ def parsed() -> argparse.Namespace:
     parser.add_argument("-o", "--output", type=Path, metavar="JSON", help="keep all samples; after each round")
     parser.add_argument("--chart", type=Path, metavar="PNG", help="draw the medians")
     parser.add_argument("--from", dest="earlier", type=Path, metavar="JSON", help="show these, measure nothing")
-    return parser.parse_args()
+    return parser.parse_args(argv)
 
 
 def main() -> None:
@@ -235,10 +289,9 @@ def compare(arguments: argparse.Namespace) -> None:
     if arguments.earlier is not None:
         report = json.loads(arguments.earlier.read_text())
     else:
-        unknown = set(arguments.systems.split(",")) - set(TITLES)
-        if unknown:
-            raise CompareError(f"no such system: {', '.join(sorted(unknown))}; there are {', '.join(TITLES)}")
-        chosen = [system for system in systems.ALL if system.name in arguments.systems.split(",")]
+        if not (PACKAGES / "raftkv").is_dir():  # Python would silently import the installed package instead
+            raise CompareError(f"RAFTKV_TEST_COMPILED: there is no package raftkv in {PACKAGES}")
+        chosen = systems_of(arguments)
         for system in chosen:
             system.check()
         systems.PySyncObj.options = ["--unbatched"] if arguments.unbatched else []

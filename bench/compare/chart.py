@@ -7,10 +7,10 @@ from operator import attrgetter
 from pathlib import Path
 
 from bench.compare.measurements import Sample
-from bench.compare.table import of_cell, spread
+from bench.compare.table import cells, of_cell, spread
 
 COLORS = {"raftkv": "#d9822b", "etcd": "#1f3a5f", "redis": "#7a9cc6", "redis-wait": "#4f8f6b", "pysyncobj": "#b7b7b7"}
-OPERATIONS = {"put": "durable put", "get": "linearizable get"}
+OPERATIONS = {"put": "durable put", "get": "linearizable get", "txn": "transaction", "scan": "YCSB E"}
 FIGURES = {"rate": "per second", "p99_ms": "p99, ms", "cpu_s_per_1000": "CPU seconds per 1,000"}
 WIDTH = 0.8
 """Of the bars of one number of connections together."""
@@ -24,9 +24,11 @@ def draw(path: Path, samples: Sequence[Sample], titles: Mapping[str, str], title
     from matplotlib import pyplot
 
     operations = [operation for operation in OPERATIONS if any(sample.operation == operation for sample in samples)]
-    connections = sorted({sample.connections for sample in samples})
     figure, rows = pyplot.subplots(len(operations), len(FIGURES), figsize=(12, 3.4 * len(operations)), squeeze=False)
     for row, operation in zip(rows, operations, strict=True):
+        ordered = sorted(samples, key=attrgetter("connections"))
+        connections = [clients for measured, clients in cells(ordered) if measured == operation]
+        unit = "clients/conflict %" if operation == "txn" else "connections"
         for axes, (name, label) in zip(row, FIGURES.items(), strict=True):
             for number, system in enumerate(titles):
                 for place, count in enumerate(connections):
@@ -39,7 +41,7 @@ def draw(path: Path, samples: Sequence[Sample], titles: Mapping[str, str], title
                         yerr=[[value.median - value.low], [value.high - value.median]], capsize=2,
                         color=COLORS[system], label=titles[system],
                     )  # fmt: skip
-            axes.set(yscale="log", title=f"{OPERATIONS[operation]}: {label}", xlabel="connections")
+            axes.set(yscale="log", title=f"{OPERATIONS[operation]}: {label}", xlabel=unit)
             axes.set_xticks(range(len(connections)), [str(count) for count in connections])
     handles, labels = rows[0][0].get_legend_handles_labels()
     unique = dict(zip(labels, handles, strict=True))

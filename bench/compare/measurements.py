@@ -19,6 +19,22 @@ class CompareError(Exception):
     """The comparison can't go on; the text is for the user."""
 
 
+Clients = int | str
+"""Identifies a cell among those of its operation: 64 connections, or "64/10" for 64 clients with 10 % conflicts."""
+
+
+class Cell(NamedTuple):
+    """One load, the same for each system. `conflict` is the percentage of transactions on common keys."""
+
+    operation: str
+    connections: int
+    conflict: int | None = None
+
+    @property
+    def clients(self) -> Clients:
+        return self.connections if self.conflict is None else f"{self.connections}/{self.conflict}"
+
+
 @dataclass(frozen=True)
 class Figures:
     """What a loading program tells of one load: requests done per second, latencies."""
@@ -29,6 +45,15 @@ class Figures:
     p50_ms: float
     p99_ms: float
     max_ms: float
+    failed_attempts: int = 0
+
+
+class Load(NamedTuple):
+    """What a load came to, and the processor time of the servers and of the loading programs."""
+
+    figures: Figures
+    cpu_s: float
+    load_cpu_s: float
 
 
 @dataclass(frozen=True)
@@ -47,6 +72,12 @@ class Sample:
     max_ms: float
     cpu_s_per_1000: float
     load_cpu_s_per_1000: float
+    conflict: int | None = None
+    failed_attempts: int = 0
+
+    @property
+    def clients(self) -> Clients:
+        return Cell(self.operation, self.connections, self.conflict).clients
 
 
 def percentile(ordered: Sequence[float], share: float) -> float:

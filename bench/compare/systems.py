@@ -20,12 +20,12 @@ from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, ClassVar, NamedTuple, cast
+from typing import Any, ClassVar, cast
 
 import hiredis
 
 from bench.compare.loads import VALUE_BYTES, compile_set_and_wait, h2load, redis_benchmark, set_and_wait
-from bench.compare.measurements import CompareError, Figures, children_cpu_s, cpu_s
+from bench.compare.measurements import CompareError, Figures, Load, children_cpu_s, cpu_s
 from raftkv.protocol.errors import RaftKVError
 from tests.ports import free_port
 from tests.system.cluster import Cluster
@@ -43,19 +43,12 @@ class NotYet(Exception):
     """No leader, or it doesn't answer."""
 
 
-class Load(NamedTuple):
-    """What a load came to, and the processor time of the servers and of the loading programs."""
-
-    figures: Figures
-    cpu_s: float
-    load_cpu_s: float
-
-
 class System(ABC):
     """Servers, and how to load them. Methods raise CompareError."""
 
     name: ClassVar[str]
     title: ClassVar[str]
+    operations: ClassVar[tuple[str, ...]] = ("put", "get")
     needs: ClassVar[tuple[tuple[str, str], ...]] = ()
     """Programs, and the Debian package that each is in."""
 
@@ -365,7 +358,11 @@ class Etcd(System):
 
     name = "etcd"
     title = "etcd"
-    needs = (("etcd", "etcd-server"), ("etcdctl", "etcd-client"), ("h2load", "nghttp2-client"))
+    needs: ClassVar[tuple[tuple[str, str], ...]] = (
+        ("etcd", "etcd-server"),
+        ("etcdctl", "etcd-client"),
+        ("h2load", "nghttp2-client"),
+    )
 
     def __init__(self, folder: Path, keys: int) -> None:
         super().__init__(folder, keys)

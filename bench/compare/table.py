@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import NamedTuple
 
-from bench.compare.measurements import Sample
+from bench.compare.measurements import Clients, Sample
 
 
 class Aim(NamedTuple):
     """What a ratio must reach, and what we would like it to reach."""
 
-    bar: float
+    bar: float | None
     goal: float | None = None
 
 
@@ -27,7 +27,7 @@ class Comparison:
     figure: str
     above: str
     below: str
-    aims: Mapping[int, Aim]
+    aims: Mapping[Clients, Aim]
     high_is_good: bool = True
 
 
@@ -70,6 +70,21 @@ COMPARISONS = (
     Comparison("get/s, RaftKV (3 replicas) ÷ Redis (1 node)", "get", "rate", "raftkv", "redis", {}),
     Comparison("durable put/s, RaftKV ÷ PySyncObj", "put", "rate", "raftkv", "pysyncobj", {}),
     Comparison("linearizable get/s, RaftKV ÷ PySyncObj", "get", "rate", "raftkv", "pysyncobj", {}),
+    Comparison(
+        "commits/s, RaftKV ÷ etcd", "txn", "rate", "raftkv", "etcd",
+        {"1/0": Aim(0.75, 1), "64/0": Aim(1.3, 2), "64/10": Aim(1.1, 1.5), "64/50": Aim(1.7, 2.5),
+         "16/100": Aim(1, 1.5)},
+    ),
+    Comparison(
+        "p99 of a transaction, RaftKV ÷ etcd", "txn", "p99_ms", "raftkv", "etcd",
+        {"64/10": Aim(None, 1)}, high_is_good=False,
+    ),
+    Comparison("CPU per commit, RaftKV ÷ etcd", "txn", "cpu_s_per_1000", "raftkv", "etcd", {}, high_is_good=False),
+    Comparison("YCSB E requests/s, RaftKV ÷ etcd", "scan", "rate", "raftkv", "etcd", {}),
+    Comparison("p99 of YCSB E, RaftKV ÷ etcd", "scan", "p99_ms", "raftkv", "etcd", {}, high_is_good=False),
+    Comparison(
+        "CPU per YCSB E request, RaftKV ÷ etcd", "scan", "cpu_s_per_1000", "raftkv", "etcd", {}, high_is_good=False,
+    ),
 )  # fmt: skip
 
 
@@ -77,20 +92,20 @@ def spread(values: Sequence[float]) -> Spread:
     return Spread(statistics.median(values), min(values), max(values))
 
 
-def ratios(samples: Sequence[Sample], comparison: Comparison, connections: int) -> list[float]:
+def ratios(samples: Sequence[Sample], comparison: Comparison, clients: Clients) -> list[float]:
     """Of the rounds that have both sides; none where the lower side is zero (CPU is counted in hundredths)."""
     figure = attrgetter(comparison.figure)
     sides: dict[str, dict[int, float]] = {comparison.above: {}, comparison.below: {}}
     for sample in samples:
-        if sample.operation == comparison.operation and sample.connections == connections and sample.system in sides:
+        if sample.operation == comparison.operation and sample.clients == clients and sample.system in sides:
             sides[sample.system][sample.round] = figure(sample)
     above, below = sides[comparison.above], sides[comparison.below]
     return [above[number] / below[number] for number in sorted(above) if below.get(number)]
 
 
-def verdict(comparison: Comparison, connections: int, ratio: Spread) -> str:
+def verdict(comparison: Comparison, clients: Clients, ratio: Spread) -> str:
     """What the median is compared with, and met or missed; and whether some rounds say otherwise of the bar."""
-    aim = comparison.aims.get(connections)
+    aim = comparison.aims.get(clients)
     if aim is None:
         return "–"
     sign = "≥" if comparison.high_is_good else "≤"
@@ -98,29 +113,33 @@ def verdict(comparison: Comparison, connections: int, ratio: Spread) -> str:
     def reaches(value: float, aimed_at: float) -> bool:
         return value >= aimed_at if comparison.high_is_good else value <= aimed_at
 
+    goal = "" if aim.goal is None else f"{aim.goal:g} {'met' if reaches(ratio.median, aim.goal) else 'missed'}"
+    if aim.bar is None:
+        return f"goal {sign} {goal}"
     bar = "met" if reaches(ratio.median, aim.bar) else "**missed**"
     doubt = "" if reaches(ratio.low, aim.bar) == reaches(ratio.high, aim.bar) else " (rounds differ)"
-    goal = "" if aim.goal is None else f", goal {aim.goal:g} {'met' if reaches(ratio.median, aim.goal) else 'missed'}"
-    return f"{sign} {aim.bar:g} {bar}{doubt}{goal}"
+    return f"{sign} {aim.bar:g} {bar}{doubt}" + (f", goal {goal}" if goal else "")
 
 
-def cells(samples: Sequence[Sample]) -> list[tuple[str, int]]:
+def cells(samples: Sequence[Sample]) -> list[tuple[str, Clients]]:
     """Operations and connections, in the order in which they were first measured."""
-    return list(dict.fromkeys((sample.operation, sample.connections) for sample in samples))
+    return list(dict.fromkeys((sample.operation, sample.clients) for sample in samples))
 
 
-def of_cell(samples: Sequence[Sample], system: str, operation: str, connections: int) -> list[Sample]:
-    wanted = (system, operation, connections)
-    return [sample for sample in samples if (sample.system, sample.operation, sample.connections) == wanted]
+def of_cell(samples: Sequence[Sample], system: str, operation: str, clients: Clients) -> list[Sample]:
+    wanted = (system, operation, clients)
+    return [sample for sample in samples if (sample.system, sample.operation, sample.clients) == wanted]
 
 
 def figures_table(samples: Sequence[Sample], titles: Mapping[str, str]) -> Iterator[str]:
     """Each system in each cell: medians of the rounds."""
-    yield "| | | per second (least..greatest) | mean ms | p50 ms | p99 ms | CPU s per 1,000 | the load's |"
-    yield "|---|---|---|---|---|---|---|---|"
-    for operation, connections in cells(samples):
+    transactions = any(sample.operation == "txn" for sample in samples)
+    header = "| | | per second (least..greatest) | mean ms | p50 ms | p99 ms | CPU s per 1,000 | the load's |"
+    yield header + (" failed attempts per commit |" if transactions else "")
+    yield "|---|---|---|---|---|---|---|---|" + ("---|" if transactions else "")
+    for operation, clients in cells(samples):
         for system, title in titles.items():
-            some = of_cell(samples, system, operation, connections)
+            some = of_cell(samples, system, operation, clients)
             if not some:
                 continue
             rate = spread([sample.rate for sample in some])
@@ -128,9 +147,11 @@ def figures_table(samples: Sequence[Sample], titles: Mapping[str, str]) -> Itera
                 statistics.median(map(attrgetter(name), some))
                 for name in ("mean_ms", "p50_ms", "p99_ms", "cpu_s_per_1000", "load_cpu_s_per_1000")
             )
+            failed = statistics.median(sample.failed_attempts / sample.requests for sample in some)
+            last = f" {failed:.2f} |" if operation == "txn" else " – |" if transactions else ""
             yield (
-                f"| {operation}, {connections} | {title} | {rate.median:,.0f} ({rate.low:,.0f}..{rate.high:,.0f}) "
-                f"| {mean_ms:.2f} | {p50_ms:.2f} | {p99_ms:.2f} | {cpu_s:.3f} | {load_s:.3f} |"
+                f"| {operation}, {clients} | {title} | {rate.median:,.0f} ({rate.low:,.0f}..{rate.high:,.0f}) "
+                f"| {mean_ms:.2f} | {p50_ms:.2f} | {p99_ms:.2f} | {cpu_s:.3f} | {load_s:.3f} |{last}"
             )
 
 
@@ -139,10 +160,10 @@ def ratios_table(samples: Sequence[Sample]) -> Iterator[str]:
     yield "| ratio | connections | median | rounds | aim |"
     yield "|---|---|---|---|---|"
     for comparison in COMPARISONS:
-        for connections in dict.fromkeys(sample.connections for sample in samples):
-            found = ratios(samples, comparison, connections)
+        for clients in dict.fromkeys(sample.clients for sample in samples):
+            found = ratios(samples, comparison, clients)
             if found:
                 ratio = spread(found)
                 rounds = f"{ratio.low:.2f}..{ratio.high:.2f} of {len(found)}"
-                aim = verdict(comparison, connections, ratio)
-                yield f"| {comparison.title} | {connections} | {ratio.median:.2f} | {rounds} | {aim} |"
+                aim = verdict(comparison, clients, ratio)
+                yield f"| {comparison.title} | {clients} | {ratio.median:.2f} | {rounds} | {aim} |"

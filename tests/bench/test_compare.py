@@ -183,7 +183,11 @@ def test_the_tables() -> None:
 
 
 def test_every_bar_has_a_number_of_connections() -> None:
-    aims = {comparison.title: dict(comparison.aims) for comparison in COMPARISONS if comparison.aims}
+    aims = {
+        comparison.title: dict(comparison.aims)
+        for comparison in COMPARISONS
+        if comparison.aims and comparison.operation != "txn"
+    }
     assert [sorted(aim) for aim in aims.values()] == 3 * [[1, 64, 256]] + 3 * [[64, 256]]
 
 

@@ -1,0 +1,140 @@
+"""Transactions and scans through each system's own client library: `raftkv bench` and `etcd_load.go`.
+
+Both store the keys, warm up, and run a closed loop for a fixed time. CPU is counted during that time only.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import select
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from unittest.mock import patch
+
+import raftkv
+from bench.compare.loads import VALUE_BYTES
+from bench.compare.measurements import Cell, CompareError, Figures, Load, children_cpu_s, cpu_s
+from raftkv.bench.plan import BadPlan, Plan, Tally
+from raftkv.bench.processes import LoadFailed, Run
+from raftkv.bench.report import Report
+from raftkv.bench.scenarios import COMMON_KEYS, SCAN_DIGITS, SCAN_PAIRS_MAX
+from raftkv.protocol.errors import RaftKVError
+
+SCENARIO_OF = {"txn": "txn", "scan": "ycsb-e"}
+GROUPS = 2
+OWN_KEYS = 100
+"""Keys of each client in each group; approximate for RaftKV, which hashes keys to groups."""
+WARM_UP_S = 1.0
+TIMEOUT_S = 60.0
+"""For a request with all its attempts, and for storing etcd's keys."""
+PACKAGES = Path(os.environ.get("RAFTKV_TEST_COMPILED") or Path(raftkv.__file__).parents[1]).resolve()
+"""The folder from which RaftKV's daemons and its load process import `raftkv`."""
+
+
+def keys_of(cell: Cell, scan_keys: int) -> int:
+    return GROUPS * (COMMON_KEYS + OWN_KEYS * cell.connections) if cell.operation == "txn" else scan_keys
+
+
+async def cpu_during(servers: Sequence[int], load: int, delay_s: float, seconds: float) -> tuple[float, float]:
+    """Return the CPU seconds of the servers and of the load process in the `seconds` that begin after `delay_s`."""
+    await asyncio.sleep(delay_s)
+    servers_s, load_s, ended_s = cpu_s(servers), cpu_s([load]), children_cpu_s()
+    await asyncio.sleep(seconds)
+    try:
+        load_after_s = cpu_s([load])
+    except (CompareError, ProcessLookupError):  # it has already exited
+        load_after_s = children_cpu_s() - ended_s
+    return cpu_s(servers) - servers_s, load_after_s - load_s
+
+
+# ---- RaftKV
+
+
+async def raftkv_bench(
+    controllers: tuple[str, ...], servers: Sequence[int], cell: Cell, scan_keys: int, seconds: float
+) -> Load:
+    """Load the cluster from one process. Raise CompareError."""
+    plan = Plan(
+        scenario=SCENARIO_OF[cell.operation], controllers=controllers, timeout_s=TIMEOUT_S, clients=cell.connections,
+        processes=1, duration_s=seconds, warmup_s=WARM_UP_S, keys=keys_of(cell, scan_keys), value_bytes=VALUE_BYTES,
+        conflict=(cell.conflict or 0) / 100, groups=GROUPS, batch=2, rate=None, seed=1,
+    )  # fmt: skip
+    metering: list[asyncio.Task[tuple[float, float]]] = []
+
+    def on_progress(phase: str, elapsed_s: float, total_s: float, remark: str) -> None:
+        if phase == "warming up" and not metering:
+            load = run._children[0].pid
+            metering.append(asyncio.create_task(cpu_during(servers, load, total_s - elapsed_s, seconds)))
+
+    run = Run(plan, on_progress)
+    try:
+        # The load process ignores the working directory, and would import whichever raftkv is installed.
+        with patch.dict(os.environ, PYTHONPATH=str(PACKAGES)):
+            measured = await run.measure()
+    except (BadPlan, LoadFailed, RaftKVError) as error:
+        raise CompareError(f"raftkv bench: {error}") from error
+    return Load(figures_of_tally(Report(measured).total, measured.ending.cut_off, seconds), *await metering[0])
+
+
+def figures_of_tally(tally: Tally, cut_off: int, seconds: float) -> Figures:
+    """Raise CompareError unless all requests succeeded. `cut_off` is the number of requests that never ended."""
+    if tally.errors or tally.unknown or cut_off or not tally.done:
+        raise CompareError(
+            f"raftkv bench: {tally.done} requests succeeded, {cut_off} did not end, "
+            f"errors {dict(tally.errors)}, unknown outcomes {dict(tally.unknown)}"
+        )
+    latency = tally.latency
+    times_ns = (latency.mean_ns, latency.percentile_ns(50), latency.percentile_ns(99), latency.max_ns)
+    mean_ms, p50_ms, p99_ms, max_ms = ((time_ns or 0) / 1e6 for time_ns in times_ns)
+    return Figures(tally.done, tally.done / seconds, mean_ms, p50_ms, p99_ms, max_ms, tally.failed_attempts)
+
+
+# ---- etcd
+
+
+def compile_etcd_load(program: Path) -> None:
+    """Build against Debian's copy of etcd's client. Raise CompareError."""
+    ran = subprocess.run(
+        ["go", "build", "-o", program, Path(__file__).with_name("etcd_load.go")],
+        env={**os.environ, "GOPATH": "/usr/share/gocode", "GO111MODULE": "off"},
+        capture_output=True, text=True, check=False,
+    )  # fmt: skip
+    if ran.returncode != 0:
+        raise CompareError(f"cannot build etcd_load.go, which needs golang-etcd-server-dev: {ran.stderr[-300:]}")
+
+
+def etcd_load(program: Path, address: str, servers: Sequence[int], cell: Cell, scan_keys: int, seconds: float) -> Load:
+    """Load the member at `address`. Raise CompareError."""
+    options = {
+        "endpoint": address, "operation": cell.operation, "clients": cell.connections,
+        "conflict": (cell.conflict or 0) / 100, "keys": keys_of(cell, scan_keys), "common-keys": COMMON_KEYS,
+        "scan-pairs": SCAN_PAIRS_MAX, "scan-digits": SCAN_DIGITS, "value-bytes": VALUE_BYTES,
+        "warm-up": f"{WARM_UP_S}s", "duration": f"{seconds}s",
+    }  # fmt: skip
+    flags = [f"-{name}={value}" for name, value in options.items()]
+    with subprocess.Popen([program, *flags], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        try:
+            if not select.select([process.stdout], [], [], TIMEOUT_S)[0]:
+                raise TimeoutError
+            process.stdout.readline()  # "ready", or nothing after an error
+            used_s = asyncio.run(cpu_during(servers, process.pid, WARM_UP_S, seconds))
+            printed, complaint = process.communicate(timeout=TIMEOUT_S)
+        except (TimeoutError, subprocess.TimeoutExpired):
+            raise CompareError("etcd_load: etcd does not answer") from None
+        finally:
+            process.kill()
+    return Load(parse_etcd_load(process.returncode, printed, complaint), *used_s)
+
+
+def parse_etcd_load(status: int, printed: str, complaint: str) -> Figures:
+    """Return the figures, given the exit status, standard output and standard error. Raise CompareError."""
+    if status != 0:
+        raise CompareError(f"etcd_load ended with status {status}: {complaint.strip()[-300:]}")
+    try:
+        return Figures(**json.loads(printed))
+    except (ValueError, TypeError):
+        raise CompareError(f"etcd_load printed no figures: {printed[-300:]!r}") from None
