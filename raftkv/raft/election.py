@@ -44,8 +44,9 @@ class Election:
         so that it never helps to reach a majority."""
         self.contact_ms = -NEVER_MS
         """When this follower last heard its leader."""
-        # Before a restart this replica may have acknowledged a round on which a lease still rests.
-        self.sticky_until_ms = node.now_ms + node.config.election_timeout_ms_min if node.config.lease_reads else 0
+        # Before a restart this replica may have acknowledged a round on which its leader's lease still rests.
+        may_have_acknowledged = node.config.lease_reads or node.term > 0
+        self.sticky_until_ms = node.now_ms + node.config.election_timeout_ms_min if may_have_acknowledged else 0
         self.timeout_ms = 0
         self.deadline_ms = 0
         self.restart_timer()
