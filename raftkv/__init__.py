@@ -1,3 +1,3 @@
 """RaftKV: a sharded, replicated, linearizable key-value store on Raft."""
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"

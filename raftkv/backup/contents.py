@@ -1,7 +1,8 @@
 """What the copies of all groups hold together: each key of the cluster once, with transactions whole.
 
-A prepared transaction follows the coordinators' decision. Without one it is committed only if some shard has committed
-it, which happens when the coordinators that decided it were lost. The cluster resolves it by the same rule.
+A prepared transaction is resolved by the rule that the cluster applies to it. It is committed if some shard has
+committed it, if the coordinators have logged the commit, or if its votes decide and all its shards have voted yes. The
+write barrier has sealed those votes, so the cluster can't abort it afterwards.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from raftkv.backup.manifest import Manifest
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.kv_reads import Pair
+from raftkv.machines.locks import Prepared
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.store import read_level
 
@@ -46,8 +48,10 @@ class Contents:
                         break
                     yield shard, pair
 
-    def _is_committed(self, coordinator: int, txid: bytes) -> bool:
-        known = self._coordinators.get(coordinator)
+    def _is_committed(self, txid: bytes, prepared: Prepared) -> bool:
+        if prepared.shards and all(self._has_voted(shard, txid) for shard in prepared.shards):
+            return True
+        known = self._coordinators.get(prepared.coordinator)
         record = None if known is None else known[0].record(known[1], txid)
         if record is not None and record.state in (TxnState.COMMITTED, TxnState.ABORTED):
             return record.state == TxnState.COMMITTED
@@ -58,3 +62,7 @@ class Contents:
                 if outcome is not None and outcome.committed:
                     return True
         return False
+
+    def _has_voted(self, shard: int, txid: bytes) -> bool:
+        gid = self.manifest.places[shard]
+        return bool(gid and self._machines[gid][0].voters(shard, txid))

@@ -23,6 +23,7 @@ Transactions:
 
     transactions       one transaction as its owner sees it
     locking            its explicit locks, and their heartbeat
+    advisory_locks     its turn in the queues for contended keys
     commit             its end: at one group, or by the coordinators
     coordinators       what the coordinators are asked
     attempts           runs a transaction again until it commits

@@ -1,8 +1,10 @@
 """Running a transaction again until it commits: what `RaftKV.run_transaction` decides between two attempts.
 
-The first attempts are optimistic. Each later one begins with locks on the keys of the attempt before it, in one order
-(by shard, then by key). The transaction keeps the age of its first attempt with locks, and younger transactions give
-way to older ones. So every transaction gets its turn in the end.
+1. The first attempt is optimistic. If it reads a key that others queue for, it ends without sending its writes.
+2. After a conflict, an attempt that writes first queues for advisory locks on the keys of the attempt before it.
+3. After `OPTIMISTIC_MAX` failures it takes explicit locks on them, in one order (by shard, then by key). These also
+   exclude plain writes and older clients. The transaction keeps the age of its first attempt with explicit locks, and
+   younger transactions give way to older ones. So no transaction starves.
 
 No attempt is made after one whose outcome is unknown.
 """
@@ -17,6 +19,7 @@ from raftkv.client.cluster import Cluster
 from raftkv.client.patience import present_patience
 from raftkv.client.transactions import ReadAt, Transaction, TxnPhase
 from raftkv.protocol.errors import Aborted, Conflict, TooOld
+from raftkv.protocol.messages import TELL_CONTENDED, UNCONFIRMED
 
 T = TypeVar("T")
 
@@ -26,6 +29,8 @@ ATTEMPTS_MAX = 32
 
 PAUSE_S_MIN = 0.01
 PAUSE_S_MAX = 0.5
+
+_FIRST_FLAGS = UNCONFIRMED | TELL_CONTENDED
 
 
 class Attempts:
@@ -39,6 +44,9 @@ class Attempts:
         self._failures = 0
         self._renewed = False
         self._ran = False
+        self._writes = True
+        """Whether the last attempt wrote anything; True before the first."""
+        self._can_queue = True
 
     @property
     def failures(self) -> int:
@@ -50,13 +58,25 @@ class Attempts:
         self._ran = False
         return Transaction(self._cluster, self._read, age=self._age)
 
+    def _next_unconfirmed(self) -> Transaction:
+        """Like `next`, but reads may be stale. Only the end of a `with` block is sure to validate them.
+
+        A retry that only reads is linearizable instead: then a single read needs no validation, so it can't fail again.
+        """
+        self._ran = False
+        flags = UNCONFIRMED if self._writes and self._failures < OPTIMISTIC_MAX else 0
+        return Transaction(self._cluster, self._read, age=self._age, flags=flags if self._failures else _FIRST_FLAGS)
+
     async def prepare(self, txn: Transaction) -> None:
-        """Lock the keys of the previous attempt, if `OPTIMISTIC_MAX` attempts have failed.
+        """Queue for the keys of the previous attempt, or lock them if `OPTIMISTIC_MAX` attempts have failed.
 
         Raise Conflict or Aborted if the attempt fails here already.
         """
         if self._failures >= OPTIMISTIC_MAX and self._keys:
             await txn.lock(*self._keys)
+        elif self._will_queue(txn) and not await txn._queue_for(self._keys):
+            self._can_queue = False
+            await self._pause()
         self._ran = True
 
     async def failed(self, txn: Transaction, error: Conflict | Aborted) -> None:
@@ -65,7 +85,7 @@ class Attempts:
             raise error  # it isn't about this transaction, which has ended otherwise
         self._age = txn.age
         if self._ran:  # else the attempt failed while taking its locks, and knows no more keys
-            self._keys = txn.keys
+            self._keys, self._writes = txn.keys, txn.writes
         self._failures += 1
         if isinstance(error, TooOld):
             if self._renewed:
@@ -78,6 +98,14 @@ class Attempts:
             patience is not None and asyncio.get_running_loop().time() >= patience.deadline_s
         ):
             raise error
+        if not (isinstance(error, Conflict) and self._will_queue(txn)):
+            await self._pause()
+
+    def _will_queue(self, txn: Transaction) -> bool:
+        """Whether an attempt takes advisory locks. Those of `next` don't: their callers might never release them."""
+        return bool(txn._flags and self._keys) and self._writes and self._can_queue and self._failures < OPTIMISTIC_MAX
+
+    async def _pause(self) -> None:
         pause_s = min(PAUSE_S_MAX, PAUSE_S_MIN * 2 ** min(self._failures, 10))
         await asyncio.sleep(pause_s * (0.5 + self._cluster.rng.random() / 2))
 
@@ -85,7 +113,7 @@ class Attempts:
 async def run_transaction(attempts: Attempts, body: Callable[[Transaction], Awaitable[T]]) -> T:
     """See `RaftKV.run_transaction`."""
     while True:
-        txn = attempts.next()
+        txn = attempts._next_unconfirmed()
         try:
             async with txn:
                 await attempts.prepare(txn)

@@ -8,7 +8,7 @@ import math
 import os
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from raftkv.client import forks
 from raftkv.client.calls import Caller
@@ -29,8 +29,14 @@ T = TypeVar("T")
 
 TIMEOUT_S_DEFAULT = 10.0
 
-ReadAt = Callable[[Call, int, int, list[Any], Any], Awaitable[Any]]
-"""A read of one shard: read(call, shard, operation, arguments, decode) returns what `decode` makes of the reply."""
+
+class ReadAt(Protocol):
+    """A read of one shard. It returns what `decode` makes of the reply. `flags` are added to the client's own."""
+
+    def __call__(
+        self, call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0, /
+    ) -> Awaitable[Any]: ...
+
 
 CONTROLLERS_SHARD = -1
 """What the header's `shard` field holds in commands to the controllers, which belong to no shard."""

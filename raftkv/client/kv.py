@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
@@ -225,7 +225,7 @@ class RaftKV:
         call = self._cluster.call("scan", prefix or None)
         args = [prefix, after, limit, PAGE_BYTES_MAX]
         page: Page = await self._read(
-            call, shard, ReadOp.SCAN, args, lambda body: _page(body, prefix, after), keys_only
+            call, shard, ReadOp.SCAN, args, lambda body: _page(body, prefix, after), KEYS_ONLY if keys_only else 0
         )
         return page.pairs, page.last_key
 
@@ -272,7 +272,7 @@ class RaftKV:
                     ReadOp.PAGES,
                     args,
                     lambda body: _pages(body, some, prefix, after),
-                    keys_only,
+                    KEYS_ONLY if keys_only else 0,
                 )
             except BadRequest:  # release 0.1.0 doesn't know this request
                 return {}
@@ -328,8 +328,9 @@ class RaftKV:
     async def run_transaction(self, body: Callable[[Transaction], Awaitable[T]]) -> T:
         """Run `await body(txn)` in a transaction, commit it, and return what `body` has returned.
 
-        While the transaction loses against others it begins again. So `body` may run several times, and should do
-        nothing but read and write in `txn`. After some failures its keys are locked first, so that it gets its turn.
+        After a conflict the transaction waits for its keys in a FIFO queue, and is retried. So `body` may run several
+        times, also on stale values, and should do nothing but read and write in `txn`. Its result or exception reaches
+        the caller only if what it read was current.
 
         If `body` raises, the transaction is aborted. CommitUnknown means that it may have been committed: then it isn't
         run again.
@@ -398,12 +399,12 @@ class RaftKV:
         shard = await self._shard_of(call, key)
         return await self._cluster.write(call, shard, op, [key, *args], result_type)
 
-    async def _read(
-        self, call: Call, shard: int, op: int, args: list[Any], decode: Any, keys_only: bool = False
-    ) -> Any:
+    def _read(
+        self, call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0
+    ) -> Coroutine[Any, Any, Any]:
         cluster = self._cluster
-        flags = self._flags | KEYS_ONLY if keys_only else self._flags
-        return await cluster.caller.ask(
+        flags |= self._flags
+        return cluster.caller.ask(
             call,
             lambda call: cluster.router.route(call, shard),
             Verb.READ,

@@ -115,7 +115,7 @@ def _keep(runner: Runner, heartbeat: asyncio.Task[None], owner: weakref.ref[Sync
 def run_transaction(attempts: Attempts, runner: Runner, body: Callable[[SyncTransaction], T]) -> T:
     """See `RaftKV.run_transaction`."""
     while True:
-        txn = attempts.next()
+        txn = attempts._next_unconfirmed()
         try:
             with SyncTransaction(txn, runner) as sync_txn:
                 runner.run(attempts.prepare(txn))

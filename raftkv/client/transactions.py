@@ -17,9 +17,11 @@ import asyncio
 import os
 from collections.abc import Iterable
 from enum import Enum
+from functools import partial
 from types import TracebackType
 from typing import Any
 
+from raftkv.client.advisory_locks import AdvisoryLocks, Found
 from raftkv.client.cluster import Cluster, bad_reply
 from raftkv.client.cluster import ReadAt as ReadAt
 from raftkv.client.commit import Commit
@@ -33,16 +35,20 @@ from raftkv.machines.txn_commands import is_as_read, make_txid, value_of
 from raftkv.protocol.errors import (
     Aborted,
     BadRequest,
+    Busy,
     CommitUnknown,
     Conflict,
     Expired,
+    Locked,
+    OutcomeUnknown,
     RaftKVError,
     Timeout,
     TooLarge,
     TooOld,
+    Unavailable,
 )
 from raftkv.protocol.limits import ID_BYTES, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
-from raftkv.protocol.messages import ReadOp
+from raftkv.protocol.messages import TELL_CONTENDED, UNCONFIRMED, ReadOp
 
 CONFLICT_KEYS_MAX = 100
 CHECKS_AT_ONCE = 16
@@ -68,10 +74,16 @@ class Transaction:
     """One transaction; made by `RaftKV.transaction`. `timeout_s` is the deadline of each of its requests.
 
     If an earlier attempt at the transaction has asked for locks, `age` is the age of that attempt. Of two transactions
-    that want the same lock, the older one gets it.
+    that want the same lock, the older one gets it. `flags` are those of its reads, which only `Attempts` sets.
     """
 
-    def __init__(self, cluster: Cluster, read: ReadAt, *, age: bytes | None = None) -> None:
+    def __init__(self, cluster: Cluster, read: ReadAt, *, age: bytes | None = None, flags: int = 0) -> None:
+        self._flags = flags
+        self._is_confirmed = True
+        """Whether all reads were linearizable. Otherwise nothing may depend on them before they are validated."""
+        self._contended: list[bytes] = []
+        """The keys read for which other transactions queue. Writing without queueing would make one of them fail."""
+        self._advisory: AdvisoryLocks | None = None
         self._cluster = cluster
         self._read_at = read
         self._age = age
@@ -179,18 +191,20 @@ class Transaction:
         by_group: dict[int, list[bytes]] = {}
         for key in dict.fromkeys(keys):
             check_key(key)
-            if not self.has_read(key):
+            if not self.has_read(key) and self._granted(key) is not None:
+                await self._read(key)
+            elif not self.has_read(key):
                 by_group.setdefault(owners[shard_of(key, self._shards)], []).append(key)
         new = [key for wanted in by_group.values() for key in wanted if key not in self._versions]
         self._check_room(len([key for key in new if key not in self._writes]), sum(map(len, new)))
 
         async def ask(some: list[bytes]) -> list[tuple[bytes, Value | None, int]]:
-            shard = shard_of(some[0], self._shards)
+            call, shard = self._call("get", some[0]), shard_of(some[0], self._shards)
             try:
-                found = await self._read_at(self._call("get", some[0]), shard, ReadOp.GETS, [some], _values)
+                found = await self._read_at(call, shard, ReadOp.GETS, [some], _array, self._flags & TELL_CONTENDED)
             except BadRequest:  # release 0.1.0 doesn't know this request
                 return []
-            return [(key, value, version) for key, (value, version) in zip(some, found, strict=False)]
+            return [(key, *self._decode(key, one)) for key, one in zip(some, found, strict=False)]
 
         requests = (
             ask(wanted[at : at + KEYS_AT_ONCE])
@@ -271,6 +285,11 @@ class Transaction:
         for shard in sorted(by_shard):
             await self._lock_at(shard, by_shard[shard])
 
+    async def _queue_for(self, keys: list[bytes]) -> bool:
+        """Wait for advisory locks on the keys. Return False if a group's release has no such locks."""
+        self._advisory = AdvisoryLocks(self._cluster, self._txid)
+        return await self._advisory.acquire(keys, self.timeout_s)
+
     async def commit(self) -> None:
         """Write everything, or nothing.
 
@@ -284,10 +303,15 @@ class Transaction:
         self._phase = TxnPhase.COMMITTING
         ending: Commit | None = None
         try:
+            if self._contended and self._writes and not locks.shards:
+                raise Conflict(sorted(self._contended)[:CONFLICT_KEYS_MAX])
             if self._writes or locks.shards:
-                ending = Commit(self._cluster, self._txid, self._parts(), self.timeout_s)
+                parts = self._parts()
+                ending = Commit(self._cluster, self._txid, parts, self.timeout_s)
                 await self._run(ending)
-            elif len(self._versions) > max(1, self._read_together):  # one key alone was read at one instant
+                if self._advisory is not None:
+                    self._advisory.passed_on({part[0] for part in parts})
+            elif not self._is_confirmed or len(self._versions) > max(1, self._read_together):
                 await self._check_reads()
         except CommitUnknown:
             self._phase = TxnPhase.UNKNOWN
@@ -319,11 +343,16 @@ class Transaction:
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
         self._check_process()
-        if kind is None:
-            if self._phase is TxnPhase.OPEN or self._error is not None:
+        try:
+            if kind is None and (self._phase is TxnPhase.OPEN or self._error is not None):
                 await self.commit()
-        elif self._phase in (TxnPhase.OPEN, TxnPhase.ABORTED):
-            await self.abort()
+            elif self._phase in (TxnPhase.OPEN, TxnPhase.ABORTED):
+                await self.abort()
+                if not self._is_confirmed and _may_reveal_reads(error):
+                    await self._check_reads()
+        finally:
+            if self._advisory is not None:
+                self._advisory.release()
 
     # ---- inside
 
@@ -339,6 +368,7 @@ class Transaction:
             self._phase = TxnPhase.ABORTED
             self._error = BadRequest("the transaction belongs to the process that began it: begin one in this process")
             self._locks = Locks(self._cluster, self._txid, self._lost)
+            self._advisory, self._is_confirmed = None, True
 
     def _check_open(self) -> None:
         self._check_process()
@@ -375,12 +405,30 @@ class Transaction:
     async def _read(self, key: bytes) -> None:
         if key not in self._versions:
             self._check_room(key not in self._writes, len(key))
-        call = self._call("get", key)
-        value, version = await self._read_at(call, shard_of(key, self._shards), ReadOp.GET, [key], decode_value)
-        self._check_open()  # it may have ended meanwhile
+        found = self._granted(key)
+        if found is None:
+            call, shard = self._call("get", key), shard_of(key, self._shards)
+            found = await self._read_at(call, shard, ReadOp.GET, [key], partial(self._decode, key), self._flags)
+            self._check_open()  # it may have ended meanwhile
+        if self._flags & UNCONFIRMED:
+            self._is_confirmed = False
+        value, version = found
         if key not in self._values:  # else somebody else has read it meanwhile
             await self._note_version(key, version)
             self._values[key] = value
+
+    def _granted(self, key: bytes) -> Found | None:
+        """Return what the key held when its advisory lock was granted, if that will do for a read."""
+        if self._advisory is None or not self._flags & UNCONFIRMED or key in self._locked:
+            return None
+        return self._advisory.values.get(key)
+
+    def _decode(self, key: bytes, body: Any) -> Found:
+        if type(body) is list and len(body) == 2 and body[0] is True:
+            self._contended.append(key)
+            self._is_confirmed = False
+            return decode_value(body[1])
+        return decode_value(body)
 
     async def _note_version(self, key: bytes, version: int) -> None:
         """Keep the version at which a key was first read. Raise Conflict if it has changed: the commit would fail."""
@@ -458,7 +506,7 @@ class Transaction:
         return [parts[shard] for shard in sorted(parts)]
 
     async def _check_reads(self) -> None:
-        """Commit a transaction that only reads. Raise Conflict if a version has changed since it was read.
+        """Validate the reads of a transaction that writes nothing. Raise Conflict if a version has changed.
 
         If no version has changed, all values were there together at one instant. Nothing is logged.
         """
@@ -477,10 +525,17 @@ class Transaction:
             raise Conflict(conflicts[:CONFLICT_KEYS_MAX])
 
 
-def _values(body: Any) -> list[tuple[Value | None, int]]:
+def _may_reveal_reads(error: BaseException | None) -> bool:
+    """Whether the end of a block, with this error or with none, may depend on the values that it has read."""
+    if isinstance(error, (Conflict, Aborted, Unavailable, OutcomeUnknown, Busy, Locked)):
+        return False
+    return error is None or isinstance(error, Exception)
+
+
+def _array(body: Any) -> list[Any]:
     if type(body) is not list:
         raise bad_reply("a get")
-    return [decode_value(one) for one in body]
+    return body
 
 
 def _versions(body: Any, count: int) -> list[int]:

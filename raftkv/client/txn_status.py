@@ -37,6 +37,10 @@ class TxnStatus(StrEnum):
     UNKNOWN = "unknown"
 
 
+class _Committed(Exception):
+    """A shard has committed the transaction, so the others needn't answer."""
+
+
 _BY_STATE = {
     State.COMMITTED: TxnStatus.COMMITTED,
     State.ABORTED: TxnStatus.ABORTED,
@@ -97,10 +101,13 @@ async def _ask_shards(cluster: Cluster, read: ReadAt, txid: bytes, shards: int) 
             found: TxnStatus | None = await read(call, shard, ReadOp.OUTCOME, [txid], _outcome)
         except RaftKVError as error:
             return error
+        if found is TxnStatus.COMMITTED:
+            raise _Committed
         return found
 
-    outcomes = await gather_ordered([one(shard) for shard in range(shards)], SHARDS_AT_ONCE)
-    if TxnStatus.COMMITTED in outcomes:
+    try:
+        outcomes = await gather_ordered([one(shard) for shard in range(shards)], SHARDS_AT_ONCE)
+    except _Committed:
         return TxnStatus.COMMITTED
     for outcome in outcomes:
         if isinstance(outcome, RaftKVError):

@@ -92,3 +92,9 @@ def decode_value(body: Any, of: str = "a get") -> tuple[Value | None, int]:
         if type(value) is bytes and len(expiry) >= 2 and type(expiry[0]) is int and type(expiry[1]) is int:
             return ExpiringValue(value, version, expiry[0] / 1000, expiry[1]), version
     raise bad_reply(of)
+
+
+def decode_values(body: Any) -> list[tuple[Value | None, int]]:
+    if type(body) is not list:
+        raise bad_reply("a get")
+    return [decode_value(one) for one in body]

@@ -45,23 +45,23 @@ class Failpoints:
     """The armed failpoints of one daemon."""
 
     def __init__(self) -> None:
-        self._armed: dict[str, Action] = {}
+        self.armed: dict[str, Action] = {}
 
     def arm(self, name: str, action: Action) -> None:
         assert name in NAMES, name
-        self._armed[name] = action
+        self.armed[name] = action
 
     def disarm(self, name: str) -> None:
-        self._armed.pop(name, None)
+        self.armed.pop(name, None)
 
     async def reach(self, name: str) -> None:
         """Stall the calling task, or crash, if the failpoint is armed. To be called at the step that `name` names."""
-        if self._armed:
+        if self.armed:
             await self._stall(name)
 
     def pass_by(self, name: str, go_on: Callable[..., None], *args: Any) -> None:
         """Do the same as `reach` for a callback, which can't wait: call `go_on(*args)` at once, or after the stall."""
-        action = self._armed.get(name)
+        action = self.armed.get(name)
         stall_s = 0.0 if action is None else action()
         if stall_s > 0:
             asyncio.get_running_loop().call_later(stall_s, go_on, *args)
@@ -69,7 +69,7 @@ class Failpoints:
             go_on(*args)
 
     async def _stall(self, name: str) -> None:
-        action = self._armed.get(name)
+        action = self.armed.get(name)
         stall_s = 0.0 if action is None else action()
         if stall_s > 0:
             await asyncio.sleep(stall_s)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.daemons.options import DaemonOptions
@@ -90,6 +91,26 @@ class GroupCalls:
         self._looking: set[asyncio.Task[None]] = set()
         self._level = 0
         """This group's level as the open connections named it in their hellos. When it changes, they are made anew."""
+        self._suspects: dict[int, str] = {}
+        """The replica of each group that has failed a `send`, by gid. The next `ask` tries it last."""
+
+    def send(self, gid: int, verb: int, body: list[Any], deliver: Callable[[Any], None]) -> bool:
+        """Send a request to the known leader of a group, once and without a task. Return False if `ask` is needed.
+
+        `deliver` gets the answer or a RaftKVError.
+        """
+        channel = self._channels.get(self._leaders.get(gid, ""))
+        if channel is None or not channel.is_writable or gid in self._relays or channel.server_hello.gid != gid:
+            return False
+        channel.send(verb, body, ANSWER_TIMEOUT_S, partial(self._sent, gid, channel, channel.replies_received, deliver))
+        return True
+
+    def _sent(self, gid: int, channel: Channel, heard: int, deliver: Callable[[Any], None], answer: Any) -> None:
+        if isinstance(answer, _ASK_ANOTHER):
+            _abort_if_mute(channel, heard, answer)
+            if self._leaders.get(gid) == channel.address:
+                self._suspects[gid] = self._leaders.pop(gid)
+        deliver(answer)
 
     async def ask(self, gid: int, addresses: Sequence[str], verb: int, body: list[Any]) -> Any:
         """Return the answer of the leader of group `gid` (0: the controllers), whose replicas are at `addresses`.
@@ -106,7 +127,7 @@ class GroupCalls:
             with contextlib.suppress(*_ASK_ANOTHER):
                 return await self._by_relay(gid, self._look_for_leader(gid, relayed), verb, body)
         tried: dict[str, RaftKVError] = {}
-        queue = list(addresses)
+        queue = sorted(addresses, key=lambda address: address == self._suspects.get(gid))
         if gid in self._leaders:
             queue.insert(0, self._leaders[gid])
         while queue:
@@ -183,9 +204,8 @@ class GroupCalls:
         heard = channel.replies_received
         try:
             return await channel.request(verb, body, timeout_s=ANSWER_TIMEOUT_S)
-        except NoAnswer:
-            if channel.replies_received == heard:
-                channel.abort("no answer")  # nothing came by it: the connection is half-open, or the other end hangs
+        except NoAnswer as error:
+            _abort_if_mute(channel, heard, error)
             raise
 
     async def _channel(self, address: str, gid: int) -> Channel:
@@ -205,6 +225,12 @@ class GroupCalls:
 
     def _name(self, gid: int) -> str:
         return f"group {gid}" if self._role == "shardkv" else f"the group of the {self._role}s"
+
+
+def _abort_if_mute(channel: Channel, heard: int, error: RaftKVError) -> None:
+    """Abort a connection on which nothing at all came during a timeout: it is half-open, or the other end hangs."""
+    if isinstance(error, NoAnswer) and channel.replies_received == heard:
+        channel.abort("no answer")
 
 
 def _nobody(name: str, addresses: Sequence[str], tried: dict[str, RaftKVError]) -> RaftKVError:

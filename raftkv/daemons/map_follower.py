@@ -24,12 +24,13 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import propose, raise_level
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.addresses import Addresses
-from raftkv.machines.commands import LOCATE, LOCATED, RESTORE_OPEN, SERVE_AGAIN
+from raftkv.machines.commands import LOCATE, LOCATED, RESTORE_OPEN, SERVE_AGAIN, TXN_SWEEP
 from raftkv.machines.kv import CONFIG, CONFIG_LOST, MAP_TIME, KvMachine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable, WrongPeer
+from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.losses import NOTHING_LOST
 from raftkv.protocol.messages import ConfigReply, Hello, Verb, decode_config_reply
 from raftkv.raft.membership import Membership
@@ -56,6 +57,8 @@ RETRY_S = 0.2
 """About how long to wait before another controller is asked."""
 MAP_TIME_STEP_MS = 60_000
 """How far map time, the controllers' clock, must have advanced before a group that holds no lock logs it."""
+SWEEPS_PER_POLL = 64
+"""How many further sweeps of old outcomes are logged after one poll, one entry at a time, while more are due."""
 QUIET_S = 10.0
 """After this time without an answer the log says, once, that no controller answers."""
 HEARD_OF_MAX = 16
@@ -279,6 +282,9 @@ class MapFollower(ControllerPolls):
         step_ms = 1 if machine.explicit_locks else MAP_TIME_STEP_MS
         if machine.sweep_pending or reply.map_time_ms - machine.map_time_ms >= step_ms:
             await self._log([MAP_TIME, reply.map_time_ms])
+        for _ in range(SWEEPS_PER_POLL):
+            if machine.level >= VOTES_LEVEL and machine.outcomes_to_sweep:
+                await self._log([TXN_SWEEP, 0, []])
 
     async def _prepare_level(self, reply: ConfigReply) -> None:
         """Make the raise of this group's level wait, by Unavailable, while a shard is on its way to another group.

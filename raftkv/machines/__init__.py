@@ -23,6 +23,7 @@ What they share:
     machine        what the runtime knows of a state machine
     sessions       why a write that is sent again applies once
     restores       how controllers and groups take in a backup
+    sweeps         drops the old outcomes and records of transactions
     leveled        which commands the group's level has
     commands       the table of all commands; header has the fields with which those of clients begin
     addresses      what a group remembers of where others live

@@ -43,6 +43,8 @@ These fields mean more than their names tell. `_ms` stands for milliseconds, and
                        to live counts from the commit
     coordinator        the gid of the coordinators' group
     term               the term of its leader
+    shards             in TXN_VOTE: all shards of the transaction, also those of other groups
+    safe_ms            the safe point: no shard holds, or will hold, a vote for a txid from before this map time
     digest             16 bytes that stand for the parts: one txid may be used for one content only
 """
 
@@ -88,6 +90,10 @@ TXN_BEAT: Final = 53  # a heartbeat: keep a transaction's explicit locks
 RESTORE_CLOSE: Final = 54  # close the shards, if they are empty, so that a backup is restored into them
 RESTORE_FILL: Final = 55  # store pairs of the backup
 RESTORE_OPEN: Final = 56  # serve the shards again: the restore is over
+TXN_VOTE: Final = 57  # like TXN_PREPARE, but a yes in all of `shards` is the commit, and a no leaves a tombstone
+TXN_PROBE: Final = 58  # make the votes of these shards final: seal a yes, or else leave a tombstone
+TXN_ABORT: Final = 59  # abort a transaction of which some shard has a tombstone, even if these have voted yes
+TXN_SWEEP: Final = 60  # take a safe point, drop old outcomes, and report how far the safe point may advance
 
 # Controllers
 INIT: Final = 64  # found the cluster
@@ -232,6 +238,10 @@ GROUP_COMMANDS: Final[CommandTable] = table_of(
         CommandSpec(RESTORE_CLOSE, "RESTORE_CLOSE", ("restore", "config_num", "floor_ms"), _CLIENT, 1),
         CommandSpec(RESTORE_FILL, "RESTORE_FILL", ("restore", "pairs"), _CLIENT, 1),
         CommandSpec(RESTORE_OPEN, "RESTORE_OPEN", ("restore", "is_complete"), _LEADER, 1),
+        CommandSpec(TXN_VOTE, "TXN_VOTE", ("txid", "coordinator", "term", "shards", "parts"), _COORDINATOR, 2),
+        CommandSpec(TXN_PROBE, "TXN_PROBE", ("txid", "coordinator", "term", "shards"), _COORDINATOR, 2),
+        CommandSpec(TXN_ABORT, "TXN_ABORT", ("txid", "shards"), _COORDINATOR, 2),
+        CommandSpec(TXN_SWEEP, "TXN_SWEEP", ("safe_ms", "shards"), _COORDINATOR, 2),
     )
 )
 

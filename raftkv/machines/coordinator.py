@@ -1,5 +1,7 @@
 """The state machine of the coordinators: a record of each transaction over several groups. The first decision wins.
 
+From level 2 on commits need no record (`participants.py`), and only fences make new ones.
+
 A transaction is `BEGUN`, then `COMMITTED` or `ABORTED`. It has *ended* when every shard has heard the decision.
 
 When a client asks what became of a transaction that has no record here, it is `FENCED` first: nobody can begin it any
@@ -30,7 +32,7 @@ from raftkv.machines.commands import SETTLE as SETTLE
 from raftkv.machines.commands import TAKE_OVER as TAKE_OVER
 from raftkv.machines.leveled import Leveled
 from raftkv.machines.machine import Command, decode_commands
-from raftkv.machines.participants import OUTCOME_LIFETIME_MS, SWEEP_ROWS_MAX
+from raftkv.machines.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.results import EXPIRED, OK, Result, bad_request
 from raftkv.machines.rows import (
     MAP_TIME_KEY,
@@ -42,6 +44,7 @@ from raftkv.machines.rows import (
     prefix_end,
     unpack_u64,
 )
+from raftkv.machines.sweeps import sweep
 from raftkv.machines.txn_commands import are_shards, is_txid, txid_ms
 from raftkv.protocol.limits import ARRAY_LEN_MAX, ID_BYTES, NUMBER_MAX
 from raftkv.raft.entry import Entry, EntryKind
@@ -217,7 +220,8 @@ class CoordinatorMachine(Leveled):
         if map_time_ms > self.map_time_ms:
             self.map_time_ms = map_time_ms
             view.put(MAP_TIME_KEY, pack_u64(map_time_ms))
-        self._sweep(view)
+        horizon_ms = self.map_time_ms - OUTCOME_LIFETIME_MS
+        self.sweep_pending = sweep(view, [RECORD_PREFIX], horizon_ms, self.level, self._is_garbage)
         return [OK, self.map_time_ms]
 
     def _keep(self, view: Overlay, txid: bytes, record: Record) -> Record:
@@ -230,29 +234,10 @@ class CoordinatorMachine(Leveled):
             view.delete(OPEN_PREFIX + txid)
         return record
 
-    def _sweep(self, view: Overlay) -> None:
-        """Drop the records of transactions that began and ended more than `OUTCOME_LIFETIME_MS` ago, in map time.
-
-        A transaction that hasn't ended keeps its record. One sweep examines at most `SWEEP_ROWS_MAX` records.
-        """
-        cursor = view.get(OUTCOME_CURSOR_KEY) or b""
-        horizon_ms = self.map_time_ms - OUTCOME_LIFETIME_MS
-        stopped_at: bytes | None = None
-        old: list[bytes] = []
-        for left, (key, row) in enumerate(view.scan(max(RECORD_PREFIX, cursor), prefix_end(RECORD_PREFIX))):
-            if left == SWEEP_ROWS_MAX:
-                stopped_at = key
-                break
-            newest_ms = max(_unpack(row).ended_ms, txid_ms(key[len(RECORD_PREFIX) :]))
-            if _unpack(row).ended_ms and newest_ms < horizon_ms:
-                old.append(key)
-        for key in old:
-            view.delete(key)
-        if stopped_at is not None:
-            view.put(OUTCOME_CURSOR_KEY, stopped_at)
-        elif cursor:
-            view.delete(OUTCOME_CURSOR_KEY)
-        self.sweep_pending = stopped_at is not None
+    def _is_garbage(self, txid: bytes, row: bytes) -> bool:
+        """Whether a record's transaction began and ended more than `OUTCOME_LIFETIME_MS` ago, in map time."""
+        ended_ms = _unpack(row).ended_ms
+        return ended_ms > 0 and max(ended_ms, txid_ms(txid)) < self.map_time_ms - OUTCOME_LIFETIME_MS
 
 
 def _pack(record: Record) -> bytes:

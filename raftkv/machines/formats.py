@@ -62,6 +62,7 @@ FORMATS: Final = (
     Since("machines.rows.LOST_COORDINATORS_KEY", b"gy", 1),
     Since("machines.rows.BEGAN_KEY", b"gb", 1),
     Since("machines.rows.RESTORE_KEY", b"gz", 1),
+    Since("machines.rows.SAFE_POINT_KEY", b"gp", 2),
     Since("machines.rows.META_PREFIX", b"m"),
     Since("machines.rows.DATA_PREFIX", b"s"),
     Since("machines.rows.KIND_VALUE", b"k"),
@@ -79,6 +80,7 @@ FORMATS: Final = (
     Since("machines.rows.VALUE_FLAG_EXPIRES", 1),
     Since("machines.sessions._ROW_FORMAT", 0),
     Since("machines.locks._FORMAT", 0),
+    Since("machines.locks._VOTES_FORMAT", 1, 2),
     Since("machines.coordinator._FORMAT", 0),
 )
 
@@ -110,7 +112,6 @@ LIMITS: Final = (
     Since("machines.locks.LOCKS_MAX", 100000, 1),
     Since("machines.losses.REVISIONS_PER_MS", 1024, 1),
     Since("machines.participants.OUTCOME_LIFETIME_MS", 3600000),
-    Since("machines.participants.SWEEP_ROWS_MAX", 1000),
     Since("machines.participants.CONFLICT_KEYS_MAX", 100),
     Since("machines.restores.FLOOR_MS_MAX", 281474976710656, 1),
     Since("machines.restores.MARK_BYTES_MAX", 16384, 1),
@@ -118,6 +119,7 @@ LIMITS: Final = (
     Since("machines.sessions.SESSION_REPLY_BYTES_MAX", 16384),
     Since("machines.sessions.SESSION_LIFETIME_MS", 3600000),
     Since("machines.sessions.SWEEP_ROWS_MAX", 4096),
+    Since("machines.sweeps.SWEEP_ROWS_MAX", 1000),
 )
 """Limits of what a command may hold, and of what it leaves behind. Replicas with different values would come to
 different states."""

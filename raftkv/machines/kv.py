@@ -42,7 +42,7 @@ from raftkv.machines.exports import Exports, Page
 from raftkv.machines.header import CLIENT_ID, KEY, SHARD, header_problem
 from raftkv.machines.imports import Counters, Imports, Rows
 from raftkv.machines.kv_reads import Pair, pairs_at_rest, read_page
-from raftkv.machines.locks import Outcome
+from raftkv.machines.locks import Outcome, Prepared
 from raftkv.machines.losses import revision_after
 from raftkv.machines.machine import Command, SessionedMachine
 from raftkv.machines.moves import (
@@ -95,9 +95,9 @@ from raftkv.protocol import errors
 from raftkv.protocol.limits import GID_MAX, KEY_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.losses import NO_LOSS, Loss, loss_problem
 from raftkv.protocol.restores import CLOSED
+from raftkv.raft.entry import Entry, EntryKind
 
 if TYPE_CHECKING:
-    from raftkv.raft.entry import Entry
     from raftkv.storage.engine import Overlay, StorageEngine
 
 _ITEMS: Final = {
@@ -281,18 +281,19 @@ class KvMachine(SessionedMachine):
             gid = before if last == self.gid else last
         return -1 if gid == NO_GROUP else gid
 
-    def get(self, engine: StorageEngine, shard: int, key: bytes) -> Found:
+    def get(self, engine: StorageEngine, shard: int, key: bytes, may_be_stale: bool = False) -> Found:
         """Return (value, version) of a key; the value is None if the key is absent.
 
         For a value that expires two more items follow: its remaining time as of the last entry applied, and when it
         expires by the shard's clock, both in ms. `engine` must hold the state that was applied last. Raise WrongGroup
-        unless the shard is served here, and Locked while a prepared transaction decides what the key holds.
+        unless the shard is served here, and Locked while a prepared transaction decides what the key holds. With
+        `may_be_stale` the value from before that transaction is returned instead.
         """
         here = self._serving.get(shard)
         if here is None:
             raise self.wrong_group(shard)
         writer = here.locks.writers.get(key)
-        if writer is not None:
+        if writer is not None and not may_be_stale:
             raise errors.Locked(writer)
         row = engine.get(here.value_prefix + key)
         if row is None:
@@ -337,7 +338,7 @@ class KvMachine(SessionedMachine):
         return page, more
 
     def pairs_at_rest(
-        self, engine: StorageEngine, shard: int, is_committed: Callable[[int, bytes], bool], start: bytes
+        self, engine: StorageEngine, shard: int, is_committed: Callable[[bytes, Prepared], bool], start: bytes
     ) -> Iterator[Pair]:
         """Yield all that a shard holds in a copy of this machine's state; see `kv_reads.pairs_at_rest`."""
         here = self._shards.here[shard]
@@ -378,7 +379,12 @@ class KvMachine(SessionedMachine):
 
     @property
     def sweep_pending(self) -> bool:
-        return self._sessions.sweep_pending or self._participants.sweep_pending
+        return self._sessions.sweep_pending or self.outcomes_to_sweep
+
+    @property
+    def outcomes_to_sweep(self) -> bool:
+        """Whether the last sweep of transactions' outcomes stopped at its limit."""
+        return self._participants.sweep_pending
 
     @property
     def unlocks(self) -> int:
@@ -428,6 +434,15 @@ class KvMachine(SessionedMachine):
         """
         prepared = self._serving[shard].locks.prepared.get(txid)
         return 0 if prepared is None else prepared.coordinator
+
+    def voters(self, shard: int, txid: bytes) -> list[int]:
+        """Return all shards of a transaction for which `shard` holds a yes to TXN_VOTE; else an empty list.
+
+        The shard may also be frozen.
+        """
+        here = self._shards.here.get(shard)
+        prepared = None if here is None else here.locks.prepared.get(txid)
+        return [] if prepared is None else prepared.shards
 
     def holds_locks(self, shard: int, txid: bytes) -> bool:
         """Whether the transaction has any lock in the shard. False if the shard isn't served here."""
@@ -864,6 +879,7 @@ class KvMachine(SessionedMachine):
             self._give_up(view, lost)
             kept = [number for number, gid in loss.kept if gid == self.gid]
             self._exports.importers_lost(view, loss.gids, kept, revision_after(loss.map_time_ms))
+            self._participants.seal_votes(view, [self._serving[number] for number in kept if number in self._serving])
             self._imports.sources_lost(view, loss.gids)
         for number in shards.take_config(view, config, encoded_map, loss):
             revision, floor_ms = 0, shards.floor_ms
@@ -919,6 +935,8 @@ class KvMachine(SessionedMachine):
         self._index = entry.index
         if entry.stamp_ms > self._shards.time_ms:
             self._shards.time_ms = entry.stamp_ms
+        if entry.kind == EntryKind.HALT:
+            self._participants.seal_votes(view, self._serving.values())
 
     def _flush(self, view: Overlay) -> None:
         self._sessions.flush(view)

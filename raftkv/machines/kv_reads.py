@@ -11,6 +11,7 @@ from raftkv.protocol.limits import SCAN_BYTES_MAX, SCAN_PAIRS_MAX
 
 if TYPE_CHECKING:
     from raftkv.machines.expiry import Found
+    from raftkv.machines.locks import Prepared
     from raftkv.machines.shards import Shard
     from raftkv.storage.engine import StorageEngine
 
@@ -74,15 +75,15 @@ class Pair(NamedTuple):
 
 
 def pairs_at_rest(
-    engine: StorageEngine, shard: Shard, clock_ms: int, is_committed: Callable[[int, bytes], bool], start: bytes
+    engine: StorageEngine, shard: Shard, clock_ms: int, is_committed: Callable[[bytes, Prepared], bool], start: bytes
 ) -> Iterator[Pair]:
     """Return the pairs of a shard that nobody changes any more, in the order of their keys, from key `start` on.
 
-    `is_committed(coordinator, txid)` says how a transaction that is prepared there has ended.
+    `is_committed(txid, prepared)` says how a transaction that is prepared there has ended.
     """
     decided: dict[bytes, Any] = {}
     for txid, prepared in shard.locks.prepared.items():
-        if is_committed(prepared.coordinator, txid):
+        if is_committed(txid, prepared):
             decided |= ((key, item) for key, item in prepared.writes if key >= start)
     written = []
     for key, item in sorted(decided.items()):

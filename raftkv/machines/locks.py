@@ -31,6 +31,7 @@ from raftkv.machines.rows import (
     prefix_end,
     unpack_u64,
 )
+from raftkv.protocol.frames import encode_body
 
 if TYPE_CHECKING:
     from raftkv.machines.shards import Shard
@@ -42,7 +43,12 @@ LOCKS_MAX: Final = 100_000
 """How many keys of one group may have locks that clients have asked for, from level 1 on: enough for ten of the largest
 transactions."""
 
+SEALED: Final = 0
+"""The term of a vote that its coordinator can no longer withdraw."""
+
 _FORMAT: Final = 0
+_VOTES_FORMAT: Final = 1
+"""The format of the prepared row and of the outcome of a transaction that its votes decide."""
 _OUTCOME = struct.Struct(">BBQQ")
 _EXPLICIT = struct.Struct(">B16s16sQ")
 _COORDINATOR = struct.Struct(">I")
@@ -52,7 +58,8 @@ class Prepared(NamedTuple):
     """A transaction that this group has voted for, and that isn't decided yet.
 
     `coordinator` and `term` are the gid of the coordinators and the term of their leader, `since_ms` is the group's map
-    time at the vote. `writes` are as in a command's parts.
+    time at the vote. `writes` are as in a command's parts. `shards` are all shards of a transaction that its votes
+    decide (TXN_VOTE); the list is empty if the coordinators' log decides (TXN_PREPARE).
     """
 
     coordinator: int
@@ -60,6 +67,7 @@ class Prepared(NamedTuple):
     since_ms: int
     reads: list[bytes]
     writes: list[list[Any]]
+    shards: list[int]
 
 
 class Explicit(NamedTuple):
@@ -76,12 +84,14 @@ class Explicit(NamedTuple):
 class Outcome(NamedTuple):
     """How a transaction ended in a shard, recorded at map time `recorded_ms`.
 
-    `revision` is the revision of the transaction's writes; 0 if it was aborted.
+    `revision` is the revision of the transaction's writes; 0 if it was aborted. `by_votes` marks a commit that the
+    votes decided: recovery needs this row while any other shard is still prepared.
     """
 
     committed: bool
     revision: int
     recorded_ms: int
+    by_votes: bool = False
 
 
 class ShardLocks:
@@ -253,12 +263,15 @@ def pack_fence(term: int) -> bytes:
 
 
 def pack_prepared(prepared: Prepared) -> bytes:
-    return bytes((_FORMAT,)) + msgpack.packb(prepared)
+    if prepared.shards:
+        return bytes((_VOTES_FORMAT,)) + encode_body(prepared)
+    return bytes((_FORMAT,)) + encode_body(prepared[:-1])
 
 
 def unpack_prepared(row: bytes) -> Prepared:
-    _check(row, "prepared")
-    return Prepared(*msgpack.unpackb(row[1:]))
+    _check(row, "prepared", _VOTES_FORMAT)
+    coordinator, term, since_ms, reads, writes, *shards = msgpack.unpackb(row[1:])
+    return Prepared(coordinator, term, since_ms, reads, writes, shards[0] if shards else [])
 
 
 def pack_explicit(lock: Explicit) -> bytes:
@@ -271,15 +284,16 @@ def unpack_explicit(row: bytes) -> Explicit:
 
 
 def pack_outcome(outcome: Outcome) -> bytes:
-    return _OUTCOME.pack(_FORMAT, outcome.committed, outcome.revision, outcome.recorded_ms)
+    row_format = _VOTES_FORMAT if outcome.by_votes else _FORMAT
+    return _OUTCOME.pack(row_format, outcome.committed, outcome.revision, outcome.recorded_ms)
 
 
 def unpack_outcome(row: bytes) -> Outcome:
-    _check(row, "outcome")
-    _, committed, revision, recorded_ms = _OUTCOME.unpack(row)
-    return Outcome(bool(committed), revision, recorded_ms)
+    _check(row, "outcome", _VOTES_FORMAT)
+    row_format, committed, revision, recorded_ms = _OUTCOME.unpack(row)
+    return Outcome(bool(committed), revision, recorded_ms, row_format == _VOTES_FORMAT)
 
 
-def _check(row: bytes, what: str) -> None:
-    if row[0] != _FORMAT:
+def _check(row: bytes, what: str, latest: int = _FORMAT) -> None:
+    if row[0] > latest:
         raise UnknownRowFormat(f"{what} row of format {row[0]}")

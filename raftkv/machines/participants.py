@@ -4,6 +4,13 @@ A vote looks at each shard when its command is applied: whether the group serves
 versions that were read, and whether others have locked them. How a transaction ended in a shard is kept there as its
 *outcome*, and moves with the shard. A txid with an outcome never takes a lock again.
 
+A transaction over several groups follows one of two commit rules (docs/decisions/0021-votes-are-the-commit.md):
+
+- TXN_PREPARE: the coordinators' log decides.
+- TXN_VOTE, from level 2 on: it is committed if all its shards have voted yes, and aborted if one has a tombstone. The
+  leader that asked for a vote may withdraw it, as long as it has not concluded that the transaction is committed. So
+  any other observer must *seal* a vote before relying on it.
+
 Outcomes are dropped after a while. So if a txid is older than the horizon and has no outcome, nobody knows how its
 transaction ended, or whether it did. Its commands are refused as `Expired`.
 """
@@ -18,6 +25,7 @@ from raftkv.machines.expiry import Expiry
 from raftkv.machines.locks import (
     LOCK_MS,
     LOCKS_MAX,
+    SEALED,
     Explicit,
     Outcome,
     Prepared,
@@ -47,23 +55,30 @@ from raftkv.machines.rows import (
     FENCE_PREFIX,
     KIND_OUTCOME,
     OUTCOME_CURSOR_KEY,
+    SAFE_POINT_KEY,
     VALUE_HEADER,
     pack_u64,
     prefix_end,
     unpack_u64,
 )
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.sweeps import sweep
 from raftkv.machines.txn_commands import (
     EXPIRED_MARK,
+    TXN_ABORT,
     TXN_BEAT,
     TXN_COMMIT,
     TXN_DECIDE,
     TXN_LOCK,
     TXN_PREPARE,
+    TXN_PROBE,
     TXN_RESOLVE,
+    TXN_SWEEP,
+    TXN_VOTE,
     is_as_read,
     txid_ms,
 )
+from raftkv.protocol.levels import VOTES_LEVEL
 
 if TYPE_CHECKING:
     from raftkv.machines.shards import Shard, Shards
@@ -72,9 +87,6 @@ if TYPE_CHECKING:
 OUTCOME_LIFETIME_MS: Final = 3_600_000
 """How long a group remembers at least how a transaction ended (its outcome), in map time. A transaction that is older
 and has no outcome is refused."""
-SWEEP_ROWS_MAX: Final = 1_000
-"""How many outcomes of transactions one sweep, which drops old ones, examines at most. This limits the time that one
-entry takes."""
 CONFLICT_KEYS_MAX: Final = 100
 """When a transaction is refused because keys have changed or are locked, the refusal names no more keys than this."""
 
@@ -85,12 +97,18 @@ NO: Final = 0
 NOT_HERE: Final = -1
 """In the answer to TXN_DECIDE: this group doesn't serve that shard."""
 COMMITTED: Final = 2
-"""In the answer to TXN_PREPARE, in place of a vote: the transaction is committed already."""
+"""In the answer to TXN_PREPARE or TXN_VOTE, in place of a vote: the transaction is committed already."""
+VOTED: Final = 3
+"""In the answer to TXN_VOTE or TXN_PROBE: a yes that is sealed. To TXN_DECIDE: a yes, so the abort is refused."""
+FORGOTTEN: Final = -2
+"""In the answer to an abort or a probe: the shard has no trace of the transaction, which is too old to get a vote."""
 
 Parts = list[list[Any]]
 """What a transaction has read and writes, by shard; `commands.py` describes it."""
 
 _GONE = "it was given up, or lost its locks"
+_REPLACED = "its coordinator has been replaced"
+_OTHER_CONTENT = "another content was prepared under this transaction id"
 _COORDINATOR = struct.Struct(">I")
 
 
@@ -112,6 +130,10 @@ class Participants:
             TXN_RESOLVE: self._resolve,
             TXN_LOCK: self._lock,
             TXN_BEAT: self._beat,
+            TXN_VOTE: self._vote,
+            TXN_PROBE: self._probe,
+            TXN_ABORT: self._abort,
+            TXN_SWEEP: self._take_safe_point,
         }
         self.releases = 0
         self.load(None, 0)
@@ -124,8 +146,10 @@ class Participants:
         self.releases += 1
         self.set_map_time(map_time_ms)
         self.sweep_pending = False
+        self._safe_ms = 0
         if engine is None:
             return
+        self._safe_ms = unpack_u64(engine.get(SAFE_POINT_KEY) or pack_u64(0))
         self.sweep_pending = engine.get(OUTCOME_CURSOR_KEY) is not None
         for key, row in engine.scan(FENCE_PREFIX, prefix_end(FENCE_PREFIX)):
             self._fences[_COORDINATOR.unpack(key[len(FENCE_PREFIX) :])[0]] = unpack_u64(row)
@@ -137,6 +161,16 @@ class Participants:
         """Load the locks of a shard that has just been imported, from the rows that came with it."""
         shard.locks = load_locks(view, shard, self._shards.level)
         self._explicit_as_of = -1
+        self.seal_votes(view, [shard])
+
+    def seal_votes(self, view: Overlay, shards: Iterable[Shard]) -> None:
+        """Seal all votes in these shards, because a backup may count them.
+
+        A frozen shard can't be changed, so its votes are sealed when it is served again, here or elsewhere.
+        """
+        for shard in shards:
+            for txid in list(shard.locks.prepared):
+                self._seal(view, shard, txid)
 
     def set_map_time(self, map_time_ms: int) -> None:
         self._map_time_ms = map_time_ms
@@ -251,69 +285,154 @@ class Participants:
         known = self._known(view, txid, shards)
         if known is not None:
             return [OK, COMMITTED] if known[0] == OK else known
-        fences = [self._fences, *(shard.locks.fences for shard in shards.values())]
-        if any(fence.get(coordinator, 0) > term for fence in fences):
-            return [ABORTED, "its coordinator has been replaced"]
+        if any(self._is_fenced(shard, coordinator, term) for shard in shards.values()):
+            return [ABORTED, _REPLACED]
         fresh = []
         for part in parts:
             number, reads, writes = part
             before = shards[number].locks.prepared.get(txid)
             if before is None:
                 fresh.append(part)
-            elif before.writes != writes or before.reads != [key for key, _ in reads]:
-                return bad_request("another content was prepared under this transaction id")
+            elif before.shards or not _is_same(before, reads, writes):
+                return bad_request(_OTHER_CONTENT)
         conflicts = self._conflicts(view, txid, fresh)
         if conflicts:
             return [CONFLICT, conflicts]
         for number, reads, writes in fresh:
             shard = shards[number]
-            prepared = Prepared(coordinator, term, self._map_time_ms, [key for key, _ in reads], writes)
-            shard.locks.prepare(txid, prepared)
-            view.put(prepared_key(shard, txid), pack_prepared(prepared))
+            prepared = Prepared(coordinator, term, self._map_time_ms, [key for key, _ in reads], writes, [])
+            self._hold(view, shard, txid, prepared)
         return [OK, YES]
+
+    def _vote(self, view: Overlay, txid: bytes, coordinator: int, term: int, voters: list[int], parts: Parts) -> Result:
+        """Vote on a transaction that is committed once all `voters` have voted yes.
+
+        A yes is [0, YES] if the sender can still withdraw it in some shard, else [0, VOTED]. Conflict and Aborted mean
+        that there is a tombstone, so a duplicate of this command can't vote yes later.
+        """
+        shards = self._served([part[0] for part in parts])
+        if isinstance(shards, list):
+            return shards
+        known = self._known(view, txid, shards)
+        if known is not None:
+            return [OK, COMMITTED] if known[0] == OK else known
+        fresh = []
+        for part in parts:
+            number, reads, writes = part
+            shard = shards[number]
+            before = shard.locks.prepared.get(txid)
+            if before is None:
+                if self.is_expired(shard, txid):
+                    return [EXPIRED, "the transaction is too old"]
+                if self._is_fenced(shard, coordinator, term):
+                    return self._vote_no(view, txid, shards, [ABORTED, _REPLACED])
+                fresh.append(part)
+            elif not before.shards:  # a leader at an earlier level prepared it, and left no record
+                return self._vote_no(view, txid, shards, [ABORTED, _REPLACED])
+            elif before.shards != voters or not _is_same(before, reads, writes):
+                return bad_request(_OTHER_CONTENT)
+        conflicts = self._conflicts(view, txid, fresh)
+        if conflicts:
+            return self._vote_no(view, txid, shards, [CONFLICT, conflicts])
+        for number, reads, writes in fresh:
+            prepared = Prepared(coordinator, term, self._map_time_ms, [key for key, _ in reads], writes, voters)
+            self._hold(view, shards[number], txid, prepared)
+        vote = VOTED
+        for shard in shards.values():
+            if _is_owned(shard.locks.prepared[txid], coordinator, term):
+                vote = YES
+            else:
+                self._seal(view, shard, txid)
+        return [OK, vote]
+
+    def _vote_no(self, view: Overlay, txid: bytes, shards: dict[int, Shard], refusal: Result) -> Result:
+        for shard in shards.values():
+            self._end(view, shard, txid, None)
+        return refusal
+
+    def _probe(self, view: Overlay, txid: bytes, coordinator: int, term: int, numbers: list[int]) -> Result:
+        """Make the votes of these shards final, and return [0, [[shard, state, revision] …]].
+
+        A yes that another leader asked for is sealed, and its state is VOTED. The sender's own is withdrawn: as in a
+        shard that hasn't voted, a tombstone is left. The other states are those of TXN_DECIDE.
+        """
+        states: list[list[int]] = []
+        for number in numbers:
+            shard = self._shards.serving.get(number)
+            prepared = None if shard is None else shard.locks.prepared.get(txid)
+            if shard is not None and prepared and prepared.shards and not _is_owned(prepared, coordinator, term):
+                self._seal(view, shard, txid)
+                states.append([number, VOTED, 0])
+            else:
+                states.append(self._abort_in(view, txid, number))
+        return [OK, states]
+
+    def _abort(self, view: Overlay, txid: bytes, numbers: list[int]) -> Result:
+        """Abort a transaction in these shards, whatever they have voted. The result is that of TXN_DECIDE."""
+        return [OK, [self._abort_in(view, txid, number) for number in numbers]]
+
+    def _abort_in(self, view: Overlay, txid: bytes, number: int) -> list[int]:
+        """Leave a tombstone unless the shard has an outcome, and return [shard, state, revision]."""
+        shard = self._shards.serving.get(number)
+        if shard is None:
+            return [number, NOT_HERE, 0]
+        known = self.outcome(view, shard, txid)
+        if known is not None:
+            return [number, YES if known.committed else NO, known.revision]
+        holds_locks = txid in shard.locks.prepared or txid in shard.locks.held
+        if self._shards.level >= VOTES_LEVEL and not holds_locks and self.is_expired(shard, txid):
+            return [number, FORGOTTEN, 0]  # it may have committed here, so a tombstone could be false
+        self._end(view, shard, txid, None)
+        return [number, NO, 0]
 
     def _decide(self, view: Overlay, txid: bytes, commit: bool, numbers: list[int]) -> Result:
         """Commit or abort a transaction in these shards, and return [0, [[shard, state, revision] …]].
 
         The state is YES if the transaction is committed in the shard, and NO if it is aborted there. An outcome that
         the shard has recorded before stays as it is. NOT_HERE says that the shard isn't served here: then the decision
-        has to be sent to the group that serves it.
+        has to be sent to the group that serves it. An abort has no effect on a yes to TXN_VOTE, because the votes may
+        have committed the transaction; the state is VOTED then. It may also be FORGOTTEN.
         """
-        states: list[list[int]] = []
-        for number in numbers:
-            shard = self._shards.serving.get(number)
-            if shard is None:
-                states.append([number, NOT_HERE, 0])
-                continue
-            known = self.outcome(view, shard, txid)
-            if known is not None:
-                states.append([number, YES if known.committed else NO, known.revision])
-            elif not commit:
-                self._end(view, shard, txid, None)
-                states.append([number, NO, 0])
-            else:  # if it isn't prepared, it was committed so long ago that the outcome has been dropped
-                prepared = shard.locks.prepared.get(txid)
-                states.append([number, YES, 0 if prepared is None else self._end(view, shard, txid, prepared.writes)])
-        return [OK, states]
+        return [OK, [self._decide_in(view, txid, commit, number) for number in numbers]]
+
+    def _decide_in(self, view: Overlay, txid: bytes, commit: bool, number: int) -> list[int]:
+        shard = self._shards.serving.get(number)
+        if shard is None:
+            return [number, NOT_HERE, 0]
+        prepared = shard.locks.prepared.get(txid)
+        if not commit:
+            return [number, VOTED, 0] if prepared and prepared.shards else self._abort_in(view, txid, number)
+        if prepared is not None:
+            return [number, YES, self._end(view, shard, txid, prepared.writes)]
+        known = self.outcome(view, shard, txid)
+        if known is None:  # it was committed so long ago that the outcome has been dropped
+            return [number, YES, 0]
+        return [number, YES if known.committed else NO, known.revision]
 
     def _resolve(self, view: Overlay, coordinator: int, term: int) -> Result:
         """Forbid earlier leaders of the coordinators to prepare anything more here, and return what they have prepared.
 
         These are the leaders of all terms before `term`. The result is [0, [[txid, shards] …]]. Shards that are frozen
-        for their next owner are included.
+        for their next owner are included. Transactions that their votes decide are in a third item, if there are any,
+        each with all its shards.
         """
         if self._fences.get(coordinator, 0) < term:
             self._fences[coordinator] = term
             view.put(FENCE_PREFIX + _COORDINATOR.pack(coordinator), pack_u64(term))
         found: dict[bytes, list[int]] = {}
+        voted: dict[bytes, list[int]] = {}
         for number, shard in sorted(self._shards.here.items()):
             if shard.state == ShardState.SERVING and shard.locks.fences.get(coordinator, 0) < term:
                 shard.locks.fences[coordinator] = term
                 view.put(fence_key(shard, coordinator), pack_fence(term))
             for txid, prepared in shard.locks.prepared.items():
-                if prepared.coordinator == coordinator and prepared.term < term:
+                if prepared.coordinator != coordinator or prepared.term >= term:
+                    continue
+                if prepared.shards:
+                    voted[txid] = prepared.shards
+                else:
                     found.setdefault(txid, []).append(number)
-        return [OK, [[txid, numbers] for txid, numbers in sorted(found.items())]]
+        return [OK, _as_array(found), _as_array(voted)] if voted else [OK, _as_array(found)]
 
     def _lock(self, view: Overlay, txid: bytes, age: bytes, number: int, keys: list[bytes]) -> Result:
         """Give a transaction explicit locks on these keys, and return [0, [version …]] of them.
@@ -380,31 +499,33 @@ class Participants:
                 self._drop(view, shard, key)
         self._sweep(view)
 
+    def _take_safe_point(self, view: Overlay, safe_ms: int, numbers: list[int]) -> Result:
+        """Advance the safe point to `safe_ms`, sweep, and return [0, [[shard, floor or NOT_HERE, 0] …]].
+
+        A shard's floor is a map time. It holds no vote for an earlier txid, and never will. The coordinators' next safe
+        point is the lowest floor of all shards.
+        """
+        if safe_ms > self._safe_ms:
+            self._safe_ms = safe_ms
+            view.put(SAFE_POINT_KEY, pack_u64(safe_ms))
+        self._sweep(view)
+        return [OK, [[number, self._floor_ms(number), 0] for number in numbers]]
+
+    def _floor_ms(self, number: int) -> int:
+        shard = self._shards.serving.get(number)
+        if shard is None:
+            return NOT_HERE
+        return min([max(0, self._horizon_ms), *(txid_ms(txid) for txid in shard.locks.prepared)])
+
     def _sweep(self, view: Overlay) -> None:
-        cursor = view.get(OUTCOME_CURSOR_KEY) or b""
-        stopped_at: bytes | None = None
-        old: list[bytes] = []
-        left = SWEEP_ROWS_MAX
-        for _, shard in sorted(self._shards.serving.items()):
-            start = shard.prefix + KIND_OUTCOME
-            end = prefix_end(start)
-            if end <= cursor or stopped_at is not None:
-                continue
-            for key, row in view.scan(max(start, cursor), end):
-                if left == 0:
-                    stopped_at = key
-                    break
-                left -= 1
-                newest_ms = max(unpack_outcome(row).recorded_ms, txid_ms(key[len(start) :]))
-                if newest_ms < self._horizon_ms:
-                    old.append(key)
-        for key in old:
-            view.delete(key)
-        if stopped_at is not None:
-            view.put(OUTCOME_CURSOR_KEY, stopped_at)
-        elif cursor:
-            view.delete(OUTCOME_CURSOR_KEY)
-        self.sweep_pending = stopped_at is not None
+        prefixes = [shard.prefix + KIND_OUTCOME for _, shard in sorted(self._shards.serving.items())]
+        self.sweep_pending = sweep(view, prefixes, self._horizon_ms, self._shards.level, self._is_garbage)
+
+    def _is_garbage(self, txid: bytes, row: bytes) -> bool:
+        outcome = unpack_outcome(row)
+        if outcome.by_votes and txid_ms(txid) >= self._safe_ms:
+            return False  # to recovery a missing outcome looks like a shard that never voted
+        return max(outcome.recorded_ms, txid_ms(txid)) < self._horizon_ms
 
     # ---- inside
 
@@ -423,16 +544,35 @@ class Participants:
 
         Return None if the transaction hasn't ended. It is committed if any of `shards` has recorded that.
         """
-        outcomes = {number: self.outcome(view, shard, txid) for number, shard in shards.items()}
-        committed = [[number, known.revision] for number, known in outcomes.items() if known and known.committed]
+        committed = []
+        is_aborted = is_expired = False
+        for number, shard in shards.items():
+            known = self.outcome(view, shard, txid)
+            if known is None:
+                is_expired = is_expired or self.is_expired(shard, txid)
+            elif known.committed:
+                committed.append([number, known.revision])
+            else:
+                is_aborted = True
         if committed:
             return [OK, committed]
-        if any(known is not None for known in outcomes.values()):
+        if is_aborted:
             return [ABORTED, _GONE]
-        horizon_ms = max(self._horizon_ms, *(shard.stamp_floor_ms for shard in shards.values()))
-        if txid_ms(txid) < horizon_ms and not any(txid in shard.locks.prepared for shard in shards.values()):
+        if is_expired and not any(txid in shard.locks.prepared for shard in shards.values()):
             return [EXPIRED, "the transaction is too old"]
         return None
+
+    def _is_fenced(self, shard: Shard, coordinator: int, term: int) -> bool:
+        return max(self._fences.get(coordinator, 0), shard.locks.fences.get(coordinator, 0)) > term
+
+    def _hold(self, view: Overlay, shard: Shard, txid: bytes, prepared: Prepared) -> None:
+        shard.locks.prepare(txid, prepared)
+        view.put(prepared_key(shard, txid), pack_prepared(prepared))
+
+    def _seal(self, view: Overlay, shard: Shard, txid: bytes) -> None:
+        prepared = shard.locks.prepared[txid]
+        if prepared.shards and prepared.term != SEALED:
+            self._hold(view, shard, txid, prepared._replace(term=SEALED))
 
     def _conflicts(self, view: Overlay, txid: bytes, parts: Parts) -> list[bytes]:
         """Return the keys that other transactions have locked, or that have changed since `parts` were read."""
@@ -460,11 +600,15 @@ class Participants:
         self.releases += 1
         if writes is not None:
             revision = self._write(view, shard, writes)
-        if locks.unprepare(txid) is not None:
+        prepared = locks.unprepare(txid)
+        if prepared is not None:
             view.delete(prepared_key(shard, txid))
-        for key in sorted(locks.held.get(txid, ())):
-            self._drop(view, shard, key)
-        view.put(outcome_key(shard, txid), pack_outcome(Outcome(writes is not None, revision, self._map_time_ms)))
+        if txid in locks.held:
+            for key in sorted(locks.held[txid]):
+                self._drop(view, shard, key)
+        by_votes = writes is not None and prepared is not None and len(prepared.shards) > 0
+        outcome = Outcome(writes is not None, revision, self._map_time_ms, by_votes)
+        view.put(outcome_key(shard, txid), pack_outcome(outcome))
         return revision
 
     def _write(self, view: Overlay, shard: Shard, writes: list[list[Any]]) -> int:
@@ -491,3 +635,16 @@ class Participants:
         self._explicit -= 1
         shard.locks.drop(key)
         view.delete(explicit_key(shard, key))
+
+
+def _is_same(prepared: Prepared, reads: list[list[Any]], writes: list[list[Any]]) -> bool:
+    return prepared.writes == writes and prepared.reads == [key for key, _ in reads]
+
+
+def _is_owned(prepared: Prepared, coordinator: int, term: int) -> bool:
+    """Whether the leader of this term asked for the vote, and can still withdraw it."""
+    return prepared.coordinator == coordinator and prepared.term == term
+
+
+def _as_array(shards_by_txid: dict[bytes, list[int]]) -> list[list[Any]]:
+    return [[txid, numbers] for txid, numbers in sorted(shards_by_txid.items())]

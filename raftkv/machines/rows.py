@@ -7,7 +7,7 @@ shard moves, all rows under its own prefix (`s`) go with it but the list of chan
     \\x00…                                              the store's own rows
     g r COORDINATOR                                    term below which this group of coordinators can't prepare
                                                        anything here any more
-    g o                                                where the sweep of outcomes goes on
+    g o | g p                                          where the sweep of outcomes goes on; its safe point
     g k                                                the groups of coordinators, at the controllers
     g c NUM                                            configuration NUM, encoded
     g h | g n | g s | g t | g i | g f | g d            history of owners, latest configuration's number, where the
@@ -52,6 +52,7 @@ RECORD_PREFIX: Final = b"t"
 OPEN_PREFIX: Final = b"u"
 FENCE_PREFIX: Final = b"gr"
 OUTCOME_CURSOR_KEY: Final = b"go"
+SAFE_POINT_KEY: Final = b"gp"
 COORDINATORS_KEY: Final = b"gk"
 DRAIN_KEY: Final = b"gd"
 TIME_KEY: Final = b"ge"

@@ -5,16 +5,20 @@ The commands and their fields are described in `commands.py`; `participants.py` 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any, Final
 
 from raftkv.machines.commands import GROUP_COMMANDS
+from raftkv.machines.commands import TXN_ABORT as TXN_ABORT
 from raftkv.machines.commands import TXN_BEAT as TXN_BEAT
 from raftkv.machines.commands import TXN_COMMIT as TXN_COMMIT
 from raftkv.machines.commands import TXN_DECIDE as TXN_DECIDE
 from raftkv.machines.commands import TXN_LOCK as TXN_LOCK
 from raftkv.machines.commands import TXN_PREPARE as TXN_PREPARE
+from raftkv.machines.commands import TXN_PROBE as TXN_PROBE
 from raftkv.machines.commands import TXN_RESOLVE as TXN_RESOLVE
+from raftkv.machines.commands import TXN_SWEEP as TXN_SWEEP
+from raftkv.machines.commands import TXN_VOTE as TXN_VOTE
 from raftkv.machines.results import TOO_LARGE, Result, bad_request
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.limits import (
@@ -28,7 +32,9 @@ from raftkv.protocol.limits import (
     VALUE_BYTES_MAX,
 )
 
-TXN_OPS: Final = frozenset((TXN_COMMIT, TXN_PREPARE, TXN_DECIDE, TXN_RESOLVE, TXN_LOCK, TXN_BEAT))
+TXN_OPS: Final = frozenset(
+    (TXN_COMMIT, TXN_PREPARE, TXN_DECIDE, TXN_RESOLVE, TXN_LOCK, TXN_BEAT, TXN_VOTE, TXN_PROBE, TXN_ABORT, TXN_SWEEP)
+)
 
 
 ABSENT_MARK: Final = 1 << 60
@@ -63,32 +69,30 @@ def refuse_txn_shape(command: list[Any], shards: int, level: int) -> Result | No
 
     `shards` is the cluster's number of shards, 0 if it isn't known yet. `level` is that of the group.
     """
-    number, *fields = command
+    number = command[0]
     if len(command) != GROUP_COMMANDS[number].items:
         return bad_request("wrong number of items in the command")
+    first, last = command[1], command[-1]
     if number == TXN_RESOLVE:
-        return None if _are_gid_and_term(*fields) else bad_request("no coordinator and term")
-    txid, *fields = fields
-    if not is_txid(txid):
+        return None if _are_gid_and_term(first, last) else bad_request("no coordinator and term")
+    if number == TXN_SWEEP:
+        good = _is_number(first) and (last == [] or are_shards(last))
+        return None if good else bad_request("no safe point and array of shards")
+    if not is_txid(first):
         return bad_request("the transaction id is not 16 bytes that begin with a time")
-    if number == TXN_COMMIT:
-        (parts,) = fields
-        return refuse_parts(parts, shards, level)
-    if number == TXN_PREPARE:
-        coordinator, term, parts = fields
-        if not _are_gid_and_term(coordinator, term):
-            return bad_request("no coordinator and term")
-        return refuse_parts(parts, shards, level)
+    if number in (TXN_PREPARE, TXN_VOTE, TXN_PROBE) and not _are_gid_and_term(command[2], command[3]):
+        return bad_request("no coordinator and term")
+    if number in (TXN_COMMIT, TXN_PREPARE):
+        return refuse_parts(last, shards, level)
+    if number == TXN_VOTE:
+        return refuse_parts(last, shards, level) or _refuse_voters(command[4], last, shards)
     if number == TXN_LOCK:
-        age, shard, keys = fields
-        if not is_txid(age):
+        if not is_txid(command[2]):
             return bad_request("the age is not a transaction id")
-        return _refuse_lock(shard, keys, shards)
-    if number == TXN_DECIDE:
-        commit, *fields = fields
-        if type(commit) is not bool:
-            return bad_request("the outcome is neither true nor false")
-    return None if are_shards(*fields) else bad_request("the shards are not an array of shards, each once")
+        return _refuse_lock(command[3], last, shards)
+    if number == TXN_DECIDE and type(command[2]) is not bool:
+        return bad_request("the outcome is neither true nor false")
+    return None if are_shards(last) else bad_request("the shards are not an array of shards, each once")
 
 
 def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
@@ -98,25 +102,27 @@ def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
     """
     if type(parts) is not list or not parts or not all(type(part) is list and len(part) == 3 for part in parts):
         return bad_request("the parts are not an array of [shard, reads, writes]")
-    if not are_shards([shard for shard, _, _ in parts]):
+    if not are_shards([part[0] for part in parts]):
         return bad_request("the shards are not an array of shards, each once")
     keys_left, bytes_left = TXN_KEYS_MAX, TXN_BYTES_MAX
     for shard, reads, writes in parts:
-        if not _are_pairs(reads, lambda version: type(version) is int and 0 <= version <= NUMBER_MAX):
+        read = _as_dict(reads)
+        if read is None or not all(_is_number(version) for version in read.values()):
             return bad_request("the reads are not an array of [key, version], each key once")
-        if not _are_pairs(writes, _is_write):
+        written = _as_dict(writes)
+        if written is None or not all(_is_write(item) for item in written.values()):
             return bad_request("the writes are not an array of [key, value or nil], each key once")
-        for key, item in writes:
-            value = value_of(item)
-            if value is not None and len(value) > VALUE_BYTES_MAX:
+        for key, item in written.items():
+            size_bytes = len(value_of(item) or b"")
+            if size_bytes > VALUE_BYTES_MAX:
                 return [TOO_LARGE, "the value", VALUE_BYTES_MAX]
-            bytes_left -= len(key) + len(value or b"")
-        keys = [key for key, _ in (*reads, *writes)]
+            bytes_left -= len(key) + size_bytes
+        keys = list(read | written)
         refusal = _refuse_keys(keys, shard, shards)
         if refusal is not None:
             return refusal
-        keys_left -= len(set(keys)) if level else len(keys)
-        bytes_left -= sum(len(key) for key, _ in reads)
+        keys_left -= len(keys) if level else len(read) + len(written)
+        bytes_left -= sum(len(key) for key in read)
     if keys_left < 0:
         return [TOO_LARGE, "the number of the transaction's keys", TXN_KEYS_MAX]
     if bytes_left < 0:
@@ -129,6 +135,12 @@ def are_shards(value: Any) -> bool:
     if type(value) is not list or not value or len(value) > SHARDS_MAX:
         return False
     return all(type(n) is int and 0 <= n < SHARDS_MAX for n in value) and len(set(value)) == len(value)
+
+
+def _refuse_voters(voters: Any, parts: list[Any], shards: int) -> Result | None:
+    if not are_shards(voters) or 0 < shards <= max(voters) or not {part[0] for part in parts} <= set(voters):
+        return bad_request("the shards are not an array of the transaction's shards, each once")
+    return None
 
 
 def _refuse_lock(shard: Any, keys: Any, shards: int) -> Result | None:
@@ -179,9 +191,17 @@ def _is_write(item: Any) -> bool:
     return item is None or type(item) is bytes
 
 
-def _are_pairs(pairs: Any, is_good: Callable[[Any], bool]) -> bool:
-    if type(pairs) is not list or not all(type(pair) is list and len(pair) == 2 for pair in pairs):
-        return False
-    keys = [key for key, _ in pairs]
-    good = all(type(key) is bytes for key in keys) and all(is_good(value) for _, value in pairs)
-    return good and len(set(keys)) == len(keys)
+def _is_number(value: Any) -> bool:
+    return type(value) is int and 0 <= value <= NUMBER_MAX
+
+
+def _as_dict(pairs: Any) -> dict[bytes, Any] | None:
+    """Return an array of [key, item] as a dict; None if it has another shape, or a key twice."""
+    if type(pairs) is not list:
+        return None
+    items: dict[bytes, Any] = {}
+    for pair in pairs:
+        if type(pair) is not list or len(pair) != 2 or type(pair[0]) is not bytes:
+            return None
+        items[pair[0]] = pair[1]
+    return items if len(items) == len(pairs) else None

@@ -8,7 +8,9 @@ never sends a request twice. That is left to the SDK, which knows what may be re
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.protocol.addresses import parse_address
@@ -134,7 +136,11 @@ class Channel:
         self._loop = asyncio.get_running_loop()
         self._greeting: asyncio.Future[Hello] | None = self._loop.create_future()
         self._connection: Connection | None = None
-        self._pending: dict[int, asyncio.Future[Any]] = {}
+        self._pending: dict[int, tuple[Callable[[Any], None], float, float]] = {}
+        """The requests in flight, by id: who gets the answer, the deadline, and the timeout."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_s = math.inf
+        """When the one timer of all requests fires. It isn't moved when a reply comes, because that costs more."""
         self._next_id = 0
         self._lost: RaftKVError | None = None
         self._gone: asyncio.Future[None] = self._loop.create_future()
@@ -177,6 +183,12 @@ class Channel:
     def in_flight(self) -> int:
         return len(self._pending)
 
+    @property
+    def is_writable(self) -> bool:
+        """Whether `send` may be called: the connection is open and not congested."""
+        connection = self._connection
+        return connection is not None and not connection.closing and not connection.congested
+
     def fileno(self) -> int:
         """Return the file descriptor of the connection's socket, or -1 if there is no socket, or none any more."""
         return self._connection.fileno() if self._connection is not None else -1
@@ -199,18 +211,25 @@ class Channel:
             timeout_s = max(deadline - self._loop.time(), 0)
         if connection is None or connection.closing:
             raise ConnectFailed(self.address, str(self._lost) if self._lost is not None else "closed")
-        request_id = self._next_id
-        frame = encode_request(request_id, verb, body)
-        self._next_id += 1
         reply: asyncio.Future[Any] = self._loop.create_future()
-        self._pending[request_id] = reply
-        timer = self._loop.call_later(timeout_s, self._time_out, reply, timeout_s)
-        connection.send(frame)
+        request_id = self.send(verb, body, timeout_s, partial(_settle, reply))
         try:
             return await reply
         finally:
-            timer.cancel()
             self._pending.pop(request_id, None)
+
+    def send(self, verb: int, body: list[Any], timeout_s: float, deliver: Callable[[Any], None]) -> int:
+        """Send a request, and return its id. `deliver` is called later with what `request` would return or raise."""
+        assert self._connection is not None
+        request_id = self._next_id
+        frame = encode_request(request_id, verb, body)
+        self._next_id += 1
+        deadline_s = self._loop.time() + timeout_s
+        self._pending[request_id] = (deliver, deadline_s, timeout_s)
+        if deadline_s < self._timer_s:
+            self._set_timer(deadline_s)
+        self._connection.send(frame)
+        return request_id
 
     def close(self) -> None:
         if self._connection is not None:
@@ -230,9 +249,19 @@ class Channel:
 
     # ---- inside
 
-    def _time_out(self, reply: asyncio.Future[Any], timeout_s: float) -> None:
-        if not reply.done():
-            reply.set_exception(NoAnswer(f"{self.address}: no answer within {timeout_s:.3g} s"))
+    def _set_timer(self, when_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_s = when_s
+        self._timer = None if when_s == math.inf else self._loop.call_at(when_s, self._time_out)
+
+    def _time_out(self) -> None:
+        now_s = max(self._timer_s, self._loop.time())  # the loop's clock may be a step behind its timers
+        late = [request_id for request_id, request in self._pending.items() if request[1] <= now_s]
+        requests = [self._pending.pop(request_id) for request_id in late]
+        self._set_timer(min([request[1] for request in self._pending.values()], default=math.inf))
+        for deliver, _, timeout_s in requests:
+            deliver(NoAnswer(f"{self.address}: no answer within {timeout_s:.3g} s"))
 
     def _make_connection(self) -> Connection:
         return Connection(self._on_frame, self._on_lost, label=self.address, reads_when_congested=True)
@@ -252,13 +281,9 @@ class Channel:
             return
         request_id, error, body = decode_reply(frame)
         self.replies_received += 1
-        reply = self._pending.pop(request_id, None)
-        if reply is None or reply.done():
-            return  # given up meanwhile
-        if error is None:
-            reply.set_result(body)
-        else:
-            reply.set_exception(error)
+        request = self._pending.pop(request_id, None)
+        if request is not None:  # else it was given up meanwhile
+            request[0](body if error is None else error)
 
     def _on_lost(self, connection: Connection, error: Exception | None) -> None:
         if self._lost is None and isinstance(error, RaftKVError):
@@ -268,14 +293,23 @@ class Channel:
         if self._greeting is not None and not self._greeting.done():
             self._greeting.set_exception(_as_refusal(self.address, self._lost))
         self._greeting = None
-        for reply in self._pending.values():
-            if not reply.done():
-                reply.set_exception(ConnectionLost(f"{self.address}: {self._lost}"))
-        self._pending.clear()
+        self._set_timer(math.inf)
+        pending, self._pending = self._pending, {}
+        for deliver, _, _ in pending.values():
+            deliver(ConnectionLost(f"{self.address}: {self._lost}"))
         if not self._gone.done():
             self._gone.set_result(None)
         if self.on_closed is not None:
             self.on_closed(self)
+
+
+def _settle(reply: asyncio.Future[Any], answer: Any) -> None:
+    if reply.done():
+        return
+    if isinstance(answer, RaftKVError):
+        reply.set_exception(answer)
+    else:
+        reply.set_result(answer)
 
 
 def _as_refusal(address: str, error: RaftKVError) -> RaftKVError:

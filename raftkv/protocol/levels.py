@@ -31,7 +31,7 @@ class Release(NamedTuple):
         return Level(number, self.first[number])
 
 
-PRESENT: Final = Release(__version__, ("0.1.0", "0.2.0"))
+PRESENT: Final = Release(__version__, ("0.1.0", "0.2.0", "0.3.0"))
 """The release of this program. Its last level may still change until the release is published."""
 
 GROUND: Final = PRESENT.level(0)
@@ -51,6 +51,9 @@ DATABASES_PREFIX: Final = b"\xffredis-db"
 
 RELAYING_LEVEL: Final = 1
 """A daemon that knows this level passes clients' requests on to its leader, even while its group is at a lower one."""
+
+VOTES_LEVEL: Final = 2
+"""From this level on a transaction over several groups is committed as soon as all its shards have logged a yes."""
 
 
 def too_old(who: str, release: str, needed: Level) -> str:

@@ -56,6 +56,8 @@ SCAN_BYTES_MAX = 4 * 1024 * 1024
 PAGES_SHARDS_MAX = 256
 """Of how many shards one request may ask the first page of a scan. That takes a server a few milliseconds."""
 
+ADVISORY_KEYS_MAX = 1_024
+"""For how many of its keys a transaction queues before a retry."""
 LOCK_WAIT_S_MAX = 0.4
 """How long a group lets a request wait for locks, all together, before it answers which transaction holds one. A client
 waits longer than that for an answer, so it always gets this one, and then asks again."""

@@ -25,6 +25,9 @@ Bodies by verb (each decoder here gives exactly these, or raises Malformed):
                                                                      of its coordinators
     READ      [config_num, flags, CHECK, shard, keys]              → [version …]
     READ      [config_num, flags, EXISTS, shard, keys]             → [whether it exists …], for some of the keys or all
+    READ      [config_num, flags, QUEUE, shard, txid, keys]        → answers as to a GET, for some of the keys or all,
+                                                                     once their advisory locks are granted; until then
+                                                                     the txid of a holder, and the client asks again
     READ      [config_num, flags, SHARDS, 0]                       → [config_num, [[shard, state, gid, since] …]]: the
                                                                      shards that the group has
     CONFIG    [num (-1: latest), wait_after (-1: don't wait), wait_ms]
@@ -67,6 +70,7 @@ from raftkv.protocol.errors import BadVersion, Malformed, RaftKVError, from_wire
 from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.levels import GROUND, PRESENT
 from raftkv.protocol.limits import (
+    ADVISORY_KEYS_MAX,
     CONFIG_WAIT_MS_MAX,
     GID_MAX,
     ID_BYTES,
@@ -98,6 +102,8 @@ __all__ = [
     "KIND_REQUEST",
     "PROTOCOL_VERSION",
     "RAFT_KINDS",
+    "TELL_CONTENDED",
+    "UNCONFIRMED",
     "CheckBody",
     "ConfigReply",
     "ExistsBody",
@@ -106,6 +112,7 @@ __all__ = [
     "Hello",
     "OutcomeBody",
     "PagesBody",
+    "QueueBody",
     "ReadOp",
     "ScanBody",
     "ShardsBody",
@@ -154,6 +161,11 @@ FOLLOWER_OK = 1
 must have applied the log."""
 KEYS_ONLY = 2
 """The flag of a scan whose values may be sent empty. Release 0.1.0 sends them all the same."""
+UNCONFIRMED = 4
+"""The flag of a READ that the leader may answer without confirming that it still leads. The value may be stale, so the
+client has to validate it. Releases before 0.3.0 ignore this flag and the next."""
+TELL_CONTENDED = 8
+"""The flag of a GET or GETS that accepts [true, possibly stale answer] for a key that transactions queue for."""
 
 
 class Verb(IntEnum):
@@ -188,6 +200,8 @@ class ReadOp(IntEnum):
     """Which shards the group has. Groups at level 0 may not know this."""
     EXISTS = 8
     """Which of several keys of one group exist. Groups at level 0 may not know this."""
+    QUEUE = 9
+    """Takes advisory locks on keys of one group, or releases them if there are no keys. Since release 0.3.0."""
 
 
 # Hello ---------------------------------------------------------------------------------------------
@@ -440,7 +454,17 @@ class ShardsBody(NamedTuple):
     shard: int
 
 
-ReadBody = GetBody | GetsBody | ExistsBody | ScanBody | PagesBody | OutcomeBody | CheckBody | ShardsBody
+class QueueBody(NamedTuple):
+    """Asks for advisory locks on `keys`, or releases those of `txid`. `shard` is as in `GetsBody`."""
+
+    config_num: int
+    flags: int
+    shard: int
+    txid: bytes
+    keys: list[bytes]
+
+
+ReadBody = GetBody | GetsBody | ExistsBody | ScanBody | PagesBody | OutcomeBody | CheckBody | ShardsBody | QueueBody
 
 
 _KEYS_BODIES: dict[int, Callable[[int, int, int, list[bytes]], ReadBody]] = {
@@ -511,6 +535,10 @@ def decode_read_body(body: list[Any]) -> ReadBody:
         good = type(keys) is list and 0 < len(keys) <= TXN_KEYS_MAX and all(map(_is_key, keys))
         _require(good, "READ: bad keys", rest)
         return _KEYS_BODIES[op](config_num, flags, shard, rest[0])
+    if op == ReadOp.QUEUE:
+        good = len(rest) == 2 and type(rest[0]) is bytes and len(rest[0]) == ID_BYTES and type(rest[1]) is list
+        _require(good and len(rest[1]) <= ADVISORY_KEYS_MAX and all(map(_is_key, rest[1])), "READ: bad keys", rest)
+        return QueueBody(config_num, flags, shard, rest[0], rest[1])
     if op == ReadOp.SHARDS:
         return ShardsBody(config_num, flags, shard)
     raise Malformed(f"READ: unknown operation {show_value(op)}")

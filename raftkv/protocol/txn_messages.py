@@ -5,17 +5,19 @@
                 [RESOLVE, txid, shards]        → [state]: COMMITTED or ABORTED, by now and for ever; or Expired
                 [STATUS, txid]                 → [state]: also BEGUN (or fenced), UNKNOWN, EXPIRED; any replica answers
                 [DOUBT, [txid …]]              → [[txid, state] …]: BEGUN, COMMITTED or ABORTED
+                [RECOVER, [[txid, shards] …]]  → []: the coordinators probe these shards, and tell them the outcome
 
 COMMIT and RESOLVE answer with the error Expired, STATUS with the state EXPIRED. A COMMIT may be repeated, but with
 other contents it is a BadRequest. DOUBT comes from groups. If the coordinators have no record of one of its
-transactions, they first log that it is aborted, and then answer. This module must never do I/O, nor know what a part
-means.
+transactions, they first log that it is aborted, and then answer. RECOVER takes its place for transactions that their
+votes decide, from level 2 on. Those leave no record, and only the leader answers STATUS for them. This module must
+never do I/O, nor know what a part means.
 """
 
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.limits import ARRAY_LEN_MAX, ID_BYTES, NUMBER_MAX, SHARDS_MAX
@@ -26,6 +28,7 @@ class CoordinateOp(IntEnum):
     RESOLVE = 2
     STATUS = 3
     DOUBT = 4
+    RECOVER = 5
 
 
 class State(IntEnum):
@@ -49,19 +52,30 @@ class CoordinateBody(NamedTuple):
     parts: list[Any] | None = None
     shards: tuple[int, ...] = ()
     txids: tuple[bytes, ...] = ()
+    voters: dict[bytes, list[int]] | None = None
+
+
+_ITEMS: Final[dict[int, int]] = {
+    CoordinateOp.COMMIT: 3,
+    CoordinateOp.RESOLVE: 3,
+    CoordinateOp.STATUS: 2,
+    CoordinateOp.DOUBT: 2,
+    CoordinateOp.RECOVER: 2,
+}
 
 
 def decode_coordinate_body(body: list[Any]) -> CoordinateBody:
     """Decode the body of a COORDINATE request. Raise Malformed."""
     op: Any = body[0] if body else None
-    items = {CoordinateOp.COMMIT: 3, CoordinateOp.RESOLVE: 3, CoordinateOp.STATUS: 2, CoordinateOp.DOUBT: 2}
-    if type(op) is not int or len(body) != items.get(op):  # type: ignore[call-overload]
+    if type(op) is not int or len(body) != _ITEMS.get(op):
         raise Malformed("the body of a COORDINATE is [operation, …]")
     if op == CoordinateOp.DOUBT:
         txids = body[1]
         if type(txids) is not list or not 0 < len(txids) <= ARRAY_LEN_MAX or not all(map(_is_txid, txids)):
             raise Malformed("COORDINATE: not an array of transaction ids")
         return CoordinateBody(op, txids=tuple(txids))
+    if op == CoordinateOp.RECOVER:
+        return CoordinateBody(op, voters=_shards_by_txid(body[1]))
     if not _is_txid(body[1]):
         raise Malformed("COORDINATE: not a transaction id")
     if op == CoordinateOp.STATUS:
@@ -70,11 +84,9 @@ def decode_coordinate_body(body: list[Any]) -> CoordinateBody:
         if type(body[2]) is not list:
             raise Malformed("COORDINATE: the parts are not an array")
         return CoordinateBody(op, body[1], parts=body[2])
-    shards = body[2]
-    good = type(shards) is list and 0 < len(shards) <= SHARDS_MAX and len(set(map(repr, shards))) == len(shards)
-    if not good or not all(type(shard) is int and 0 <= shard < SHARDS_MAX for shard in shards):
+    if not _are_shards(body[2]):
         raise Malformed("COORDINATE: not an array of shards, each once")
-    return CoordinateBody(op, body[1], shards=tuple(shards))
+    return CoordinateBody(op, body[1], shards=tuple(body[2]))
 
 
 def decode_txn_body(body: list[Any]) -> bytes:
@@ -110,15 +122,33 @@ def decode_decide_reply(body: Any) -> dict[int, int]:
     return {shard: state for shard, state, _ in body[1]}
 
 
-def decode_resolve_reply(body: Any) -> dict[bytes, list[int]]:
+def decode_vote_reply(body: Any) -> int:
+    """Return the vote in a group's answer to TXN_PREPARE or TXN_VOTE, which is [0, vote]. Raise Malformed."""
+    if not _is_ints(body) or len(body) != 2 or body[0] != 0:
+        raise Malformed("not a vote")
+    vote: int = body[1]
+    return vote
+
+
+def decode_resolve_reply(body: Any) -> tuple[dict[bytes, list[int]], dict[bytes, list[int]]]:
     """Return the transactions that a group has prepared for earlier leaders of the coordinators, with their shards.
 
-    The group's answer is [0, [[txid, shards] …]]. Raise Malformed.
+    First come those that the coordinators' log decides, then those that their votes decide. Raise Malformed.
     """
-    good = _is_result(body) and all(type(row) is list and len(row) == 2 for row in body[1])
-    if not good or not all(_is_txid(txid) and _is_ints(shards) for txid, shards in body[1]):
+    if type(body) is not list or not _is_result(body[:2]):
         raise Malformed("not the answer to a TXN_RESOLVE")
-    return dict(body[1])
+    return _shards_by_txid(body[1]), _shards_by_txid(body[2] if len(body) > 2 else [])
+
+
+def _shards_by_txid(rows: Any) -> dict[bytes, list[int]]:
+    good = type(rows) is list and all(type(row) is list and len(row) == 2 for row in rows)
+    if not good or not all(_is_txid(txid) and _are_shards(shards) for txid, shards in rows):
+        raise Malformed("not an array of [transaction id, shards]")
+    return dict(rows)
+
+
+def _are_shards(value: Any) -> bool:
+    return _is_ints(value) and 0 < len(set(value)) == len(value) and min(value) >= 0 and max(value) < SHARDS_MAX
 
 
 def _is_result(body: Any) -> bool:

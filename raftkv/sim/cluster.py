@@ -18,6 +18,7 @@ from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import GroupExists, RaftKVError
+from raftkv.protocol.levels import PRESENT
 from raftkv.sim.backup_workload import BackupUser
 from raftkv.sim.disk import DiskProfile
 from raftkv.sim.expiry_workload import ExpiryRecorder
@@ -185,6 +186,7 @@ class Cluster:
                     )
                 host = address.partition(":")[0]
                 process = DaemonProcess(self.world, host, options, self.failed, self._exited)
+                process.release = PRESENT._replace(first=PRESENT.first[: plan.level + 1])
                 process.after_turn = self._after_turn
                 process.media.on_event = probes.hit
                 group.processes.append(process)
@@ -321,6 +323,7 @@ class Cluster:
         if options.redis_listen is not None:
             options = dataclasses.replace(options, redis_listen=redis_address(address))
         successor = DaemonProcess(self.world, host, options, self.failed, self._exited)
+        successor.release = self.daemons[0].release
         successor.after_turn = self._after_turn
         successor.media.on_event = self.probes.hit
         successor.beside_next, successor.is_next = process.beside_next, process.is_next
@@ -335,6 +338,7 @@ class Cluster:
         address = f"{process.host}copy{len(self._retired)}:{PORT}"
         options = dataclasses.replace(process.options, listen=address, peers={**process.options.peers, place: address})
         twin = DaemonProcess(self.world, address.partition(":")[0], options, self.failed, self._exited)
+        twin.release = self.daemons[0].release
         twin.media.replace(process.media.copy())
         twin.excuses = 1
         self._retired.append(twin)

@@ -227,6 +227,8 @@ class DaemonProcess(Process):
         self.power_lasts_steps: int | None = None
         """Fault: after its next start, the machine loses its power when it has changed its disk so many times."""
         self.engine_stalls = False
+        self.release = PRESENT
+        """The release that the daemon runs unless it `is_next`."""
         self.is_next = False
         """Whether the daemon runs the next release."""
         self.beside_next = False
@@ -269,7 +271,7 @@ class DaemonProcess(Process):
             self._fatal,
             self.incarnation,
             self.failpoints,
-            release=NEXT if self.is_next else PRESENT,
+            release=NEXT if self.is_next else self.release,
             make_kv=NextKvMachine if self.is_next else KvMachine,
             launch_worker=launch_worker,
             probes_lag=self.world.probes_lag,

@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
+from raftkv.protocol.levels import PRESENT
+
 T = TypeVar("T")
 
 SCENARIOS = Path(__file__).parent / "scenarios"
@@ -30,7 +32,8 @@ class ClusterPlan:
     `coordinators` decide transactions over several groups. `snapshot_…` and `wal_segment_kib` bound the log, so that
     there are snapshots and new segments. `clock_step_ms` is the unit of the loops' clocks: uvloop's count whole
     milliseconds, asyncio's own are finer (0). `next_release` is the share of the daemons and clients that begin with
-    the later release of `next_release.py`; at 0 none ever gets it. With `probes_lag` the replicas check that they have
+    the later release of `next_release.py`; at 0 none ever gets it. `level` is the highest that the other daemons
+    know. With `probes_lag` the replicas check that they have
     caught up, as real ones do; only the fault `rolling_restart` needs that. Each replica draws its own
     `election_timeout_ms`.
     """
@@ -46,6 +49,7 @@ class ClusterPlan:
     coordinators: int = 0
     clock_step_ms: float = 1.0
     next_release: float = 0.0
+    level: int = PRESENT.highest
     probes_lag: bool = False
     election_timeout_ms: Range = (500, 500)
 

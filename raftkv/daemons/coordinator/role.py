@@ -9,33 +9,44 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Mapping
+from collections import Counter
+from itertools import islice
 from typing import Any
 
+from raftkv.daemons.coordinator.broadcasts import Groups
 from raftkv.daemons.coordinator.locations import ShardLocations
-from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit, state_of
+from raftkv.daemons.coordinator.open_transactions import wire_state
+from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.failpoints import Failpoints
-from raftkv.daemons.map_follower import LONG_POLL_MS, MAP_TIME_STEP_MS, ControllerPolls
+from raftkv.daemons.group_calls import GroupCalls, named_client
+from raftkv.daemons.map_follower import LONG_POLL_MS, MAP_TIME_STEP_MS, SWEEPS_PER_POLL, ControllerPolls
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.service import ClientConnection, Verb
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.controller import REGISTER
 from raftkv.machines.coordinator import MAP_TIME, CoordinatorMachine, TxnState
+from raftkv.machines.txn_commands import txid_ms
 from raftkv.protocol import messages
 from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError, Unavailable
+from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import ConfigReply
 from raftkv.protocol.txn_messages import CoordinateOp, State, decode_coordinate_body
 from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.coordinator")
 
+SHOWN_MAX = 1_000
+"""How many transactions a status lists."""
+GROUPS_WAIT_S = 0.5
+"""How long one poll waits for the groups to confirm their level."""
+
 
 class CoordinatorFollower(ControllerPolls):
     """Polls the controllers, and so keeps `locations` and the coordinators' own map time up to date.
 
-    It calls `on_map()` after each new shard map.
+    `transactions` is set while this replica leads.
     """
 
     def __init__(
@@ -45,35 +56,47 @@ class CoordinatorFollower(ControllerPolls):
         machine: CoordinatorMachine,
         locations: ShardLocations,
         rng: random.Random,
-        on_map: Callable[[], None],
     ) -> None:
         super().__init__(options, store, machine.addresses, rng)
         self._machine = machine
         self._locations = locations
-        self._on_map = on_map
+        self.transactions: TwoPhaseCommit | None = None
 
     async def _poll(self, channel: Channel) -> None:
-        locations, machine = self._locations, self._machine
+        locations, machine, transactions = self._locations, self._machine, self.transactions
+        assert transactions is not None
         known = -1 if locations.latest is None else locations.latest.num
         wait_ms = 0 if self._told is None else LONG_POLL_MS
         config, reply = await self._query(channel, -1, known, wait_ms)
-        await self._follow_level(reply)
         locations.coordinators_lost = reply.losses.coordinators
         locations.take(config)
         locations.moved = reply.locations
-        self._on_map()
+        transactions.map_changed()
         for num in locations.missing():
             locations.take((await self._query(channel, num, -1, 0))[0])
-            self._on_map()
+            transactions.map_changed()
+        if reply.level.number >= VOTES_LEVEL:
+            transactions.safe_point.start()
+        await self._follow_level(reply)
         if machine.sweep_pending or reply.map_time_ms - machine.map_time_ms >= MAP_TIME_STEP_MS:
             await self._log([MAP_TIME, reply.map_time_ms])
+        for _ in range(SWEEPS_PER_POLL):
+            if machine.level >= VOTES_LEVEL and machine.sweep_pending:
+                await self._log([MAP_TIME, reply.map_time_ms])
         await self._remember(reply, {})
         await self._tell_addresses(reply)
         if self._told is None:
             await self._register(reply)
 
     async def _prepare_level(self, reply: ConfigReply) -> None:
-        """Do nothing before the coordinators raise their level: transactions go on meanwhile."""
+        """Stay below level 2, where the votes are the commit, until the groups of all shards can cast such votes."""
+        assert self.transactions is not None
+        if self._machine.level < VOTES_LEVEL <= reply.level.number:
+            try:
+                async with asyncio.timeout(GROUPS_WAIT_S):
+                    await self.transactions.safe_point.all_vote.wait()
+            except TimeoutError:
+                raise Unavailable(f"not all shards are served by groups at level {VOTES_LEVEL} yet") from None
 
     async def _register(self, reply: ConfigReply) -> None:
         """Tell the controllers the addresses of this group that --peers names, while the log doesn't say better."""
@@ -92,14 +115,16 @@ class CoordinatorRole:
         self, options: DaemonOptions, store: Store, tasks: Tasks, rng: random.Random, failpoints: Failpoints
     ) -> None:
         self.machine = CoordinatorMachine()
-        self._gid = options.gid
+        self.ended: Counter[TxnState] = Counter()
+        """How many transactions this process has driven to a decision, by the decision: committed or aborted."""
+        self._options = options
+        self._rng = rng
+        self._failpoints = failpoints
         self._store = store
         self._tasks = tasks
         self._locations = ShardLocations()
-        self._transactions = TwoPhaseCommit(options, store, self.machine, self._locations, tasks, rng, failpoints)
-        self._follower = CoordinatorFollower(
-            options, store, self.machine, self._locations, rng, self._transactions.map_changed
-        )
+        self._transactions: TwoPhaseCommit | None = None
+        self._follower = CoordinatorFollower(options, store, self.machine, self._locations, rng)
         self.controller_is_at = self._follower.controller_is_at
         self._following: asyncio.Task[None] | None = None
         self._replica: Replica | None = None
@@ -108,26 +133,33 @@ class CoordinatorRole:
     def attach(self, replica: Replica) -> None:
         self._replica = replica
         self._follower.replica = replica
-        self._transactions.replica = replica
 
     def stop(self) -> None:
         self._stop_leading()
 
     def status(self) -> dict[str, Any]:
+        now_ms = max(self._follower.time_now_ms(), self.machine.map_time_ms)
+        logged = self.machine.open
+        unlogged = {} if self._transactions is None else self._transactions.unlogged
+        rows = (
+            {
+                "txid": txid,
+                "state": txn.state.name.lower(),
+                "shards": list(txn.shards),
+                "age_ms": max(0, now_ms - txid_ms(txid)),
+            }
+            for txns in (logged, unlogged)
+            for txid, txn in txns.items()
+        )
         return {
             "config_num": self.config_num,
             "map_time_ms": self.machine.map_time_ms,
             "shards": [],
             "level_waits_for": self._follower.level_waits_for,
-            "transactions": self._transactions.status(max(self._follower.time_now_ms(), self.machine.map_time_ms)),
-            "open": len(self.machine.open),
-            "in_progress": self._transactions.in_progress,
+            "transactions": list(islice(rows, SHOWN_MAX)),
+            "open": len(logged) + len(unlogged),
+            "in_progress": 0 if self._transactions is None else self._transactions.in_progress,
         }
-
-    @property
-    def ended(self) -> Mapping[TxnState, int]:
-        """How many transactions this process has driven to a decision, by the decision: committed or aborted."""
-        return self._transactions.ended
 
     @property
     def config_num(self) -> int:
@@ -137,22 +169,26 @@ class CoordinatorRole:
     # ---- events of the replica
 
     def role_changed(self, role: str, term: int, leader: int | None) -> None:
-        if role == "leader" and self._transactions.term == term:
+        if role == "leader" and self._transactions is not None and self._transactions.term == term:
             return
         self._stop_leading()
         if role == "leader":
+            options = self._options
+            calls = GroupCalls(named_client(options, self._store), ssl=options.client_ssl)
+            groups = Groups(calls, self._locations, self._tasks, self._rng, self._failpoints)
+            self._transactions = TwoPhaseCommit(options, self._ready(), self.machine, groups, term, self.ended)
+            self._follower.transactions = self._transactions
             self._following = self._tasks.start(self._follower.follow(), "map-follower")
-            self._transactions.start(term)
 
     def applied(self) -> None:
         """Do nothing: this role learns from the results of its own commands what is applied."""
 
     def _stop_leading(self) -> None:
-        if self._following is not None:
+        if self._following is not None and self._transactions is not None:
             self._following.cancel()
-            self._following = None
             self._follower.stop()
             self._transactions.stop()
+            self._following = self._transactions = self._follower.transactions = None
 
     # ---- verbs
 
@@ -161,11 +197,16 @@ class CoordinatorRole:
         replica = self._ready()
         if request.op == CoordinateOp.STATUS:
             replica.read(self._answer_status, (client, request_id, request.txid), follower_ok=True)
+        elif self._transactions is None or not replica.is_leader:
+            raise replica.not_leader()
         elif request.op == CoordinateOp.COMMIT:
             assert request.parts is not None
             self._transactions.commit(client, request_id, request.txid, request.parts)
         elif request.op == CoordinateOp.RESOLVE:
             self._transactions.resolve(client, request_id, request.txid, request.shards)
+        elif request.op == CoordinateOp.RECOVER:
+            self._transactions.recover(request.voters or {})
+            client.reply(request_id, [])
         else:
             self._transactions.doubt(client, request_id, request.txids)
 
@@ -175,16 +216,23 @@ class CoordinatorRole:
             client.refuse(request_id, error)
             return
         try:
-            self._ready().check_readable()
+            client.reply(request_id, [int(self._state_of(txid))])
         except RaftKVError as refusal:
             client.refuse(request_id, refusal)
-            return
+
+    def _state_of(self, txid: bytes) -> State:
+        """Return how a transaction stands. After UNKNOWN or EXPIRED the client asks the shards."""
+        replica = self._ready()
+        replica.check_readable()
+        txn = None if self._transactions is None else self._transactions.unlogged.get(txid)
+        if txn is not None and (txn.state != TxnState.BEGUN or txn.has_own_vote) and not self.machine.is_expired(txid):
+            return wire_state(txn.state)
         record = self.machine.record(self._store.engine, txid)
         if record is not None:
-            state = state_of(record)
-        else:
-            state = State.EXPIRED if self.machine.is_expired(txid) else State.UNKNOWN
-        client.reply(request_id, [int(state)])
+            return wire_state(record.state)
+        if self._transactions is None and self.machine.level >= VOTES_LEVEL:
+            raise replica.not_leader()
+        return State.EXPIRED if self.machine.is_expired(txid) else State.UNKNOWN
 
     def _ready(self) -> Replica:
         if self._replica is None:

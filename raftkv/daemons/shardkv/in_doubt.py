@@ -1,7 +1,8 @@
 """Ends transactions *in doubt*: this group has prepared them, and has heard no decision on them for too long.
 
 The group's leader asks the coordinators. They answer what their log says, and the answer takes effect when it is
-applied from this group's own log. This module must never end a transaction by a decision of its own.
+applied from this group's own log. If the votes decide the transaction, the coordinators recover it and tell all its
+shards. This module must never end a transaction by a decision of its own.
 """
 
 from __future__ import annotations
@@ -97,6 +98,12 @@ class InDoubtTransactions:
         if addresses is None:
             raise Unavailable(f"nobody knows where group {coordinators} of coordinators is")
         await self._failpoints.reach("group asked in doubt")
+        voters = {txid: named for txid, shards in txns.items() if (named := self._machine.voters(shards[0], txid))}
+        if voters:
+            await self._calls.ask(coordinators, addresses, Verb.COORDINATE, [CoordinateOp.RECOVER, [*voters.items()]])
+        txns = {txid: shards for txid, shards in txns.items() if txid not in voters}
+        if not txns:
+            return
         body = [CoordinateOp.DOUBT, list(txns)]
         states = decode_states_reply(await self._calls.ask(coordinators, addresses, Verb.COORDINATE, body))
         assert self.replica is not None

@@ -32,9 +32,13 @@ class WaitingRequest:
 
 
 class LockWaits:
-    """The queues of one replica, by what their requests wait for (`awaited`): a (shard, key), for example."""
+    """The queues of one replica, by what their requests wait for (`awaited`): a (shard, key), for example.
 
-    def __init__(self, machine: KvMachine) -> None:
+    `on_wait()` is called whenever a request begins to wait.
+    """
+
+    def __init__(self, machine: KvMachine, on_wait: Step) -> None:
+        self._on_wait = on_wait
         self._machine = machine
         self._loop = asyncio.get_running_loop()
         self._queues: dict[Hashable, dict[WaitingRequest, None]] = {}
@@ -66,6 +70,7 @@ class LockWaits:
         request.timer = self._loop.call_at(deadline_s, self._waited_enough, awaited, request)
         self._queues.setdefault(awaited, {})[request] = None
         self._count += 1
+        self._on_wait()
 
     def applied(self) -> None:
         """Let the requests go on whose lock is gone. Call this whenever entries have been applied."""

@@ -19,44 +19,37 @@ from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.service import ClientConnection, Verb
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
-from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.moves import Moves
 from raftkv.daemons.shardkv.purges import Purges
+from raftkv.daemons.shardkv.transactions import Transactions
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines import moves as op
 from raftkv.machines.commands import CLEAR, GROUP_COMMANDS, RESTORE_CLOSE, RESTORE_FILL, STOP_SERVING
 from raftkv.machines.expiry import Found
 from raftkv.machines.header import KEY, SHARD
-from raftkv.machines.kv import MAP_TIME, KvMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command, decode_command
 from raftkv.machines.restores import refuse_backup_fields
-from raftkv.machines.results import ABORTED, CONFLICT, LOCKED, OK, raise_if_refused
+from raftkv.machines.results import LOCKED, raise_if_refused
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import (
-    TXN_BEAT,
-    TXN_COMMIT,
-    TXN_DECIDE,
-    TXN_LOCK,
-    TXN_OPS,
-    TXN_PREPARE,
-    refuse_txn_shape,
-)
 from raftkv.protocol import messages
 from raftkv.protocol.errors import BadRequest, Busy, Locked, RaftKVError, Unavailable, WrongGroup
 from raftkv.protocol.limits import SCAN_BYTES_MAX
 from raftkv.protocol.messages import (
     FOLLOWER_OK,
     KEYS_ONLY,
+    TELL_CONTENDED,
+    UNCONFIRMED,
     CheckBody,
     ExistsBody,
     GetBody,
     GetsBody,
     OutcomeBody,
     PagesBody,
+    QueueBody,
     ReadBody,
     ScanBody,
     ShardsBody,
@@ -111,14 +104,11 @@ class ShardKvRole:
         self._in_doubt = InDoubtTransactions(options, store, self.machine, self._follower, rng, failpoints)
         self._watching: asyncio.Task[None] | None = None
         """The task that asks about transactions in doubt."""
-        self._waits = LockWaits(self.machine)
+        self._transactions = Transactions(machine, self._follower, failpoints, self._elsewhere, self._grant)
+        self._waits = self._transactions.waits
+        self._advisory = self._transactions.advisory
+        self.commits = self._transactions.commits
         self._purges = Purges(self.machine)
-        self._failpoints = failpoints
-        self._map_time_sent_ms = 0
-        """The last map time that this leader has proposed to the log; see `_log_map_time`."""
-        self.commits: Counter[str] = Counter()
-        """How many transactions that this group decides alone, without coordinators, were committed, aborted or
-        failed."""
         self.verbs: dict[int, Verb] = {
             messages.Verb.WRITE: self._write,
             messages.Verb.READ: self._read,
@@ -134,9 +124,10 @@ class ShardKvRole:
         self._moves.replica = replica
         self._in_doubt.replica = replica
         self._purges.replica = replica
+        self._transactions.replica = replica
 
     def stop(self) -> None:
-        self._waits.clear()
+        self._transactions.clear()
         self._stop_leading()
 
     def status(self) -> dict[str, Any]:
@@ -155,7 +146,7 @@ class ShardKvRole:
                 for txid, shard, kind, keys, since_ms in machine.held_locks(LOCKS_SHOWN_MAX)
             ],
             "explicit_locks": self.machine.explicit_locks,
-            "waiting_for_locks": len(self._waits),
+            "waiting_for_locks": self.waiting_for_locks,
         }
 
     @property
@@ -165,7 +156,7 @@ class ShardKvRole:
     @property
     def waiting_for_locks(self) -> int:
         """How many requests wait for a lock."""
-        return len(self._waits)
+        return len(self._waits) + self._advisory.waiting
 
     # ---- what the Redis gateway needs
 
@@ -179,13 +170,13 @@ class ShardKvRole:
         """The latest map time that this replica knows. Writes of Redis clients are stamped with it."""
         return max(self._follower.map_time_ms, self.machine.map_time_ms)
 
-    def look_up(self, shard: int, key: bytes) -> Found:
+    def look_up(self, shard: int, key: bytes, may_be_stale: bool = False) -> Found:
         """Look a key up as `KvMachine.get` does, with two differences.
 
         If the value expires, its remaining time is that of now, and not of the last entry applied. If the key is
         absent, the third item is its `KvMachine.absent_trace`. Raise WrongGroup or Locked.
         """
-        found = self.machine.get(self._store.engine, shard, key)
+        found = self.machine.get(self._store.engine, shard, key, may_be_stale)
         if found[0] is None:
             return None, found[1], self.machine.absent_trace(shard, key, found[1])
         if len(found) == 2:
@@ -193,7 +184,13 @@ class ShardKvRole:
         value, version, left_ms, expires_ms = found
         return value, version, max(1, left_ms - self._ready().applier.idle_ms), expires_ms
 
-    def _look_up_all(self, keys: Sequence[bytes]) -> Iterator[Found]:
+    def _get(self, shard: int, key: bytes, flags: int) -> Any:
+        """Return the answer to a GET. A key that transactions queue for is marked if `flags` ask for that."""
+        if flags & TELL_CONTENDED and key in self._advisory.queues:
+            return [True, self.look_up(shard, key, True)]
+        return self.look_up(shard, key)
+
+    def _look_up_all(self, keys: Sequence[bytes], flags: int) -> Iterator[Any]:
         """Look the keys up in order, up to one that is locked or not served here.
 
         Raise WrongGroup if the first key isn't served here.
@@ -201,7 +198,7 @@ class ShardKvRole:
         shards = self.machine.shard_count or 1
         for number, key in enumerate(keys):
             try:
-                found = self.look_up(shard_of(key, shards), key)
+                found = self._get(shard_of(key, shards), key, flags)
             except Locked:
                 return
             except WrongGroup:
@@ -210,13 +207,13 @@ class ShardKvRole:
                 raise
             yield found
 
-    def _values_of(self, keys: Sequence[bytes]) -> list[Found]:
+    def _values_of(self, keys: Sequence[bytes], flags: int) -> list[Any]:
         """Return what the keys hold, until the reply is full."""
-        found: list[Found] = []
+        found: list[Any] = []
         bytes_left = SCAN_BYTES_MAX
-        for one in self._look_up_all(keys):
+        for one in self._look_up_all(keys, flags):
             found.append(one)
-            bytes_left -= len(one[0] or b"")
+            bytes_left -= len((one[1] if one[0] is True else one)[0] or b"")
             if bytes_left < 0:
                 break
         return found
@@ -226,19 +223,12 @@ class ShardKvRole:
         return bool(self._waits) and self._waits.has_queue((shard, key))
 
     def count_commit(self, result: Any) -> None:
-        """Count in `commits` how a transaction that this group decides alone ended, by the result of its TXN_COMMIT."""
-        if type(result) is not list:
-            outcome = "failed"
-        elif result[0] == OK:
-            outcome = "committed"
-        else:
-            outcome = "aborted" if result[0] in (CONFLICT, ABORTED) else "failed"
-        self.commits[outcome] += 1
+        """See `Transactions.count_commit`."""
+        self._transactions.count_commit(result)
 
     # ---- events of the replica
 
     def role_changed(self, role: str, term: int, leader: int | None) -> None:
-        self._map_time_sent_ms = 0
         if role == "leader":
             if self._following is None:
                 self._following = self._tasks.start(self._follower.follow(), "map-follower")
@@ -247,11 +237,11 @@ class ShardKvRole:
                 self._purges.start()
         elif self._following is not None:
             self._stop_leading()
-        self._waits.clear()
+        self._transactions.clear()
 
     def applied(self) -> None:
         self._moves.applied()
-        self._waits.applied()
+        self._transactions.applied()
         self._purges.applied()
 
     def _stop_leading(self) -> None:
@@ -275,7 +265,7 @@ class ShardKvRole:
         self.machine.validate(command)
         shard = command[SHARD]
         if not self.machine.serves(shard):
-            raise self._explained(self.machine.wrong_group(shard))
+            raise self._elsewhere(shard)
         writing = (client, request_id, raw, command, 0.0)
         if self._waits and self._waits.has_queue((shard, command[KEY])):
             self._wait_to_write(writing, None)  # behind those that came before
@@ -306,111 +296,44 @@ class ShardKvRole:
 
     def _read(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         request = decode_read_body(body)
+        replica = self._ready()
+        if type(request) is QueueBody:
+            self._queue(client, request_id, request)
+            return
+        flags: int = request.flags
         reading = (client, request_id, request, 0.0)
-        self._ready().read(self._readable, reading, follower_ok=bool(request.flags & FOLLOWER_OK))
+        if flags & UNCONFIRMED and replica.is_leader:
+            self._readable(reading, None)
+        else:
+            replica.read(self._readable, reading, follower_ok=bool(flags & FOLLOWER_OK))
+
+    def _queue(self, client: ClientConnection, request_id: int, request: QueueBody) -> None:
+        """Take or release a transaction's advisory locks."""
+        replica = self._ready()
+        if not replica.is_leader:
+            raise replica.not_leader()
+        if not request.keys:
+            self._advisory.release(request.txid)
+            client.reply(request_id, [])
+        elif self.machine.serves(request.shard):
+            self._advisory.acquire(client, request_id, request.txid, request.keys)
+        else:
+            raise self._elsewhere(request.shard)
+
+    def _grant(self, client: ClientConnection, request_id: int, keys: list[bytes]) -> None:
+        """Answer a request for advisory locks with the values of its keys, as far as they can be read."""
+        try:
+            self._ready().check_readable()
+            found = [] if client.connection.congested else self._values_of(keys, 0)
+        except RaftKVError:
+            found = []
+        client.reply(request_id, found)
 
     def _txn(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         replica = self._ready()
         if not replica.is_leader:
             raise replica.not_leader()
-        raw = decode_txn_body(body)
-        command = decode_command(raw)
-        if not command or type(command[0]) is not int or command[0] not in TXN_OPS:
-            raise BadRequest("the command is not one of a transaction")
-        raise_if_refused(refuse_txn_shape(command, self.machine.shard_count, self.machine.level))
-        self._check_served(command)
-        number = command[0]
-        if number == TXN_LOCK and not self._follower.map_time_ms:  # it would end at once when the time is known
-            raise Unavailable("no controller has told this leader yet by which time a lock ends")
-        if number in (TXN_LOCK, TXN_BEAT):  # both hold locks for some time from now, not from the last map time logged
-            self._log_map_time(replica)
-        if number == TXN_LOCK:
-            _, _txid, _age, shard, keys = command
-            self.machine.check_locks(shard, keys)
-            replica.submit(raw, command, self._lock_answered, (client, request_id, raw, command, 0.0))
-        elif number == TXN_COMMIT:
-            self._commit((client, request_id, raw, command, 0.0))
-        else:
-            self._submit_txn(number, raw, command, client.deliver, request_id)
-
-    def _log_map_time(self, replica: Replica) -> None:
-        """Propose the latest map time before a command whose locks are to last for some time from now.
-
-        Do nothing if the log has it or this leader has proposed it.
-        """
-        map_time_ms = self._follower.map_time_ms
-        if map_time_ms > max(self.machine.map_time_ms, self._map_time_sent_ms):
-            time = [MAP_TIME, map_time_ms]
-            self._map_time_sent_ms = map_time_ms
-            replica.submit(msgpack.packb(time), time, self._map_time_answered, None)
-
-    def _map_time_answered(self, _: None, result: Any) -> None:
-        if isinstance(result, RaftKVError):
-            self._map_time_sent_ms = 0
-
-    def _submit_txn(self, number: int, raw: bytes, command: Command, answer: Deliver, token: Any) -> None:
-        before, after = _FAILPOINTS.get(number, (None, None))
-        if before is None or after is None:
-            self._ready().submit(raw, command, answer, token)
-        else:
-            deliver = partial(self._failpoints.pass_by, after, answer)
-            self._failpoints.pass_by(before, self._ready().submit, raw, command, deliver, token)
-
-    def _commit(self, writing: Writing) -> None:
-        """Log the commit of a transaction of this group alone. Defer it while a prepared one holds one of its keys.
-
-        The prepared one may be this client's last transaction: the client knows that it is committed, and this group
-        hasn't heard so yet. A deferred transaction holds no locks, so nobody waits for it. At its deadline it is logged
-        all the same, and gets the log's answer, a conflict perhaps.
-        """
-        client, request_id, raw, command, deadline_s = writing
-        if client.closed:
-            return
-        submit = partial(self._submit_txn, TXN_COMMIT, raw, command, partial(self._committed, client), request_id)
-        holder = self.machine.commit_blocked_by(command)
-        if holder is None:
-            submit()
-            return
-        deadline_s = deadline_s or self._waits.deadline_s()
-        again = partial(self._commit, (client, request_id, raw, command, deadline_s))
-        self._waits.wait((*holder, "commit"), deadline_s, partial(self.machine.is_prepared, *holder), again, submit)
-
-    def _committed(self, client: ClientConnection, request_id: int, result: Any) -> None:
-        self.count_commit(result)
-        client.deliver(request_id, result)
-
-    def _check_served(self, command: Command) -> None:
-        """Raise WrongGroup if a shard of the command isn't served here. The log would give the same answer, only later.
-
-        A TXN_DECIDE is refused only if none of its shards is here, because it takes effect in the others.
-        """
-        shards = _shards_of(command)
-        elsewhere = [shard for shard in shards if not self.machine.serves(shard)]
-        if elsewhere and (command[0] != TXN_DECIDE or len(elsewhere) == len(shards)):
-            raise self._explained(self.machine.wrong_group(elsewhere[0]))
-
-    def _lock_answered(self, writing: Writing, result: Any) -> None:
-        """Answer a TXN_LOCK, or let it wait if another transaction holds one of its keys.
-
-        It waits until that transaction holds nothing at all in the shard.
-        """
-        client, request_id, raw, command, deadline_s = writing
-        if type(result) is not list or result[0] != LOCKED:
-            client.deliver(request_id, result)
-            return
-        _, _txid, _age, shard, _keys = command
-        _, holder = result
-        deadline_s = deadline_s or self._waits.deadline_s()
-
-        def go_on() -> None:
-            if not client.closed:
-                again = (client, request_id, raw, command, deadline_s)
-                self._ready().submit(raw, command, self._lock_answered, again)
-
-        is_blocked = partial(self.machine.holds_locks, shard, holder)
-        self._waits.wait(
-            (shard, holder), deadline_s, is_blocked, go_on, partial(client.refuse, request_id, Locked(holder))
-        )
+        self._transactions.handle(client, request_id, decode_txn_body(body))
 
     def _shard(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         """Carry out a request of another group's leader, to which a shard moves.
@@ -464,6 +387,9 @@ class ShardKvRole:
         raise_if_refused(refuse_backup_fields(number, command[1:]))
         self._ready().submit(raw, command, client.deliver, request_id)
 
+    def _elsewhere(self, shard: int) -> RaftKVError:
+        return self._explained(self.machine.wrong_group(shard))
+
     def _explained(self, refusal: WrongGroup) -> RaftKVError:
         """Return what a client is told of a shard that isn't served here. During a restore nobody else serves it."""
         return Busy(CLOSED) if self.machine.restore_num else refusal
@@ -513,11 +439,11 @@ class ShardKvRole:
         try:
             self._ready().check_readable()
             if type(request) is GetBody:
-                answer: Any = self.look_up(request.shard, request.key)
+                answer = self._get(request.shard, request.key, request.flags)
             elif type(request) is GetsBody:
-                answer = self._values_of(request.keys)
+                answer = self._values_of(request.keys, request.flags)
             elif type(request) is ExistsBody:
-                answer = [value is not None for value, *_ in self._look_up_all(request.keys)]
+                answer = [value is not None for value, *_ in self._look_up_all(request.keys, 0)]
             else:
                 answer = _LOOKUPS[type(request)](self.machine, self._store.engine, request)
         except Locked as refusal:
@@ -538,21 +464,6 @@ class ShardKvRole:
         go_on = partial(client.when_writable, self._answer_read, again)
         give_up = partial(client.refuse, request_id, refusal)
         self._waits.wait((request.shard, refusal.txn, "read"), deadline_s, is_blocked, go_on, give_up)
-
-
-def _shards_of(command: Command) -> list[int]:
-    """Return the shards of a transaction's command; an empty list for a TXN_RESOLVE, which is about the whole group."""
-    number = command[0]
-    if number in (TXN_COMMIT, TXN_PREPARE):
-        *_, parts = command
-        return [shard for shard, _reads, _writes in parts]
-    if number == TXN_LOCK:
-        _, _txid, _age, shard, _keys = command
-        return [shard]
-    if number in (TXN_DECIDE, TXN_BEAT):
-        *_, shards = command
-        return list(shards)
-    return []
 
 
 def _scan(machine: KvMachine, engine: StorageEngine, request: ScanBody) -> Any:
@@ -597,9 +508,11 @@ def _pages(machine: KvMachine, engine: StorageEngine, request: PagesBody) -> Any
 def _outcome(machine: KvMachine, engine: StorageEngine, request: OutcomeBody) -> Any:
     """Return how far a transaction is in the shard, as [state, revision, coordinators' gid if they have prepared it].
 
-    Return None if nothing is known of it.
+    Return None if nothing is known of it. Raise Locked while the shard has voted yes, and the votes may be the commit.
     """
     outcome = machine.outcome(engine, request.shard, request.txid)
+    if machine.voters(request.shard, request.txid):
+        raise Locked(request.txid)
     if outcome is None and machine.holds_locks(request.shard, request.txid):
         return [int(State.BEGUN), 0, machine.prepared_by(request.shard, request.txid)]
     if outcome is None:
@@ -622,14 +535,6 @@ _LOOKUPS: dict[type, Callable[[KvMachine, StorageEngine, Any], Any]] = {
     CheckBody: _check,
     ShardsBody: _shards,
 }
-
-_FAILPOINTS = {
-    TXN_PREPARE: ("group got prepare", "group logged prepare"),
-    TXN_DECIDE: ("group got decision", "group logged decision"),
-    TXN_COMMIT: ("group got commit", "group logged commit"),
-}
-"""For each kind of command, two steps at which a test can make the daemon crash or stall: before it is logged, and
-after."""
 
 _EXPORT_COMMANDS: dict[int, Callable[[ShardBody], list[Any]]] = {
     ShardOp.LIST: lambda body: [op.EXPORT_LIST, body.shard, body.to_gid, body.config_num, body.attempt],

@@ -1,0 +1,264 @@
+"""Sends a command to each of some shards until that shard has answered, wherever it moves meanwhile.
+
+A group gets one request for all its shards. Requests are callbacks on a kept connection, without tasks. So those of one
+event-loop iteration are batched: one write to the socket here, and one entry in the group's log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any, Final
+
+from raftkv.daemons.coordinator.locations import ShardLocations
+from raftkv.daemons.failpoints import Failpoints
+from raftkv.daemons.group_calls import GroupCalls
+from raftkv.daemons.tasks import Tasks
+from raftkv.machines.participants import FORGOTTEN, NOT_HERE, VOTED
+from raftkv.machines.shard_map import NO_GROUP
+from raftkv.machines.txn_commands import TXN_DECIDE, txid_ms
+from raftkv.protocol.errors import (
+    Aborted,
+    BadRequest,
+    Busy,
+    Conflict,
+    Expired,
+    Malformed,
+    RaftKVError,
+    TooLarge,
+    Unavailable,
+    WrongGroup,
+)
+from raftkv.protocol.frames import encode_body
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.txn_messages import decode_decide_reply, decode_vote_reply
+
+ASKS_AT_ONCE = 128
+"""How many requests may be in flight to a group whose leader isn't known, or whose connection is congested."""
+BACKOFF_S_MIN = 0.02
+BACKOFF_S_MAX = 1.0
+
+REFUSALS: Final = (Conflict, Aborted, Expired, BadRequest, TooLarge)
+"""The errors with which a group refuses a vote. A retry would get the same answer."""
+
+
+class Groups:
+    """How the coordinators' leader reaches the groups, for one term. After `close` nothing is sent or delivered."""
+
+    def __init__(
+        self, calls: GroupCalls, locations: ShardLocations, tasks: Tasks, rng: random.Random, failpoints: Failpoints
+    ) -> None:
+        self.locations = locations
+        self.failpoints = failpoints
+        self.closed = False
+        self._calls = calls
+        self._tasks = tasks
+        self._rng = rng
+        self._running: dict[asyncio.Task[None], None] = {}
+        self._asks: dict[int, asyncio.Semaphore] = {}
+
+    def close(self) -> None:
+        self.closed = True
+        for task in list(self._running):
+            task.cancel()
+        self._calls.close()
+
+    def start(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
+        """Start a task that ends with the term."""
+        task = self._tasks.start(coroutine, name)
+        self._running[task] = None
+        task.add_done_callback(self._running.pop)
+
+    def jittered_s(self, backoff_s: float) -> float:
+        return backoff_s * (0.5 + self._rng.random() / 2)
+
+    def send(self, gid: int, command: list[Any], deliver: Callable[[Any], None]) -> bool:
+        """Send a command to a group's leader, and call `deliver` later with its result or a RaftKVError.
+
+        Return whether the command is sent exactly once. Otherwise it may be sent to several replicas.
+        """
+        assert self.locations.latest is not None
+        body = [self.locations.latest.num, encode_body(command)]
+        if self._calls.send(gid, Verb.TXN, body, deliver):
+            return True
+        self.start(self._deliver_answer(gid, body, deliver), "request to a group")
+        return False
+
+    async def _deliver_answer(self, gid: int, body: list[Any], deliver: Callable[[Any], None]) -> None:
+        try:
+            answer = await self._ask(gid, Verb.TXN, body)
+        except RaftKVError as error:
+            answer = error.with_traceback(None)
+        except OSError as problem:
+            answer = Unavailable(str(problem))
+        deliver(answer)
+
+    async def request(self, gid: int, verb: int, body: list[Any]) -> Any:
+        """Send a request to a group's leader, and return the answer. `body` lacks the configuration's number."""
+        assert self.locations.latest is not None
+        return await self._ask(gid, verb, [self.locations.latest.num, *body])
+
+    async def _ask(self, gid: int, verb: int, body: list[Any]) -> Any:
+        if gid == NO_GROUP:
+            raise Busy("no group serves the shard")
+        async with self._asks.setdefault(gid, asyncio.Semaphore(ASKS_AT_ONCE)):
+            return await self._calls.ask(gid, self.locations.addresses_of(gid), verb, body)
+
+
+class Broadcast:
+    """A command on its way to shards. `head` is the command without its last field, which differs by group.
+
+    `is_exact` says that no request was sent twice, or lost its answer.
+    """
+
+    def __init__(self, groups: Groups, head: list[Any], failpoint: str, backoff_s_max: float) -> None:
+        self.is_exact = True
+        self._groups = groups
+        self._head = head
+        self._failpoint = failpoint
+        self._backoff_s_max = backoff_s_max
+        self._is_cancelled = False
+
+    def cancel(self) -> None:
+        """Stop retrying, and ignore the answers that are in flight."""
+        self._is_cancelled = True
+
+    @property
+    def is_over(self) -> bool:
+        return self._is_cancelled or self._groups.closed
+
+    def send(self, shards: Sequence[int], backoff_s: float = BACKOFF_S_MIN) -> None:
+        if self.is_over:
+            return
+        for gid, theirs in self._groups.locations.by_group(shards).items():
+            command = [*self._head, self._last_field(theirs)]
+            if not self._groups.send(gid, command, partial(self._answered, gid, theirs, backoff_s)):
+                self.is_exact = False
+
+    def _answered(self, gid: int, shards: list[int], backoff_s: float, answer: Any) -> None:
+        if self.is_over:
+            return
+        if isinstance(answer, RaftKVError) and not answer.definite:
+            self.is_exact = False
+        try:
+            left = self._take(gid, shards, answer)
+        except Malformed:
+            left = shards
+        if left:
+            pause_s = self._groups.jittered_s(backoff_s)
+            asyncio.get_running_loop().call_later(pause_s, self.send, left, min(2 * backoff_s, self._backoff_s_max))
+
+    def _last_field(self, shards: list[int]) -> list[Any]:
+        raise NotImplementedError
+
+    def _take(self, gid: int, shards: list[int], answer: Any) -> list[int]:
+        """Handle a group's answer, and return the shards that have to be asked again."""
+        raise NotImplementedError
+
+
+class VoteRequests(Broadcast):
+    """A TXN_PREPARE or TXN_VOTE. `on_vote` gets each group's yes, or its refusal.
+
+    `unvoted` has the parts whose shards haven't voted yes yet.
+    """
+
+    def __init__(
+        self, groups: Groups, head: list[Any], parts: list[Any], on_vote: Callable[[int | RaftKVError], None]
+    ) -> None:
+        super().__init__(groups, head, "coordinator got a vote", BACKOFF_S_MAX / 4)
+        self.unvoted: dict[int, Any] = {part[0]: part for part in parts}
+        self._on_vote = on_vote
+
+    def timed_out(self, timeout_s: float) -> Aborted:
+        gids = sorted(self._groups.locations.by_group(self.unvoted))
+        which = f"group {gids[0]} has" if len(gids) == 1 else f"groups {', '.join(map(str, gids))} have"
+        return Aborted(f"{which} not voted within {timeout_s:g} s")
+
+    def _last_field(self, shards: list[int]) -> list[Any]:
+        return [self.unvoted[shard] for shard in shards]
+
+    def _take(self, gid: int, shards: list[int], answer: Any) -> list[int]:
+        if not isinstance(answer, RaftKVError):
+            self._groups.failpoints.pass_by(self._failpoint, self._count, shards, decode_vote_reply(answer))
+        elif isinstance(answer, REFUSALS):
+            self._on_vote(answer)
+        elif not isinstance(answer, WrongGroup):
+            return shards
+        elif len(shards) == 1:
+            self._groups.locations.not_here(shards[0], gid, answer.holder_gid)
+            return shards
+        else:
+            for shard in shards:  # the answer doesn't say which of them isn't there
+                self.send([shard])
+        return []
+
+    def _count(self, shards: list[int], vote: int) -> None:
+        if not self.is_over:
+            for shard in shards:
+                del self.unvoted[shard]
+            self._on_vote(vote)
+
+
+class StateRequests(Broadcast):
+    """A command that each shard answers with a state. `on_states` gets `states` whenever there are new ones.
+
+    If the cluster has given up its data since transaction `txid` began, all shards count as FORGOTTEN.
+    """
+
+    def __init__(
+        self, groups: Groups, head: list[Any], txid: bytes, on_states: Callable[[dict[int, int]], None]
+    ) -> None:
+        super().__init__(groups, head, "coordinator got an acknowledgement", BACKOFF_S_MAX)
+        self.states: dict[int, int] = {}
+        self._txid = txid
+        self._on_states = on_states
+
+    def _last_field(self, shards: list[int]) -> list[Any]:
+        return shards
+
+    def _take(self, gid: int, shards: list[int], answer: Any) -> list[int]:
+        locations = self._groups.locations
+        if self._txid and locations.given_up_ms > txid_ms(self._txid):
+            self._note(dict.fromkeys(shards, FORGOTTEN))
+            return []
+        if isinstance(answer, WrongGroup):
+            for shard in shards:
+                locations.not_here(shard, gid, answer.holder_gid if shard == shards[0] else NO_GROUP)
+        if isinstance(answer, RaftKVError):
+            return shards
+        states = decode_decide_reply(answer)
+        heard: dict[int, int] = {}
+        for shard in shards:
+            state = states.get(shard, NOT_HERE)
+            if state == NOT_HERE:
+                locations.not_here(shard, gid)
+            elif state != VOTED or self._head[0] != TXN_DECIDE:  # a fence has to wait until the votes have decided
+                heard[shard] = state
+        if heard and self._txid:
+            self._groups.failpoints.pass_by(self._failpoint, self._note, heard)
+        elif heard:
+            self._note(heard)
+        return [shard for shard in shards if shard not in heard]
+
+    def _note(self, heard: dict[int, int]) -> None:
+        if not self.is_over:
+            self.states.update(heard)
+            self._on_states(self.states)
+
+
+async def states_of(groups: Groups, head: list[Any], txid: bytes, shards: Sequence[int]) -> dict[int, int]:
+    """Send a command as `StateRequests` does, and return the states once all shards have answered."""
+    done: asyncio.Future[dict[int, int]] = asyncio.get_running_loop().create_future()
+
+    def on_states(states: dict[int, int]) -> None:
+        if len(states) == len(shards) and not done.done():
+            done.set_result(states)
+
+    requests = StateRequests(groups, head, txid, on_states)
+    requests.send(shards)
+    try:
+        return await done
+    finally:
+        requests.cancel()

@@ -1,0 +1,111 @@
+"""The transactions that the coordinators' leader drives, and the requests that wait for their outcomes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+from raftkv.daemons.service import ClientConnection
+from raftkv.machines.coordinator import TxnState
+from raftkv.protocol.errors import Aborted, BadRequest, Busy, OutcomeUnknown, RaftKVError
+from raftkv.protocol.txn_messages import State
+
+PREPARE_TIMEOUT_S = 5.0
+"""If not all votes have come after this time, the leader aborts the transaction."""
+OPEN_MAX = 4_096
+"""How many transactions may be in progress at once; further ones are refused with Busy."""
+OPEN_BYTES_MAX = 64 * 1024 * 1024
+"""How many bytes the keys and values of the open transactions may have; further transactions are refused with Busy. The
+bytes of a transaction are kept until it is decided."""
+WAITERS_MAX = 64
+"""How many requests may wait for the same transaction."""
+
+Waiter = tuple[ClientConnection, int, bool]
+"""A request that waits for the decision: (client, request id, whether it is a COMMIT and not a RESOLVE)."""
+
+
+class OpenTransaction:
+    """What the leader knows of a transaction that hasn't ended. `digest` is empty if its content isn't known."""
+
+    def __init__(self, txid: bytes, digest: bytes, shards: Sequence[int], parts: list[Any], size_bytes: int) -> None:
+        self.txid = txid
+        self.digest = digest
+        self.shards = list(shards)
+        self.parts = parts
+        self.size_bytes = size_bytes
+        self.state = TxnState.BEGUN
+        self.waiters: list[Waiter] = []
+        self.has_own_vote = False
+        """Whether this leader got a new yes to TXN_VOTE. Then no earlier leader has reported the commit."""
+
+    def wait(self, waiter: Waiter, digest: bytes = b"") -> None:
+        """Answer a request once the transaction is decided. `digest` stands for the content of a COMMIT."""
+        if digest and self.digest not in (b"", digest):
+            raise BadRequest("another content was committed under this transaction id")
+        if self.state in (TxnState.COMMITTED, TxnState.ABORTED):
+            answer(waiter, self.state, None)
+            return
+        self.waiters = [known for known in self.waiters if not known[0].closed]
+        if len(self.waiters) >= WAITERS_MAX:
+            raise Busy("too many requests wait for this transaction")
+        self.waiters.append(waiter)
+
+    def refuse(self, error: RaftKVError) -> None:
+        waiters, self.waiters = self.waiters, []
+        for client, request_id, _ in waiters:
+            client.refuse(request_id, error)
+
+
+class OpenTransactions:
+    """A bounded set of open transactions, `by_txid`. Decisions are counted in `ended`."""
+
+    def __init__(self, ended: Counter[TxnState]) -> None:
+        self.by_txid: dict[bytes, OpenTransaction] = {}
+        self.size_bytes = 0
+        self._ended = ended
+
+    def admit(self, txn: OpenTransaction) -> OpenTransaction:
+        """Add a transaction. Raise Busy if there is no room for it."""
+        if len(self.by_txid) >= OPEN_MAX or self.size_bytes + txn.size_bytes > OPEN_BYTES_MAX:
+            raise Busy("too many transactions are in progress")
+        self.by_txid[txn.txid] = txn
+        self.size_bytes += txn.size_bytes
+        return txn
+
+    def decided(self, txn: OpenTransaction, state: TxnState, refusal: RaftKVError | None) -> None:
+        """Note that a transaction is decided, and answer the requests that wait for it."""
+        txn.state = state
+        self._ended[state] += 1
+        txn.parts = []
+        self.size_bytes -= txn.size_bytes
+        txn.size_bytes = 0
+        waiters, txn.waiters = txn.waiters, []
+        for waiter in waiters:
+            answer(waiter, state, refusal)
+
+    def close(self, txn: OpenTransaction) -> None:
+        if self.by_txid.get(txn.txid) is txn:
+            del self.by_txid[txn.txid]
+            self.size_bytes -= txn.size_bytes
+
+    def abandon(self) -> None:
+        """Answer all waiting requests with OutcomeUnknown, because this replica doesn't lead any more."""
+        for txn in self.by_txid.values():
+            txn.refuse(OutcomeUnknown(f"transaction {txn.txid.hex()}"))
+        self.by_txid = {}
+        self.size_bytes = 0
+
+
+def wire_state(state: TxnState) -> State:
+    """Return a state in the form in which clients and groups are told it."""
+    return State.BEGUN if state == TxnState.FENCED else State(state)
+
+
+def answer(waiter: Waiter, state: TxnState, refusal: RaftKVError | None) -> None:
+    """Tell a request the decision. `refusal` is why the transaction was aborted, if that is known."""
+    client, request_id, is_commit = waiter
+    if is_commit and state != TxnState.COMMITTED:
+        client.refuse(request_id, refusal or Aborted("it was given up, or a leader of the coordinators was replaced"))
+    else:
+        client.reply(request_id, [int(state)])

@@ -1,0 +1,41 @@
+"""Advances the safe point, below which groups may drop the outcomes of transactions that their votes decided.
+
+To recovery a dropped outcome looks like a shard that never voted. So a commit's outcome has to stay until no shard has
+the transaction prepared any more. While a group is down the safe point stands still, and the others keep such outcomes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftkv.daemons.coordinator.broadcasts import Groups, states_of
+from raftkv.machines.txn_commands import TXN_SWEEP
+
+ROUND_S = 20.0
+"""The pause between two rounds. Each round delivers the safe point that the one before has found."""
+
+
+class SafePoint:
+    """The rounds of one leader. `all_vote` is set once no shard is at a group below level 2, which refuses them."""
+
+    def __init__(self, groups: Groups) -> None:
+        self.all_vote = asyncio.Event()
+        self._groups = groups
+        self._is_started = False
+
+    def start(self) -> None:
+        """Begin the rounds unless they have begun. The shard map must be known."""
+        if not self._is_started:
+            self._is_started = True
+            self._groups.start(self._advance(), "safe point")
+
+    async def _advance(self) -> None:
+        safe_ms = 0
+        while True:
+            shard_map = self._groups.locations.latest
+            assert shard_map is not None
+            if shard_map.groups:
+                floors = await states_of(self._groups, [TXN_SWEEP, safe_ms], b"", range(shard_map.shards))
+                safe_ms = min(floors.values())
+            self.all_vote.set()
+            await asyncio.sleep(ROUND_S)

@@ -1,0 +1,128 @@
+"""Commits transactions in one round of consensus, from level 2 on: the votes are the commit.
+
+The leader asks all shards for their votes, answers the client when the last yes has come, and then tells the shards.
+It logs nothing. A leader that finds votes of an earlier one *probes* the shards, and comes to the same outcome.
+
+Two rules make that safe (docs/decisions/0021-votes-are-the-commit.md):
+
+- An abort is reported only after some shard has logged a tombstone.
+- A probe withdraws this leader's own votes. So after sending one it never counts them, and it keeps the transaction in
+  memory until every shard has an outcome.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+
+from raftkv.daemons.coordinator import open_transactions
+from raftkv.daemons.coordinator.broadcasts import Broadcast, Groups, StateRequests, VoteRequests
+from raftkv.daemons.coordinator.open_transactions import OpenTransaction, OpenTransactions
+from raftkv.machines.coordinator import TxnState
+from raftkv.machines.participants import COMMITTED, FORGOTTEN, NO, YES
+from raftkv.machines.txn_commands import TXN_ABORT, TXN_DECIDE, TXN_PROBE, TXN_VOTE
+from raftkv.protocol.errors import Aborted, Conflict, Expired, OutcomeUnknown, RaftKVError
+
+
+class Ballot:
+    """Drives one transaction until all its shards have its outcome. `gid` and `term` identify this leader."""
+
+    def __init__(self, txn: OpenTransaction, txns: OpenTransactions, groups: Groups, gid: int, term: int) -> None:
+        self._txn = txn
+        self._txns = txns
+        self._groups = groups
+        self._leader = [gid, term]
+        self._requests: Broadcast | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._refusal: RaftKVError | None = None
+        self._is_exact = False
+        """Whether this leader knows the answer to every request for a vote that it has sent."""
+
+    # ---- votes
+
+    def ask_for_votes(self) -> None:
+        txn = self._txn
+        head = [TXN_VOTE, txn.txid, *self._leader, txn.shards]
+        self._requests = VoteRequests(self._groups, head, txn.parts, self._voted)
+        self._timer = asyncio.get_running_loop().call_later(open_transactions.PREPARE_TIMEOUT_S, self._timed_out)
+        self._requests.send(txn.shards)
+
+    def _voted(self, vote: int | RaftKVError) -> None:
+        requests = self._requests
+        assert isinstance(requests, VoteRequests)
+        if isinstance(vote, int):
+            self._txn.has_own_vote |= vote == YES
+            if vote == COMMITTED or not requests.unvoted:
+                self._conclude(True, "coordinator got all votes")
+        elif isinstance(vote, (Conflict, Aborted)):  # the shard has logged a tombstone
+            self._refusal = vote
+            self._conclude(False, "coordinator got all outcomes")
+        elif isinstance(vote, Expired):
+            self._refusal, self._is_exact = vote, requests.is_exact
+            self.probe()
+        else:  # the txid is in use for another content, which this leader must not decide
+            self._stop_requests()
+            self._txns.close(self._txn)
+            self._txn.refuse(vote)
+
+    def _timed_out(self) -> None:
+        requests = self._requests
+        if isinstance(requests, VoteRequests) and not requests.is_over:
+            self._refusal = requests.timed_out(open_transactions.PREPARE_TIMEOUT_S)
+            self.probe()
+
+    # ---- recovery
+
+    def probe(self) -> None:
+        """Make the votes of all shards final, and decide by them. Shards that haven't voted can't vote yes any more."""
+        txn = self._txn
+        self._stop_requests()
+        self._requests = StateRequests(self._groups, [TXN_PROBE, txn.txid, *self._leader], txn.txid, self._probed)
+        self._requests.send(txn.shards)
+
+    def _probed(self, states: dict[int, int]) -> None:
+        commit = verdict(states, self._txn.shards)
+        if commit is None:
+            return
+        if not commit and NO not in states.values() and not self._is_exact:
+            # It may have committed so long ago that no trace is left.
+            self._txn.refuse(OutcomeUnknown(f"transaction {self._txn.txid.hex()}"))
+        self._conclude(commit, "coordinator got all outcomes")
+
+    # ---- the outcome
+
+    def _conclude(self, commit: bool, failpoint: str) -> None:
+        self._stop_requests()
+        self._groups.failpoints.pass_by(failpoint, self._answer, commit)
+
+    def _answer(self, commit: bool) -> None:
+        if not self._groups.closed:
+            self._txns.decided(self._txn, TxnState.COMMITTED if commit else TxnState.ABORTED, self._refusal)
+            self._groups.failpoints.pass_by("coordinator answered", self._tell, commit)
+
+    def _tell(self, commit: bool) -> None:
+        txid = self._txn.txid
+        head = [TXN_DECIDE, txid, True] if commit else [TXN_ABORT, txid]
+        StateRequests(self._groups, head, txid, self._told).send(self._txn.shards)
+
+    def _told(self, states: dict[int, int]) -> None:
+        if len(states) == len(self._txn.shards):
+            self._groups.failpoints.pass_by("coordinator got all acknowledgements", self._txns.close, self._txn)
+
+    def _stop_requests(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._requests is not None:
+            self._requests.cancel()
+        self._timer = self._requests = None
+
+
+def verdict(states: Mapping[int, int], shards: Sequence[int]) -> bool | None:
+    """Return whether a transaction over `shards` is committed, by their answers to a probe; None if more are needed.
+
+    A shard that has lost its data answers FORGOTTEN. That means abort only if no other shard has committed.
+    """
+    found = states.values()
+    if YES in found or NO in found:
+        return YES in found
+    return FORGOTTEN not in found if len(states) == len(shards) else None

@@ -1,0 +1,159 @@
+"""FIFO queues in the leader's memory, in which transactions that conflicted wait for their keys before they retry.
+
+An advisory lock excludes only other advisory locks, and nothing is logged. The commit still validates what was read. So
+losing a queue, in an election or a shard move, costs retries and nothing else.
+
+A transaction joins the queues of all its keys in this group at once, and clients visit groups in ascending order, so
+there is no deadlock. A lock is held until the transaction's next command is applied here, until its client releases it
+or disconnects, or for HOLD_S_MAX.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from raftkv.daemons.service import ClientConnection
+from raftkv.machines.kv import KvMachine
+from raftkv.machines.slots import shard_of
+from raftkv.protocol.limits import LOCK_WAIT_S_MAX
+
+HOLD_S_MAX = 1.0
+"""How long a lock is held at most, and how long a waiter keeps its position between two requests."""
+KEYS_MAX = 65_536
+"""How many positions all queues have together. Further transactions go on without a lock."""
+LOOK_S = 0.05
+"""How often deadlines and connections are checked while there are queues."""
+
+Grant = Callable[[ClientConnection, int, list[bytes]], None]
+
+
+class Waiter:
+    """One transaction in the queues of its keys. `request_id` is None while no request waits for an answer."""
+
+    def __init__(self, txid: bytes, keys: list[bytes], client: ClientConnection) -> None:
+        self.txid = txid
+        self.keys = keys
+        self.client = client
+        self.request_id: int | None = None
+        self.deadline_s = 0.0
+        self.is_granted = False
+
+
+class AdvisoryLocks:
+    """The queues of one leader.
+
+    `grant(client, request_id, keys)` answers a request that has got its locks. `on_blocked()` is called when a waiter's
+    turn has come, and a logged lock keeps it waiting.
+    """
+
+    def __init__(self, machine: KvMachine, grant: Grant, on_blocked: Callable[[], None]) -> None:
+        self.queues: dict[bytes, dict[Waiter, None]] = {}
+        self.blocked: dict[Waiter, None] = {}
+        """The waiters that are first in all their queues, and wait for a prepared or an explicit lock."""
+        self._machine = machine
+        self._grant = grant
+        self._on_blocked = on_blocked
+        self._loop = asyncio.get_running_loop()
+        self._waiters: dict[bytes, Waiter] = {}
+        self._positions = 0
+        self._seen = machine.unlocks
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def waiting(self) -> int:
+        return sum(1 for waiter in self._waiters.values() if not waiter.is_granted)
+
+    def acquire(self, client: ClientConnection, request_id: int, txid: bytes, keys: list[bytes]) -> None:
+        """Grant the request in its turn.
+
+        Within LOCK_WAIT_S_MAX it is answered in any case, if need be with the txid of a transaction that it waits for.
+        The client then asks again, and keeps its turn.
+        """
+        waiter = self._waiters.get(txid)
+        if waiter is None:
+            if self._positions + len(keys) > KEYS_MAX:
+                client.reply(request_id, [])
+                return
+            waiter = self._waiters[txid] = Waiter(txid, keys, client)
+            self._positions += len(keys)
+            for key in keys:
+                self.queues.setdefault(key, {})[waiter] = None
+        self._tell_to_ask_again(waiter)
+        waiter.client, waiter.request_id = client, request_id
+        if not waiter.is_granted:
+            waiter.deadline_s = self._loop.time() + LOCK_WAIT_S_MAX - LOOK_S
+        self._try(waiter)
+        if self._timer is None:
+            self._timer = self._loop.call_later(LOOK_S, self._look)
+
+    def release(self, txid: bytes) -> None:
+        waiter = self._waiters.pop(txid, None)
+        if waiter is None:
+            return
+        self._tell_to_ask_again(waiter)
+        self._positions -= len(waiter.keys)
+        self.blocked.pop(waiter, None)
+        successors: dict[Waiter, None] = {}
+        for key in dict.fromkeys(waiter.keys):
+            queue = self.queues[key]
+            del queue[waiter]
+            if queue:
+                successors[next(iter(queue))] = None
+            else:
+                del self.queues[key]
+        for successor in successors:
+            self._try(successor)
+
+    def applied(self) -> None:
+        """Grant the requests whose logged locks are gone. Call this whenever entries have been applied."""
+        if self.blocked and self._machine.unlocks != self._seen:
+            self._seen = self._machine.unlocks
+            for waiter in list(self.blocked):
+                self._try(waiter)
+
+    def clear(self) -> None:
+        """Drop all queues. Their clients ask again, and find the next leader."""
+        for waiter in self._waiters.values():
+            self._tell_to_ask_again(waiter)
+        self._waiters, self.queues, self.blocked, self._positions = {}, {}, {}, 0
+
+    def _try(self, waiter: Waiter) -> None:
+        if not waiter.is_granted:
+            if any(next(iter(self.queues[key])) is not waiter for key in waiter.keys):
+                return
+            if self._logged_holder(waiter) is not None:
+                self.blocked[waiter] = None
+                self._on_blocked()
+                return
+            self.blocked.pop(waiter, None)
+            waiter.is_granted = True
+            waiter.deadline_s = self._loop.time() + HOLD_S_MAX
+        request_id, waiter.request_id = waiter.request_id, None
+        if request_id is not None:
+            self._grant(waiter.client, request_id, waiter.keys)
+
+    def _tell_to_ask_again(self, waiter: Waiter) -> None:
+        request_id, waiter.request_id = waiter.request_id, None
+        if request_id is not None:
+            first = (next(iter(self.queues[key])) for key in waiter.keys)
+            holder = self._logged_holder(waiter) or next((other.txid for other in first if other is not waiter), b"")
+            waiter.client.reply(request_id, holder)
+
+    def _logged_holder(self, waiter: Waiter) -> bytes | None:
+        shards = self._machine.shard_count or 1
+        for key in waiter.keys:
+            holder = self._machine.writer_blocked_by(shard_of(key, shards), key)
+            if holder is not None:
+                return holder
+        return None
+
+    def _look(self) -> None:
+        now_s = self._loop.time()
+        for waiter in list(self._waiters.values()):
+            if waiter.client.closed or (waiter.deadline_s <= now_s and waiter.request_id is None):
+                self.release(waiter.txid)
+            elif waiter.deadline_s <= now_s:
+                self._tell_to_ask_again(waiter)
+                waiter.deadline_s = now_s + HOLD_S_MAX
+        self._timer = self._loop.call_later(LOOK_S, self._look) if self._waiters else None

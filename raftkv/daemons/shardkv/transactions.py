@@ -1,0 +1,254 @@
+"""Takes the commands of transactions to a group's log: from clients, and from the coordinators.
+
+No client waits for a coordinator's decision, so that is held back for a moment to share the next entry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from raftkv.daemons.failpoints import Failpoints
+from raftkv.daemons.map_follower import MapFollower
+from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.service import ClientConnection
+from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks, Grant
+from raftkv.daemons.shardkv.lock_waits import LockWaits
+from raftkv.machines.kv import MAP_TIME, KvMachine
+from raftkv.machines.machine import Command, decode_command
+from raftkv.machines.results import ABORTED, CONFLICT, LOCKED, OK, raise_if_refused
+from raftkv.machines.txn_commands import (
+    TXN_ABORT,
+    TXN_BEAT,
+    TXN_COMMIT,
+    TXN_DECIDE,
+    TXN_LOCK,
+    TXN_OPS,
+    TXN_PREPARE,
+    TXN_PROBE,
+    TXN_RESOLVE,
+    TXN_SWEEP,
+    TXN_VOTE,
+    refuse_txn_shape,
+)
+from raftkv.protocol.errors import BadRequest, Busy, Locked, RaftKVError, Unavailable
+from raftkv.protocol.frames import encode_body
+
+DECISION_DELAY_S = 0.002
+"""How long a decision waits at most for another command. It doesn't wait while any request waits for a lock."""
+
+_FAILPOINTS: Final = {
+    TXN_PREPARE: ("group got prepare", "group logged prepare"),
+    TXN_VOTE: ("group got prepare", "group logged prepare"),
+    TXN_DECIDE: ("group got decision", "group logged decision"),
+    TXN_PROBE: ("group got decision", "group logged decision"),
+    TXN_ABORT: ("group got decision", "group logged decision"),
+    TXN_COMMIT: ("group got commit", "group logged commit"),
+}
+"""For each kind of command, two steps at which a test can make the daemon crash or stall: before it is logged, and
+after."""
+
+
+class Request:
+    """A request with a command, which isn't answered yet.
+
+    `deadline_s` is 0 until it has met a lock. Then it may wait for the lock until that time of the loop.
+    """
+
+    def __init__(self, client: ClientConnection, request_id: int, raw: bytes, command: Command) -> None:
+        self.client = client
+        self.request_id = request_id
+        self.raw = raw
+        self.command = command
+        self.deadline_s = 0.0
+
+
+class Transactions:
+    """The transactions of one replica: their commands, and the requests that wait for their locks.
+
+    `elsewhere(shard)` returns the refusal for a shard that isn't served here. `grant` is as in `AdvisoryLocks`.
+    """
+
+    def __init__(
+        self,
+        machine: KvMachine,
+        follower: MapFollower,
+        failpoints: Failpoints,
+        elsewhere: Callable[[int], RaftKVError],
+        grant: Grant,
+    ) -> None:
+        self.replica: Replica | None = None
+        self.waits = LockWaits(machine, self._submit_decisions)
+        self.advisory = AdvisoryLocks(machine, grant, self._submit_decisions)
+        self.commits: Counter[str] = Counter()
+        """How many transactions that this group decides alone, without coordinators, were committed, aborted or
+        failed."""
+        self._machine = machine
+        self._follower = follower
+        self._failpoints = failpoints
+        self._elsewhere = elsewhere
+        self._decisions: list[Request] = []
+        self._timer: asyncio.TimerHandle | None = None
+        self._map_time_sent_ms = 0
+        """The last map time that this leader has proposed to the log; see `_log_map_time`."""
+
+    def applied(self) -> None:
+        self.waits.applied()
+        self.advisory.applied()
+
+    def clear(self) -> None:
+        """Answer all requests that wait here, because the replica's role has changed or the daemon stops."""
+        self._map_time_sent_ms = 0
+        self._submit_decisions()
+        self.waits.clear()
+        self.advisory.clear()
+
+    def count_commit(self, result: Any) -> None:
+        """Count in `commits` how a transaction that this group decides alone ended, by the result of its TXN_COMMIT."""
+        if type(result) is not list:
+            outcome = "failed"
+        elif result[0] == OK:
+            outcome = "committed"
+        else:
+            outcome = "aborted" if result[0] in (CONFLICT, ABORTED) else "failed"
+        self.commits[outcome] += 1
+
+    def handle(self, client: ClientConnection, request_id: int, raw: bytes) -> None:
+        """Log an encoded command, and answer with its result. This replica must lead."""
+        machine = self._machine
+        command = decode_command(raw)
+        if not command or type(command[0]) is not int or command[0] not in TXN_OPS:
+            raise BadRequest("the command is not one of a transaction")
+        raise_if_refused(refuse_txn_shape(command, machine.shard_count, machine.level))
+        self._check_served(command)
+        number: int = command[0]
+        if number in machine.above:  # a new group serves for a moment before it has the cluster's level
+            raise Busy(machine.too_early(number)[1])
+        request = Request(client, request_id, raw, command)
+        if number == TXN_ABORT or (number == TXN_DECIDE and command[2]):
+            self._defer(request)
+            return
+        self._submit_decisions()
+        if number == TXN_LOCK and not self._follower.map_time_ms:  # it would end at once when the time is known
+            raise Unavailable("no controller has told this leader yet by which time a lock ends")
+        if number in (TXN_LOCK, TXN_BEAT):  # both hold locks for some time from now, not from the last map time logged
+            self._log_map_time()
+        if number == TXN_LOCK:
+            machine.check_locks(command[3], command[4])
+            self._lock(request)
+        elif number == TXN_COMMIT:
+            self._commit(request)
+        else:
+            self._submit(request)
+
+    def _check_served(self, command: Command) -> None:
+        """Raise WrongGroup if a shard of the command isn't served here. The log would give the same answer, only later.
+
+        A command that is answered shard by shard is refused only if none of its shards is here.
+        """
+        shards = _shards_of(command)
+        missing = [shard for shard in shards if not self._machine.serves(shard)]
+        if missing and (command[0] not in (TXN_DECIDE, TXN_PROBE, TXN_ABORT, TXN_SWEEP) or missing == shards):
+            raise self._elsewhere(missing[0])
+
+    # ---- the log
+
+    def _submit(self, request: Request) -> None:
+        steps = _FAILPOINTS.get(request.command[0]) if self._failpoints.armed else None
+        assert self.replica is not None
+        if steps is None:
+            self.replica.submit(request.raw, request.command, self._answer, request)
+        else:
+            deliver = partial(self._failpoints.pass_by, steps[1], self._answer)
+            self._failpoints.pass_by(steps[0], self.replica.submit, request.raw, request.command, deliver, request)
+
+    def _answer(self, request: Request, result: Any) -> None:
+        command = request.command
+        if command[0] == TXN_COMMIT:
+            self.count_commit(result)
+        request.client.deliver(request.request_id, result)
+        if self.advisory.queues and type(command[1]) is bytes:
+            self.advisory.release(command[1])
+
+    def _defer(self, request: Request) -> None:
+        self._decisions.append(request)
+        if self.waits or self.advisory.blocked:
+            self._submit_decisions()
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(DECISION_DELAY_S, self._submit_decisions)
+
+    def _submit_decisions(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        decisions, self._decisions = self._decisions, []
+        for request in decisions:
+            self._submit(request)
+
+    def _log_map_time(self) -> None:
+        """Propose the latest map time before a command whose locks are to last for some time from now.
+
+        Do nothing if the log has it or this leader has proposed it.
+        """
+        assert self.replica is not None
+        map_time_ms = self._follower.map_time_ms
+        if map_time_ms > max(self._machine.map_time_ms, self._map_time_sent_ms):
+            time = [MAP_TIME, map_time_ms]
+            self._map_time_sent_ms = map_time_ms
+            self.replica.submit(encode_body(time), time, self._map_time_answered, None)
+
+    def _map_time_answered(self, _: None, result: Any) -> None:
+        if isinstance(result, RaftKVError):
+            self._map_time_sent_ms = 0
+
+    # ---- commands that wait for locks
+
+    def _commit(self, request: Request) -> None:
+        """Log the commit of a transaction of this group alone. Defer it while a prepared one holds one of its keys.
+
+        The prepared one may be this client's last transaction: the client knows that it is committed, and this group
+        hasn't heard so yet. A deferred transaction holds no locks, so nobody waits for it. At its deadline it is logged
+        all the same, and gets the log's answer, a conflict perhaps.
+        """
+        if request.client.closed:
+            return
+        holder = self._machine.commit_blocked_by(request.command)
+        if holder is None:
+            self._submit(request)
+            return
+        request.deadline_s = request.deadline_s or self.waits.deadline_s()
+        is_blocked = partial(self._machine.is_prepared, *holder)
+        again, submit = partial(self._commit, request), partial(self._submit, request)
+        self.waits.wait((*holder, "commit"), request.deadline_s, is_blocked, again, submit)
+
+    def _lock(self, request: Request) -> None:
+        assert self.replica is not None
+        if not request.client.closed:
+            self.replica.submit(request.raw, request.command, self._lock_answered, request)
+
+    def _lock_answered(self, request: Request, result: Any) -> None:
+        """Answer a TXN_LOCK, or let it wait if another transaction holds one of its keys.
+
+        It waits until that transaction holds nothing at all in the shard.
+        """
+        if type(result) is not list or result[0] != LOCKED:
+            request.client.deliver(request.request_id, result)
+            return
+        shard, holder = request.command[3], result[1]
+        request.deadline_s = request.deadline_s or self.waits.deadline_s()
+        is_blocked = partial(self._machine.holds_locks, shard, holder)
+        give_up = partial(request.client.refuse, request.request_id, Locked(holder))
+        self.waits.wait((shard, holder), request.deadline_s, is_blocked, partial(self._lock, request), give_up)
+
+
+def _shards_of(command: Command) -> list[int]:
+    """Return the shards of a transaction's command; an empty list for a TXN_RESOLVE, which is about the whole group."""
+    number = command[0]
+    if number in (TXN_COMMIT, TXN_PREPARE, TXN_VOTE):
+        return [part[0] for part in command[-1]]
+    if number == TXN_LOCK:
+        return [command[3]]
+    return [] if number == TXN_RESOLVE else list(command[-1])
