@@ -32,7 +32,7 @@ MODULES = (
     "daemons/replica/applying", "daemons/replica/compaction", "daemons/replica/peers", "daemons/replica/reads",
     "daemons/replica/replica", "daemons/replica/waiting", "daemons/replica/writes",
     "daemons/shardkv/advisory_locks", "daemons/shardkv/lock_waits", "daemons/shardkv/role",
-    "daemons/shardkv/transactions",
+    "daemons/shardkv/decisions", "daemons/shardkv/transactions",
     "daemons/coordinator/broadcasts", "daemons/coordinator/locations", "daemons/coordinator/open_transactions",
     "daemons/coordinator/voting",
     "daemons/redis/connection", "daemons/redis/direct", "daemons/redis/expiry", "daemons/redis/lanes",

@@ -132,6 +132,7 @@ NOT_REPLICATED: Final = frozenset(
         "machines.exports.PAGE_BYTES_MAX",
         "machines.exports.PAGE_EXAMINED_MAX",
         "machines.exports.PAGE_ROWS_MAX",
+        "machines.kv.SEARCHED_WRITES_MAX",
         "machines.kv_reads.EXPIRED_MAX",
     )
 )

@@ -117,6 +117,8 @@ _NEW: Final = KEY + 2
 CAS_CURRENT_BYTES_MAX: Final = 128
 """When a CAS finds another value than expected, its reply contains that value if it has at most so many bytes: the
 reply is kept in the session's row. Instead of a longer value the reply has None, beside a version that isn't 0."""
+SEARCHED_WRITES_MAX: Final = 64
+"""How many writes of a prepared transaction `prepared_write` looks at."""
 
 
 class KvMachine(SessionedMachine):
@@ -434,6 +436,18 @@ class KvMachine(SessionedMachine):
         """
         prepared = self._serving[shard].locks.prepared.get(txid)
         return 0 if prepared is None else prepared.coordinator
+
+    def prepared_write(self, shard: int, key: bytes, txid: bytes) -> tuple[bytes, int] | None:
+        """Return the value that a prepared transaction writes, and its version if that is the shard's next write.
+
+        Return None unless the transaction gives the key a value that doesn't expire, in a shard that is served here.
+        """
+        here = self._serving.get(shard)
+        if here is not None and here.locks.writers.get(key) == txid:
+            for written, item in here.locks.prepared[txid].writes[:SEARCHED_WRITES_MAX]:
+                if written == key and type(item) is bytes:
+                    return item, here.revision + 1
+        return None
 
     def voters(self, shard: int, txid: bytes) -> list[int]:
         """Return all shards of a transaction for which `shard` holds a yes to TXN_VOTE; else an empty list.

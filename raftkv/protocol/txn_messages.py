@@ -41,6 +41,9 @@ class State(IntEnum):
     ABORTED = 2
 
 
+_STATES: Final = {int(state): state for state in State}
+
+
 class CoordinateBody(NamedTuple):
     """A request to the coordinators of transactions (COORDINATE).
 
@@ -100,9 +103,9 @@ def decode_txn_body(body: list[Any]) -> bytes:
 
 def decode_state_reply(body: Any) -> State:
     """Decode the answer to a COMMIT, RESOLVE or STATUS. Raise Malformed."""
-    if type(body) is not list or not body or type(body[0]) is not int or body[0] not in State._value2member_map_:
+    if type(body) is not list or not body or type(body[0]) is not int or body[0] not in _STATES:
         raise Malformed("not a transaction's state")
-    return State(body[0])
+    return _STATES[body[0]]
 
 
 def decode_states_reply(body: Any) -> dict[bytes, State]:

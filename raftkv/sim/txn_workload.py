@@ -15,6 +15,7 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -31,6 +32,12 @@ IMPATIENT_S = (0.001, 0.3)
 """How long a client waits for a commit that it then abandons."""
 DWELL_S = (0.01, 3.0)
 """How long, at most, a transaction does nothing after it has taken its explicit locks."""
+ASKED_SHARE = 0.03
+"""After which share of its commits a client asks for the transaction's status."""
+
+
+class Quit(Exception):
+    """Raised by the body of a transaction."""
 
 
 class Recorder(Protocol):
@@ -250,7 +257,30 @@ class TxnUser:
 
     async def _read_lists(self) -> None:
         lists = self._txns.lists
-        await self._read_at_once(self._rng.sample(lists, min(len(lists), self._rng.randint(1, 4))))
+        if self._rng.random() < self._plan.retried / 2:
+            await self._read_and_quit(self._rng.choice(lists))
+        else:
+            await self._read_at_once(self._rng.sample(lists, min(len(lists), self._rng.randint(1, 4))))
+
+    async def _read_and_quit(self, key: bytes) -> None:
+        """Read a list in `run_transaction`, and then raise or abort. What was read counts like a committed read."""
+        opened = self._txns.begin(self._name, "quit")
+        raises = self._rng.random() < 0.5
+
+        async def body(txn: Transaction) -> None:
+            opened.steps.clear()
+            await self._read(txn, opened, key)
+            if raises:
+                raise Quit
+            await txn.abort()
+
+        try:
+            with suppress(Quit):
+                await self._kv.run_transaction(body)
+        except RaftKVError:
+            self._end(opened, Status.FAIL)
+        else:
+            self._end(opened, Status.OK)
 
     async def _read(self, txn: Transaction, opened: Open, key: bytes, *, for_update: bool = False) -> None:
         found = await txn.get(key, for_update=for_update)
@@ -338,7 +368,7 @@ class TxnUser:
                 await txn.abort()
             await self._failed(opened, txn.phase is TxnPhase.UNKNOWN)
             return False
-        self._end(opened, Status.OK)
+        await self._committed(opened)
         return True
 
     async def _run_until_committed(self, opened: Open, body: Body) -> bool:
@@ -355,8 +385,16 @@ class TxnUser:
             self._recorder.probes.hit(f"client got {type(error).__name__}")
             await self._failed(opened, isinstance(error, OutcomeUnknown))
             return False
-        self._end(opened, Status.OK)
+        await self._committed(opened)
         return True
+
+    async def _committed(self, opened: Open) -> None:
+        self._end(opened, Status.OK)
+        if opened.writes and self._rng.random() < ASKED_SHARE:
+            with suppress(RaftKVError):
+                status = await self._kv.txn_status(opened.txid)
+                if status in (TxnStatus.PENDING, TxnStatus.ABORTED):
+                    self._txns.violate(f"DecisionNeverChanges: {opened.txid.hex()} was acknowledged, and is {status}")
 
     async def _failed(self, opened: Open, is_unknown: bool) -> None:
         self._end(opened, Status.UNKNOWN if is_unknown else Status.FAIL)

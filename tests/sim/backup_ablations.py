@@ -140,6 +140,10 @@ def prepared_transactions_aborted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Contents, "_is_committed", lambda *_: False)
 
 
+def votes_not_counted(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Contents, "_has_voted", lambda *_: False)
+
+
 HISTORY = (
     "not-linearizable", "stale-read", "lost-write", "phantom", "incompatible-order", "future-read",
     "order-against-real-time", "cycle", "BankKeepsItsMoney", "RingStaysARing",
@@ -152,6 +156,7 @@ BACKUP_ABLATIONS = {
     "a copy of a later entry": Ablation(copy_of_a_later_state, BUSY, HISTORY, 10),
     "a moving shard is taken from its next owner": Ablation(half_moved_shard_counts, MOVES, HISTORY, 20),
     "a backup aborts all that is prepared": Ablation(prepared_transactions_aborted, BUSY, HISTORY, 20),
+    "a backup doesn't count votes": Ablation(votes_not_counted, BUSY, HISTORY, 20),
     "a cancelled restore is served": Ablation(cancelled_restore_stays, RESTORES, ("RestoreIsWhole",), 10),
     "groups open before all is restored": Ablation(groups_open_at_the_first_mark, RESTORES, ("RestoreIsWhole",), 10),
 }

@@ -15,14 +15,18 @@ import pytest
 from raftkv.client.commit import Commit, _SeveralGroups
 from raftkv.client.transactions import Transaction
 from raftkv.daemons import map_follower
+from raftkv.daemons.coordinator import open_transactions, safe_point
 from raftkv.daemons.coordinator import role as coordinator_daemon
-from raftkv.daemons.coordinator import two_phase_commit
+from raftkv.daemons.coordinator.open_transactions import OpenTransactions
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
+from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.machines import coordinator, participants
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
+from raftkv.machines.locks import unpack_outcome
 from raftkv.machines.participants import Participants
 from raftkv.machines.results import EXPIRED
-from raftkv.protocol.errors import Expired, OutcomeUnknown, Timeout
+from raftkv.machines.txn_commands import txid_ms
+from raftkv.protocol.errors import Aborted, Expired, OutcomeUnknown, Timeout
 from raftkv.protocol.txn_messages import State
 from raftkv.sim.scenario import Scenario
 from tests.machines.transaction_rules import (
@@ -40,10 +44,10 @@ def acknowledged_before_the_decision_is_logged(patch: pytest.MonkeyPatch) -> Non
     log_end = TwoPhaseCommit._log_end
 
     async def answered_first(self: TwoPhaseCommit, command: int, txid: bytes, commit: bool) -> TxnState:
-        txn = self._txns.get(txid)
+        txn = self._logged.by_txid.get(txid)
         if txn is not None and command == coordinator.DECIDE:
             for waiter in txn.waiters:
-                two_phase_commit._answer(waiter, TxnState.COMMITTED if commit else TxnState.ABORTED, None)
+                open_transactions.answer(waiter, TxnState.COMMITTED if commit else TxnState.ABORTED, None)
             txn.waiters = []
         return await log_end(self, command, txid, commit)
 
@@ -63,8 +67,6 @@ def abort_answered_without_logging_it(patch: pytest.MonkeyPatch) -> None:
     """Groups that ask about a transaction which isn't decided are told that it is aborted."""
 
     async def guessed(self: TwoPhaseCommit, txids: Any) -> dict[bytes, State]:
-        assert self.replica is not None
-        self.replica.check_readable()
         records = {txid: self._machine.record(self._store.engine, txid) for txid in txids}
         return {
             txid: State.COMMITTED if record is not None and record.state == TxnState.COMMITTED else State.ABORTED
@@ -109,12 +111,44 @@ def path_changed_on_retry(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Commit, "run", forgetful)
 
 
+def abort_reported_before_its_tombstone(patch: pytest.MonkeyPatch) -> None:
+    """A leader that times out or steps down takes missing votes for a no."""
+    timed_out, abandon = Ballot._timed_out, OpenTransactions.abandon
+
+    def report_first(self: Ballot) -> None:
+        self._txn.refuse(Aborted("it has timed out"))
+        timed_out(self)
+
+    def report_all(self: OpenTransactions) -> None:
+        for txn in self.by_txid.values():
+            txn.refuse(Aborted("the leader steps down"))
+        abandon(self)
+
+    patch.setattr(Ballot, "_timed_out", report_first)
+    patch.setattr(OpenTransactions, "abandon", report_all)
+
+
+def swept_without_a_safe_point(patch: pytest.MonkeyPatch) -> None:
+    def is_old(self: Participants, txid: bytes, row: bytes) -> bool:
+        return max(unpack_outcome(row).recorded_ms, txid_ms(txid)) < self._horizon_ms
+
+    patch.setattr(Participants, "_is_garbage", is_old)
+    short_lifetime(patch)
+
+
+def unconfirmed_read_escapes(patch: pytest.MonkeyPatch) -> None:
+    """One read that wasn't confirmed isn't validated, as if it had been."""
+    always = property(lambda self: True, lambda self, value: None)
+    patch.setattr(Transaction, "_is_confirmed", always, raising=False)
+
+
 def short_lifetime(patch: pytest.MonkeyPatch) -> None:
     """Outcomes are dropped after one second instead of an hour, and every group hears of each second that passes."""
     patch.setattr(participants, "OUTCOME_LIFETIME_MS", 1_000)
     patch.setattr(coordinator, "OUTCOME_LIFETIME_MS", 1_000)
     patch.setattr(map_follower, "MAP_TIME_STEP_MS", 1_000)
     patch.setattr(coordinator_daemon, "MAP_TIME_STEP_MS", 1_000)
+    patch.setattr(safe_point, "ROUND_S", 0.5)
 
 
 WRONG = (
@@ -154,9 +188,21 @@ STEPS = {"crash_at_step": 10.0, "stall_at_step": 6.0}
 LOSS = {"reset": 10.0, "clog": 3.0, "half_open": 3.0, "cut_client": 3.0}
 PLAIN = transacting("transactions", {"reset": 2.0})
 ISOLATING = transacting("transactions and leaders that are cut off", {"isolate_leader": 20.0, "clog": 4.0})
+LOGGED = {"level": 1}
+ISOLATING_LOGGED = transacting(
+    "logged decisions and leaders that are cut off", ISOLATING.nemesis.faults, cluster=LOGGED
+)
+STALE = transacting(
+    "transactions that read at deposed leaders",
+    {"isolate_leader": 20.0, "pause": 6.0},
+    transactions={"retried": 1.0, "lists": 2, "mix": {"read": 2.0, "plain": 1.0}},
+)
+LAGGING = transacting("transactions that one group hears of late", {"kill_group": 6.0, "kill_leader": 10.0} | STEPS)
 MOVING = transacting("transactions and moves", STEPS | {"move": 20.0, "kill_leader": 3.0})
 LOSING = transacting("transactions and lost answers", LOSS | {"move": 6.0, "kill_leader": 3.0})
 LATE = transacting("transactions and late steps", {"stall_at_step": 16.0, "isolate_leader": 4.0, "clog": 4.0})
+MOVING_LOGGED = transacting("logged decisions and moves", MOVING.nemesis.faults, cluster=LOGGED)
+LATE_LOGGED = transacting("logged decisions and late steps", LATE.nemesis.faults, cluster=LOGGED)
 STALLED = transacting(
     "transactions that come late",
     {"stall_at_step": 20.0, "move": 2.0},
@@ -177,13 +223,18 @@ LOCKING = transacting(
 )
 
 TXN_ABLATIONS: dict[str, Ablation] = {
-    "ack before the decision is committed": Ablation(acknowledged_before_the_decision_is_logged, ISOLATING, WRONG),
+    "ack before the decision is committed": Ablation(
+        acknowledged_before_the_decision_is_logged, ISOLATING_LOGGED, WRONG
+    ),
+    "abort reported before its tombstone": Ablation(abort_reported_before_its_tombstone, ISOLATING, WRONG),
+    "outcome swept before the safe point": Ablation(swept_without_a_safe_point, LAGGING, WRONG, beside=short_lifetime),
+    "unconfirmed read escapes": Ablation(unconfirmed_read_escapes, STALE, (*WRONG, "stale-read", "cycle")),
     "lock released before the decision is applied": Ablation(lock_released_before_the_decision, PLAIN, WRONG),
     "reads not re-checked": Ablation(reads_not_rechecked, PLAIN, WRONG),
     "tombstone missing": Ablation(no_tombstone, STALLED, WRONG),
-    "abort answered without logging it": Ablation(abort_answered_without_logging_it, LATE, WRONG),
+    "abort answered without logging it": Ablation(abort_answered_without_logging_it, LATE_LOGGED, WRONG),
     "decision acknowledged by a group that lost the shard": Ablation(
-        decision_acknowledged_without_the_shard, MOVING, WRONG
+        decision_acknowledged_without_the_shard, MOVING_LOGGED, WRONG
     ),
     "locks not moved": Ablation(locks_stay_behind, MOVING, WRONG),
     "one-group outcome not kept": Ablation(no_outcome_of_one_group, LOSING, WRONG),

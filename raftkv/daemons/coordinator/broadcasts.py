@@ -79,8 +79,7 @@ class Groups:
 
         Return whether the command is sent exactly once. Otherwise it may be sent to several replicas.
         """
-        assert self.locations.latest is not None
-        body = [self.locations.latest.num, encode_body(command)]
+        body = [self.locations.config_num, encode_body(command)]
         if self._calls.send(gid, Verb.TXN, body, deliver):
             return True
         self.start(self._deliver_answer(gid, body, deliver), "request to a group")
@@ -97,8 +96,7 @@ class Groups:
 
     async def request(self, gid: int, verb: int, body: list[Any]) -> Any:
         """Send a request to a group's leader, and return the answer. `body` lacks the configuration's number."""
-        assert self.locations.latest is not None
-        return await self._ask(gid, verb, [self.locations.latest.num, *body])
+        return await self._ask(gid, verb, [self.locations.config_num, *body])
 
     async def _ask(self, gid: int, verb: int, body: list[Any]) -> Any:
         if gid == NO_GROUP:

@@ -30,6 +30,11 @@ class ShardLocations:
         self._elsewhere: dict[int, int] = {}
         """For shards that aren't at their owner by the latest map: the gid of the group to ask instead, by shard."""
 
+    @property
+    def config_num(self) -> int:
+        """The number of the latest configuration; 0 before the first one."""
+        return 0 if self.latest is None else self.latest.num
+
     def take(self, shard_map: ShardMap) -> None:
         """Add a shard map. If it is the latest one, forget what groups have answered before about where shards are."""
         self._maps[shard_map.num] = shard_map

@@ -164,7 +164,7 @@ class CoordinatorRole:
     @property
     def config_num(self) -> int:
         """The number of the latest configuration that this replica knows; 0 before the first one."""
-        return 0 if self._locations.latest is None else self._locations.latest.num
+        return self._locations.config_num
 
     # ---- events of the replica
 

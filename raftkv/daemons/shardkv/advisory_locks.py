@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Callable
 
 from raftkv.daemons.service import ClientConnection
+from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
@@ -41,19 +42,15 @@ class Waiter:
 
 
 class AdvisoryLocks:
-    """The queues of one leader.
+    """The queues of one leader. `grant(client, request_id, keys)` answers a request that has got its locks."""
 
-    `grant(client, request_id, keys)` answers a request that has got its locks. `on_blocked()` is called when a waiter's
-    turn has come, and a logged lock keeps it waiting.
-    """
-
-    def __init__(self, machine: KvMachine, grant: Grant, on_blocked: Callable[[], None]) -> None:
+    def __init__(self, machine: KvMachine, decisions: Decisions, grant: Grant) -> None:
         self.queues: dict[bytes, dict[Waiter, None]] = {}
-        self.blocked: dict[Waiter, None] = {}
-        """The waiters that are first in all their queues, and wait for a prepared or an explicit lock."""
+        self._blocked: dict[Waiter, bytes] = {}
+        """The waiters that are first in all their queues, with the txid whose logged lock they wait for."""
         self._machine = machine
+        self._decisions = decisions
         self._grant = grant
-        self._on_blocked = on_blocked
         self._loop = asyncio.get_running_loop()
         self._waiters: dict[bytes, Waiter] = {}
         self._positions = 0
@@ -93,7 +90,7 @@ class AdvisoryLocks:
             return
         self._tell_to_ask_again(waiter)
         self._positions -= len(waiter.keys)
-        self.blocked.pop(waiter, None)
+        self._blocked.pop(waiter, None)
         successors: dict[Waiter, None] = {}
         for key in dict.fromkeys(waiter.keys):
             queue = self.queues[key]
@@ -103,30 +100,41 @@ class AdvisoryLocks:
             else:
                 del self.queues[key]
         for successor in successors:
-            self._try(successor)
+            if self._waiters.get(successor.txid) is successor:
+                self._try(successor)
 
     def applied(self) -> None:
         """Grant the requests whose logged locks are gone. Call this whenever entries have been applied."""
-        if self.blocked and self._machine.unlocks != self._seen:
+        if self._blocked and self._machine.unlocks != self._seen:
             self._seen = self._machine.unlocks
-            for waiter in list(self.blocked):
+            self._try_blocked()
+
+    def decided(self, txid: bytes) -> None:
+        """Grant the requests to which this transaction's writes can be handed over."""
+        if txid in self._blocked.values():
+            self._try_blocked()
+
+    def _try_blocked(self) -> None:
+        for waiter in list(self._blocked):
+            if waiter in self._blocked:  # a decision that is refused at once may have released it
                 self._try(waiter)
 
     def clear(self) -> None:
         """Drop all queues. Their clients ask again, and find the next leader."""
         for waiter in self._waiters.values():
             self._tell_to_ask_again(waiter)
-        self._waiters, self.queues, self.blocked, self._positions = {}, {}, {}, 0
+        self._waiters, self.queues, self._blocked, self._positions = {}, {}, {}, 0
 
     def _try(self, waiter: Waiter) -> None:
         if not waiter.is_granted:
             if any(next(iter(self.queues[key])) is not waiter for key in waiter.keys):
                 return
-            if self._logged_holder(waiter) is not None:
-                self.blocked[waiter] = None
-                self._on_blocked()
+            holder = self._logged_holder(waiter)
+            if holder is not None:
+                self._blocked[waiter] = holder
+                self._decisions.hurry(holder)
                 return
-            self.blocked.pop(waiter, None)
+            self._blocked.pop(waiter, None)
             waiter.is_granted = True
             waiter.deadline_s = self._loop.time() + HOLD_S_MAX
         request_id, waiter.request_id = waiter.request_id, None
@@ -143,8 +151,9 @@ class AdvisoryLocks:
     def _logged_holder(self, waiter: Waiter) -> bytes | None:
         shards = self._machine.shard_count or 1
         for key in waiter.keys:
-            holder = self._machine.writer_blocked_by(shard_of(key, shards), key)
-            if holder is not None:
+            shard = shard_of(key, shards)
+            holder = self._machine.writer_blocked_by(shard, key)
+            if holder is not None and self._decisions.handed_over(shard, key) is None:
                 return holder
         return None
 

@@ -188,6 +188,8 @@ class ShardKvRole:
         """Return the answer to a GET. A key that transactions queue for is marked if `flags` ask for that."""
         if flags & TELL_CONTENDED and key in self._advisory.queues:
             return [True, self.look_up(shard, key, True)]
+        if flags & UNCONFIRMED:
+            return self._transactions.decisions.handed_over(shard, key) or self.look_up(shard, key)
         return self.look_up(shard, key)
 
     def _look_up_all(self, keys: Sequence[bytes], flags: int) -> Iterator[Any]:
@@ -324,7 +326,7 @@ class ShardKvRole:
         """Answer a request for advisory locks with the values of its keys, as far as they can be read."""
         try:
             self._ready().check_readable()
-            found = [] if client.connection.congested else self._values_of(keys, 0)
+            found = [] if client.connection.congested else self._values_of(keys, UNCONFIRMED)
         except RaftKVError:
             found = []
         client.reply(request_id, found)

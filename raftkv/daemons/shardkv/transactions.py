@@ -1,11 +1,7 @@
-"""Takes the commands of transactions to a group's log: from clients, and from the coordinators.
-
-No client waits for a coordinator's decision, so that is held back for a moment to share the next entry.
-"""
+"""Takes the commands of transactions to a group's log: from clients, and from the coordinators."""
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -16,6 +12,7 @@ from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.service import ClientConnection
 from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks, Grant
+from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.machines.kv import MAP_TIME, KvMachine
 from raftkv.machines.machine import Command, decode_command
@@ -36,9 +33,6 @@ from raftkv.machines.txn_commands import (
 )
 from raftkv.protocol.errors import BadRequest, Busy, Locked, RaftKVError, Unavailable
 from raftkv.protocol.frames import encode_body
-
-DECISION_DELAY_S = 0.002
-"""How long a decision waits at most for another command. It doesn't wait while any request waits for a lock."""
 
 _FAILPOINTS: Final = {
     TXN_PREPARE: ("group got prepare", "group logged prepare"),
@@ -81,8 +75,9 @@ class Transactions:
         grant: Grant,
     ) -> None:
         self.replica: Replica | None = None
-        self.waits = LockWaits(machine, self._submit_decisions)
-        self.advisory = AdvisoryLocks(machine, grant, self._submit_decisions)
+        self.decisions = Decisions(machine, self._writes_pending)
+        self.waits = LockWaits(machine, self.decisions.flush)
+        self.advisory = AdvisoryLocks(machine, self.decisions, grant)
         self.commits: Counter[str] = Counter()
         """How many transactions that this group decides alone, without coordinators, were committed, aborted or
         failed."""
@@ -90,8 +85,8 @@ class Transactions:
         self._follower = follower
         self._failpoints = failpoints
         self._elsewhere = elsewhere
-        self._decisions: list[Request] = []
-        self._timer: asyncio.TimerHandle | None = None
+        self._in_flight = 0
+        """How many commands other than TXN_COMMIT were submitted here, and have no result yet."""
         self._map_time_sent_ms = 0
         """The last map time that this leader has proposed to the log; see `_log_map_time`."""
 
@@ -102,7 +97,7 @@ class Transactions:
     def clear(self) -> None:
         """Answer all requests that wait here, because the replica's role has changed or the daemon stops."""
         self._map_time_sent_ms = 0
-        self._submit_decisions()
+        self.decisions.flush()
         self.waits.clear()
         self.advisory.clear()
 
@@ -129,9 +124,12 @@ class Transactions:
             raise Busy(machine.too_early(number)[1])
         request = Request(client, request_id, raw, command)
         if number == TXN_ABORT or (number == TXN_DECIDE and command[2]):
-            self._defer(request)
+            self.decisions.hold(command, partial(self._submit, request))
+            self.advisory.decided(command[1])
+            if self.waits:
+                self.decisions.flush()
             return
-        self._submit_decisions()
+        self.decisions.flush()
         if number == TXN_LOCK and not self._follower.map_time_ms:  # it would end at once when the time is known
             raise Unavailable("no controller has told this leader yet by which time a lock ends")
         if number in (TXN_LOCK, TXN_BEAT):  # both hold locks for some time from now, not from the last map time logged
@@ -159,6 +157,7 @@ class Transactions:
     def _submit(self, request: Request) -> None:
         steps = _FAILPOINTS.get(request.command[0]) if self._failpoints.armed else None
         assert self.replica is not None
+        self._in_flight += request.command[0] != TXN_COMMIT
         if steps is None:
             self.replica.submit(request.raw, request.command, self._answer, request)
         else:
@@ -169,24 +168,15 @@ class Transactions:
         command = request.command
         if command[0] == TXN_COMMIT:
             self.count_commit(result)
+        else:
+            self._in_flight -= 1
+            self.decisions.answered(command)
         request.client.deliver(request.request_id, result)
         if self.advisory.queues and type(command[1]) is bytes:
             self.advisory.release(command[1])
 
-    def _defer(self, request: Request) -> None:
-        self._decisions.append(request)
-        if self.waits or self.advisory.blocked:
-            self._submit_decisions()
-        elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(DECISION_DELAY_S, self._submit_decisions)
-
-    def _submit_decisions(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        decisions, self._decisions = self._decisions, []
-        for request in decisions:
-            self._submit(request)
+    def _writes_pending(self) -> bool:
+        return self.replica is None or self.replica.writes.pending > self._in_flight
 
     def _log_map_time(self) -> None:
         """Propose the latest map time before a command whose locks are to last for some time from now.

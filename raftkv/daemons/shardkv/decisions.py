@@ -1,0 +1,68 @@
+"""The coordinators' decisions that a group's leader has received, and hasn't applied yet.
+
+No client waits for a decision to be logged, so it is held back for a moment to share the next entry. Meanwhile its
+writes are *handed over* to unconfirmed reads. So under contention one entry has a commit and its successor's vote.
+
+A write gets its version when it is applied. The hand-over predicts the shard's next revision, which is safe even if it
+is wrong: the key is locked until this write, so no other write can give the key that version, and validation fails.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from raftkv.machines.kv import KvMachine
+from raftkv.machines.machine import Command
+from raftkv.machines.txn_commands import TXN_DECIDE
+
+DELAY_S = 0.01
+"""How long a decision waits at most for another command. It doesn't wait while a request needs its keys."""
+
+
+class Decisions:
+    """The decisions at one leader. `writes_pending()` says whether other commands on their way may raise revisions."""
+
+    def __init__(self, machine: KvMachine, writes_pending: Callable[[], bool]) -> None:
+        self._machine = machine
+        self._writes_pending = writes_pending
+        self._held: list[Callable[[], None]] = []
+        self._held_txids: set[bytes] = set()
+        self._commits: dict[int, list[bytes]] = {}
+        """For each shard, the txids of the commits that aren't applied yet, in their order."""
+        self._timer: asyncio.TimerHandle | None = None
+
+    def hold(self, command: Command, submit: Callable[[], None]) -> None:
+        """Hold back a commit or an abort until `flush` calls `submit`. Call `answered` when it has its result."""
+        self._held.append(submit)
+        self._held_txids.add(command[1])
+        if command[0] == TXN_DECIDE:
+            for shard in command[3]:
+                self._commits.setdefault(shard, []).append(command[1])
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(DELAY_S, self.flush)
+
+    def answered(self, command: Command) -> None:
+        if command[0] == TXN_DECIDE and command[2]:
+            for shard in command[3]:
+                self._commits[shard].remove(command[1])
+
+    def flush(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            held, self._held, self._held_txids, self._timer = self._held, [], set(), None
+            for submit in held:
+                submit()
+
+    def hurry(self, txid: bytes) -> None:
+        """Submit the decisions now if one of them ends this transaction."""
+        if txid in self._held_txids:
+            self.flush()
+
+    def handed_over(self, shard: int, key: bytes) -> tuple[bytes, int] | None:
+        """Return the value and the version that a commit is about to give the key; None if they aren't known."""
+        commits = self._commits.get(shard)
+        if not commits:
+            return None
+        found = self._machine.prepared_write(shard, key, commits[0])
+        return None if found is None or self._writes_pending() else found
