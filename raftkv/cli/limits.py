@@ -52,12 +52,12 @@ _TRANSACTIONS = (
         1,
     ),
     Limit(
-        "daemons.coordinator.two_phase_commit.OPEN_MAX",
+        "daemons.coordinator.open_transactions.OPEN_MAX",
         "transactions over several groups in progress",
         "*busy:* too many transactions are in progress",
     ),
     Limit(
-        "daemons.coordinator.two_phase_commit.OPEN_BYTES_MAX",
+        "daemons.coordinator.open_transactions.OPEN_BYTES_MAX",
         "bytes of their keys and values",
         "*busy:* too many transactions are in progress",
     ),

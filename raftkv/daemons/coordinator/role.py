@@ -157,9 +157,14 @@ class CoordinatorRole:
             "shards": [],
             "level_waits_for": self._follower.level_waits_for,
             "transactions": list(islice(rows, SHOWN_MAX)),
-            "open": len(logged) + len(unlogged),
+            "open": self.open_count,
             "in_progress": 0 if self._transactions is None else self._transactions.in_progress,
         }
+
+    @property
+    def open_count(self) -> int:
+        """How many transactions haven't ended. Only the leader knows those that their votes decide."""
+        return len(self.machine.open) + (0 if self._transactions is None else len(self._transactions.unlogged))
 
     @property
     def config_num(self) -> int:

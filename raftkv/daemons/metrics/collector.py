@@ -236,7 +236,7 @@ def _shardkv(role: ShardKvRole) -> dict[str, Any]:
 def _coordinator(role: CoordinatorRole) -> dict[str, Any]:
     return {
         "raftkv_config_num": role.config_num,
-        "raftkv_txn_open": len(role.machine.open),
+        "raftkv_txn_open": role.open_count,
         "raftkv_txn_commits_total": {
             ("coordinated", "committed"): role.ended.get(TxnState.COMMITTED, 0),
             ("coordinated", "aborted"): role.ended.get(TxnState.ABORTED, 0),
