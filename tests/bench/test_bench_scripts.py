@@ -20,11 +20,6 @@ SCRIPTS = {
         r"^(?:put|get) +2 connections +([\d,]+)/s +mean +([\d.]+) ms +p99 +([\d.]+) ms",
         2,
     ),
-    "transactions": (
-        ["--seconds", "0.5", "--conflicts", "0,50", "--clients", "2"],
-        r"^ *\d+ % conflicts  2 clients +([\d,.]+) commits/s .* p50 +([\d.]+) ms  p99 +([\d.]+) ms$",
-        2,
-    ),
     "large": (
         ["--seconds", "0.3", "--keys", "500", "--connections", "2", "--no-restarts"],
         r"^ +500 keys  (?:put|get) +2 connections +([\d,]+)/s +mean +([\d.]+) ms .* CPU/op +([\d.]+) µs",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 from typing import Any
 
@@ -50,8 +51,9 @@ def test_its_result_is_returned_once_it_is_committed() -> None:
     with_txn_cluster(run)
 
 
+@pytest.mark.parametrize("has_queues", [False, True])
 @pytest.mark.parametrize("far", [False, True])
-def test_counters_lose_no_increment(far: bool) -> None:
+def test_counters_lose_no_increment(far: bool, has_queues: bool) -> None:
     async def run(cluster: TxnCluster) -> None:
         other = C if far else B
 
@@ -72,7 +74,36 @@ def test_counters_lose_no_increment(far: bool) -> None:
         assert (cluster.value(A), cluster.value(other)) == (b"40", b"80")
         assert cluster.locks() == 0
 
-    with_txn_cluster(run)
+    with_txn_cluster(run, has_queues=has_queues)
+
+
+@pytest.mark.parametrize("has_queues", [False, True])
+def test_a_retry_backs_off_only_if_the_servers_have_no_queues(has_queues: bool) -> None:
+    async def run(cluster: TxnCluster) -> None:
+        async with client(cluster) as kv, client(cluster, seed=2) as rival:
+            now = asyncio.get_running_loop().time
+            began_s: list[float] = []
+            await put_all(rival, {A: b"0"})
+            await kv.get(A)
+
+            async def body(txn: Transaction) -> None:
+                began_s.append(now())
+                await txn.put(A, b"%d" % (await number(txn, A) + 1))
+                if len(began_s) < 3:
+                    await rival.put(A, b"%d0" % len(began_s))
+
+            await kv.run_transaction(body)
+            assert cluster.value(A) == b"21"
+            first_s, second_s = (later - earlier for earlier, later in itertools.pairwise(began_s))
+            requests = [asked for asked in cluster.asked(Verb.READ) if asked.body[2] == ReadOp.QUEUE]
+            if has_queues:
+                assert max(first_s, second_s) < attempts.PAUSE_S_MIN
+            else:
+                assert first_s >= attempts.PAUSE_S_MIN
+                assert second_s >= 2 * attempts.PAUSE_S_MIN
+                assert len(requests) == 1  # neither a second request nor a release
+
+    with_txn_cluster(run, has_queues=has_queues)
 
 
 def test_against_an_endless_stream_of_writes_it_gets_its_turn_by_locks() -> None:
@@ -301,11 +332,11 @@ def test_without_coordinators_the_shards_are_asked() -> None:
             async with kv.transaction() as txn:
                 await txn.put(C, b"1")
             assert await kv.txn_status(txn.txid) is TxnStatus.COMMITTED
-            asked = [request for request in cluster.asked(Verb.READ) if request.body[2] == ReadOp.OUTCOME]
-            assert {request.body[3] for request in asked} == {0, 1, 2, 3}
             aborted = make_txid(cluster.map_time_ms, b"rrandom8")
             cluster.machines[1].run_one([TXN_DECIDE, aborted, False, [2]])
             assert await kv.txn_status(aborted) is TxnStatus.ABORTED
+            asked = [request.body for request in cluster.asked(Verb.READ) if request.body[2] == ReadOp.OUTCOME]
+            assert {body[3] for body in asked if body[4] == aborted} == {0, 1, 2, 3}
 
     with_txn_cluster(run, with_coordinators=False)
 
@@ -317,7 +348,9 @@ def test_a_commit_that_one_shard_shows_is_known_though_others_are_silent() -> No
                 await txn.put(C, b"1")
             cluster.everywhere(1, drop)
             kv._cluster.timeout_s = 0.5
+            began_s = asyncio.get_running_loop().time()
             assert await kv.txn_status(txn.txid) is TxnStatus.COMMITTED
+            assert asyncio.get_running_loop().time() - began_s < 0.1
             with pytest.raises(Timeout, match="outcome of a transaction in shard 0"):
                 await kv.txn_status(make_txid(cluster.map_time_ms, b"rrandom8"))
 

@@ -6,6 +6,7 @@ once, and may be told to die in between.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -40,10 +41,14 @@ class Died(Exception):
 
 @dataclass
 class TxnCluster(FakeCluster):
-    """Shards go round the groups 1 and 2. `dies_at`: 'begun', 'prepared' or 'decided', once."""
+    """Shards go round the groups 1 and 2. `dies_at`: 'begun', 'prepared' or 'decided', once.
+
+    Advisory locks are granted at once. Without `has_queues` they are refused, as before release 0.3.0.
+    """
 
     map_time_ms: int = NOW_MS
     with_coordinators: bool = True
+    has_queues: bool = True
     coordinators: list[FakeServer] = field(default_factory=list)
     machines: dict[int, Replica[KvMachine]] = field(default_factory=dict)
     records: Replica[CoordinatorMachine] = field(default_factory=lambda: Replica(CoordinatorMachine()))
@@ -105,6 +110,8 @@ class TxnCluster(FakeCluster):
             return list(replica.machine.get(replica.engine, shard, rest[0]))
         if op == ReadOp.CHECK:
             return [replica.machine.get(replica.engine, shard, key)[1] for key in rest[0]]
+        if op == ReadOp.QUEUE:
+            return self._grant(replica, rest[1])
         assert op == ReadOp.OUTCOME
         if not replica.machine.serves(shard):
             raise replica.machine.wrong_group(shard)
@@ -113,6 +120,16 @@ class TxnCluster(FakeCluster):
         if outcome is None:
             return [State.BEGUN, 0] if machine.holds_locks(shard, rest[0]) else None
         return [State.COMMITTED if outcome.committed else State.ABORTED, outcome.revision]
+
+    def _grant(self, replica: Replica[KvMachine], keys: list[bytes]) -> list[Any]:
+        """The values of the keys, up to the first one that can't be read."""
+        if not self.has_queues:
+            raise errors.BadRequest(f"READ: unknown operation {ReadOp.QUEUE}")
+        found = []
+        with contextlib.suppress(errors.Locked, errors.WrongGroup):
+            for key in keys:
+                found.append(list(replica.machine.get(replica.engine, shard_of(key, self.shards), key)))
+        return found
 
     def _result(self, result: list[Any]) -> list[Any]:
         """As a daemon answers it."""

@@ -28,7 +28,7 @@ def test_everybody_is_told_at_the_end_of_its_time(monkeypatch: pytest.MonkeyPatc
 
     async def run() -> None:
         machine: Any = SimpleNamespace(unlocks=0)
-        waits = LockWaits(machine)
+        waits = LockWaits(machine, lambda: None)
         for number in range(200):
             waits.wait(
                 number % 3,

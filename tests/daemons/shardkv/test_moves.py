@@ -7,6 +7,7 @@ import pytest
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.shardkv.moves import REST_S_MAX, rest_s
 from raftkv.protocol.errors import Unavailable
+from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.move_messages import ShardOp
 from tests.acceptance.kv_rig import Rig
@@ -25,16 +26,17 @@ def test_a_page_that_took_no_time_by_the_loops_clock_sets_no_pace() -> None:
     assert rest_s(0.002, 0.0) == rest_s(0.002, 0.001) == pytest.approx(0.004)
 
 
-def test_a_group_at_a_lower_level_gets_no_shard() -> None:
+@pytest.mark.parametrize("level", range(PRESENT.highest))
+def test_a_group_at_a_lower_level_gets_no_shard(level: int) -> None:
     """Its replicas may go back to the earlier release, which can't read the shard's rows."""
     with Rig(3, 1) as rig:
         leader = rig.leader().daemon
         assert leader is not None
-        rig.wait_until(lambda: leader.store.level.number == 1, "the group's level")
+        rig.wait_until(lambda: leader.store.level.number == PRESENT.highest, "the group's level")
         addresses = list(rig.group.addresses.values())
 
         async def ask(op: ShardOp, *fields: int) -> str:
-            calls = GroupCalls(lambda: Hello(role="shardkv", gid=2, level=0, highest=1))
+            calls = GroupCalls(lambda: Hello(role="shardkv", gid=2, level=level, highest=PRESENT.highest))
             try:
                 await calls.ask(1, addresses, Verb.SHARD, [op, 0, 2, 2, *fields])
             except Unavailable as refusal:
@@ -44,5 +46,6 @@ def test_a_group_at_a_lower_level_gets_no_shard() -> None:
             return "it is answered"
 
         clerk = rig.clerk()
+        refusal = f"group 2 is at level {level}: the shard waits until it is at {PRESENT.highest}"
         for request in ((ShardOp.LIST, 1), (ShardOp.ASK, 1, 1, 0)):
-            assert "group 2 is at level 0: the shard waits until it is at 1" in clerk.do(ask(*request))
+            assert refusal in clerk.do(ask(*request))
