@@ -208,3 +208,22 @@ def test_other_clients_bypass_the_queue(rig: ContentionRig) -> None:
 
     rig.other.do(work(), 0.1)
     assert rig.finish(holder, 1) == 13
+
+
+def test_a_grant_has_the_values_of_its_own_keys_after_their_shards_have_met(rig: ContentionRig) -> None:
+    """With its old map the client asks twice, and both requests reach one group. The keys have equal versions."""
+    clerk = rig.clerk()
+    gid = rig.group_of_shard(shard_of(rig.a, rig.shards)).gid
+    runs = 0
+
+    async def body(txn: Transaction) -> None:
+        nonlocal runs
+        runs += 1
+        await increment(txn, rig.a, rig.b)
+        if runs == 1:
+            assert await clerk.kv.put(rig.a, b"100") == await clerk.kv.put(rig.b, b"200")
+            await clerk.controllers.move(shard_of(rig.b, rig.shards), gid)
+            await asyncio.sleep(0.3)
+
+    clerk.do(clerk.kv.run_transaction(body))
+    assert (rig.value(rig.a), rig.value(rig.b)) == (b"101", b"201")

@@ -76,6 +76,9 @@ class AdvisoryLocks:
             self._positions += len(keys)
             for key in keys:
                 self.queues.setdefault(key, {})[waiter] = None
+        elif keys != waiter.keys:  # their shard has moved here since the client sorted its keys by group
+            client.reply(request_id, [])
+            return
         self._tell_to_ask_again(waiter)
         waiter.client, waiter.request_id = client, request_id
         if not waiter.is_granted:

@@ -200,3 +200,10 @@ async def test_beyond_keys_max_a_transaction_proceeds_without_a_lock(leader: Lea
         leader.locks.release(b"holder")
         assert last.answer == [A]
         assert leader.join(b"fits again", B, C).answer == [B, C]
+
+
+@with_leader
+async def test_a_request_for_other_keys_gets_no_values_and_leaves_the_lock(leader: Leader) -> None:
+    holder, waiter = leader.join(b"holder", A), leader.join(b"waiter", A)
+    holder.ask(B)
+    assert (holder.answer, waiter.answer) == ([], None)
