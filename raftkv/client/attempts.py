@@ -1,10 +1,11 @@
 """Running a transaction again until it commits: what `RaftKV.run_transaction` decides between two attempts.
 
-1. The first attempt is optimistic. If it reads a key that others queue for, it ends without sending its writes.
-2. After a conflict, an attempt that writes first queues for advisory locks on the keys of the attempt before it.
-3. After `OPTIMISTIC_MAX` failures it takes explicit locks on them, in one order (by shard, then by key). These also
-   exclude plain writes and older clients. The transaction keeps the age of its first attempt with explicit locks, and
-   younger transactions give way to older ones. So no transaction starves.
+1. The first attempt is optimistic. If it reads and writes a key that others queue for, it sends nothing.
+2. After a conflict, an attempt first queues for advisory locks on the keys that the attempt before it wrote. Keys that
+   are only read have no queue, which would serialize their readers.
+3. After `OPTIMISTIC_MAX` failures it takes explicit locks on all its keys, in one order (by shard, then by key). These
+   also exclude plain writes and older clients. The transaction keeps the age of its first attempt with explicit locks,
+   and younger transactions give way to older ones. So no transaction starves.
 
 No attempt is made after one whose outcome is unknown.
 """
@@ -44,8 +45,8 @@ class Attempts:
         self._failures = 0
         self._renewed = False
         self._ran = False
-        self._writes = True
-        """Whether the last attempt wrote anything; True before the first."""
+        self._written: list[bytes] = []
+        """The keys that the last attempt wrote, ascending."""
         self._can_queue = True
 
     @property
@@ -64,7 +65,7 @@ class Attempts:
         A retry that only reads is linearizable instead: then a single read needs no validation, so it can't fail again.
         """
         self._ran = False
-        flags = UNCONFIRMED if self._writes and self._failures < OPTIMISTIC_MAX else 0
+        flags = UNCONFIRMED if self._written and self._failures < OPTIMISTIC_MAX else 0
         return Transaction(self._cluster, self._read, age=self._age, flags=flags if self._failures else _FIRST_FLAGS)
 
     async def prepare(self, txn: Transaction) -> None:
@@ -74,7 +75,7 @@ class Attempts:
         """
         if self._failures >= OPTIMISTIC_MAX and self._keys:
             await txn.lock(*self._keys)
-        elif self._will_queue(txn) and not await txn._queue_for(self._keys):
+        elif self._will_queue(txn) and not await txn._queue_for(self._written):
             self._can_queue = False
             await self._pause()
         self._ran = True
@@ -85,7 +86,7 @@ class Attempts:
             raise error  # it isn't about this transaction, which has ended otherwise
         self._age = txn.age
         if self._ran:  # else the attempt failed while taking its locks, and knows no more keys
-            self._keys, self._writes = txn.keys, txn.writes
+            self._keys, self._written = txn.keys, sorted(txn._writes)
         self._failures += 1
         if isinstance(error, TooOld):
             if self._renewed:
@@ -103,7 +104,7 @@ class Attempts:
 
     def _will_queue(self, txn: Transaction) -> bool:
         """Whether an attempt takes advisory locks. Those of `next` don't: their callers might never release them."""
-        return bool(txn._flags and self._keys) and self._writes and self._can_queue and self._failures < OPTIMISTIC_MAX
+        return bool(txn._flags and self._written) and self._can_queue and self._failures < OPTIMISTIC_MAX
 
     async def _pause(self) -> None:
         pause_s = min(PAUSE_S_MAX, PAUSE_S_MIN * 2 ** min(self._failures, 10))

@@ -303,7 +303,7 @@ class Transaction:
         self._phase = TxnPhase.COMMITTING
         ending: Commit | None = None
         try:
-            if self._contended and self._writes and not locks.shards:
+            if self._contended and not locks.shards and any(key in self._writes for key in self._contended):
                 raise Conflict(sorted(self._contended)[:CONFLICT_KEYS_MAX])
             if self._writes or locks.shards:
                 parts = self._parts()

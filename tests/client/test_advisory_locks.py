@@ -227,3 +227,28 @@ def test_a_grant_has_the_values_of_its_own_keys_after_their_shards_have_met(rig:
 
     clerk.do(clerk.kv.run_transaction(body))
     assert (rig.value(rig.a), rig.value(rig.b)) == (b"101", b"201")
+
+
+def test_transactions_do_not_queue_for_a_key_that_they_only_read(rig: ContentionRig) -> None:
+    """Otherwise one conflict would serialize all readers of a common key, for as long as more of them arrive."""
+
+    async def body(key: bytes, txn: Transaction) -> int:
+        runs.append(key)
+        await txn.get(rig.a)
+        total = await increment(txn, key)
+        if runs == [rig.b]:
+            await clerk.kv.put(rig.a, b"7")
+        elif key == rig.b:
+            await asyncio.sleep(0.3)
+        return total
+
+    runs: list[bytes] = []
+    clerk = rig.clerk()
+    retried = clerk.spawn(clerk.kv.run_transaction(partial(body, rig.b)))
+    rig.wait_until(lambda: len(runs) == 2, "retry")
+    assert (rig.queued(rig.a), rig.queued(rig.b)) == (0, 1)
+    assert rig.finish(retried, 1) == 1
+
+    rig.hold([rig.a], lambda txn: increment(txn, rig.a), 0.3)
+    assert clerk.do(clerk.kv.run_transaction(partial(body, b"own")), 0.1) == 1
+    assert runs.count(b"own") == 1
