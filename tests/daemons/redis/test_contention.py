@@ -24,7 +24,8 @@ from raftkv.sim.workers import launch_worker
 from tests.client.contention import ContentionRig, increment
 
 INCREMENT = b"local n for _, key in ipairs(KEYS) do n = redis.call('incr', key) end return n"
-GET = b"return redis.call('get', KEYS[1])"
+GET_UNDECLARED = b"return redis.call('get', '%b')"
+"""Declared keys would be read ahead, and that request is linearizable."""
 
 
 def decoded(reply: bytes) -> Any:
@@ -131,7 +132,7 @@ def test_no_reply_depends_on_a_deposed_leader() -> None:
         reader.watch(rig.a)
         watched = watcher.watch(rig.a)
         rig.make_leader_stale(rig.a, b"7")
-        script = reader.clerk.spawn(reader.eval([rig.a], {}, GET))
+        script = reader.clerk.spawn(reader.eval([], {}, GET_UNDECLARED % rig.a))
         multi = watcher.clerk.spawn(watcher.exec([rig.a], watched))
         rig.finish_all([script, multi], TIMEOUT_S)
         assert (script.result, multi.result, rig.value(rig.a)) == (b"7", NO_ARRAY, b"7")
