@@ -76,20 +76,25 @@ class InDoubtTransactions:
             prepared = self._machine.in_doubt()
             since = {(txid, shard): since.get((txid, shard), now) for txid, _, shard, _ in prepared}
             in_doubt: dict[int, dict[bytes, list[int]]] = {}
+            voters: dict[bytes, list[int]] = {}
             for txid, coordinators, shard, _ in prepared:
                 if now - since[txid, shard] >= IN_DOUBT_AFTER_S:
                     in_doubt.setdefault(coordinators, {}).setdefault(txid, []).append(shard)
+                    voters[txid] = self._machine.voters(shard, txid)
             for coordinators, txns in in_doubt.items():
                 try:
-                    await self._settle(coordinators, dict(list(txns.items())[:ASKED_MAX]))
+                    await self._settle(coordinators, dict(list(txns.items())[:ASKED_MAX]), voters)
                 except (RaftKVError, OSError) as error:
                     log.debug("%s: %d transactions are in doubt: %s", self._name, len(txns), error)
 
-    async def _settle(self, coordinators: int, txns: dict[bytes, list[int]]) -> None:
+    async def _settle(self, coordinators: int, txns: dict[bytes, list[int]], named: dict[bytes, list[int]]) -> None:
         """Ask group `coordinators` how transactions have ended, and log the decisions that it knows.
 
         `txns` has the transactions' shards, by txid. If that group was given up as lost, any other one decides by what
         the shards know.
+
+        `named` has each transaction's `KvMachine.voters`, as of when it was found in doubt. A vote that has ended since
+        must not be taken for a PREPARE: the coordinators have no record of it, and would log an abort.
         """
         registered = self._polls.coordinators
         if coordinators not in registered and coordinators in self._polls.losses.coordinators:
@@ -98,7 +103,7 @@ class InDoubtTransactions:
         if addresses is None:
             raise Unavailable(f"nobody knows where group {coordinators} of coordinators is")
         await self._failpoints.reach("group asked in doubt")
-        voters = {txid: named for txid, shards in txns.items() if (named := self._machine.voters(shards[0], txid))}
+        voters = {txid: named[txid] for txid in txns if named[txid]}
         if voters:
             await self._calls.ask(coordinators, addresses, Verb.COORDINATE, [CoordinateOp.RECOVER, [*voters.items()]])
         txns = {txid: shards for txid, shards in txns.items() if txid not in voters}
