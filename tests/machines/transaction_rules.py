@@ -6,11 +6,13 @@ from typing import Any
 
 import pytest
 
+from raftkv.backup.contents import Contents
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
-from raftkv.machines.locks import ShardLocks, outcome_key
+from raftkv.machines.locks import ShardLocks, outcome_key, unpack_outcome
 from raftkv.machines.participants import NOT_HERE, Participants
 from raftkv.machines.rows import KIND_PREPARED, prefix_end
 from raftkv.machines.shards import Shard
+from raftkv.machines.txn_commands import txid_ms
 
 
 def reads_not_rechecked(patch: pytest.MonkeyPatch) -> None:
@@ -95,3 +97,72 @@ def lock_released_before_the_decision(patch: pytest.MonkeyPatch) -> None:
     """The vote is remembered, and keeps nobody out."""
     patch.setattr(ShardLocks, "prepare", lambda self, txid, prepared: self.prepared.update({txid: prepared}))
     patch.setattr(ShardLocks, "unprepare", lambda self, txid: self.prepared.pop(txid, None))
+
+
+# ---- the votes rule, from level 2 on
+
+
+def no_without_a_tombstone(patch: pytest.MonkeyPatch) -> None:
+    """A late duplicate of the request can vote yes after the abort was reported."""
+    patch.setattr(Participants, "_vote_no", lambda self, view, txid, shards, refusal: refusal)
+
+
+def outcome_swept_before_the_safe_point(patch: pytest.MonkeyPatch) -> None:
+    def is_old(self: Participants, txid: bytes, row: bytes) -> bool:
+        return max(unpack_outcome(row).recorded_ms, txid_ms(txid)) < self._horizon_ms
+
+    patch.setattr(Participants, "_is_garbage", is_old)
+
+
+def safe_point_ignores_votes(patch: pytest.MonkeyPatch) -> None:
+    def horizon(self: Participants, number: int) -> int:
+        return max(0, self._horizon_ms) if number in self._shards.serving else NOT_HERE
+
+    patch.setattr(Participants, "_floor_ms", horizon)
+
+
+def _without_sealing(patch: pytest.MonkeyPatch, owner: type, method: str) -> None:
+    sealing = getattr(owner, method)
+
+    def unsealed(*args: Any) -> Any:
+        with pytest.MonkeyPatch.context() as inner:
+            inner.setattr(Participants, "_seal", lambda self, view, shard, txid: None)
+            return sealing(*args)
+
+    patch.setattr(owner, method, unsealed)
+
+
+def probe_does_not_seal(patch: pytest.MonkeyPatch) -> None:
+    _without_sealing(patch, Participants, "_probe")
+
+
+def repeated_vote_does_not_seal(patch: pytest.MonkeyPatch) -> None:
+    _without_sealing(patch, Participants, "_vote")
+
+
+def arrival_does_not_seal(patch: pytest.MonkeyPatch) -> None:
+    """A backup may have counted the vote while its shard was frozen."""
+    _without_sealing(patch, Participants, "arrived")
+
+
+def barrier_does_not_seal(patch: pytest.MonkeyPatch) -> None:
+    seal_votes = Participants.seal_votes
+
+    def on_arrival_only(self: Participants, view: Any, shards: Any) -> None:
+        if type(shards) is list:  # the barrier passes a view of all serving shards
+            seal_votes(self, view, shards)
+
+    patch.setattr(Participants, "seal_votes", on_arrival_only)
+
+
+def client_abort_accepted_on_a_vote(patch: pytest.MonkeyPatch) -> None:
+    decide_in = Participants._decide_in
+
+    def obey(self: Participants, view: Any, txid: bytes, commit: bool, number: int) -> list[int]:
+        return decide_in(self, view, txid, commit, number) if commit else self._abort_in(view, txid, number)
+
+    patch.setattr(Participants, "_decide_in", obey)
+
+
+def backup_ignores_votes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Contents, "_has_voted", lambda self, shard, txid: False)

@@ -1,63 +1,52 @@
-"""Clients, coordinators and groups that commit transactions with each other, without a network, a disk or a clock.
+"""Clients, coordinators and groups that commit transactions with each other, without sockets, a disk or a clock.
 
-One machine stands for each group and one for the coordinators, since a group's replicas are equal. Messages are lost,
-repeated and delivered in any order, however late; machines begin again from their rows at any moment; a coordinators'
-leader is replaced at any moment, forgets the votes that it has collected, and what it has sent goes on its way. Shards
-move between the groups: all rows at once here, the copying has a world of its own. Clients read lists, append to
-them, and commit; they ask again, or have the outcome resolved.
+Clients read lists, append to them, and commit; they retry, abort, or have the outcome resolved. Meanwhile machines
+restart, shards move, backups are made, cluster time jumps past the lifetime of outcomes, leaders of the coordinators
+are deposed, and all coordinators are lost. `transaction_groups.py` has the groups and the network,
+`transaction_leader.py` the coordinators.
 
-At the end everything is delivered. Then: every transaction ended in one way everywhere, that of its client's answer; no
-lock is left; and what was read and appended is strictly serializable.
+At the end everything is delivered. Then: every transaction ended in one way everywhere, the one that was reported; no
+lock is left; what was read and appended is strictly serializable; and each backup has whole transactions, all that were
+acknowledged before it, and none that aborted.
+
+Two known limits of the product are excluded: see `World.lose_coordinators` and `World.report`.
 """
 
 from __future__ import annotations
 
 import random
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import msgpack
 
 from raftkv.machines import coordinator as coord
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
-from raftkv.machines.kv import KvMachine
-from raftkv.machines.participants import COMMITTED, NOT_HERE, YES
-from raftkv.machines.results import ABORTED, CONFLICT, OK, WRONG_GROUP
-from raftkv.machines.rows import Incarnation, shard_prefix, unpack_meta
-from raftkv.machines.shard_map import ShardMap
-from raftkv.machines.shard_states import ShardEvent, ShardState
-from raftkv.machines.shards import Shard
+from raftkv.machines.participants import OUTCOME_LIFETIME_MS
+from raftkv.machines.results import ABORTED, CONFLICT, EXPIRED, OK, WRONG_GROUP
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import (
-    TXN_BEAT,
-    TXN_COMMIT,
-    TXN_DECIDE,
-    TXN_LOCK,
-    TXN_PREPARE,
-    TXN_RESOLVE,
-    make_txid,
-)
+from raftkv.machines.txn_commands import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, make_txid, txid_ms
 from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.sim.check.history import Kind, Operation, Status, Step
 from raftkv.sim.check.transactions import check_transactions
-from raftkv.storage.engine import Overlay
-from tests.machines.support import Replica, addresses_of, config_command, map_time_command
+from tests.machines.support import Replica, map_time_command
+from tests.machines.transaction_groups import COORDINATORS, GIDS, KEYS, SHARDS, Groups, Lists, Network
+from tests.machines.transaction_leader import Leader
 
-SHARDS = 4
-GIDS = (1, 2)
-COORDINATORS = 9
-KEYS = [next(b"%d" % n for n in range(100) if shard_of(b"%d" % n, SHARDS) == shard) for shard in range(SHARDS)]
-KEYS += [next(b"x%d" % n for n in range(100) if shard_of(b"x%d" % n, SHARDS) == 0)]
-
-Message = Callable[[], None]
+Rule = Literal["logged", "votes", "upgrade"]
+"""The commit rule of a world: that of level 1, that of level 2, or first one and then the other."""
+RULES: tuple[Rule, ...] = ("logged", "votes", "upgrade")
+STEPS = 1_500
+LEADERS_MAX = 3
+"""How many of the latest leaders take requests and have timers. Earlier ones only react to messages in flight."""
 
 
 @dataclass
 class Txn:
-    """One transaction and what its client knows. `answer` is None until somebody has told the client."""
+    """One transaction. `reported` is the outcome that was sent to its client, and `answer` the one that has arrived."""
 
     txid: bytes
     age: bytes
@@ -68,12 +57,16 @@ class Txn:
     locked: set[bytes] = field(default_factory=set)
     sent: bool = False
     resolving: bool = False
+    may_be_undone: bool = False
+    reported: bool | None = None
     answer: bool | None = None
     ended_ns: int | None = None
 
+    def shards(self) -> list[int]:
+        return sorted({shard_of(key, SHARDS) for key in self.reads})
+
     def parts(self) -> list[list[Any]]:
-        shards = sorted({shard_of(key, SHARDS) for key in self.reads})
-        return [[shard, *self._part(shard)] for shard in shards]
+        return [[shard, *self._part(shard)] for shard in self.shards()]
 
     def _part(self, shard: int) -> tuple[list[Any], list[Any]]:
         keys = sorted(key for key in self.reads if shard_of(key, SHARDS) == shard)
@@ -84,104 +77,173 @@ class Txn:
 
 
 class World:
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, rule: Rule) -> None:
         self.rng = random.Random(seed)
+        self.network = Network(self.rng)
+        self.send, self.hits = self.network.send, self.network.hits
         self.time_ns = 0
         self.map_time_ms = 10_000_000
-        self.groups = {gid: Replica(KvMachine(gid)) for gid in GIDS}
-        self.num = 0
-        self.owners = [1, 1, 2, 2]
-        self._configure()
-        self.coordinators = Replica(CoordinatorMachine())
-        self.term = 1
-        self.votes: dict[bytes, tuple[list[list[Any]], set[int], Txn]] = {}
-        self.collected: dict[bytes, dict[int, int]] = {}
-        self.messages: list[Message] = []
         self.open: list[Txn] = []
-        self.all: list[Txn] = []
-        self.hits: Counter[str] = Counter()
-        self.tick()
+        self.all: dict[bytes, Txn] = {}
+        self.backups: list[Lists] = []
+        level = VOTES_LEVEL if rule == "votes" else 1
+        self._upgrade_ns = {"logged": STEPS + 1, "votes": 0, "upgrade": self.rng.randrange(STEPS // 2)}[rule]
+        self._lost_ms = 0
+        self.groups = Groups(self.network, level)
+        self.coordinators = Replica(CoordinatorMachine())
+        self.coordinators.machine.set_level(level)
+        self.leaders: list[Leader] = []
+        self._set_time([*GIDS, COORDINATORS])
+        self.take_over()
+        self._events, self._weights = zip(*self._mix().items(), strict=True)
 
-    # ---- the map and time
+    def _mix(self) -> dict[Callable[[], None], float]:
+        """Return the weight of each event. Each seed has its own mix of faults, and lacks some (swarm testing)."""
+        steady = {
+            self.network.deliver: 36,
+            self.network.deliver_delayed: 3,
+            self.network.reroute: 0.7,
+            self.begin: 4,
+            self.read: 10,
+            self.commit: 4,
+            self.retry: 5,
+            self.groups.install: 1.5,
+            self.tick: 0.5,
+            self.follow_level: 3,
+            self.forget: 0.5,
+        }
+        faults = {
+            self.lock: 2,
+            self.ask_in_doubt: 1.5,
+            self.resolve: 0.5,
+            self.abort: 0.5,
+            self.time_out: 0.7,
+            self.take_over: 0.6,
+            self.groups.freeze: 0.6,
+            self.restart: 0.2,
+            self.backup: 0.6,
+            self.jump: 0.2,
+            self.lose_coordinators: 0.05,
+        }
+        return steady | {event: weight * self.rng.choice([0, 0, 1, 1, 3]) for event, weight in faults.items()}
 
-    def _configure(self) -> None:
-        self.num += 1
-        config = ShardMap(self.num, tuple(self.owners), {gid: tuple(addresses_of(gid)) for gid in GIDS})
-        for group in self.groups.values():
-            assert group.run_one(config_command(config))[0] == 0
+    # ---- time and levels
 
     def tick(self) -> None:
+        """Advance cluster time. Each machine logs it at its own pace."""
         self.map_time_ms += self.rng.choice([10, 500, 4_000])
-        for group in self.groups.values():
-            group.run_one(map_time_command(self.map_time_ms))
-        self.coordinators.run_one([coord.MAP_TIME, self.map_time_ms])
+        self._set_time([gid for gid in (*GIDS, COORDINATORS) if self.rng.random() < 0.8])
 
-    def move(self) -> None:
-        """Move a shard to the other group, with every row."""
-        number = self.rng.randrange(SHARDS)
-        source, target = self.owners[number], 3 - self.owners[number]
-        self.owners[number] = target
-        self._configure()
-        old, new = self.groups[source], self.groups[target]
-        shards: Any = old.machine._shards
-        shard: Shard = shards.here[number]
-        meta = unpack_meta(shard.meta_row())._replace(incarnation=Incarnation(self.num, 1), state=ShardState.IMPORTING)
-        prefix = shard_prefix(number, meta.incarnation)
-        rows = [(key[len(shard.prefix) :], row) for key, row in old.engine.rows.items() if key.startswith(shard.prefix)]
-        view = Overlay(new.engine)
-        arrived = new.machine._shards.arrive(view, number, ShardEvent.IMPORT_STARTED, meta)
-        for suffix, row in rows:
-            view.put(prefix + suffix, row)
-        new.machine._shards.change(view, arrived, ShardEvent.INSTALLED)
-        new.machine._participants.arrived(view, arrived)
-        new.engine.write(view.changes, view.range_deletes)
-        view = Overlay(old.engine)
-        shards.change(view, shard, ShardEvent.FROZEN)
-        shards.leave(view, shard, ShardEvent.RELEASED)
-        old.engine.write(view.changes, view.range_deletes)
-        self.hits["moved with prepared"] += bool(arrived.locks.prepared)
+    def jump(self) -> None:
+        """Advance cluster time to around the end of the outcomes' lifetime, and go on quickly with the safe point."""
+        if any(not prepared.shards and txid_ms(txid) <= self._lost_ms for txid, prepared in self.groups.prepared()):
+            return  # see `lose_coordinators`
+        self.map_time_ms += OUTCOME_LIFETIME_MS + self.rng.choice([-5_000, 0, 0, 5_000])
+        self.tick()
+        self.open = [txn for txn in self.open if txn.sent]
+        if self.time_ns >= self._upgrade_ns:
+            self.leader.advance_safe_point()
 
-    def crash(self) -> None:
-        """Restart one group or the coordinators: the machine is built anew from its rows."""
-        gid = self.rng.choice([*GIDS, COORDINATORS])
-        if gid == COORDINATORS:
-            self.coordinators.machine = CoordinatorMachine()
-            self.coordinators.machine.load(self.coordinators.engine)
-        else:
-            self.groups[gid].machine = KvMachine(gid)
-            self.groups[gid].machine.load(self.groups[gid].engine)
+    def _set_time(self, gids: list[int]) -> None:
+        for gid in gids:
+            if gid == COORDINATORS:
+                self.coordinators.run_one([coord.MAP_TIME, self.map_time_ms])
+            else:
+                self.groups.by_gid[gid].run_one(map_time_command(self.map_time_ms))
+
+    def follow_level(self) -> None:
+        """Once the cluster is at level 2, raise one group's level, and the coordinators' when all groups have it."""
+        if self.time_ns < self._upgrade_ns:
+            return
+        self.groups.by_gid[self.rng.choice(GIDS)].machine.set_level(VOTES_LEVEL)
+        if self.leader.all_vote and self.coordinators.machine.level < VOTES_LEVEL:
+            self.hits["upgraded with prepared"] += any(self.groups.prepared())
+            self.coordinators.machine.set_level(VOTES_LEVEL)
+        self._any_leader().advance_safe_point()
+
+    # ---- faults
+
+    @property
+    def leader(self) -> Leader:
+        return self.leaders[-1]
+
+    def _any_leader(self) -> Leader:
+        """Return the leader that a client or a group finds, which may be deposed."""
+        alive = [leader for leader in self.leaders[-LEADERS_MAX:] if not leader.is_lost]
+        return self.rng.choice(alive) if self.rng.random() < 0.3 else self.leader
 
     def take_over(self) -> None:
-        self.term += 1
-        self.votes.clear()
-        self.collected.clear()
-        self.coordinators.run_one([coord.TAKE_OVER])
-        for gid in GIDS:
-            self.send(partial(self.resolve_group, gid, self.term))
+        if self.leaders:
+            self.leader.depose()
+        term = len(self.leaders) + 1
+        self.leaders.append(Leader(self.network, self.groups, self.coordinators, term, self._lost_ms, self.report))
 
-    def resolve_group(self, gid: int, term: int) -> None:
-        result = self.groups[gid].run_one([TXN_RESOLVE, COORDINATORS, term])
-        assert result[0] == OK
-        for txid, shards in result[1]:
-            self.send(partial(self.abort_stray, txid, shards))
+    def lose_coordinators(self) -> None:
+        """Replace the coordinators by new ones with an empty log, which begin below level 2.
 
-    def abort_stray(self, txid: bytes, shards: list[int]) -> None:
-        """Answer a group's question about a transaction with a logged outcome: if there is none, log an abort first."""
-        state = self.coordinators.run_one([coord.FENCE, txid, []])[1]
-        if state in (TxnState.COMMITTED, TxnState.ABORTED):
-            self.send(lambda: self.decide_at(txid, state == TxnState.COMMITTED, shards))
+        That may undo a commit of the logged rule, if no shard has heard of it. Such transactions are settled by their
+        outcomes, so they must not be older than those; commits by votes have neither limit.
+        """
+        horizon_ms = self.map_time_ms - OUTCOME_LIFETIME_MS // 2
+        if any(not prepared.shards and txid_ms(txid) < horizon_ms for txid, prepared in self.groups.prepared()):
+            return
+        for txid, record in self.coordinators.machine.open.items():
+            if record.state == TxnState.COMMITTED and record.digest and not self.groups.has_committed(txid):
+                self.all[txid].may_be_undone = True
+        self.hits["acknowledged votes outlived their coordinators"] += any(
+            prepared.shards and self.all[txid].reported for txid, prepared in self.groups.prepared()
+        )
+        for leader in self.leaders:
+            leader.is_lost = True
+        self._lost_ms = self.map_time_ms
+        self.map_time_ms += 1_001
+        self.coordinators = Replica(CoordinatorMachine())
+        self.coordinators.machine.set_level(1)
+        self._set_time([COORDINATORS])
+        self.take_over()
 
-    # ---- messages
+    def restart(self) -> None:
+        gid = self.rng.choice([*GIDS, COORDINATORS])
+        if gid == COORDINATORS:
+            self.coordinators.machine.load(self.coordinators.engine)
+        else:
+            self.groups.restart(gid)
 
-    def send(self, message: Message) -> None:
-        if self.rng.random() < 0.9:
-            self.messages.append(message)
+    def backup(self) -> None:
+        lists = self.groups.backup(self.coordinators)
+        self.hits["backup counted votes"] += any(
+            prepared.shards and txid in lists[key]
+            for txid, prepared in self.groups.prepared()
+            for key, _ in prepared.writes
+        )
+        for txn in self.all.values():
+            present = {txn.txid in lists[key] for key in txn.writes}
+            assert len(present) <= 1, "half a transaction in a backup"
+            assert present != {False} or not txn.reported or txn.may_be_undone, "a backup lacks an acknowledged commit"
+        self.backups.append(lists)
 
-    def deliver(self) -> None:
-        if self.messages:
-            place = self.rng.randrange(len(self.messages))
-            message = self.messages[place] if self.rng.random() < 0.1 else self.messages.pop(place)
-            message()
+    # ---- timers
+
+    def retry(self) -> None:
+        unanswered = [broadcast for leader in self.leaders[-LEADERS_MAX:] for broadcast in leader.unanswered()]
+        if unanswered and len(self.network.messages) < 12:
+            self.rng.choice(unanswered).send()
+
+    def time_out(self) -> None:
+        timeouts = [time_out for leader in self.leaders[-LEADERS_MAX:] for time_out in leader.timeouts()]
+        if timeouts:
+            self.rng.choice(timeouts)()
+
+    def ask_in_doubt(self) -> None:
+        gid = self.rng.choice(GIDS)
+        doubts = self.groups.by_gid[gid].machine.in_doubt()
+        if doubts:
+            txid, _, shard, _ = self.rng.choice(doubts)
+            self.ask_about(self._any_leader(), txid, shard)
+
+    def ask_about(self, leader: Leader, txid: bytes, shard: int) -> None:
+        voters = self.groups.of(shard).machine.voters(shard, txid)
+        self.send(partial(leader.recover, txid, voters) if voters else partial(leader.doubt, txid, [shard]))
 
     # ---- clients
 
@@ -190,31 +252,26 @@ class World:
             return
         txid = make_txid(self.map_time_ms - self.rng.randrange(1_000), self.rng.randbytes(8))
         age = self.rng.choice([txid, make_txid(self.map_time_ms - 5_000, txid[8:])])
-        txn = Txn(txid, age, self.time_ns, one_group=self.rng.random() < 0.4)
+        txn = self.all[txid] = Txn(txid, age, self.time_ns, one_group=self.rng.random() < 0.25)
         self.open.append(txn)
-        self.all.append(txn)
 
     def read(self) -> None:
         txn = self._some(lambda txn: not txn.sent and len(txn.reads) < 3)
         if txn is None:
             return
-        held = [shard for shard in range(SHARDS) if self.owners[shard] == self._home(txn)]
-        here = [key for key in KEYS if not txn.one_group or shard_of(key, SHARDS) in held]
-        key = self.rng.choice(here or KEYS)
+        holders = self.groups.holders
+        homes = {holders[shard] for shard in txn.shards()}
+        fitting = [key for key in KEYS if (holders[shard_of(key, SHARDS)] in homes) == txn.one_group]
+        key = self.rng.choice(fitting or KEYS)
         if key in txn.reads:
             return
         try:
-            group = self.groups[self.owners[shard_of(key, SHARDS)]]
-            value, version = group.machine.get(group.engine, shard_of(key, SHARDS), key)
+            txn.reads[key] = self.groups.read(key)
         except RaftKVError:
             self.hits["read waited"] += 1
             return
-        txn.reads[key] = ([] if value is None else msgpack.unpackb(value), version)
-        if self.rng.random() < 0.7:
+        if self.rng.random() < 0.8:
             txn.writes.add(key)
-
-    def _home(self, txn: Txn) -> int:
-        return self.owners[shard_of(min(txn.reads), SHARDS)] if txn.reads else self.rng.choice(GIDS)
 
     def lock(self) -> None:
         txn = self._some(lambda txn: bool(txn.reads) and not txn.sent)
@@ -222,227 +279,143 @@ class World:
             return
         key = self.rng.choice(sorted(txn.reads))
         shard = shard_of(key, SHARDS)
-        result = self.groups[self.owners[shard]].run_one([TXN_LOCK, txn.txid, txn.age, shard, [key]])
+        result = self.groups.of(shard).run_one([TXN_LOCK, txn.txid, txn.age, shard, [key]])
         self.hits[f"lock {result[0]}"] += 1
         if result[0] == OK:
             txn.locked.add(key)
         elif result[0] == ABORTED:
             self._answer(txn, False)
         if txn.locked and self.rng.random() < 0.3:
-            shards = sorted({shard_of(key, SHARDS) for key in txn.locked})
-            gid = self.owners[shards[0]]
-            assert self.groups[gid].run_one([TXN_BEAT, txn.txid, shards[:1]])[0] in (OK, ABORTED)
+            shard = shard_of(min(txn.locked), SHARDS)
+            assert self.groups.of(shard).run_one([TXN_BEAT, txn.txid, [shard]])[0] in (OK, ABORTED, WRONG_GROUP)
 
     def commit(self) -> None:
         """Send the commit, for the first time or again."""
-        txn = self._some(lambda txn: bool(txn.reads) and not txn.resolving)
+        txn = self._some(lambda txn: len(txn.reads) > (not txn.one_group) and not txn.resolving)
         if txn is None:
             return
         if not txn.sent:
-            gids = {self.owners[part[0]] for part in txn.parts()}
-            txn.one_group = len(gids) == 1 and txn.one_group
+            txn.one_group = txn.one_group and len({self.groups.holders[shard] for shard in txn.shards()}) == 1
             txn.sent = True
+        self.send_commit(txn)
+
+    def send_commit(self, txn: Txn) -> None:
         if txn.one_group:
-            self.send(lambda: self.commit_at_group(txn))
+            self.send(partial(self.commit_at_group, txn))
         else:
-            self.send(lambda: self.commit_at_coordinator(txn))
+            self.send(partial(self._any_leader().commit, txn.txid, txn.parts()))
+
+    def commit_at_group(self, txn: Txn) -> None:
+        result = self.groups.of(txn.shards()[0]).run_one([TXN_COMMIT, txn.txid, txn.parts()])
+        self.hits[f"one group {result[0]}"] += 1
+        if result[0] in (OK, CONFLICT, ABORTED):
+            self.report(txn.txid, result[0] == OK)
+        else:
+            assert result[0] in (WRONG_GROUP, EXPIRED), result
+            txn.resolving = True
 
     def resolve(self) -> None:
-        """Have the outcome resolved. From then on the client never sends the commit again."""
-        txn = self._some(lambda txn: txn.sent and self.rng.random() < 0.2)
-        if txn is None:
+        """Have the outcome resolved, by its shards or by all. From then on the client never sends the commit again."""
+        txn = self._some(lambda txn: txn.sent)
+        if txn is not None:
+            txn.resolving = True
+            shards = self.rng.choice([txn.shards(), list(range(SHARDS))])
+            self.send(partial(self._any_leader().resolve, txn.txid, shards))
+
+    def abort(self) -> None:
+        """Send a client's abort to one shard. Only the votes rule permits that once the commit has been sent."""
+        voted = {txid for txid, prepared in self.groups.prepared() if prepared.shards}
+        some = [
+            txn for txn in self.all.values() if txn.txid in voted or (txn.locked and not txn.sent and txn in self.open)
+        ]
+        if not some:
             return
-        txn.resolving = True
-        self.send(lambda: self.fence(txn))
+        txn = self.rng.choice(some)
+        shard = self.rng.choice(txn.shards())
+        self.send(lambda: self.groups.of(shard).run_one([TXN_DECIDE, txn.txid, False, [shard]]))
+        if not txn.sent:
+            self._answer(txn, False)
 
     def forget(self) -> None:
         """Let a client forget its transaction, as if it had died."""
-        txn = self._some(lambda txn: self.rng.random() < 0.1)
-        if txn is not None:
-            self.open.remove(txn)
+        if self.open:
+            self.open.remove(self.rng.choice(self.open))
 
     def _some(self, condition: Callable[[Txn], bool]) -> Txn | None:
         some = [txn for txn in self.open if condition(txn)]
         return self.rng.choice(some) if some else None
 
-    def _answer(self, txn: Txn, committed: bool) -> None:
-        if txn.answer is None:
+    def report(self, txid: bytes, committed: bool | None, by_tombstone: bool = False) -> None:
+        """Send a client the outcome of its transaction.
+
+        "Aborted" counts as unknown if the txid is older than the lifetime of outcomes, unless a ballot has met a
+        tombstone: a fence takes shards that have dropped the outcome of a commit for shards that never committed.
+        """
+        txn = self.all[txid]
+        if committed is False and not by_tombstone and txid_ms(txid) < self.map_time_ms - OUTCOME_LIFETIME_MS:
+            committed = None
+        if committed is not None and not txn.may_be_undone:
+            assert txn.reported in (None, committed), "a client was told both"
+            txn.reported = committed
+        self.send(partial(self._answer, txn, committed))
+
+    def _answer(self, txn: Txn, committed: bool | None) -> None:
+        if txn.answer is None and committed is not None:
             txn.answer = committed
             txn.ended_ns = self.time_ns
-            if txn in self.open:
-                self.open.remove(txn)
-        assert txn.answer == committed, "a client was told both"
-
-    # ---- one group
-
-    def commit_at_group(self, txn: Txn) -> None:
-        parts = txn.parts()
-        group = self.groups[self.owners[parts[0][0]]]
-        result = group.run_one([TXN_COMMIT, txn.txid, parts])
-        self.hits[f"one group {result[0]}"] += 1
-        if result[0] == OK:
-            self.send(lambda: self._answer(txn, True))
-        elif result[0] in (CONFLICT, ABORTED):
-            self.send(lambda: self._answer(txn, False))
-        else:
-            assert result[0] == WRONG_GROUP, result
-
-    # ---- the coordinators' leader
-
-    def commit_at_coordinator(self, txn: Txn) -> None:
-        parts = txn.parts()
-        state = self.coordinators.run_one([coord.BEGIN, txn.txid, txn.txid, [part[0] for part in parts]])[1]
-        if state == TxnState.BEGUN and txn.txid not in self.votes:
-            self.votes[txn.txid] = (parts, set(), txn)
-        if state == TxnState.BEGUN:
-            for part in parts:
-                if part[0] not in self.votes[txn.txid][1]:
-                    self.send(partial(self.prepare, txn.txid, part, self.term))
-        else:
-            self.tell(txn, state)
-
-    def prepare(self, txid: bytes, part: list[Any], term: int) -> None:
-        group = self.groups[self.rng.choice([self.owners[part[0]], self.owners[part[0]], self.rng.choice(GIDS)])]
-        result = group.run_one([TXN_PREPARE, txid, COORDINATORS, term, [part]])
-        self.hits[f"prepare {result[0]}"] += 1
-        if result[0] != WRONG_GROUP:
-            self.send(lambda: self.voted(txid, part[0], term, result))
-
-    def voted(self, txid: bytes, shard: int, term: int, result: list[Any]) -> None:
-        if term != self.term or txid not in self.votes:
-            return
-        parts, yes, txn = self.votes[txid]
-        if result[0] != OK:
-            self.end(txn, False)
-        elif result[1] in (YES, COMMITTED):
-            yes.add(shard)
-            if len(yes) == len(parts):
-                self.end(txn, True)
-
-    def lose_patience(self) -> None:
-        """Abort a transaction because not all votes have come before the deadline."""
-        if self.votes and self.rng.random() < 0.2:
-            self.end(self.votes[self.rng.choice(sorted(self.votes))][2], False)
-
-    def end(self, txn: Txn, commit: bool) -> None:
-        del self.votes[txn.txid]
-        self.tell(txn, self.coordinators.run_one([coord.DECIDE, txn.txid, commit])[1])
-
-    def tell(self, txn: Txn, state: int) -> None:
-        if state in (TxnState.COMMITTED, TxnState.ABORTED):
-            self.hits[f"coordinator {TxnState(state).name}"] += 1
-            self.send(lambda: self._answer(txn, state == TxnState.COMMITTED))
-
-    def drive(self) -> None:
-        """Send a decision, or the question of a fence, to the shards that have to hear it."""
-        records = self.coordinators.machine.open
-        if not records:
-            return
-        txid = self.rng.choice(sorted(records))
-        record = records[txid]
-        if record.state == TxnState.BEGUN:
-            return
-        for shard in record.shards:
-            self.send(partial(self.decide_at, txid, record.state == TxnState.COMMITTED, [shard]))
-
-    def decide_at(self, txid: bytes, commit: bool, shards: list[int]) -> None:
-        for shard in shards:
-            group = self.groups[self.rng.choice([self.owners[shard], self.owners[shard], self.rng.choice(GIDS)])]
-            result = group.run_one([TXN_DECIDE, txid, commit, [shard]])
-            assert result[0] == OK
-            number, state, _ = result[1][0]
-            if state != NOT_HERE:
-                self.send(partial(self.heard, txid, number, state))
-
-    def heard(self, txid: bytes, shard: int, state: int) -> None:
-        record = self.coordinators.machine.open.get(txid)
-        if record is None or record.state == TxnState.BEGUN:
-            return
-        heard = self.collected.setdefault(txid, {})
-        heard[shard] = state
-        if not set(record.shards) <= set(heard):
-            return
-        if record.state == TxnState.FENCED:
-            committed = any(state == YES for state in heard.values())
-            self.hits[f"fence {committed}"] += 1
-            self.coordinators.run_one([coord.SETTLE, txid, committed])
-            heard.clear()  # the shards that said no hear the outcome
-        else:
-            self.coordinators.run_one([coord.END, [txid]])
-            del self.collected[txid]
-
-    def fence(self, txn: Txn) -> None:
-        shards = [part[0] for part in txn.parts()]
-        self.tell(txn, self.coordinators.run_one([coord.FENCE, txn.txid, shards])[1])
-
-    def ask_in_doubt(self) -> None:
-        gid = self.rng.choice(GIDS)
-        doubts = self.groups[gid].machine.in_doubt()
-        if doubts and self.rng.random() < 0.3:
-            txid, coordinators, shard, _ = self.rng.choice(doubts)
-            assert coordinators == COORDINATORS
-            self.send(lambda: self.abort_stray(txid, [shard]))
+        if txn in self.open:
+            self.open.remove(txn)
 
     # ---- running
 
-    def step(self) -> None:
-        self.time_ns += 1
-        rare = [self.tick, self.move, self.crash, self.take_over, self.forget]
-        often = [
-            self.begin,
-            self.read,
-            self.read,
-            self.lock,
-            self.commit,
-            self.commit,
-            self.resolve,
-            self.lose_patience,
-        ]
-        often += [self.drive, self.drive, self.ask_in_doubt, *[self.deliver] * 10]
-        self.rng.choice(rare if self.rng.random() < 0.03 else often)()
+    def run(self) -> None:
+        for event in self.rng.choices(self._events, self._weights, k=STEPS):
+            self.time_ns += 1
+            event()
 
     def settle(self) -> None:
         """Go on without faults until every transaction that was sent has ended."""
-        self.take_over()
-        for _ in range(4_000):
-            self.time_ns += 1
-            if self.messages:
-                self.messages.pop(self.rng.randrange(len(self.messages)))()
-                continue
-            for _, _, txn in list(self.votes.values()):
-                self.end(txn, False)  # the deadline passes
+        self.network.heal()
+        self.groups.install()
+        if self.time_ns >= self._upgrade_ns:
+            for group in self.groups.by_gid.values():
+                group.machine.set_level(VOTES_LEVEL)
+        for _ in range(20):
+            while self.network.messages:
+                self.time_ns += 1
+                self.network.deliver()
+            for broadcast in self.leader.unanswered():
+                broadcast.send()
             for txn in self.open:
                 if txn.sent:
-                    txn.resolving = True
-                    self.fence(txn)
-            self.drive()
-            for gid in GIDS:
-                for txid, _, shard, _ in self.groups[gid].machine.in_doubt():
-                    self.abort_stray(txid, [shard])
-            waiting = any(txn.sent for txn in self.open) or self.coordinators.machine.open or self.messages
-            if not waiting and not any(group.machine.in_doubt() for group in self.groups.values()):
+                    self.send(partial(self.leader.resolve, txn.txid, txn.shards()))
+            for group in self.groups.by_gid.values():
+                for txid, _, shard, _ in group.machine.in_doubt():
+                    self.ask_about(self.leader, txid, shard)
+            if not (self.network.messages or self.leader.voted or self.coordinators.machine.open):
                 return
         raise AssertionError("not settled")
 
     def check(self) -> None:
         self.map_time_ms += 60_000
-        for group in self.groups.values():
-            group.run_one(map_time_command(self.map_time_ms))
-            assert group.machine.explicit_locks == 0
-        lists = {}
-        for key in KEYS:
-            group = self.groups[self.owners[shard_of(key, SHARDS)]]
-            value, _ = group.machine.get(group.engine, shard_of(key, SHARDS), key)
-            lists[key] = [] if value is None else msgpack.unpackb(value)
-        for txn in self.all:
-            present = [txn.txid in lists[key] for key in txn.writes] if txn.sent else [False]
-            assert len(set(present)) <= 1, "half a transaction"
-            if txn.answer is not None and txn.writes:
-                assert present[0] == txn.answer, "not what the client was told"
+        self._set_time(list(GIDS))
+        assert not any(group.machine.explicit_locks for group in self.groups.by_gid.values()), "a lock is left"
+        lists = {key: self.groups.read(key)[0] for key in KEYS}
+        for txn in self.all.values():
+            present = {txn.txid in lists[key] for key in txn.writes}
+            assert len(present) <= 1, "half a transaction"
+            if txn.may_be_undone:
+                txn.answer = None
+            elif txn.reported is not None or not txn.sent:
+                assert present <= {bool(txn.reported)}, "not what the client was told"
         for key, entries in lists.items():
             assert len(set(entries)) == len(entries), "applied twice"
-            assert all(key in txn.writes for txn in self.all if txn.txid in entries)
-        verdict = check_transactions([self._operation(txn) for txn in self.all if txn.sent] + self._last_reads(lists))
+            assert all(key in self.all[txid].writes for txid in entries)
+            for backup in self.backups:
+                kept = [txid for txid in backup[key] if txid in entries or not self.all[txid].may_be_undone]
+                assert kept == entries[: len(kept)], "a backup has a transaction that aborted"
+        operations = [self._operation(txn) for txn in self.all.values() if txn.sent]
+        verdict = check_transactions(operations + self._last_reads(lists))
         assert verdict.passed, verdict
 
     def _operation(self, txn: Txn) -> Operation:
@@ -457,18 +430,17 @@ class World:
             steps=tuple(steps),
         )  # fmt: skip
 
-    def _last_reads(self, lists: dict[bytes, list[bytes]]) -> list[Operation]:
+    def _last_reads(self, lists: Lists) -> list[Operation]:
         steps = tuple(Step.read(key, entries) for key, entries in lists.items())
         return [Operation("last", Kind.TXN, b"", self.time_ns + 1, self.time_ns + 2, Status.OK, steps=steps)]
 
 
-def run_world(seed: int, steps: int = 1_500) -> World:
-    world = World(seed)
+def run_world(seed: int, rule: Rule) -> World:
+    world = World(seed, rule)
     try:
-        for _ in range(steps):
-            world.step()
+        world.run()
         world.settle()
         world.check()
     except AssertionError as error:
-        raise AssertionError(f"seed {seed}: {error}") from error
+        raise AssertionError(f"{rule}, seed {seed}: {error}") from error
     return world
