@@ -11,12 +11,14 @@ import hashlib
 import random
 import sys
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import msgpack
 
 from raftkv.machines import coordinator as coord
 from raftkv.machines import moves as op
+from raftkv.machines import txn_commands
 from raftkv.machines.controller import INIT, JOIN, LEAVE, MOVE, REGISTER, ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.expiry import PURGE
@@ -159,6 +161,26 @@ def txn_command(rng: random.Random, keys: list[bytes], now_ms: int) -> list[Any]
     return [TXN_LOCK, txid, txid_of(rng, now_ms), shard_of(key, SHARDS), [key]]
 
 
+def vote_command(rng: random.Random, keys: list[bytes], now_ms: int) -> list[Any]:
+    """Return a command of level 2. Its content follows from its txid, so that votes are repeated.
+
+    Earlier releases import this module, and lack these commands' names.
+    """
+    txid, leader = txid_of(rng, now_ms), [rng.choice([1, 1, 2]), rng.choice([2, 3, 3, 4])]
+    key = random.Random(txid).choice(keys)
+    shard = shard_of(key, SHARDS)
+    shards = [shard, (shard + 1) % SHARDS]
+    vote = [txn_commands.TXN_VOTE, txid, *leader, shards, [[shard, [], [[key, txid]]]]]
+    others = [
+        [txn_commands.TXN_PROBE, txid, *leader, shards],
+        [txn_commands.TXN_ABORT, txid, shards],
+        [txn_commands.TXN_SWEEP, rng.randrange(8_000), rng.choice([[], shards])],
+        [TXN_DECIDE, txid, True, shards],
+        [TXN_DECIDE, txid, True, shards],
+    ]
+    return vote if rng.random() < 0.6 else rng.choice(others)
+
+
 def coordinator_entries(seed: int, entries: int) -> Iterator[Entry]:
     """Yield a stream for a `CoordinatorMachine`."""
     rng = random.Random(seed)
@@ -185,8 +207,11 @@ def coordinator_entries(seed: int, entries: int) -> Iterator[Entry]:
         yield Entry.make(1, index, kind, now_ms, msgpack.packb(commands))
 
 
-def kv_entries(seed: int, entries: int) -> Iterator[Entry]:
-    """Yield a stream for the `KvMachine` of group 1, with sessions of LIFETIME_MS. It gets more shards on the way."""
+def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
+    """Yield a stream for the `KvMachine` of group 1, with sessions of LIFETIME_MS. It gets more shards on the way.
+
+    From `level` 2 on it also has votes and write barriers, and near its end an hour passes, so that outcomes are swept.
+    """
     rng = random.Random(seed)
     senders = [Sender(rng, number) for number in range(12)]
     keys = [b"%d" % number for number in range(25)] + [b"{3}a", b"{3}b", b"", b"\xff\xff"]
@@ -231,6 +256,12 @@ def kv_entries(seed: int, entries: int) -> Iterator[Entry]:
             txn = txn_command(rng, keys, now_ms)
             txn = spoil(rng, txn) if rng.random() < 0.1 else txn
             commands.insert(rng.randrange(len(commands) + 1), txn)
+        if level >= 2:
+            for _ in range(rng.choice([0, 1, 3])):
+                vote = vote_command(rng, keys, now_ms)
+                commands.insert(rng.randrange(len(commands) + 1), spoil(rng, vote) if rng.random() < 0.1 else vote)
+            kind = EntryKind.HALT if rng.random() < 0.02 else kind
+            now_ms += 3_600_000 * (index == entries * 4 // 5)
         data = msgpack.packb(commands) if kind == EntryKind.COMMANDS else b""
         if rng.random() < 0.01:
             data = rng.randbytes(9)
@@ -297,7 +328,7 @@ def state_digest(seed: int, level: int = 0, entries: int = 150) -> str:
     """
     running = hashlib.sha256()
     for make, stream in (
-        (new_kv, kv_entries),
+        (new_kv, partial(kv_entries, level=level)),
         (new_controllers, controller_entries),
         (new_coordinators, coordinator_entries),
     ):

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.machines import coordinator as coord
+from raftkv.machines import sweeps
 from raftkv.machines.coordinator import BEGIN, DECIDE, END, FENCE, MAP_TIME, SETTLE, TAKE_OVER, TxnState
 from raftkv.machines.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.txn_commands import make_txid
@@ -121,7 +122,7 @@ def test_records_go_an_hour_after_their_end_and_never_before_it() -> None:
 
 
 def test_a_sweep_goes_on_where_it_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coord, "SWEEP_ROWS_MAX", 4)
+    monkeypatch.setattr(sweeps, "SWEEP_ROWS_MAX", 4)
     replica = coordinators()
     txids = [make_txid(NOW_MS, b"%8d" % n) for n in range(10)]
     replica.run(*([FENCE, txid, []] for txid in txids))

@@ -54,7 +54,8 @@ def test_replicas_that_are_reloaded_around_a_new_level_stay_equal(role: str, see
     rng = random.Random(seed)
     steady, reloaded = make(), make()
     level = 0
-    for index, entry in enumerate(stream(seed, 300)):
+    entries = kv_entries(seed, 300, PRESENT.highest) if role == "kv" else stream(seed, 300)
+    for index, entry in enumerate(entries):
         if index == 150:
             level = PRESENT.highest
             steady.machine.set_level(level)

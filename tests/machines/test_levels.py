@@ -60,6 +60,10 @@ map_time_ms clock_ms
 1 GROUP 54 RESTORE_CLOSE restore config_num floor_ms
 1 GROUP 55 RESTORE_FILL restore pairs
 1 GROUP 56 RESTORE_OPEN restore is_complete
+2 GROUP 57 TXN_VOTE txid coordinator term shards parts
+2 GROUP 58 TXN_PROBE txid coordinator term shards
+2 GROUP 59 TXN_ABORT txid shards
+2 GROUP 60 TXN_SWEEP safe_ms shards
 0 CONTROLLER 64 INIT cluster_id shards
 0 CONTROLLER 65 JOIN … groups
 0 CONTROLLER 66 LEAVE … gids
@@ -91,6 +95,7 @@ Lines are only ever added, and for the last level they may still change."""
 STATES = {
     0: "ce67b97687b38ddada3101079d7ed4804070232d1684a5be46637bcce6c9abb3",
     1: "7e3684f29ef949b1ee91e3c080b04b5ae8f273977b90b8e2ec67d271b294e362",
+    2: "e83b043ea3b6d115a9343c0e7e16af55c7fd5d2fbe8fa8aa1dc2b51b7540ff85",
 }
 """What a stream of commands of all kinds leaves in the engine, by level."""
 STREAM = 4
@@ -191,6 +196,7 @@ def handlers() -> Iterator[tuple[CommandSpec, int, Callable[..., Any]]]:
 def test_every_command_has_a_handler_that_names_its_fields() -> None:
     """Fields go by position: a handler that named them in another order would take one for the other."""
     shorter = {"shard": "number", "shards": "numbers"}  # where `shard` is the shard itself
+    voting = {"shards": "voters"}  # where most of them are at other groups
     found = list(handlers())
     assert sum(len(table) for table in TABLES.values()) == len(found)
     for spec, header, handler in found:
@@ -199,4 +205,5 @@ def test_every_command_has_a_handler_that_names_its_fields() -> None:
         if parameters == ["shard", "command"]:  # a write to one key is passed on whole, and unpacked where it ends
             assert f"_, _, _, _, _, _, {', '.join(fields)} = command" in inspect.getsource(handler), spec.name
         else:
-            assert parameters in (fields, [shorter.get(field, field) for field in fields]), spec.name
+            spellings = [[names.get(field, field) for field in fields] for names in ({}, shorter, voting)]
+            assert parameters in spellings, spec.name

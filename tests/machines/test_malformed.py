@@ -19,19 +19,23 @@ from raftkv.machines.kv import APPEND, CAS, CONFIG, DELETE, MAP_TIME, PUT, PUT_E
 from raftkv.machines.machine import decode_command
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import (
+    TXN_ABORT,
     TXN_BEAT,
     TXN_COMMIT,
     TXN_DECIDE,
     TXN_LOCK,
     TXN_PREPARE,
+    TXN_PROBE,
     TXN_RESOLVE,
+    TXN_SWEEP,
+    TXN_VOTE,
     make_txid,
     refuse_txn_shape,
 )
 from raftkv.protocol import errors
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
 from raftkv.raft.entry import Entry, EntryKind
-from tests.machines.streams import junk, spoil
+from tests.machines.streams import junk, known_commands, spoil
 from tests.machines.support import Client, Controllers, Replica, kv_replica
 
 
@@ -77,6 +81,16 @@ def good_txn_commands() -> list[list[Any]]:
         [TXN_RESOLVE, 1, 3],
         [TXN_LOCK, TXID, TXID, K_SHARD, [b"k"]],
         [TXN_BEAT, TXID, [K_SHARD]],
+    ]
+
+
+def good_vote_commands() -> list[list[Any]]:
+    return [
+        [TXN_VOTE, TXID, 1, 3, [K_SHARD, (K_SHARD + 1) % 10], [[K_SHARD, [[b"k", 0]], [[b"k", b"v"]]]]],
+        [TXN_PROBE, TXID, 1, 4, [K_SHARD]],
+        [TXN_ABORT, TXID, [K_SHARD]],
+        [TXN_SWEEP, 77, [K_SHARD]],
+        [TXN_SWEEP, 0, []],
     ]
 
 
@@ -155,6 +169,54 @@ def test_good_transactions_pass_the_shape(command: list[Any]) -> None:
     """What is refused beside them is refused for what is spoiled."""
     assert all(refuse_txn_shape(command, 10, level) is None for level in range(PRESENT.highest + 1))
     assert kv_replica().run_one(command)[0] in (0, 5)
+
+
+@pytest.mark.parametrize("command", good_vote_commands())
+def test_commands_of_votes_need_level_2(command: list[Any]) -> None:
+    assert refuse_txn_shape(command, 10, VOTES_LEVEL) is None
+    replica = kv_replica()
+    rows = dict(replica.engine.rows)
+    for level in range(VOTES_LEVEL):
+        replica.machine.set_level(level)
+        assert "needs level 2" in replica.run_one(command)[1]
+        assert replica.engine.rows == rows
+    replica.machine.set_level(VOTES_LEVEL)
+    assert replica.run_one(command)[0] == 0
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_spoiled_commands_of_votes(seed: int) -> None:
+    rng = random.Random(seed)
+    for _ in range(150):
+        replica = kv_replica()
+        replica.machine.set_level(VOTES_LEVEL)
+        for good in good_vote_commands():
+            command = spoil(rng, good)
+            if known_commands(replica.machine, replica.entry([command])):
+                check_refusal(replica, command)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        [TXN_VOTE, TXID, 1, 3, [], [[K_SHARD, [], []]]],
+        [TXN_VOTE, TXID, 1, 3, [K_SHARD, K_SHARD], [[K_SHARD, [], []]]],
+        [TXN_VOTE, TXID, 1, 3, [K_SHARD, 10], [[K_SHARD, [], []]]],
+        [TXN_VOTE, TXID, 1, 3, [(K_SHARD + 1) % 10], [[K_SHARD, [], []]]],
+        [TXN_VOTE, TXID, 1, 0, [K_SHARD], [[K_SHARD, [], []]]],
+        [TXN_PROBE, TXID, 1, 0, [K_SHARD]],  # term 0 would own every sealed vote
+        [TXN_PROBE, TXID, 1, 3, []],
+        [TXN_ABORT, b"short", [K_SHARD]],
+        [TXN_SWEEP, -1, []],
+        [TXN_SWEEP, 2**64 - 1, []],
+    ],
+)
+def test_malformed_commands_of_votes(command: list[Any]) -> None:
+    replica = kv_replica()
+    replica.machine.set_level(VOTES_LEVEL)
+    rows = dict(replica.engine.rows)
+    assert replica.run_one(command)[0] == 8
+    assert replica.engine.rows == rows
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines import participants, txn_commands
+from raftkv.machines import participants, sweeps, txn_commands
 from raftkv.machines.kv import PUT, KvMachine
-from raftkv.machines.locks import LOCK_MS
+from raftkv.machines.locks import LOCK_MS, Outcome
 from raftkv.machines.participants import COMMITTED, NO, NOT_HERE, OUTCOME_LIFETIME_MS, YES
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
@@ -142,7 +142,7 @@ def test_the_decision_and_what_it_leaves() -> None:
     assert value(replica, ONE) == (b"a", 1)
     assert replica.run_one([TXN_DECIDE, A, False, [S1]]) == [OK, [[S1, YES, 1]]], "what is recorded stays"
     assert replica.run_one([TXN_DECIDE, A, True, [S2]]) == [OK, [[S2, YES, 1]]]
-    assert replica.machine.outcome(replica.engine, S2, A) == (True, 1, NOW_MS)
+    assert replica.machine.outcome(replica.engine, S2, A) == Outcome(True, 1, NOW_MS)
     assert replica.run_one(prepare(A, part(ONE, b"a"))) == [OK, COMMITTED]
     assert replica.machine.in_doubt() == []
 
@@ -210,7 +210,7 @@ def test_what_is_older_than_the_horizon_and_has_left_no_record_is_expired() -> N
 
 
 def test_outcomes_go_an_hour_after_they_were_made(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(participants, "SWEEP_ROWS_MAX", 4)
+    monkeypatch.setattr(sweeps, "SWEEP_ROWS_MAX", 4)
     replica = group()
     keys = [b"%d" % n for n in range(10)]
     for number, key in enumerate(keys):
