@@ -38,11 +38,16 @@ class OpenTransaction:
         self.waiters: list[Waiter] = []
         self.has_own_vote = False
         """Whether this leader got a new yes to TXN_VOTE. Then no earlier leader has reported the commit."""
+        self.unknown: RaftKVError | None = None
+        """The answer to all requests if no shard has a trace of it any more: it may have committed long ago."""
 
     def wait(self, waiter: Waiter, digest: bytes = b"") -> None:
         """Answer a request once the transaction is decided. `digest` stands for the content of a COMMIT."""
         if digest and self.digest not in (b"", digest):
             raise BadRequest("another content was committed under this transaction id")
+        if self.unknown is not None:
+            waiter[0].refuse(waiter[1], self.unknown)
+            return
         if self.state in (TxnState.COMMITTED, TxnState.ABORTED):
             answer(waiter, self.state, None)
             return

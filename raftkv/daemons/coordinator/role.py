@@ -230,7 +230,7 @@ class CoordinatorRole:
         replica = self._ready()
         replica.check_readable()
         txn = None if self._transactions is None else self._transactions.unlogged.get(txid)
-        if txn is not None and (txn.state != TxnState.BEGUN or txn.has_own_vote) and not self.machine.is_expired(txid):
+        if txn is not None and txn.unknown is None and (txn.state != TxnState.BEGUN or txn.has_own_vote):
             return wire_state(txn.state)
         record = self.machine.record(self._store.engine, txid)
         if record is not None:

@@ -84,9 +84,10 @@ class Ballot:
         commit = verdict(states, self._txn.shards)
         if commit is None:
             return
-        if not commit and NO not in states.values() and not self._is_exact:
-            # It may have committed so long ago that no trace is left.
-            self._txn.refuse(OutcomeUnknown(f"transaction {self._txn.txid.hex()}"))
+        if not commit and NO not in states.values():
+            txn = self._txn
+            txn.unknown = (self._is_exact and self._refusal) or OutcomeUnknown(f"transaction {txn.txid.hex()}")
+            txn.refuse(txn.unknown)
         self._conclude(commit, "coordinator got all outcomes")
 
     # ---- the outcome

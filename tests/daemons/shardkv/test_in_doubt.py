@@ -1,0 +1,42 @@
+"""A vote that ends while its group waits for other coordinators is not asked about as if it were a PREPARE."""
+
+import asyncio
+import random
+from types import SimpleNamespace
+
+from raftkv.daemons.shardkv import in_doubt
+from raftkv.machines.txn_commands import TXN_DECIDE, TXN_VOTE
+from raftkv.protocol.txn_messages import CoordinateOp
+from tests.machines.test_participants import ONE, S1, S2, TWO, A, B, group, part
+
+
+def test_a_vote_is_never_asked_about_with_doubt(monkeypatch):
+    replica, asked = group(), []
+    replica.machine.set_level(2)
+    replica.run_one([TXN_VOTE, A, 7, 1, [S1, 0], [part(ONE, b"a")]])
+    replica.run_one([TXN_VOTE, B, 8, 1, [S2, 0], [part(TWO, b"b")]])
+
+    async def ask(gid, addresses, verb, body):
+        asked.append(body[0])
+        replica.run([TXN_DECIDE, A, True, [S1]], [TXN_DECIDE, B, True, [S2]])
+        return []
+
+    async def reach(name):
+        pass
+
+    monkeypatch.setattr(in_doubt, "LOOK_S", 0.001)
+    monkeypatch.setattr(in_doubt, "IN_DOUBT_AFTER_S", 0)
+    monkeypatch.setattr(in_doubt, "named_client", lambda *_: None)
+    monkeypatch.setattr(in_doubt, "GroupCalls", lambda *_, **__: SimpleNamespace(ask=ask))
+    options, polls = SimpleNamespace(name="g", client_ssl=None), SimpleNamespace(coordinators={7: ["a"], 8: ["b"]})
+    doubts = in_doubt.InDoubtTransactions(options, None, replica.machine, polls, random.Random(0), SimpleNamespace(reach=reach))
+    doubts.replica = object()
+
+    async def run():
+        task = asyncio.ensure_future(doubts.watch())
+        while len(asked) < 2 and not task.done():
+            await asyncio.sleep(0.01)
+        task.cancel()
+
+    asyncio.run(run())
+    assert asked == [CoordinateOp.RECOVER, CoordinateOp.RECOVER]
