@@ -192,6 +192,7 @@ class ControllerPolls(ABC):
             self.replica.check_level(level)  # first, so that nothing is logged while a replica is away, maybe for days
             await self._prepare_level(reply)
             await raise_level(self.replica, level)
+            self.level_waits_for = None
         except Unavailable as error:
             if self.level_waits_for != str(error):
                 self.level_waits_for = str(error)
