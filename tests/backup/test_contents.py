@@ -1,4 +1,4 @@
-"""A backup contains all of a transaction or none of it, even if the coordinators' record is lost."""
+"""A backup contains all of a transaction or none of it, even if the coordinators have no record of it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from raftkv.backup.instant import take
 from raftkv.backup.requests import BackupClient
 from raftkv.daemons.shardkv import in_doubt
-from raftkv.machines.commands import REGISTER, TXN_DECIDE
+from raftkv.machines.commands import REGISTER, TXN_DECIDE, TXN_VOTE
 from raftkv.sim.backup_workload import download
 from raftkv.sim.disk import Media, SimDisk
 from tests.daemons.coordinator.rig import TxnClient, TxnRig
@@ -44,3 +44,20 @@ def test_the_shards_decide_a_transaction_of_lost_coordinators(
         found = client.do(backed_up(client))
         assert rig.locks_left()
         assert found == (dict.fromkeys(rig.keys(), b"new") if decision else {})
+
+
+@pytest.mark.parametrize("votes", [2, 1])
+def test_a_transaction_without_a_decision_is_contained_if_all_shards_have_voted(
+    votes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(in_doubt, "IN_DOUBT_AFTER_S", 3_600.0)  # the backup runs before the cluster recovers it
+    with TxnRig() as rig:
+        client = TxnClient(rig)
+        txid, parts = client.txid(), rig.part(dict.fromkeys(rig.keys(), b"new"))
+        shards = [part[0] for part in parts]
+        for part in parts[:votes]:
+            vote = [TXN_VOTE, txid, OTHERS_GID, 1, shards, [part]]
+            assert client.do(client.txn(rig.group_of_shard(part[0]).gid, vote)) == [0, 1]
+        found = client.do(backed_up(client))
+        assert rig.locks_left()
+        assert found == (dict.fromkeys(rig.keys(), b"new") if votes == len(parts) else {})

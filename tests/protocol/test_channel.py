@@ -152,6 +152,68 @@ def test_time_out_and_the_late_reply(loop: str) -> None:
     run(loop, main)
 
 
+def test_each_request_times_out_at_its_own_deadline() -> None:
+    """They share one timer, whatever the order of their deadlines, and one of them is answered before its own."""
+
+    async def main() -> None:
+        def echo_unless_empty(connection: Connection, request_id: int, verb: int, body: list[Any]) -> None:
+            if body:
+                echo(connection, request_id, verb, body)
+
+        daemon = Daemon(echo_unless_empty)
+        channel = await Channel.open(await daemon.start(), Hello.of_client())
+        began_s = now()
+
+        async def timed_out_after(timeout_s: float) -> float:
+            with pytest.raises(NoAnswer, match=f"no answer within {timeout_s} s"):
+                await channel.request(1, [], timeout_s=timeout_s)
+            return now() - began_s
+
+        timeouts_s = [5, 2, 9, 2]
+        answer, *took_s = await asyncio.gather(
+            channel.request(1, ["a"], timeout_s=3), *map(timed_out_after, timeouts_s)
+        )
+        assert answer == [1, "a"] and took_s == [about(timeout_s) for timeout_s in timeouts_s]
+        assert await timed_out_after(1) == about(10), "the timer starts again after the channel was idle"
+        channel.abort()
+        await daemon.stop()
+
+    run("virtual", main)
+
+
+def test_send_delivers_exactly_one_answer_or_error() -> None:
+    async def main() -> None:
+        def by_verb(connection: Connection, request_id: int, verb: int, body: list[Any]) -> None:
+            if verb == 1:
+                echo(connection, request_id, verb, body)
+            elif verb == 2:
+                connection.send(encode_error_reply(request_id, *NotLeader("h:1").to_wire()))
+
+        daemon = Daemon(by_verb)
+        channel = await Channel.open(await daemon.start(), Hello.of_client())
+        delivered: list[Any] = []
+
+        def retry(error: Any) -> None:
+            delivered.append(error)
+            channel.send(3, [], 1, delivered.append)
+
+        assert channel.is_writable
+        channel.send(1, ["a"], 1, delivered.append)
+        channel.send(2, [], 1, delivered.append)
+        channel.send(3, [], 1, retry)
+        channel.send(3, [], 10, delivered.append)
+        assert (delivered, channel.in_flight) == ([], 4)
+        await asyncio.sleep(3)
+        channel.abort()
+        await asyncio.sleep(20)
+        assert delivered[0] == [1, "a"]
+        assert [type(error) for error in delivered[1:]] == [NotLeader, NoAnswer, NoAnswer, ConnectionLost]
+        assert channel.in_flight == 0 and not channel.is_writable
+        await daemon.stop()
+
+    run("virtual", main)
+
+
 @both_loops
 def test_a_cancelled_request_leaves_nothing(loop: str) -> None:
     async def main() -> None:

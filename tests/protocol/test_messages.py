@@ -22,6 +22,7 @@ from raftkv.protocol.messages import (
     Hello,
     OutcomeBody,
     PagesBody,
+    QueueBody,
     ScanBody,
     Verb,
 )
@@ -199,6 +200,8 @@ def test_bodies() -> None:
     assert messages.decode_read_body([3, 0, 4, 9, [b"a", b""]]) == CheckBody(3, 0, 9, [b"a", b""])
     assert messages.decode_read_body([3, 0, 6, 9, [b"a"]]) == GetsBody(3, 0, 9, [b"a"])
     assert messages.decode_read_body([3, 0, 8, 9, [b"a"]]) == ExistsBody(3, 0, 9, [b"a"])
+    for keys in ([], [b"a"] * limits.ADVISORY_KEYS_MAX):
+        assert messages.decode_read_body([3, 0, 9, 7, txid, keys]) == QueueBody(3, 0, 7, txid, keys)
     assert messages.decode_config_body([-1, -1, 2**40]) == (-1, -1, limits.CONFIG_WAIT_MS_MAX)
     assert messages.decode_control_body([b"c"]) == b"c"
     assert messages.decode_transfer_body([-1]) == -1
@@ -221,6 +224,11 @@ def test_bodies() -> None:
         (messages.decode_read_body, [1, 0, 4, 0, ["k"]]),
         (messages.decode_read_body, [1, 0, 4, 0, [b"k" * 8_193]]),
         (messages.decode_read_body, [1, 0, 4, 0, [b"k"] * 10_001]),
+        (messages.decode_read_body, [1, 0, 9, 0, b"t" * 16]),
+        (messages.decode_read_body, [1, 0, 9, 0, b"short", []]),
+        (messages.decode_read_body, [1, 0, 9, 0, b"t" * 16, b"k"]),
+        (messages.decode_read_body, [1, 0, 9, 0, b"t" * 16, ["k"]]),
+        (messages.decode_read_body, [1, 0, 9, 0, b"t" * 16, [b"k"] * (limits.ADVISORY_KEYS_MAX + 1)]),
         (messages.decode_read_body, [1, 0, 1, 0]),
         (messages.decode_read_body, [1, 0, 1, -1, b"k"]),
         (messages.decode_read_body, [1, 0, 1, 16_384, b"k"]),

@@ -32,6 +32,10 @@ GOLDEN = {
         encode_request(1, Verb.COORDINATE, [CoordinateOp.DOUBT, [TXID]]),
         "00000018 95 0a 01 0a 04 91 c410000102030405060708090a0b0c0d0e0f",
     ),
+    "recover": (
+        encode_request(1, Verb.COORDINATE, [CoordinateOp.RECOVER, [[TXID, [3, 4]]]]),
+        "0000001c 95 0a 01 0a 05 91 92 c410000102030405060708090a0b0c0d0e0f 92 03 04",
+    ),
     "txn": (encode_request(1, Verb.TXN, [3, b"cmd"]), "0000000a 95 0a 01 09 03 c403636d64"),
 }
 
@@ -52,6 +56,7 @@ def test_bodies() -> None:
     assert txn.decode_coordinate_body([2, TXID, [3, 4]]) == CoordinateBody(2, TXID, shards=(3, 4))
     assert txn.decode_coordinate_body([3, TXID]) == CoordinateBody(3, TXID)
     assert txn.decode_coordinate_body([4, [TXID, TXID]]) == CoordinateBody(4, txids=(TXID, TXID))
+    assert txn.decode_coordinate_body([5, [[TXID, [3, 4]]]]) == CoordinateBody(5, voters={TXID: [3, 4]})
 
 
 def test_answers() -> None:
@@ -59,14 +64,16 @@ def test_answers() -> None:
     assert txn.decode_state_reply([-2, "later"]) is State.EXPIRED
     assert txn.decode_states_reply([[TXID, 2]]) == {TXID: State.ABORTED}
     assert txn.decode_decide_reply([0, [[3, 1, 9], [4, -1, 0]]]) == {3: 1, 4: -1}
-    assert txn.decode_resolve_reply([0, [[TXID, [3, 4]]]]) == {TXID: [3, 4]}
+    assert txn.decode_vote_reply([0, 1]) == 1
+    assert txn.decode_resolve_reply([0, [[TXID, [3, 4]]]]) == ({TXID: [3, 4]}, {}), "of a group below level 2"
+    assert txn.decode_resolve_reply([0, [], [[TXID, [3, 4]]]]) == ({}, {TXID: [3, 4]})
 
 
 @pytest.mark.parametrize(
     ("decode", "body"),
     [
         (txn.decode_coordinate_body, []),
-        (txn.decode_coordinate_body, [5, TXID]),
+        (txn.decode_coordinate_body, [6, TXID]),
         (txn.decode_coordinate_body, [True, TXID, []]),
         (txn.decode_coordinate_body, [1, TXID]),
         (txn.decode_coordinate_body, [1, TXID[:15], []]),
@@ -77,6 +84,12 @@ def test_answers() -> None:
         (txn.decode_coordinate_body, [3, "t" * 16]),
         (txn.decode_coordinate_body, [4, []]),
         (txn.decode_coordinate_body, [4, [b"x"]]),
+        (txn.decode_coordinate_body, [5, TXID]),
+        (txn.decode_coordinate_body, [5, [[TXID]]]),
+        (txn.decode_coordinate_body, [5, [[b"x", [1]]]]),
+        (txn.decode_coordinate_body, [5, [[TXID, []]]]),
+        (txn.decode_coordinate_body, [5, [[TXID, [1, 1]]]]),
+        (txn.decode_coordinate_body, [5, [[TXID, [-1]]]]),
         (txn.decode_txn_body, [1]),
         (txn.decode_txn_body, [-2, b"c"]),
         (txn.decode_txn_body, [1, "c"]),
@@ -88,6 +101,12 @@ def test_answers() -> None:
         (txn.decode_decide_reply, [1, []]),
         (txn.decode_decide_reply, [0, [[3, 1]]]),
         (txn.decode_decide_reply, [0, [[3, 1, None]]]),
+        (txn.decode_vote_reply, [0]),
+        (txn.decode_vote_reply, [1, 1]),
+        (txn.decode_vote_reply, [0, None]),
+        (txn.decode_resolve_reply, None),
+        (txn.decode_resolve_reply, [0, [], None]),
+        (txn.decode_resolve_reply, [0, [], [[TXID, [16_384]]]]),
         (txn.decode_resolve_reply, [0, [[TXID]]]),
         (txn.decode_resolve_reply, [0, [[TXID, [None]]]]),
         (txn.decode_resolve_reply, [0, [[b"x", [1]]]]),

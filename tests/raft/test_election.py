@@ -11,6 +11,7 @@ from raftkv.raft.errors import ChangeRefused, NotLeader, Transferring
 from raftkv.raft.messages import AppendEntries, AppendReply, RequestVote, TimeoutNow, VoteReply
 from tests.raft.network import Cluster, Faults
 from tests.raft.solo import (
+    ELECTION_MS_MIN,
     ack,
     append,
     drain,
@@ -72,8 +73,8 @@ def test_a_node_behind_that_returns_as_the_leader_goes_does_not_hinder_the_elect
 
 def test_a_granted_pre_vote_echoes_the_requests_term_and_a_refused_one_tells_the_voters() -> None:
     raft = follower(log=(3,), term=3)
-    raft.step(vote_request(5, 2, (1, 3), pre=True), 0)
-    raft.step(vote_request(2, 3, (9, 9), pre=True), 0)
+    raft.step(vote_request(5, 2, (1, 3), pre=True), ELECTION_MS_MIN)
+    raft.step(vote_request(2, 3, (9, 9), pre=True), ELECTION_MS_MIN)
     granted, refused = sent(drain(raft), VoteReply)
     assert (granted.granted, granted.term) == (True, 5)
     assert (refused.granted, refused.term) == (False, 3), "an answer, not silence"

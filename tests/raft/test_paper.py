@@ -390,7 +390,7 @@ def test_5_4_1_a_vote_is_refused_to_a_candidate_whose_log_is_less_up_to_date(
     log: tuple[int, ...], last: tuple[int, int], granted: bool, pre: bool
 ) -> None:
     raft = follower(log=log)
-    raft.step(vote_request(3, 2, last, pre=pre), 0)
+    raft.step(vote_request(3, 2, last, pre=pre), ELECTION_MS_MIN)
     (reply,) = sent(drain(raft), VoteReply)
     assert reply.granted is granted
 

@@ -11,7 +11,7 @@ from raftkv.raft.messages import AppendEntries, ReadIndexReply, ReadIndexRequest
 from tests.raft import scenarios
 from tests.raft.network import Cluster, Faults
 from tests.raft.schedules import small_config
-from tests.raft.solo import ack, append, drain, entries, follower, leader, of, sent
+from tests.raft.solo import ack, append, drain, entries, follower, leader, of, sent, vote_request
 
 
 def test_a_read_before_the_no_op_is_committed_is_held_and_then_served() -> None:
@@ -210,13 +210,19 @@ def test_after_a_pause_the_lease_is_over_and_a_read_needs_a_round() -> None:
     assert of(drain(raft), ReadReady) == [ReadReady(read, read, raft.commit_index)]
 
 
-def test_a_voter_that_restarts_honours_the_lease_it_may_have_granted() -> None:
-    from tests.raft.solo import vote_request
-
-    raft = follower(config=RaftConfig(1, lease_reads=True), term=1)
+@pytest.mark.parametrize("lease_reads", [True, False])
+def test_a_voter_that_restarts_honours_the_lease_it_may_have_granted(lease_reads: bool) -> None:
+    """Its leader may use leases although this replica doesn't."""
+    raft = follower(config=RaftConfig(1, lease_reads=lease_reads), term=1)
     raft.step(vote_request(2, 3, (9, 1)), 499)
-    assert raft.term == 1
+    assert (raft.term, raft.vote) == (1, None)
     raft.step(vote_request(2, 3, (9, 1)), 500)
+    assert raft.vote == 3
+
+
+def test_a_voter_that_has_never_had_a_leader_votes_at_once() -> None:
+    raft = follower(term=0)
+    raft.step(vote_request(1, 3, (0, 0)), 0)
     assert raft.vote == 3
 
 
