@@ -17,6 +17,8 @@ pytestmark = [pytest.mark.docker, pytest.mark.timeout(600), pytest.mark.usefixtu
 KV = ("kv", "raftkv-kv")
 TURNS = 3
 MORE_ANSWERS = 50
+COORDINATORS = [name for name in stack.DAEMONS if name.startswith("coordinator")]
+UP = ("up", "-d", "--no-deps")
 
 
 def test_three_puts_over_two_groups_commit_together() -> None:
@@ -56,39 +58,40 @@ def test_of_two_that_conflict_exactly_one_commits() -> None:
 
 @pytest.fixture
 def coordinators_that_stall(cluster: None, tmp_path: Path) -> Iterator[None]:
-    """They have all votes, and don't decide."""
-    names = [name for name in stack.DAEMONS if name.startswith("coordinator")]
+    """They have all votes, and tell neither the client nor the shards."""
     stall = {"environment": {"RAFTKV_FAILPOINTS": "coordinator got all votes=stall:120"}}
     override = tmp_path / "stalls.json"
-    override.write_text(json.dumps({"services": dict.fromkeys(names, stall)}), encoding="utf-8")
-    up = ("up", "-d", "--no-deps")
-    stack.compose("-f", "compose/compose.yaml", "-f", str(override), *up, *names)
+    override.write_text(json.dumps({"services": dict.fromkeys(COORDINATORS, stall)}), encoding="utf-8")
+    stack.compose("-f", "compose/compose.yaml", "-f", str(override), *UP, *COORDINATORS)
     stack.wait_healthy()
     yield
-    stack.compose(*up, *names)
+    stack.compose(*UP, *COORDINATORS)
     stack.wait_healthy()
 
 
 def test_the_next_leader_clears_the_locks_of_a_coordinator_that_died(coordinators_that_stall: None) -> None:
     keys = [*stack.keys_at(1, 1, "locked-"), *stack.keys_at(2, 1, "locked-")]
     shell = stack.Shell(*KV)
-    assert shell.ask("begin").startswith("OK ")
+    begun, txid = shell.ask("begin").split()
+    assert begun == "OK"
     assert [shell.ask(f"put {key} 1") for key in keys] == ["OK"] * 2
     shell.say("commit")
     wait_locked(gids={1, 2})
     victim = stack.leader("coordinator", None)["container"]
-    stack.out("docker", "kill", victim)
+    stack.out("docker", "kill", *COORDINATORS)
     killed_s = time.monotonic()
+    # The others come back without the failpoint, which the client's retry would reach at the next leader.
+    stack.compose(*UP, *(name for name in COORDINATORS if name != victim))
     stack.leader("coordinator", None, but=victim)
     elected_s = time.monotonic()
     wait_locked(gids=set())
     cleared_s = time.monotonic()
     print(f"\nelected after {elected_s - killed_s:.2f} s, locks cleared {cleared_s - elected_s:.2f} s later")
     status, said, errors = shell.end()
-    assert (status in (6, 7), said) == (True, ""), (status, said, errors)
-    assert stack.kv("scan", "locked-") == "", "nothing was written"
+    assert (status, said) in ((0, "OK\n"), (6, "")), (status, said, errors)
+    assert stack.kv("txn", "status", txid) == "committed\n", "all votes were logged"
+    assert sorted(stack.kv("scan", "locked-").splitlines()) == sorted(f"{key}\t1" for key in keys)
     assert stack.kv("put", keys[0], "free") == "OK\n"
-    stack.out("docker", "start", victim)
 
 
 def wait_locked(*, gids: set[int]) -> None:

@@ -1,4 +1,4 @@
-"""The next leader of the coordinators clears thousands of locks that a dead one has left."""
+"""The next leader of the coordinators commits what a dead one had all votes for, and clears thousands of locks."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ def keys_at(cluster: Cluster, gid: int, count: int, prefix: bytes = b"k") -> lis
 @pytest.mark.long
 def test_thousands_of_locks_of_a_dead_coordinator_are_cleared(folder: Path) -> None:
     cluster = Cluster(folder, groups=2, replicas=1, controllers=1, coordinators=3, shards=2)
-    with running(cluster, environment=STOPS_BEFORE_IT_DECIDES):
+    with running(cluster, environment=STALLS_BEFORE_IT_ANSWERS):
         half = KEYS_EACH // 2
         ours, theirs = (keys_at(cluster, gid, LOCKED_TRANSACTIONS * half, b"t") for gid in (1, 2))
         sets = [
             [*ours[half * n : half * (n + 1)], *theirs[half * n : half * (n + 1)]] for n in range(LOCKED_TRANSACTIONS)
         ]
         told = asyncio.run(kill_the_one_that_holds_locks(cluster, sets))
-        assert set(told) <= {"Aborted", "CommitUnknown"}
+        assert set(told) == {"committed"}
         with cluster.client() as kv:
-            assert list(kv.scan()) == []
+            assert {key: found.value for key, found in kv.scan()} == dict.fromkeys([*ours, *theirs], b"v")
             kv.put(ours[0], b"free")
 
 
-STOPS_BEFORE_IT_DECIDES = {"RAFTKV_FAILPOINTS": "coordinator got all votes=stall:120"}
+STALLS_BEFORE_IT_ANSWERS = {"RAFTKV_FAILPOINTS": "coordinator got all votes=stall:120"}
 
 
 async def kill_the_one_that_holds_locks(cluster: Cluster, sets: Sequence[Sequence[bytes]]) -> list[str]:
@@ -53,7 +53,11 @@ async def kill_the_one_that_holds_locks(cluster: Cluster, sets: Sequence[Sequenc
         commits = [asyncio.create_task(commit(kv, keys)) for keys in sets]
         await asyncio.to_thread(wait_prepared, cluster, at_least=len(sets))
         leader = await asyncio.to_thread(cluster.leader_of, cluster.coordinators, "the coordinators")
-        leader.kill()
+        for process in cluster.coordinators:
+            process.kill()
+        for process in cluster.coordinators:
+            if process is not leader:
+                process.start()  # without the failpoint, which a client's retry would reach at the next leader
         await asyncio.to_thread(wait_prepared, cluster, at_most=0)
         return list(await asyncio.gather(*commits))
 
