@@ -111,6 +111,7 @@ class Report:
     operations: int = 0
     committed: int = 0
     """Transactions."""
+    committed_in_upgrade: int = 0
     faults: Counter[str] = field(default_factory=Counter)
     full_disk_skipped: str = ""
 
@@ -172,10 +173,11 @@ async def run(plan: Plan, say: Callable[[str], None] = print, folder: Path | Non
         if plan.old is not None and "upgrade" in plan.ends:
             last = choose_last(scene, plan.old)
             say(f"only {last.name} runs {plan.old.name}, after a {await PROCESS['kill_all'](scene)}")
-            start_ns = time.monotonic_ns()
+            start_ns, committed = time.monotonic_ns(), _committed(transactions)
             text = await _under_load(plan, scene, recorder, transactions, rng, upgrade(scene, last), name="u")
             nemesis.events.append(Event("upgrade", start_ns, time.monotonic_ns(), text))
-            report.lines.append(f"upgrade: {text}")
+            report.committed_in_upgrade = _committed(transactions) - committed
+            report.lines.append(f"upgrade: {text}; {report.committed_in_upgrade} transactions committed meanwhile")
             report.lines += await _liveness(scene, recorder, transactions, ballast, report, say)
         report.lines.append(_elections(cluster))
     except (Exception, ExceptionGroup) as error:

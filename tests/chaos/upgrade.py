@@ -9,12 +9,17 @@ import asyncio
 import time
 
 from raftkv.client.controllers import Controllers
+from raftkv.protocol import levels
 from tests.chaos.cluster import COMMAND_TIMEOUT_S, POLL_S, PRESENT, ChaosCluster, Daemon, Release
 from tests.chaos.faults import MAP, Scene
 
 UPGRADED_TIMEOUT_S = 60.0
 """For all daemons: the command doesn't wait for groups that aren't in the map."""
-TOO_NEW = "has format 2, this version reads up to 1"
+TOO_NEW = {
+    "0.1.0": (1, "has format 2, this version reads up to 1"),
+    "0.2.0": (78, f"is at level {levels.PRESENT.highest}, which this release, 0.2.0, doesn't know"),
+}
+"""The exit status and the message of each old release on upgraded data."""
 
 
 def choose_last(scene: Scene, old: Release) -> Daemon:
@@ -98,7 +103,7 @@ async def _behind(cluster: ChaosCluster) -> list[str]:
     return [
         daemon.name
         for daemon, report in zip(cluster.daemons, reports, strict=True)
-        if report is None or report["level"] < len(report["levels"]) - 1
+        if report is None or report["level"] < levels.PRESENT.highest
     ]
 
 
@@ -114,7 +119,8 @@ async def _cannot_go_back(victim: Daemon, old: Release) -> None:
         await asyncio.sleep(POLL_S)
     assert victim.popen is not None
     status, log = victim.popen.returncode, victim.log_of_this_start()
-    assert status == 1 and TOO_NEW in log, f"{old.name} on the data of {victim.name} exits {status}: {log[-2000:]}"
+    refusal, why = TOO_NEW[old.version]
+    assert status == refusal and why in log, f"{old.name} on the data of {victim.name} exits {status}: {log[-2000:]}"
     victim.release = PRESENT
     victim.start()
     await victim.ready()

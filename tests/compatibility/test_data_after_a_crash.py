@@ -45,7 +45,7 @@ def test_the_move_is_completed(cluster: OpenedCluster) -> None:
 
 
 def test_it_is_backed_up_after_an_upgrade_and_restores(cluster: OpenedCluster, tmp_path: Path) -> None:
-    """From here on the cluster is at level 1."""
+    """From here on the cluster is at the highest level."""
     backups = str(tmp_path / "backups")
     assert "backups need level 1: `raftkv-ctl Upgrade`" in cluster.ctl("backup", backups).err
     assert cluster.ctl("upgrade", "--timeout", "120").code == 0

@@ -1,5 +1,7 @@
 """Daemons of an earlier release and of the present source, exchanged one at a time under load on the same data; then
-either all go back, or an operator raises the cluster's level.
+all go back, or an operator raises the cluster's level, or both in turn.
+
+The old release bootstraps the controllers, so the cluster starts at that release's level.
 """
 
 import pytest
@@ -13,18 +15,19 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
 
 @pytest.mark.parametrize(
-    ("version", "end", "each", "map_changes"),
+    ("version", "ends", "each", "map_changes"),
     [
-        ("0.1.0", "upgrade", 1, []),
-        ("0.2.0", "back", 2, [*MAP]),
-        pytest.param("0.1.0", "back", 6, [*MAP], marks=pytest.mark.release),
+        ("0.1.0", "", 1, []),
+        ("0.2.0", "back upgrade", 2, [*MAP]),
+        pytest.param("0.1.0", "back upgrade", 6, [*MAP], marks=pytest.mark.release),
         pytest.param("0.2.0", "back", 6, [*MAP], marks=pytest.mark.release),
     ],
 )
-def test_an_exchange_that_ends_with(version, end, each, map_changes, tmp_path):
-    """In an upgrade shards move while the level rises."""
-    old = old_release(version)
-    plan = Plan(minutes=0, each=each, think_s=0.15, spares=(), network=(), map_changes=map_changes, old=old, ends=[end])
+def test_an_exchange_that_ends_with(version, ends, each, map_changes, tmp_path):
+    """In an upgrade shards move and transactions commit while the level rises."""
+    old, ends = old_release(version), ends.split()
+    plan = Plan(minutes=0, each=each, think_s=0.15, spares=(), network=(), map_changes=map_changes, old=old, ends=ends)
     report = run_clean(plan, tmp_path)
     assert report.faults["exchange_stopped"] >= each
     assert report.faults["exchange_killed"] >= each
+    assert report.committed_in_upgrade > 0 or "upgrade" not in ends

@@ -7,7 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.compatibility.old_release import ROOT, old_command, old_environment
+from raftkv.protocol.levels import PRESENT
+from tests.compatibility.old_release import COMMITS, ROOT, old_command, old_environment
 from tests.system.cluster import Cluster, running
 
 VERSION = "0.2.0"
@@ -25,6 +26,27 @@ from tests.machines.streams import state_digest
 
 print(*(state_digest(seed, level=1) for seed in range(100, 115)), sep="\\n")
 """
+CLIENT = """
+import sys
+from raftkv.client.sync import SyncRaftKV
+
+keys = [b"spread%d" % number for number in range(20)]
+with SyncRaftKV(sys.argv[1:], timeout_s=60) as kv:
+    winner, loser = kv.transaction().begin(), kv.transaction().begin()
+    for txn in (winner, loser):
+        txn.get(keys[0])
+        for key in keys:
+            txn.put(key, txn.txid)
+    for txn in (winner, loser):
+        try:
+            txn.commit()
+        except Exception as error:
+            print(type(error).__name__)
+        print(kv.txn_status(txn.txid), kv.resolve_txn(txn.txid))
+    print(all(kv.get(key).value == winner.txid for key in keys))
+    kv.run_transaction(lambda txn: [txn.delete(key) for key in keys])
+"""
+"""Two conflicting transactions over all groups, and what their client learns of them."""
 
 
 def printed_by_both(program: str) -> tuple[list[str], list[str]]:
@@ -73,6 +95,15 @@ def test_its_data_backups_and_exports_open_and_its_clients_work(tmp_path: Path) 
         typed(first, "kv", is_old=True, stdin=script)
         assert typed(first, "kv", "scan", is_old=True) == pairs
         typed(first, "ctl", "backup", backups, "--keep", "2", is_old=False)
+        assert {process.status()["level"] for process in first.processes} == {1}
+        typed(first, "ctl", "upgrade", is_old=False)
+        reports = [process.status() for process in first.processes]
+        assert {(report["level"], report.get("level_waits_for")) for report in reports} == {(PRESENT.highest, None)}
+        for version in COMMITS:
+            client = [sys.executable, "-c", CLIENT, *first.controller_addresses]
+            said = subprocess.check_output(client, env=old_environment(version), text=True)
+            assert said.splitlines() == ["committed committed", "Conflict", "aborted aborted", "True"], version
+        assert typed(first, "kv", "scan", is_old=True) == pairs
     oldest = min(Path(backups).glob("backup-*.json"))
     with running(Cluster(tmp_path / "second", replicas=1, controllers=1)) as second:
         typed(second, "ctl", "restore", str(oldest), is_old=False)
