@@ -106,5 +106,6 @@ def _coordinator_lines(forecast: Forecast) -> list[str]:
         return ["no transaction waits for a decision of these coordinators"]
     return [
         *lines,
-        "each is committed if one of its shards has committed it, else aborted, whatever its client was told",
+        "each is committed if one of its shards has committed it, or from level 2 on if all have voted yes; "
+        "below level 2 the others are aborted, whatever their clients were told",
     ]
