@@ -29,7 +29,7 @@ from raftkv.machines.coordinator import MAP_TIME, CoordinatorMachine, TxnState
 from raftkv.machines.txn_commands import txid_ms
 from raftkv.protocol import messages
 from raftkv.protocol.channel import Channel
-from raftkv.protocol.errors import RaftKVError, Unavailable
+from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import ConfigReply
 from raftkv.protocol.txn_messages import CoordinateOp, State, decode_coordinate_body
@@ -234,6 +234,8 @@ class CoordinatorRole:
             return wire_state(txn.state)
         record = self.machine.record(self._store.engine, txid)
         if record is not None:
+            if record.state == TxnState.FENCED and self.machine.level >= VOTES_LEVEL:
+                raise Busy("the transaction is being resolved")  # not pending: its votes may have committed it
             return wire_state(record.state)
         if self._transactions is None and self.machine.level >= VOTES_LEVEL:
             raise replica.not_leader()
