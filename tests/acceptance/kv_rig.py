@@ -30,6 +30,7 @@ from raftkv.client.kv import RaftKV, Value
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.levels import PRESENT
 from raftkv.sim.check.linearizability import check_linearizability
 from raftkv.sim.cluster import ALL_KEYS, Cluster, Group
 from raftkv.sim.network import LATENCY_S_MIN, Pipe, cut_between
@@ -99,8 +100,8 @@ class Clerk(BaseClerk):
 class Rig(BaseRig[DaemonProcess]):
     """A simulated cluster of one controller and one group of `servers`, formed and joined, and its clerks.
 
-    `groups` 0 leaves only the controllers. Leave it as a context: then every violation of an invariant, and
-    a history that isn't linearizable, fails the test.
+    `groups` 0 leaves only the controllers. `level` is the highest cluster version that the daemons know. Leave it as
+    a context: then every violation of an invariant, and a history that isn't linearizable, fails the test.
     """
 
     def __init__(
@@ -115,6 +116,7 @@ class Rig(BaseRig[DaemonProcess]):
         controllers: int = 1,
         join: bool = True,
         coordinators: int = 0,
+        level: int = PRESENT.highest,
     ) -> None:
         self.seed = seed
         self.shards = shards
@@ -122,7 +124,15 @@ class Rig(BaseRig[DaemonProcess]):
         scenario = Scenario(
             "acceptance",
             cluster=ClusterPlan(
-                controllers, groups, servers, shards, (1e9, 1e9), (kib, kib), (64, 64), coordinators=coordinators
+                controllers,
+                groups,
+                servers,
+                shards,
+                (1e9, 1e9),
+                (kib, kib),
+                (64, 64),
+                coordinators=coordinators,
+                level=level,
             ),
             workload=WorkPlan(clients=0),
             network=NetworkPlan((0.5, 0.5), (0.1, 0.1), (0, 0), 0.0),

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
 import msgpack
+import pytest
 
+from raftkv.client.txn_status import TxnStatus
+from raftkv.daemons.coordinator.role import CoordinatorRole
+from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import make_txid
 from raftkv.protocol.errors import Busy, OutcomeUnknown, RaftKVError, Unavailable
+from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import Hello, ReadOp, Verb
 from raftkv.protocol.txn_messages import CoordinateOp, State, decode_state_reply
 from raftkv.sim.cluster import COORDINATORS_GID, Group, shards_of
@@ -23,13 +29,27 @@ from tests.acceptance.kv_rig import Clerk, Rig
 AGAIN = (Busy, Unavailable, OutcomeUnknown)
 Part = list[Any]
 
+LOGGED_LEVEL = VOTES_LEVEL - 1
+"""The highest level at which the coordinators' log decides a transaction."""
+both_levels = pytest.mark.parametrize("level", [LOGGED_LEVEL, VOTES_LEVEL])
+
 
 class TxnRig(Rig):
     """Two groups, which own the shards in turn, three coordinators, one controller."""
 
-    def __init__(self, seed: int = 0, *, groups: int = 2, shards: int = 10, servers: int = 3, **options: Any) -> None:
-        super().__init__(servers, seed, groups=groups, shards=shards, coordinators=3, **options)
+    def __init__(
+        self,
+        seed: int = 0,
+        *,
+        groups: int = 2,
+        shards: int = 10,
+        servers: int = 3,
+        level: int = VOTES_LEVEL,
+        **options: Any,
+    ) -> None:
+        super().__init__(servers, seed, groups=groups, shards=shards, coordinators=3, level=level, **options)
         self.wait_until(lambda: bool(self.controllers_machine().coordinators), "the coordinators are registered")
+        self.wait_until(lambda: self.level_of(self.coordinators) == level, f"coordinators at level {level}")
 
     # ---- who is there
 
@@ -46,6 +66,19 @@ class TxnRig(Rig):
     def coordinator_machine(self, process: DaemonProcess) -> CoordinatorMachine:
         assert process.daemon is not None and isinstance(process.daemon._role.machine, CoordinatorMachine)
         return process.daemon._role.machine
+
+    def level_of(self, group: Group) -> int:
+        """The highest level that a running replica of the group has applied."""
+        stores = [process.daemon._store for process in group.processes if process.daemon and self.is_up(process)]
+        return max((store.level.number for store in stores if store is not None), default=0)
+
+    def driver(self, process: DaemonProcess) -> TwoPhaseCommit | None:
+        """What drives the transactions at a coordinator; None unless it leads."""
+        assert process.daemon is not None and isinstance(process.daemon._role, CoordinatorRole)
+        return process.daemon._role._transactions
+
+    def group_of_key(self, key: bytes) -> Group:
+        return self.group_of_shard(shard_of(key, self.shards))
 
     def group_of_shard(self, shard: int) -> Group:
         gid = self.controllers_machine().config(-1).owner(shard)
@@ -76,7 +109,7 @@ class TxnRig(Rig):
     # ---- what there must not be
 
     def locks_left(self) -> list[str]:
-        """Prepared transactions and open records, at any replica that is up."""
+        """Prepared transactions, open records and what a leader still drives, at any replica that is up."""
         left = []
         for group in self.cluster.serving_groups:
             for process in group.processes:
@@ -85,6 +118,8 @@ class TxnRig(Rig):
         for process in self.coordinators.processes:
             if self.is_up(process) and self.coordinator_machine(process).open:
                 left.append(f"{process.host} has {len(self.coordinator_machine(process).open)} open")
+            if self.is_up(process) and (driver := self.driver(process)) is not None and driver.unlogged:
+                left.append(f"{process.host} drives {len(driver.unlogged)}")
         return left
 
     def wait_clean(self, within_s: float = 30.0) -> float:
@@ -153,8 +188,6 @@ class TxnClient:
         return await self._coordinators.ask(COORDINATORS_GID, addresses, Verb.COORDINATE, body)
 
     async def surely(self, body: list[Any]) -> Any:
-        import asyncio
-
         while True:
             try:
                 return await self.coordinate(body)
@@ -172,7 +205,13 @@ class TxnClient:
         return decode_state_reply(await self.surely([CoordinateOp.RESOLVE, txid, shards]))
 
     async def status(self, txid: bytes) -> State:
+        """What the coordinators alone know."""
         return decode_state_reply(await self.surely([CoordinateOp.STATUS, txid]))
+
+    async def outcome(self, txid: bytes) -> State:
+        """What `txn status` says: it asks the shards if the coordinators don't know the transaction."""
+        status = await self.clerk.kv.txn_status(txid)
+        return State.BEGUN if status is TxnStatus.PENDING else State[status.name]
 
     async def txn(self, gid: int, command: list[Any]) -> Any:
         """A TXN, once, at the leader of that group."""
@@ -188,3 +227,19 @@ class TxnClient:
     async def values(self, keys: list[bytes]) -> list[bytes | None]:
         found = [await self.clerk.kv.get(key) for key in keys]
         return [None if value is None else value.value for value in found]
+
+
+def check_outcome(rig: TxnRig, client: TxnClient, txid: bytes, keys: list[bytes], result: Any) -> State:
+    """One outcome everywhere, that which the client was told; no lock is left."""
+    rig.wait_clean()
+    state: State = client.do(client.outcome(txid))
+    if rig.level_of(rig.coordinators) < VOTES_LEVEL:
+        assert client.do(client.status(txid)) is state, "the coordinators have a record"
+    assert state in (State.COMMITTED, State.ABORTED)
+    assert (result is State.COMMITTED) == (state is State.COMMITTED), result
+    assert client.do(client.values(keys)) == [b"new" if state is State.COMMITTED else None] * len(keys)
+    for key in keys:
+        outcome = client.do(client.read(ReadOp.OUTCOME, shard_of(key, rig.shards), txid))
+        assert outcome is None or outcome[0] == state
+    rig.wait_equal()
+    return state

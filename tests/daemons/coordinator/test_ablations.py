@@ -1,4 +1,4 @@
-"""Rules of two-phase commit, switched off one at a time: each is noticed by the clients' history.
+"""Rules of two-phase commit, switched off one at a time: each is noticed by the clients' history, or by a lock left.
 
 That DECIDE at a group which doesn't serve the shard is no acknowledgement isn't among them: switched off, nothing goes
 wrong for good, since the group that gets the shard asks.
@@ -11,14 +11,19 @@ from collections.abc import Callable
 
 import pytest
 
-from raftkv.daemons.coordinator.two_phase_commit import OpenTransaction, TwoPhaseCommit, Verdict
+from raftkv.daemons.coordinator.open_transactions import OpenTransaction
+from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit, Votes
+from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.machines.coordinator import TxnState
-from raftkv.machines.participants import NO
+from raftkv.machines.participants import COMMITTED, NO
+from raftkv.protocol.levels import VOTES_LEVEL
+from tests.daemons.coordinator.rig import LOGGED_LEVEL
 from tests.daemons.coordinator.test_random_transactions import run
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 SEEDS = 12
 LATER_S = 0.2
+WRONG_OUTCOME = "half a transaction|not what its client was told|EndOnlyAfterAll"
 
 
 def answer_before_the_decision_is_logged(patch: pytest.MonkeyPatch) -> None:
@@ -26,8 +31,10 @@ def answer_before_the_decision_is_logged(patch: pytest.MonkeyPatch) -> None:
         async def later() -> None:
             await asyncio.sleep(LATER_S)
             await self._propose_surely([command, txid, commit])
+            self._ended.append(txid)  # an end that was logged before the decision had no effect
+            self._has_ended.set()
 
-        self._start(later(), "decision")
+        self._groups.start(later(), "decision")
         return TxnState.COMMITTED if commit else TxnState.ABORTED
 
     patch.setattr(TwoPhaseCommit, "_log_end", log_end)
@@ -36,11 +43,11 @@ def answer_before_the_decision_is_logged(patch: pytest.MonkeyPatch) -> None:
 def one_vote_is_enough(patch: pytest.MonkeyPatch) -> None:
     ask_all = TwoPhaseCommit._ask_for_votes
 
-    def ask_one(self: TwoPhaseCommit, txn: OpenTransaction) -> Verdict:
+    def ask_one(self: TwoPhaseCommit, txn: OpenTransaction) -> Votes:
         parts, txn.parts = txn.parts, txn.parts[:1]
-        verdict = ask_all(self, txn)
+        votes = ask_all(self, txn)
         txn.parts = parts
-        return verdict
+        return votes
 
     patch.setattr(TwoPhaseCommit, "_ask_for_votes", ask_one)
 
@@ -65,20 +72,33 @@ def a_fence_is_settled_by_the_first_that_answers(patch: pytest.MonkeyPatch) -> N
     patch.setattr(TwoPhaseCommit, "_tell", tell_one)
 
 
-ABLATIONS: dict[str, Patch] = {
-    "answer before the decision is logged": answer_before_the_decision_is_logged,
-    "one vote is enough": one_vote_is_enough,
-    "nothing is taken over": nothing_is_taken_over,
-    "a fence is settled by the first that answers": a_fence_is_settled_by_the_first_that_answers,
+def the_first_yes_commits(patch: pytest.MonkeyPatch) -> None:
+    voted = Ballot._voted
+    patch.setattr(Ballot, "_voted", lambda self, vote: voted(self, COMMITTED if isinstance(vote, int) else vote))
+
+
+ABLATIONS: dict[str, tuple[Patch, int, str]] = {
+    "answer before the decision is logged": (answer_before_the_decision_is_logged, LOGGED_LEVEL, WRONG_OUTCOME),
+    "one vote is enough": (one_vote_is_enough, LOGGED_LEVEL, WRONG_OUTCOME),
+    "nothing is taken over": (nothing_is_taken_over, LOGGED_LEVEL, "no lock is left"),
+    "a fence is settled by the first that answers": (
+        a_fence_is_settled_by_the_first_that_answers,
+        LOGGED_LEVEL,
+        WRONG_OUTCOME,
+    ),
+    "the first yes commits": (the_first_yes_commits, VOTES_LEVEL, WRONG_OUTCOME),
 }
+"""For each rule: how it is switched off, at which level, and what the failure must say. A patch that no longer fits
+the code fails a run too, but with other words."""
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("rule", ABLATIONS)
 def test_is_noticed_when_switched_off(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    ABLATIONS[rule](monkeypatch)
-    with pytest.raises(AssertionError) as noticed:
+    switch_off, level, failure = ABLATIONS[rule]
+    switch_off(monkeypatch)
+    with pytest.raises(AssertionError, match=failure) as noticed:
         for seed in range(2_000, 2_000 + SEEDS):
-            run(seed)
+            run(seed, level)
     print(noticed.value)

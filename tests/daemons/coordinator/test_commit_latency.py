@@ -10,16 +10,17 @@ from dataclasses import replace
 
 import pytest
 
-from tests.daemons.coordinator.rig import TxnClient, TxnRig
+from raftkv.protocol.levels import VOTES_LEVEL
+from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig
 
 UNIT_S = 0.1
 TURNS = 5
 
 
-def in_a_row(kind: str, *, write: bool, slow_messages: bool) -> int:
+def in_a_row(kind: str, level: int, *, write: bool, slow_messages: bool) -> int:
     """Of the messages (there and back counts two), or of the fsyncs. The quickest of some commits, by a client that
     knows who leads."""
-    with TxnRig(3) as rig:
+    with TxnRig(3, level=level) as rig:
         one, other = rig.keys(2)
         keys = [one, other] if kind == "two groups" else rig.keys(3)[::2]
         client = TxnClient(rig)
@@ -46,15 +47,16 @@ def in_a_row(kind: str, *, write: bool, slow_messages: bool) -> int:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("kind", "write", "messages", "fsyncs"),
+    ("kind", "level", "write", "messages", "fsyncs"),
     [
-        ("two groups", True, 8, 2),  # to the coordinators and back; PREPARE there and back, and inside; DECIDE inside
-        ("one group", True, 4, 1),
-        ("two groups", False, 4, 0),  # to the groups and back; each asks a majority whether it still leads
-        ("one group", False, 4, 0),
+        ("two groups", VOTES_LEVEL, True, 6, 1),  # to the coordinators and back; VOTE there and back, and inside
+        ("two groups", LOGGED_LEVEL, True, 8, 2),  # the same with PREPARE, and then DECIDE inside the coordinators
+        ("one group", VOTES_LEVEL, True, 4, 1),
+        ("two groups", VOTES_LEVEL, False, 4, 0),  # to the groups and back; each asks a majority whether it still leads
+        ("one group", VOTES_LEVEL, False, 4, 0),
     ],
 )
-def test_what_a_client_waits_for(kind: str, write: bool, messages: int, fsyncs: int) -> None:
-    """At most two rounds of consensus over several groups, one at one group, none if nothing is written."""
-    assert in_a_row(kind, write=write, slow_messages=True) == messages
-    assert in_a_row(kind, write=write, slow_messages=False) == fsyncs
+def test_what_a_client_waits_for(kind: str, level: int, write: bool, messages: int, fsyncs: int) -> None:
+    """One round of consensus, but two over several groups below level 2, and none if nothing is written."""
+    assert in_a_row(kind, level, write=write, slow_messages=True) == messages
+    assert in_a_row(kind, level, write=write, slow_messages=False) == fsyncs

@@ -7,12 +7,13 @@ import pytest
 from raftkv.machines.commands import REGISTER, TXN_DECIDE, TXN_PREPARE
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, BadRequest
+from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.txn_messages import State
 from raftkv.sim.cluster import COORDINATORS_GID
 from raftkv.sim.invariants import GroupInvariants
 from raftkv.sim.process import DaemonProcess
 from raftkv.storage.memory import MemoryBacking
-from tests.daemons.coordinator.rig import Part, TxnClient, TxnRig
+from tests.daemons.coordinator.rig import LOGGED_LEVEL, Part, TxnClient, TxnRig, both_levels, check_outcome
 
 OTHERS_GID = 77
 
@@ -44,7 +45,7 @@ def found_anew(rig: TxnRig) -> None:
 
 @pytest.mark.parametrize("is_committed", [True, False])
 def test_transactions_in_doubt_end_by_what_their_shards_know(is_committed: bool) -> None:
-    with TxnRig() as rig:
+    with TxnRig(level=LOGGED_LEVEL) as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
         txid = client.txid()
@@ -78,6 +79,25 @@ def test_transactions_in_doubt_end_by_what_their_shards_know(is_committed: bool)
         parts = rig.part({one: b"3", two: b"4"})
         assert client.do(client.commit(client.txid(), parts)) is State.COMMITTED, "groups listen to the new ones"
         rig.wait_clean()
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_an_acknowledged_commit_survives_though_no_shard_has_heard_of_it(is_retried: bool) -> None:
+    with TxnRig(level=VOTES_LEVEL) as rig:
+        client = TxnClient(rig)
+        keys = rig.keys()
+        txid, parts = client.txid(), rig.part(dict.fromkeys(keys, b"new"))
+        rig.arm(rig.coordinators, "coordinator answered", lambda process: 1e6)
+        assert client.do(client.commit(txid, parts)) is State.COMMITTED
+        lose(rig)
+        rig.sleep(1.0)
+        assert give_up(client) == 2, "both groups hold their votes"
+        found_anew(rig)
+        if is_retried:
+            assert client.do(client.commit(txid, parts)) is State.COMMITTED
+        assert check_outcome(rig, client, txid, keys, State.COMMITTED) is State.COMMITTED
+        assert client.do(client.resolve(txid, [part[0] for part in parts])) is State.COMMITTED
+        assert client.do(client.commit(client.txid(), parts)) is State.COMMITTED, "groups listen to the new ones"
 
 
 def test_coordinators_that_live_are_not_given_up() -> None:
@@ -118,9 +138,10 @@ def test_other_coordinators_end_what_lost_ones_have_prepared(is_committed: bool)
         assert client.do(client.values(rig.keys())) == ([b"new"] * 2 if is_committed else [None] * 2)
 
 
-def test_a_transaction_of_coordinators_that_live_is_left_to_them() -> None:
+@both_levels
+def test_a_transaction_of_coordinators_that_live_is_left_to_them(level: int) -> None:
     """Another group of coordinators has prepared it, and may be about to commit it."""
-    with TxnRig() as rig:
+    with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         txid, parts = prepare(rig, client)
         lose(rig)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Coroutine, Iterator
 from pathlib import Path
@@ -12,10 +13,12 @@ import pytest
 
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
+from raftkv.client.txn_status import TxnStatus
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import make_txid
-from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
+from raftkv.protocol.errors import Aborted, Busy, RaftKVError, Unavailable
+from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.txn_messages import CoordinateOp, State, decode_state_reply
 from tests.cli.clusters import LocalCluster, run
@@ -74,6 +77,17 @@ def keys_of_two_groups(cluster: LocalCluster) -> tuple[bytes, bytes, bytes]:
     return asyncio.run(main())
 
 
+def wait_for_level(cluster: LocalCluster) -> None:
+    """Wait until the coordinators commit by the votes. Those of a new cluster begin at level 0."""
+
+    async def level_at(address: str) -> int:
+        async with Controllers(cluster.controllers.split(",")) as controllers:
+            return int((await controllers.status_of(address))["level"])
+
+    addresses = cluster.status()["coordinators"]
+    wait_until(lambda: all(asyncio.run(level_at(address)) >= VOTES_LEVEL for address in addresses))
+
+
 def parts_of(value: bytes, *keys: bytes) -> list[list[Any]]:
     return [[shard_of(key, 10), [], [[key, value]]] for key in keys]
 
@@ -83,37 +97,44 @@ def test_a_commit_over_two_groups(cluster: LocalCluster) -> None:
     cluster.up()
     one, two, txid = keys_of_two_groups(cluster)
     assert ask(cluster, CoordinateOp.COMMIT, txid, parts_of(b"v", one, two)) is State.COMMITTED
-    assert ask(cluster, CoordinateOp.STATUS, txid) is State.COMMITTED
+    assert with_client(cluster, lambda kv: kv.txn_status(txid)) is TxnStatus.COMMITTED
     assert cluster.kv("get", one).out == cluster.kv("get", two).out == b"v\n"
     for row in cluster.processes():
         cluster.kill(row)
     cluster.up()
-    assert ask(cluster, CoordinateOp.STATUS, txid) is State.COMMITTED
+    assert with_client(cluster, lambda kv: kv.txn_status(txid)) is TxnStatus.COMMITTED
     assert cluster.kv("get", two).out == b"v\n"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("step", "state"),
-    [("coordinator got all votes", State.ABORTED), ("coordinator logged decision", State.COMMITTED)],
+    [("coordinator got all outcomes", TxnStatus.ABORTED), ("coordinator got all votes", TxnStatus.COMMITTED)],
 )
-def test_coordinators_that_die_at_a_step(cluster: LocalCluster, step: str, state: State) -> None:
+def test_coordinators_that_die_at_a_step(cluster: LocalCluster, step: str, state: TxnStatus) -> None:
+    """The leader dies when the votes have decided, before it has told anybody."""
     arguments = ("raftkv", "local", "up", "--data-dir", str(cluster.data_dir), *SHAPE)
     cluster.controllers = run(*arguments, RAFTKV_FAILPOINTS=f"{step}=crash").out.decode().split()[-1]
+    wait_for_level(cluster)
     one, two, txid = keys_of_two_groups(cluster)
-    body = (CoordinateOp.COMMIT, txid, parts_of(b"v", one, two))
-    if state is State.ABORTED:  # one after the other dies of it
-        with pytest.raises(RaftKVError):
-            ask(cluster, *body, within_s=2.0)
-    else:  # the next one finds that it is decided
-        assert ask(cluster, *body) is State.COMMITTED
-    assert {row["role"] for row in wait_until(lambda: cluster.processes(state="down"))} == {"coordinator"}
+    parts = parts_of(b"v", one, two)
+    if state is TxnStatus.ABORTED:
+        parts[0][1] = [[one, 77]]  # it has read a version that the key never had
+    body = (CoordinateOp.COMMIT, txid, parts)
+
+    def dead_after_an_attempt() -> list[dict[str, Any]]:
+        with contextlib.suppress(RaftKVError):
+            ask(cluster, *body, within_s=0.0)
+        return cluster.processes(state="down")
+
+    assert {row["role"] for row in wait_until(dead_after_an_attempt)} == {"coordinator"}
+    cluster.down()  # the other coordinators have the failpoint too
     cluster.up()
-    assert ask(cluster, CoordinateOp.STATUS, txid) is state
+    assert with_client(cluster, lambda kv: kv.txn_status(txid)) is state
     values = with_client(cluster, lambda kv: kv.get(one)), with_client(cluster, lambda kv: kv.get(two))
-    assert [value is not None for value in values] == [state is State.COMMITTED] * 2
-    if state is State.ABORTED:
-        with pytest.raises(RaftKVError):
+    assert [value is not None for value in values] == [state is TxnStatus.COMMITTED] * 2
+    if state is TxnStatus.ABORTED:
+        with pytest.raises(Aborted):
             ask(cluster, *body)
     else:
         assert ask(cluster, *body) is State.COMMITTED

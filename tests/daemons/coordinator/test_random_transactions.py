@@ -22,7 +22,7 @@ from raftkv.sim.check.history import Kind, Operation, Status, Step
 from raftkv.sim.check.transactions import check_transactions
 from raftkv.sim.cluster import shards_of
 from raftkv.sim.process import DaemonProcess
-from tests.daemons.coordinator.rig import AGAIN, TxnClient, TxnRig
+from tests.daemons.coordinator.rig import AGAIN, TxnClient, TxnRig, both_levels
 from tests.seeds import seeds
 
 CLIENTS = 6
@@ -172,9 +172,9 @@ def hurt(rig: TxnRig, hits: Counter[str]) -> None:
     scheduler.after(later_s, revive, victim)
 
 
-def run(seed: int) -> Counter[str]:
+def run(seed: int, level: int) -> Counter[str]:
     hits: Counter[str] = Counter()
-    with TxnRig(seed, shards=4) as rig:
+    with TxnRig(seed, shards=4, level=level) as rig:
         keys = rig.keys(KEYS)
         clients = [ListClient(rig, keys, hits) for _ in range(CLIENTS)]
         for key in keys:
@@ -221,14 +221,16 @@ def check(rig: TxnRig, clients: list[ListClient], keys: list[bytes]) -> None:
 
 
 @seeds(1, 28, quick=False)
-def test_whatever_goes_wrong(seed: int) -> None:
-    hits = run(seed)
+@both_levels
+def test_whatever_goes_wrong(seed: int, level: int) -> None:
+    hits = run(seed, level)
     assert hits["several: True"] > 10 and hits["one shard: True"] > 10, hits
 
 
 @pytest.mark.release
-def test_the_rare_things_happen() -> None:
+@both_levels
+def test_the_rare_things_happen(level: int) -> None:
     hits: Counter[str] = Counter()
     for seed in range(1_000, 1_010):
-        hits += run(seed)
+        hits += run(seed, level)
     assert all(hits[name] for name in ("several: False", "again", "resolved", "several: None")), hits

@@ -1,4 +1,7 @@
-"""Transactions over several groups, by the production daemons in the simulator, request by request."""
+"""Transactions over several groups, by the production daemons in the simulator, request by request.
+
+What only the commit rule of level 2 does is in `test_voting.py`.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons.coordinator import two_phase_commit
+from raftkv.daemons.coordinator import open_transactions
 from raftkv.daemons.shardkv import lock_waits
 from raftkv.machines.locks import LOCK_MS
 from raftkv.machines.slots import shard_of
@@ -25,12 +28,13 @@ from raftkv.protocol.errors import (
     Unavailable,
     WrongGroup,
 )
+from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
 from raftkv.protocol.messages import ReadOp, Verb
 from raftkv.protocol.txn_messages import CoordinateOp, State
 from raftkv.sim.cluster import COORDINATORS_GID, shards_of
 from tests.acceptance.rigs import Raw, Task
-from tests.daemons.coordinator.rig import TxnClient, TxnRig
+from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig, both_levels, check_outcome
 
 BOGUS = 77
 """The gid of a group of coordinators that doesn't exist."""
@@ -45,17 +49,21 @@ def error_of(work: Any, client: TxnClient) -> RaftKVError:
 # ---- commits
 
 
-def test_a_commit_over_two_groups_is_applied_in_both() -> None:
-    with TxnRig() as rig:
+@both_levels
+def test_a_commit_over_two_groups_is_applied_in_both(level: int) -> None:
+    with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
         txid = client.txid()
         parts = rig.part({one: b"1", two: b"2"})
         assert client.do(client.commit(txid, parts)) is State.COMMITTED
         assert client.do(client.values([one, two])) == [b"1", b"2"]
-        assert client.do(client.status(txid)) is State.COMMITTED
+        assert client.do(client.outcome(txid)) is State.COMMITTED
         assert client.do(client.commit(txid, parts)) is State.COMMITTED, "and again"
-        assert isinstance(client.do(client.commit(txid, rig.part({one: b"3"}))), BadRequest)
+        rig.wait_clean(2.0)
+        reused = client.do(client.commit(txid, rig.part({one: b"3"})))
+        assert isinstance(reused, BadRequest) if level == LOGGED_LEVEL else reused is State.COMMITTED
+        assert client.do(client.values([one, two])) == [b"1", b"2"]
         for key in (one, two):
             shard = shard_of(key, rig.shards)
             state, revision = client.do(client.read(ReadOp.OUTCOME, shard, txid))
@@ -66,8 +74,9 @@ def test_a_commit_over_two_groups_is_applied_in_both() -> None:
         rig.wait_equal()
 
 
-def test_many_shards_of_one_group_are_asked_at_once() -> None:
-    with TxnRig() as rig:
+@both_levels
+def test_many_shards_of_one_group_are_asked_at_once(level: int) -> None:
+    with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys(40)
         came = rig.arm(rig.cluster.serving_groups[0], "group got prepare", lambda process: 0.0, times=100)
@@ -76,8 +85,9 @@ def test_many_shards_of_one_group_are_asked_at_once() -> None:
         assert client.do(client.values(keys)) == [b"v"] * 40
 
 
-def test_what_was_read_must_still_be_so() -> None:
-    with TxnRig() as rig:
+@both_levels
+def test_what_was_read_must_still_be_so(level: int) -> None:
+    with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
         client.do(client.clerk.kv.put(one, b"0"))
@@ -89,8 +99,9 @@ def test_what_was_read_must_still_be_so() -> None:
         rig.wait_clean(2.0)
 
 
-def test_two_that_meet_never_both_go_half_way() -> None:
-    with TxnRig() as rig:
+@both_levels
+def test_two_that_meet_never_both_go_half_way(level: int) -> None:
+    with TxnRig(level=level) as rig:
         clients = [TxnClient(rig) for _ in range(6)]
         one, two = rig.keys()
         for turn in range(5):
@@ -130,13 +141,20 @@ def test_what_can_not_be_a_transaction_is_refused_before_the_log() -> None:
         assert isinstance(error_of(client.resolve(client.txid(), [rig.shards]), client), BadShard)
 
 
-def test_status_is_answered_by_any_replica_the_rest_by_the_leader() -> None:
-    with TxnRig() as rig:
+@both_levels
+def test_any_replica_answers_from_a_record_and_only_the_leader_the_rest(level: int) -> None:
+    with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
         txid = client.txid()
         client.do(client.commit(txid, rig.part({one: b"1", two: b"2"})))
         leader = rig.leader(rig.coordinators)
+        if level == VOTES_LEVEL:  # a commit leaves no record, but a fence does
+            rig.wait_clean(2.0)
+            follower = next(process for process in rig.coordinators.processes if process is not leader)
+            status = Raw(client.clerk, follower).request(Verb.COORDINATE, [CoordinateOp.STATUS, txid])
+            assert isinstance(error_of(status, client), NotLeader)
+            assert client.do(client.resolve(txid, [shard_of(one, rig.shards)])) is State.COMMITTED
         for process in rig.coordinators.processes:
             raw = Raw(client.clerk, process)
             assert client.do(raw.request(Verb.COORDINATE, [CoordinateOp.STATUS, txid])) == [State.COMMITTED]
@@ -151,8 +169,9 @@ def test_status_is_answered_by_any_replica_the_rest_by_the_leader() -> None:
             assert isinstance(error_of(raw.request(Verb.COORDINATE, [9]), client), BadRequest)
 
 
-def test_a_transaction_of_long_ago_is_expired() -> None:
-    with TxnRig() as rig:
+@both_levels
+def test_a_transaction_of_long_ago_is_expired(level: int) -> None:
+    with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
         old = client.txid()
@@ -179,27 +198,19 @@ COORDINATOR_STEPS = (
     "coordinator got an acknowledgement",
     "coordinator got all acknowledgements",
 )
-DECIDED = COORDINATOR_STEPS[3:]
+DECIDED = {LOGGED_LEVEL: COORDINATOR_STEPS[3:], VOTES_LEVEL: COORDINATOR_STEPS}
+"""The steps from which on the transaction commits although its leader dies. Both votes are in flight at the first."""
+at_each_step = pytest.mark.parametrize(
+    ("level", "step"),
+    [(LOGGED_LEVEL, step) for step in COORDINATOR_STEPS]
+    + [(VOTES_LEVEL, step) for step in COORDINATOR_STEPS if "logged" not in step],
+)
 GROUP_STEPS = ("group got prepare", "group logged prepare", "group got decision", "group logged decision")
 
 
-def check_outcome(rig: TxnRig, client: TxnClient, txid: bytes, keys: list[bytes], result: Any) -> State:
-    """One outcome everywhere, that which the client was told; no lock is left."""
-    rig.wait_clean()
-    state: State = client.do(client.status(txid))
-    assert state in (State.COMMITTED, State.ABORTED)
-    assert (result is State.COMMITTED) == (state is State.COMMITTED), result
-    assert client.do(client.values(keys)) == [b"new" if state is State.COMMITTED else None] * len(keys)
-    for key in keys:
-        outcome = client.do(client.read(ReadOp.OUTCOME, shard_of(key, rig.shards), txid))
-        assert outcome is None or outcome[0] == state
-    rig.wait_equal()
-    return state
-
-
-@pytest.mark.parametrize("step", COORDINATOR_STEPS)
-def test_the_coordinators_leader_dies(step: str) -> None:
-    with TxnRig(3) as rig:
+@at_each_step
+def test_the_coordinators_leader_dies(level: int, step: str) -> None:
+    with TxnRig(3, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         came = rig.crash_at(rig.coordinators, step)
@@ -207,15 +218,15 @@ def test_the_coordinators_leader_dies(step: str) -> None:
         result = client.do(client.commit(txid, rig.part(dict.fromkeys(keys, b"new"))))
         rig.wait_until(lambda: len(came) == 1, step, 2.0)
         state = check_outcome(rig, client, txid, keys, result)
-        assert (state is State.COMMITTED) == (step in DECIDED)
+        assert (state is State.COMMITTED) == (step in DECIDED[level])
         other = dict.fromkeys(rig.keys(prefix=b"other"), b"new")
         assert client.do(client.commit(client.txid(), rig.part(other))) is State.COMMITTED, "and it goes on"
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("step", COORDINATOR_STEPS)
-def test_the_coordinators_leader_dies_and_so_does_the_next_one(step: str) -> None:
-    with TxnRig(4) as rig:
+@at_each_step
+def test_the_coordinators_leader_dies_and_so_does_the_next_one(level: int, step: str) -> None:
+    with TxnRig(4, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         came = rig.crash_at(rig.coordinators, step)
@@ -228,8 +239,9 @@ def test_the_coordinators_leader_dies_and_so_does_the_next_one(step: str) -> Non
 
 
 @pytest.mark.parametrize("step", GROUP_STEPS)
-def test_a_groups_leader_dies(step: str) -> None:
-    with TxnRig(5) as rig:
+@both_levels
+def test_a_groups_leader_dies(step: str, level: int) -> None:
+    with TxnRig(5, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         came = rig.crash_at(rig.cluster.serving_groups[1], step)
@@ -239,9 +251,10 @@ def test_a_groups_leader_dies(step: str) -> None:
         assert len(came) == 1
 
 
-def test_no_lock_outlives_its_leader_by_more_than_a_second() -> None:
+@both_levels
+def test_no_lock_outlives_its_leader_by_more_than_a_second(level: int) -> None:
     """All of the coordinators' leader, votes collected and forgotten: from the next leader on it takes a second."""
-    with TxnRig(6) as rig:
+    with TxnRig(6, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         rig.crash_at(rig.coordinators, "coordinator got all votes")
@@ -252,8 +265,9 @@ def test_no_lock_outlives_its_leader_by_more_than_a_second() -> None:
         assert rig.wait_clean() < 1.0
 
 
-def test_a_group_without_a_majority_aborts_within_the_deadline() -> None:
-    with TxnRig(7) as rig:
+@both_levels
+def test_a_group_without_a_majority_aborts_within_the_deadline(level: int) -> None:
+    with TxnRig(7, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         group = rig.group_of_shard(shard_of(keys[1], rig.shards))
@@ -269,11 +283,13 @@ def test_a_group_without_a_majority_aborts_within_the_deadline() -> None:
         check_outcome(rig, client, txid, keys, task.result)
 
 
-def test_all_coordinators_lose_their_power() -> None:
-    with TxnRig(8) as rig:
+@both_levels
+def test_all_coordinators_lose_their_power(level: int) -> None:
+    with TxnRig(8, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
-        stalled = rig.arm(rig.coordinators, "coordinator logged decision", lambda process: 30.0)
+        step = "coordinator logged decision" if level == LOGGED_LEVEL else "coordinator got all votes"
+        stalled = rig.arm(rig.coordinators, step, lambda process: 30.0)
         txid = client.txid()
         task = client.clerk.spawn(client.commit(txid, rig.part(dict.fromkeys(keys, b"new"))))
         rig.wait_until(lambda: len(stalled) == 1, "it is decided")
@@ -286,7 +302,7 @@ def test_all_coordinators_lose_their_power() -> None:
 
 
 def test_a_leader_that_was_cut_off_decides_nothing() -> None:
-    with TxnRig(9) as rig:
+    with TxnRig(9, level=LOGGED_LEVEL) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         leader = rig.leader(rig.coordinators)
@@ -307,8 +323,9 @@ def test_a_leader_that_was_cut_off_decides_nothing() -> None:
 # ---- resolve, doubt
 
 
-def test_resolve_of_what_nobody_knows_is_an_abort_for_ever() -> None:
-    with TxnRig() as rig:
+@both_levels
+def test_resolve_of_what_nobody_knows_is_an_abort_for_ever(level: int) -> None:
+    with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         parts = rig.part(dict.fromkeys(keys, b"new"))
@@ -323,8 +340,9 @@ def test_resolve_of_what_nobody_knows_is_an_abort_for_ever() -> None:
         check_outcome(rig, client, txid, keys, None)
 
 
-def test_resolve_finds_what_went_to_one_group() -> None:
-    with TxnRig() as rig:
+@both_levels
+def test_resolve_finds_what_went_to_one_group(level: int) -> None:
+    with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
         shard = shard_of(key, rig.shards)
@@ -357,8 +375,9 @@ def test_the_leader_dies_while_it_resolves(step: str, committed: bool) -> None:
         assert client.do(client.status(txid)) is expected
 
 
-def test_a_commit_under_way_is_resolved_by_its_own_outcome() -> None:
-    with TxnRig() as rig:
+@both_levels
+def test_a_commit_under_way_is_resolved_by_its_own_outcome(level: int) -> None:
+    with TxnRig(level=level) as rig:
         client, other = TxnClient(rig), TxnClient(rig)
         keys = rig.keys()
         parts = rig.part(dict.fromkeys(keys, b"new"))
@@ -375,9 +394,10 @@ def test_a_commit_under_way_is_resolved_by_its_own_outcome() -> None:
         check_outcome(rig, client, txid, keys, State.COMMITTED)
 
 
-def test_a_group_in_doubt_asks() -> None:
+@both_levels
+def test_a_group_in_doubt_asks(level: int) -> None:
     """Something was prepared in the name of the coordinators, of which they have no record."""
-    with TxnRig() as rig:
+    with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
         gid = rig.group_of_shard(shard_of(key, rig.shards)).gid
@@ -391,7 +411,7 @@ def test_a_group_in_doubt_asks() -> None:
 
 
 def test_doubt_about_what_is_known() -> None:
-    with TxnRig() as rig:
+    with TxnRig(level=LOGGED_LEVEL) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         rig.arm(rig.coordinators, "coordinator got all votes", lambda process: 0.5)
@@ -652,7 +672,7 @@ def test_a_group_refuses_what_it_does_not_serve() -> None:
     "step", ["coordinator logged begin", "coordinator got all votes", "coordinator logged decision"]
 )
 def test_a_shard_moves_in_the_midst_of_it(step: str) -> None:
-    with TxnRig(11) as rig:
+    with TxnRig(11, level=LOGGED_LEVEL) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         shard = shard_of(keys[0], rig.shards)
@@ -668,9 +688,10 @@ def test_a_shard_moves_in_the_midst_of_it(step: str) -> None:
         assert check_outcome(rig, client, txid, keys, task.result) is State.COMMITTED
 
 
-def test_a_group_leaves_with_something_prepared_and_the_leader_dies() -> None:
+@both_levels
+def test_a_group_leaves_with_something_prepared_and_the_leader_dies(level: int) -> None:
     """It is resolved where the shards went, or at the group that has left."""
-    with TxnRig(12) as rig:
+    with TxnRig(12, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         leaving = rig.group_of_shard(shard_of(keys[0], rig.shards)).gid
@@ -684,11 +705,13 @@ def test_a_group_leaves_with_something_prepared_and_the_leader_dies() -> None:
         rig.sleep(0.2)
         rig.start_dead()
         rig.finish(task, 30.0)
-        assert check_outcome(rig, client, txid, keys, task.result) is State.ABORTED
+        expected = State.ABORTED if level == LOGGED_LEVEL else State.COMMITTED
+        assert check_outcome(rig, client, txid, keys, task.result) is expected
 
 
-def test_shards_that_were_given_up_need_no_word() -> None:
-    with TxnRig(14) as rig:
+@both_levels
+def test_shards_that_were_given_up_need_no_word(level: int) -> None:
+    with TxnRig(14, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         stalled = rig.arm(rig.coordinators, "coordinator got all votes", lambda process: 1.0)
@@ -700,7 +723,9 @@ def test_shards_that_were_given_up_need_no_word() -> None:
         rig.finish(task, 5.0)
         assert task.result is State.COMMITTED
         rig.sleep(5.0)
-        assert len(rig.locks_left()) == 3, "each coordinator has it open"
+        assert len(rig.locks_left()) == (3 if level == LOGGED_LEVEL else 1), (
+            "open at each coordinator, or at the leader"
+        )
         gids = [group.gid for group in rig.cluster.serving_groups]
         client.do(client.clerk.controllers.leave(gids, force=True))
         rig.wait_clean(5.0)
@@ -718,9 +743,10 @@ def test_coordinators_that_start_before_there_is_a_map() -> None:
 # ---- limits
 
 
-def test_a_bound_on_what_is_in_progress(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(two_phase_commit, "OPEN_MAX", 2)
-    with TxnRig() as rig:
+@both_levels
+def test_a_bound_on_what_is_in_progress(monkeypatch: pytest.MonkeyPatch, level: int) -> None:
+    monkeypatch.setattr(open_transactions, "OPEN_MAX", 2)
+    with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         rig.arm(rig.coordinators, "coordinator got all votes", lambda process: 1.0, times=100)
         tasks = []
@@ -735,8 +761,9 @@ def test_a_bound_on_what_is_in_progress(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.long
-def test_nothing_is_left_of_a_thousand_transactions() -> None:
-    with TxnRig() as rig:
+@both_levels
+def test_nothing_is_left_of_a_thousand_transactions(level: int) -> None:
+    with TxnRig(level=level) as rig:
         client = TxnClient(rig)
 
         async def many() -> int:
@@ -751,14 +778,17 @@ def test_nothing_is_left_of_a_thousand_transactions() -> None:
         rig.wait_clean(3.0)
         leader = rig.leader(rig.coordinators)
         assert leader.daemon is not None
-        driver: Any = leader.daemon._role._transactions  # type: ignore[union-attr]
-        assert not driver._txns and not driver._ended and driver._size_bytes == 0
-        assert len(driver._running) == 1, "the one that logs the ends"
-        assert len(leader.daemon._tasks._tasks) < 5
+        driver = rig.driver(leader)
+        assert driver is not None and not driver.in_progress and not driver._ended
+        assert driver._logged.size_bytes == driver._voted.size_bytes == 0
+        lasting = ["take-over"] if level == LOGGED_LEVEL else ["safe point", "take-over"]
+        assert sorted(task.get_name() for task in driver._groups._running) == lasting
+        assert len(leader.daemon._tasks._tasks) < 4 + len(lasting)
 
 
-def test_a_leader_that_steps_down_says_so() -> None:
-    with TxnRig() as rig:
+@both_levels
+def test_a_leader_that_steps_down_says_so(level: int) -> None:
+    with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         stalled = rig.arm(rig.coordinators, "coordinator got all votes", lambda process: 20.0)
