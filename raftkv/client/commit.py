@@ -11,6 +11,7 @@ Whatever this module raises, except CommitUnknown, means that nothing was writte
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 from raftkv.client.calls import Route
@@ -74,11 +75,11 @@ class Commit:
         """Commit the transaction, and wait until that is done. Raise Conflict, Aborted, CommitUnknown, Timeout, …"""
         with self._cluster.unsettled(self._call):
             try:
-                try:
-                    await self._at_one_group()
-                except _SeveralGroups:
-                    self._coordinators = await self._find_coordinators()
-                    await self._at_coordinators()
+                if not self._cluster.router.are_apart(self._shards):
+                    with suppress(_SeveralGroups):
+                        return await self._at_one_group()
+                self._coordinators = await self._find_coordinators()
+                await self._at_coordinators()
             except Expired as error:  # nothing has applied: else the error would be OutcomeUnknown
                 raise TooOld(error.reason) from None
             except OutcomeUnknown as error:
@@ -107,7 +108,8 @@ class Commit:
     # ---- the coordinators
 
     async def _find_coordinators(self) -> int:
-        gids = await self._cluster.router.find_coordinators(self._call)
+        router = self._cluster.router
+        gids = router.coordinator_gids or await router.find_coordinators(self._call)
         if not gids:
             raise self._call.unavailable(
                 "its keys are at several groups, and no coordinator is registered; nothing was written; start some "

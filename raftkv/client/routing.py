@@ -104,6 +104,11 @@ class Router:
     def map_time_ms(self) -> int:
         return self._map_time_ms
 
+    @property
+    def fresh_map(self) -> ShardMap | None:
+        """The cached map, if neither it nor the map time has to be fetched before a transaction begins."""
+        return self._map if asyncio.get_running_loop().time() < self._fetched_at + MAP_TIME_OLD_S else None
+
     async def shard_map(self, call: Call) -> ShardMap:
         """Return the map that was fetched last. Fetch one if there is none yet; raise when `call`'s deadline passes."""
         if self._map is None:
@@ -134,6 +139,10 @@ class Router:
                     f"no group serves the shards (configuration {shard_map.num}); "
                     "add one with `raftkv-ctl Join GID:ADDR,…`"
                 ) from error
+
+    def are_apart(self, shards: Sequence[int]) -> bool:
+        """Whether the cached map has these shards at several groups, and none is known to be moving."""
+        return self._map is not None and not self._holders and len({self._map.owners[shard] for shard in shards}) > 1
 
     async def common_route(self, call: Call, shards: Sequence[int]) -> Route | None:
         """Return where all these shards are served, as far as is known; None if that isn't one group.

@@ -146,10 +146,14 @@ class Transaction:
         """Begin the transaction, and give it its id. Raise Timeout if no controller answers."""
         if self._phase is not TxnPhase.NEW:
             raise BadRequest("the transaction has begun already")
-        call = self._cluster.call("begin of a transaction", timeout_s=self.timeout_s, command="begin")
+        self._cluster.begin_anew()
         router = self._cluster.router
-        self._shards = (await router.shard_map(call)).shards
-        await router.freshen_map_time(call)
+        shard_map = router.fresh_map
+        if shard_map is None:
+            call = self._cluster.call("begin of a transaction", timeout_s=self.timeout_s, command="begin")
+            shard_map = await router.shard_map(call)
+            await router.freshen_map_time(call)
+        self._shards = shard_map.shards
         self._txid = make_txid(router.map_time_ms, self._cluster.rng.getrandbits(64).to_bytes(8))
         self._locks = Locks(self._cluster, self._txid, self._lost)
         self._process = self._cluster.process
