@@ -1,6 +1,6 @@
 """The advisory locks of one attempt at a transaction: its turn in the FIFO queues of the groups' leaders.
 
-They only reduce conflicts, and the commit never relies on them (`daemons/shardkv/advisory_locks.py`).
+They reduce conflicts, and the commit never relies on them (`daemons/shardkv/advisory_locks.py`).
 """
 
 from __future__ import annotations

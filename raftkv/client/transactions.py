@@ -74,11 +74,13 @@ class Transaction:
     """One transaction; made by `RaftKV.transaction`. `timeout_s` is the deadline of each of its requests.
 
     If an earlier attempt at the transaction has asked for locks, `age` is the age of that attempt. Of two transactions
-    that want the same lock, the older one gets it. `flags` are those of its reads, which only `Attempts` sets.
+    that want the same lock, the older one gets it. Only `run_transaction` gives `flags`, which are those of its reads.
+    Then the reads are also validated when the `with` block ends by an exception or an abort.
     """
 
-    def __init__(self, cluster: Cluster, read: ReadAt, *, age: bytes | None = None, flags: int = 0) -> None:
-        self._flags = flags
+    def __init__(self, cluster: Cluster, read: ReadAt, *, age: bytes | None = None, flags: int | None = None) -> None:
+        self._flags = flags or 0
+        self._always_validates = flags is not None
         self._is_confirmed = True
         """Whether all reads were linearizable. Otherwise nothing may depend on them before they are validated."""
         self._contended: list[bytes] = []
@@ -315,7 +317,7 @@ class Transaction:
                 await self._run(ending)
                 if self._advisory is not None:
                     self._advisory.passed_on({part[0] for part in parts})
-            elif not self._is_confirmed or len(self._versions) > max(1, self._read_together):
+            elif self._needs_validation():
                 await self._check_reads()
         except CommitUnknown:
             self._phase = TxnPhase.UNKNOWN
@@ -351,9 +353,11 @@ class Transaction:
             if kind is None and (self._phase is TxnPhase.OPEN or self._error is not None):
                 await self.commit()
             elif self._phase in (TxnPhase.OPEN, TxnPhase.ABORTED):
-                await self.abort()
-                if not self._is_confirmed and _may_reveal_reads(error):
-                    await self._check_reads()
+                try:
+                    if self._always_validates and self._needs_validation() and _may_reveal_reads(error):
+                        await self._check_reads()
+                finally:
+                    await self.abort()
         finally:
             if self._advisory is not None:
                 self._advisory.release()
@@ -372,7 +376,7 @@ class Transaction:
             self._phase = TxnPhase.ABORTED
             self._error = BadRequest("the transaction belongs to the process that began it: begin one in this process")
             self._locks = Locks(self._cluster, self._txid, self._lost)
-            self._advisory, self._is_confirmed = None, True
+            self._advisory, self._always_validates = None, False
 
     def _check_open(self) -> None:
         self._check_process()
@@ -421,8 +425,12 @@ class Transaction:
             await self._note_version(key, version)
             self._values[key] = value
 
+    def _needs_validation(self) -> bool:
+        """Whether the reads may be stale, or not of one instant."""
+        return not self._is_confirmed or len(self._versions) > max(1, self._read_together)
+
     def _granted(self, key: bytes) -> Found | None:
-        """Return what the key held when its advisory lock was granted, if that will do for a read."""
+        """Return what the key held when its advisory lock was granted, if that is usable for a read."""
         if self._advisory is None or not self._flags & UNCONFIRMED or key in self._locked:
             return None
         return self._advisory.values.get(key)

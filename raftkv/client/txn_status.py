@@ -112,7 +112,9 @@ async def _ask_shards(cluster: Cluster, read: ReadAt, txid: bytes, shards: int) 
     for outcome in outcomes:
         if isinstance(outcome, RaftKVError):
             raise outcome
-    ranked = (TxnStatus.ABORTED, TxnStatus.PENDING, TxnStatus.EXPIRED)
+    if TxnStatus.EXPIRED in outcomes and TxnStatus.PENDING not in outcomes:
+        return TxnStatus.EXPIRED  # a tombstone may be that of a fence, in a shard that never took part
+    ranked = (TxnStatus.ABORTED, TxnStatus.PENDING)
     return next((known for known in ranked if known in outcomes), None)
 
 

@@ -107,7 +107,7 @@ class GroupCalls:
 
     def _sent(self, gid: int, channel: Channel, heard: int, deliver: Callable[[Any], None], answer: Any) -> None:
         if isinstance(answer, _ASK_ANOTHER):
-            _abort_if_mute(channel, heard, answer)
+            _abort_if_unresponsive(channel, heard, answer)
             if self._leaders.get(gid) == channel.address:
                 self._suspects[gid] = self._leaders.pop(gid)
         deliver(answer)
@@ -205,7 +205,7 @@ class GroupCalls:
         try:
             return await channel.request(verb, body, timeout_s=ANSWER_TIMEOUT_S)
         except NoAnswer as error:
-            _abort_if_mute(channel, heard, error)
+            _abort_if_unresponsive(channel, heard, error)
             raise
 
     async def _channel(self, address: str, gid: int) -> Channel:
@@ -227,7 +227,7 @@ class GroupCalls:
         return f"group {gid}" if self._role == "shardkv" else f"the group of the {self._role}s"
 
 
-def _abort_if_mute(channel: Channel, heard: int, error: RaftKVError) -> None:
+def _abort_if_unresponsive(channel: Channel, heard: int, error: RaftKVError) -> None:
     """Abort a connection on which nothing at all came during a timeout: it is half-open, or the other end hangs."""
     if isinstance(error, NoAnswer) and channel.replies_received == heard:
         channel.abort("no answer")

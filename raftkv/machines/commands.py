@@ -91,7 +91,7 @@ RESTORE_CLOSE: Final = 54  # close the shards, if they are empty, so that a back
 RESTORE_FILL: Final = 55  # store pairs of the backup
 RESTORE_OPEN: Final = 56  # serve the shards again: the restore is over
 TXN_VOTE: Final = 57  # like TXN_PREPARE, but a yes in all of `shards` is the commit, and a no leaves a tombstone
-TXN_PROBE: Final = 58  # make the votes of these shards final: seal a yes, or else leave a tombstone
+TXN_PROBE: Final = 58  # make the votes of these shards final: seal another leader's yes, or else abort
 TXN_ABORT: Final = 59  # abort a transaction of which some shard has a tombstone, even if these have voted yes
 TXN_SWEEP: Final = 60  # take a safe point, drop old outcomes, and report how far the safe point may advance
 
@@ -120,6 +120,7 @@ FENCE: Final = 82  # keep a transaction that isn't known from beginning
 SETTLE: Final = 83  # commit or abort a fenced transaction, by what its shards know of it
 END: Final = 84  # note that all shards have heard how these transactions ended
 TAKE_OVER: Final = 85  # as the new leader: abort what has begun and isn't decided
+UNFENCE: Final = 86  # drop the record of a fenced transaction whose outcome its shards no longer know
 
 
 @unique
@@ -276,5 +277,6 @@ COORDINATOR_COMMANDS: Final[CommandTable] = table_of(
         CommandSpec(SETTLE, "SETTLE", ("txid", "commit"), _LEADER),
         CommandSpec(END, "END", ("txids",), _LEADER),
         CommandSpec(TAKE_OVER, "TAKE_OVER", (), _LEADER),
+        CommandSpec(UNFENCE, "UNFENCE", ("txid",), _LEADER, 2),
     )
 )

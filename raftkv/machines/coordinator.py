@@ -30,6 +30,7 @@ from raftkv.machines.commands import FENCE as FENCE
 from raftkv.machines.commands import MAP_TIME as MAP_TIME
 from raftkv.machines.commands import SETTLE as SETTLE
 from raftkv.machines.commands import TAKE_OVER as TAKE_OVER
+from raftkv.machines.commands import UNFENCE as UNFENCE
 from raftkv.machines.leveled import Leveled
 from raftkv.machines.machine import Command, decode_commands
 from raftkv.machines.participants import OUTCOME_LIFETIME_MS
@@ -97,6 +98,7 @@ class CoordinatorMachine(Leveled):
             SETTLE: self._settle,
             END: self._end,
             TAKE_OVER: self._take_over,
+            UNFENCE: self._unfence,
         }
         self._reset(None)
 
@@ -201,6 +203,15 @@ class CoordinatorMachine(Leveled):
             known = self._keep(view, txid, Record(state, b"", tuple(shards), ended_ms))
         return [OK, known.state]
 
+    def _unfence(self, view: Overlay, txid: bytes) -> Result:
+        """Drop the record of a fenced transaction. Each of its shards has a tombstone, or refuses it as too old."""
+        known = self.open.get(txid)
+        if known is not None and known.state == TxnState.FENCED:
+            del self.open[txid]
+            view.delete(OPEN_PREFIX + txid)
+            view.delete(RECORD_PREFIX + txid)
+        return [OK]
+
     def _end(self, view: Overlay, txids: list[bytes]) -> Result:
         """Note that these transactions have ended: all their shards have heard the decision."""
         for txid in txids:
@@ -269,6 +280,8 @@ def _shape_problem(command: Any) -> str | None:
         return None if good else "not an array of transaction ids"
     if not is_txid(first):
         return "the transaction id is not 16 bytes that begin with a time"
+    if number == UNFENCE:
+        return None
     if number in (DECIDE, SETTLE):
         (commit,) = others
         return None if type(commit) is bool else "the outcome is neither true nor false"

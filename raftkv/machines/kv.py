@@ -440,10 +440,10 @@ class KvMachine(SessionedMachine):
     def prepared_write(self, shard: int, key: bytes, txid: bytes) -> tuple[bytes, int] | None:
         """Return the value that a prepared transaction writes, and its version if that is the shard's next write.
 
-        Return None unless the transaction gives the key a value that doesn't expire, in a shard that is served here.
+        Return None unless the transaction has a vote in a shard that is served here, and the value doesn't expire.
         """
         here = self._serving.get(shard)
-        if here is not None and here.locks.writers.get(key) == txid:
+        if here is not None and here.locks.writers.get(key) == txid and here.locks.prepared[txid].shards:
             for written, item in here.locks.prepared[txid].writes[:SEARCHED_WRITES_MAX]:
                 if written == key and type(item) is bytes:
                     return item, here.revision + 1

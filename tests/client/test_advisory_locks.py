@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.client.transactions import Transaction
 from raftkv.daemons.shardkv import advisory_locks
-from raftkv.daemons.shardkv.advisory_locks import HOLD_S_MAX, LOOK_S
+from raftkv.daemons.shardkv.advisory_locks import CHECK_S, HOLD_S_MAX
 from raftkv.daemons.shardkv.transactions import Transactions
 from raftkv.machines.machine import decode_command
 from raftkv.machines.slots import shard_of
@@ -119,7 +119,7 @@ def test_a_lock_ends_with_its_attempt(rig: ContentionRig, end: str) -> None:
 
     holder = clerk.spawn(work())
     rig.wait_until(lambda: rig.queued(rig.a) == 1, "grant")
-    assert rig.finish(rig.enqueue(rig.a), 0.15 + 2 * LOOK_S) == (2 if end == "commit" else 1)
+    assert rig.finish(rig.enqueue(rig.a), 0.15 + 2 * CHECK_S) == (2 if end == "commit" else 1)
     assert rig.finish(holder, 2) == {"exception": "KeyError", "cancel": "TimeoutError"}.get(end, "")
     assert rig.queued(rig.a) == 0
 
@@ -149,7 +149,7 @@ def test_a_slow_holder_loses_its_lock_and_is_retried(rig: ContentionRig) -> None
     waiter = rig.enqueue(rig.a)
     rig.sleep(0.9 * HOLD_S_MAX)
     assert not waiter.done
-    assert rig.finish(waiter, 0.1 * HOLD_S_MAX + 2 * LOOK_S) == 1
+    assert rig.finish(waiter, 0.1 * HOLD_S_MAX + 2 * CHECK_S) == 1
     assert rig.finish(holder, HOLD_S_MAX) == 2
 
 
@@ -180,12 +180,12 @@ def test_transactions_commit_when_the_queues_are_full(rig: ContentionRig, monkey
     assert rig.finish(holder, 1) == 2
 
 
-def test_a_long_held_explicit_lock_gives_locked_within_the_timeout(rig: ContentionRig) -> None:
+def test_a_long_held_explicit_lock_gives_locked_after_the_timeout(rig: ContentionRig) -> None:
     holder = rig.other.do(rig.other.kv.transaction().begin())
     rig.other.do(holder.lock(rig.a))
     clerk = rig.clerk(timeout_s=2.0)
     with pytest.raises(Locked) as raised:
-        clerk.do(clerk.kv.run_transaction(lambda txn: increment(txn, rig.a)), 2.0)
+        clerk.do(clerk.kv.run_transaction(lambda txn: increment(txn, rig.a)), 3.0)
     assert raised.value.txn == holder.txid
     rig.wait_until(lambda: rig.queued(rig.a) == 0, "release", 0.02)
     waiter = rig.enqueue(rig.a)
@@ -252,3 +252,30 @@ def test_transactions_do_not_queue_for_a_key_that_they_only_read(rig: Contention
     rig.hold([rig.a], lambda txn: increment(txn, rig.a), 0.3)
     assert clerk.do(clerk.kv.run_transaction(partial(body, b"own")), 0.1) == 1
     assert runs.count(b"own") == 1
+
+
+def test_a_waiter_behind_an_explicit_lock_does_not_keep_its_other_keys(rig: ContentionRig) -> None:
+    locked, _, free, _ = rig.keys(4)
+    owner, both, other = rig.clerk(), rig.clerk(), rig.clerk()
+    holder = owner.do(owner.kv.transaction().begin())
+    owner.do(holder.lock(locked))
+    waiting = both.spawn(both.kv.run_transaction(lambda txn: increment(txn, locked, free)))
+    rig.wait_until(lambda: rig.queued(free) == 1, "waiter")
+    assert other.do(other.kv.run_transaction(lambda txn: increment(txn, free)), 1.0) == 1
+    owner.do(holder.abort())
+    rig.finish(waiting, 5.0)
+    assert waiting.result == 2
+
+
+def test_an_exception_that_comes_from_torn_reads_does_not_escape(rig: ContentionRig) -> None:
+    """Not on a retry either, whose reads are each linearizable."""
+    clerk, runs = rig.clerk(), []
+
+    async def audit(txn: Transaction) -> None:
+        runs.append(await txn.get(rig.a))
+        if len(runs) <= 2:
+            await clerk.kv.run_transaction(lambda inner: increment(inner, rig.a, rig.b))
+        assert (await txn.get(rig.b)).value == runs[-1].value
+
+    clerk.do(clerk.kv.run_transaction(audit))
+    assert len(runs) == 3

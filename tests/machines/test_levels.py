@@ -88,6 +88,7 @@ map_time_ms clock_ms
 0 COORDINATOR 83 SETTLE txid commit
 0 COORDINATOR 84 END txids
 0 COORDINATOR 85 TAKE_OVER
+2 COORDINATOR 86 UNFENCE txid
 """
 """Level, machine, number, name (a ? for each field at the end that may be missing) and fields; … are a client's first.
 Lines are only ever added, and for the last level they may still change."""

@@ -18,6 +18,7 @@ from raftkv.daemons.replica.backups import Backups
 from raftkv.daemons.replica.halts import Halts
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.replica.writes import WriteQueue
+from raftkv.daemons.shardkv import decisions
 from raftkv.machines.restores import Refill, RestoreBook
 from raftkv.machines.shard_states import ShardState
 from raftkv.sim.scenario import load
@@ -35,6 +36,11 @@ BUSY = replace(
     transactions=replace(BACKUPS.transactions, users=3, think_s=(0.05, 0.1), mix={"transfer": 1, "swap": 1}),
     backups=replace(BACKUPS.backups, every_s=(0.05, 0.2)),
     nemesis=replace(BACKUPS.nemesis, faults={"reset": 1.0}),
+)
+LISTS = replace(
+    BUSY,
+    name="backups, lists",
+    transactions=replace(BACKUPS.transactions, think_s=(0.5, 1.5), locked=0.0, mix={"lists": 1}),
 )
 MOVES = replace(
     BUSY,
@@ -140,7 +146,13 @@ def prepared_transactions_aborted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Contents, "_is_committed", lambda *_: False)
 
 
+def late_decisions(patch: pytest.MonkeyPatch) -> None:
+    """Groups hold decisions back for long, which does no harm."""
+    patch.setattr(decisions, "DELAY_S", 1.0)
+
+
 def votes_not_counted(patch: pytest.MonkeyPatch) -> None:
+    late_decisions(patch)
     patch.setattr(Contents, "_has_voted", lambda *_: False)
 
 
@@ -156,7 +168,7 @@ BACKUP_ABLATIONS = {
     "a copy of a later entry": Ablation(copy_of_a_later_state, BUSY, HISTORY, 10),
     "a moving shard is taken from its next owner": Ablation(half_moved_shard_counts, MOVES, HISTORY, 20),
     "a backup aborts all that is prepared": Ablation(prepared_transactions_aborted, BUSY, HISTORY, 20),
-    "a backup doesn't count votes": Ablation(votes_not_counted, BUSY, HISTORY, 20),
+    "a backup doesn't count votes": Ablation(votes_not_counted, LISTS, HISTORY, 20, late_decisions),
     "a cancelled restore is served": Ablation(cancelled_restore_stays, RESTORES, ("RestoreIsWhole",), 10),
     "groups open before all is restored": Ablation(groups_open_at_the_first_mark, RESTORES, ("RestoreIsWhole",), 10),
 }

@@ -122,9 +122,9 @@ def served_while_frozen(patch: pytest.MonkeyPatch) -> None:
         with _served(self, shard, ShardState.EXPORTING):
             return serves(self, shard)
 
-    def get_of_any(self: KvMachine, engine: Any, shard: int, key: bytes) -> Any:
+    def get_of_any(self: KvMachine, engine: Any, shard: int, *args: Any) -> Any:
         with _served(self, shard, ShardState.EXPORTING):
-            return get(self, engine, shard, key)
+            return get(self, engine, shard, *args)
 
     patch.setattr(KvMachine, "serves", serves_frozen)
     patch.setattr(KvMachine, "get", get_of_any)
@@ -134,9 +134,9 @@ def read_while_imported(patch: pytest.MonkeyPatch) -> None:
     """The new owner answers reads from what it has copied so far."""
     get = KvMachine.get
 
-    def get_of_any(self: KvMachine, engine: Any, shard: int, key: bytes) -> Any:
+    def get_of_any(self: KvMachine, engine: Any, shard: int, *args: Any) -> Any:
         with _served(self, shard, ShardState.IMPORTING):
-            return get(self, engine, shard, key)
+            return get(self, engine, shard, *args)
 
     patch.setattr(KvMachine, "get", get_of_any)
 

@@ -65,25 +65,26 @@ class Groups:
             task.cancel()
         self._calls.close()
 
-    def start(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
+    def start(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Start a task that ends with the term."""
         task = self._tasks.start(coroutine, name)
         self._running[task] = None
         task.add_done_callback(self._running.pop)
+        return task
 
     def jittered_s(self, backoff_s: float) -> float:
         return backoff_s * (0.5 + self._rng.random() / 2)
 
-    def send(self, gid: int, command: list[Any], deliver: Callable[[Any], None]) -> bool:
+    def send(self, gid: int, command: list[Any], deliver: Callable[[Any], None]) -> asyncio.Task[None] | None:
         """Send a command to a group's leader, and call `deliver` later with its result or a RaftKVError.
 
-        Return whether the command is sent exactly once. Otherwise it may be sent to several replicas.
+        Return None if the command has been sent, once. Otherwise return the task that looks for the leader, and may
+        send it to several replicas.
         """
         body = [self.locations.config_num, encode_body(command)]
         if self._calls.send(gid, Verb.TXN, body, deliver):
-            return True
-        self.start(self._deliver_answer(gid, body, deliver), "request to a group")
-        return False
+            return None
+        return self.start(self._deliver_answer(gid, body, deliver), "request to a group")
 
     async def _deliver_answer(self, gid: int, body: list[Any], deliver: Callable[[Any], None]) -> None:
         try:
@@ -106,7 +107,7 @@ class Groups:
 
 
 class Broadcast:
-    """A command on its way to shards. `head` is the command without its last field, which differs by group.
+    """A command in flight to shards. `head` is the command without its last field, which differs by group.
 
     `is_exact` says that no request was sent twice, or lost its answer.
     """
@@ -118,10 +119,14 @@ class Broadcast:
         self._failpoint = failpoint
         self._backoff_s_max = backoff_s_max
         self._is_cancelled = False
+        self._tasks: list[asyncio.Task[None]] = []
 
     def cancel(self) -> None:
         """Stop retrying, and ignore the answers that are in flight."""
         self._is_cancelled = True
+        for task in self._tasks:
+            task.cancel()
+        self._tasks = []
 
     @property
     def is_over(self) -> bool:
@@ -132,8 +137,10 @@ class Broadcast:
             return
         for gid, theirs in self._groups.locations.by_group(shards).items():
             command = [*self._head, self._last_field(theirs)]
-            if not self._groups.send(gid, command, partial(self._answered, gid, theirs, backoff_s)):
+            task = self._groups.send(gid, command, partial(self._answered, gid, theirs, backoff_s))
+            if task is not None:
                 self.is_exact = False
+                self._tasks = [other for other in self._tasks if not other.done()] + [task]
 
     def _answered(self, gid: int, shards: list[int], backoff_s: float, answer: Any) -> None:
         if self.is_over:
@@ -202,7 +209,7 @@ class VoteRequests(Broadcast):
 class StateRequests(Broadcast):
     """A command that each shard answers with a state. `on_states` gets `states` whenever there are new ones.
 
-    If the cluster has given up its data since transaction `txid` began, all shards count as FORGOTTEN.
+    If all data was declared lost after transaction `txid` began, all shards count as FORGOTTEN.
     """
 
     def __init__(

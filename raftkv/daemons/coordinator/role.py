@@ -21,6 +21,7 @@ from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.map_follower import LONG_POLL_MS, MAP_TIME_STEP_MS, SWEEPS_PER_POLL, ControllerPolls
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.replica.proposals import raise_level
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.service import ClientConnection, Verb
 from raftkv.daemons.tasks import Tasks
@@ -96,6 +97,8 @@ class CoordinatorFollower(ControllerPolls):
                 async with asyncio.timeout(GROUPS_WAIT_S):
                     await self.transactions.safe_point.all_vote.wait()
             except TimeoutError:
+                if not self._machine.level and self.replica is not None:  # members can be replaced meanwhile
+                    await raise_level(self.replica, self._store.release.level(VOTES_LEVEL - 1))
                 raise Unavailable(f"not all shards are served by groups at level {VOTES_LEVEL} yet") from None
 
     async def _register(self, reply: ConfigReply) -> None:

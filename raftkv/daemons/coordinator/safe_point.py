@@ -1,7 +1,7 @@
 """Advances the safe point, below which groups may drop the outcomes of transactions that their votes decided.
 
 To recovery a dropped outcome looks like a shard that never voted. So a commit's outcome has to stay until no shard has
-the transaction prepared any more. While a group is down the safe point stands still, and the others keep such outcomes.
+the transaction prepared any more. While a group is down the safe point stops, and the others keep such outcomes.
 """
 
 from __future__ import annotations

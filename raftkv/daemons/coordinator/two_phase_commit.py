@@ -36,7 +36,7 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.service import ClientConnection
 from raftkv.machines import coordinator as op
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
-from raftkv.machines.participants import YES
+from raftkv.machines.participants import FORGOTTEN, YES
 from raftkv.machines.results import raise_if_refused
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.txn_commands import TXN_DECIDE, TXN_PREPARE, TXN_RESOLVE, is_txid, refuse_parts, txid_ms
@@ -142,7 +142,7 @@ class TwoPhaseCommit:
         txn = self._voted.by_txid.get(txid) or self._logged.by_txid.get(txid)
         if txn is None:
             txn = OpenTransaction(txid, digest, shards, parts, len(packed))
-            if self._is_for_votes_to_say(txid):
+            if self._is_decided_by_votes(txid):
                 self._ballot(txn).ask_for_votes()
             else:
                 self._groups.start(self._commit(self._logged.admit(txn)), "commit")
@@ -183,7 +183,7 @@ class TwoPhaseCommit:
             raise Busy("a new leader of the coordinators takes over")
         return self._locations.latest
 
-    def _is_for_votes_to_say(self, txid: bytes) -> bool:
+    def _is_decided_by_votes(self, txid: bytes) -> bool:
         """Whether the votes decide a commit that this leader doesn't drive yet.
 
         The level is in the log, and so are all BEGINs of earlier leaders. So no transaction can be decided both ways.
@@ -264,6 +264,10 @@ class TwoPhaseCommit:
         elif was_fenced:
             states = await self._tell(txn, False)
             await self._failpoints.reach("coordinator got all outcomes")
+            if self._is_forgotten(states):
+                await self._propose_surely([op.UNFENCE, txn.txid])
+                self._give_up(txn)
+                return
             state = await self._log_end(op.SETTLE, txn.txid, YES in states.values())
         self._logged.decided(txn, state, refusal)
         await self._failpoints.reach("coordinator answered")
@@ -275,6 +279,17 @@ class TwoPhaseCommit:
             self._has_ended.set()
         else:
             self._logged.close(txn)
+
+    def _is_forgotten(self, states: Mapping[int, int]) -> bool:
+        """Whether a shard may have committed a fenced transaction, and dropped or lost its outcome since.
+
+        Tombstones don't rule that out: a fence also leaves them in shards that never took part.
+        """
+        return self._machine.level >= VOTES_LEVEL and FORGOTTEN in states.values() and YES not in states.values()
+
+    def _give_up(self, txn: OpenTransaction) -> None:
+        self._logged.close(txn)
+        txn.refuse(Expired("the transaction is too old"))
 
     def _ask_for_votes(self, txn: OpenTransaction) -> Votes:
         verdict: Verdict = asyncio.get_running_loop().create_future()
@@ -341,7 +356,11 @@ class TwoPhaseCommit:
         if is_stray:
             txn.shards = [n for n, state in zip(txn.shards, states, strict=True) if state is State.BEGUN]
         if txn.shards:
-            commit |= YES in (await self._tell(txn, commit)).values()  # late votes may have committed it
+            told = await self._tell(txn, commit)
+            commit |= YES in told.values()  # late votes may have committed it
+            if not commit and self._is_forgotten(told):
+                self._give_up(txn)
+                return
         self._logged.decided(txn, TxnState.COMMITTED if commit else TxnState.ABORTED, None)
         self._logged.close(txn)
 

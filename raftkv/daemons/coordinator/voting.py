@@ -6,8 +6,8 @@ It logs nothing. A leader that finds votes of an earlier one *probes* the shards
 Two rules make that safe (docs/decisions/0021-votes-are-the-commit.md):
 
 - An abort is reported only after some shard has logged a tombstone.
-- A probe withdraws this leader's own votes. So after sending one it never counts them, and it keeps the transaction in
-  memory until every shard has an outcome.
+- A probe withdraws this leader's unsealed votes. So after sending one it never counts them, and it keeps the
+  transaction in memory until every shard has an outcome.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Ballot:
         elif isinstance(vote, Expired):
             self._refusal, self._is_exact = vote, requests.is_exact
             self.probe()
-        else:  # the txid is in use for another content, which this leader must not decide
+        else:  # the txid is in use for different contents, which this leader must not decide
             self._stop_requests()
             self._txns.close(self._txn)
             self._txn.refuse(vote)

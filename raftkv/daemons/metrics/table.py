@@ -111,7 +111,7 @@ METRICS = (
         roles=("shardkv",),
     ),
     Metric(
-        "raftkv_txn_open", GAUGE, "Transactions without an end: in progress at coordinators, prepared at a shardkv.",
+        "raftkv_txn_open", GAUGE, "Open transactions: in progress at coordinators, prepared at a shardkv.",
         roles=("shardkv", "coordinator"),
     ),
     Metric(

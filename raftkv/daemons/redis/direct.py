@@ -292,6 +292,7 @@ class Direct:
         if refusal is not None:
             deliver(token, from_result(refusal))
             return
+        self._role.flush_decisions()
         self._submit(command, partial(self._committed, deliver), token)
 
     def _committed(self, deliver: Deliver, token: Any, result: Any) -> None:

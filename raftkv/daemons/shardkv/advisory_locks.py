@@ -5,7 +5,7 @@ losing a queue, in an election or a shard move, costs retries and nothing else.
 
 A transaction joins the queues of all its keys in this group at once, and clients visit groups in ascending order, so
 there is no deadlock. A lock is held until the transaction's next command is applied here, until its client releases it
-or disconnects, or for HOLD_S_MAX.
+or disconnects, and for HOLD_S_MAX at most.
 """
 
 from __future__ import annotations
@@ -22,8 +22,10 @@ from raftkv.protocol.limits import LOCK_WAIT_S_MAX
 HOLD_S_MAX = 1.0
 """How long a lock is held at most, and how long a waiter keeps its position between two requests."""
 KEYS_MAX = 65_536
-"""How many positions all queues have together. Further transactions go on without a lock."""
-LOOK_S = 0.05
+"""How many positions all queues have together. Further transactions proceed without a lock."""
+BLOCKED_S_MAX = 0.25
+"""How long waiters wait for one logged lock. Then they proceed without a lock, so that their other keys are free."""
+CHECK_S = 0.05
 """How often deadlines and connections are checked while there are queues."""
 
 Grant = Callable[[ClientConnection, int, list[bytes]], None]
@@ -38,6 +40,8 @@ class Waiter:
         self.client = client
         self.request_id: int | None = None
         self.deadline_s = 0.0
+        self.blocked_s = 0.0
+        """Since when it has waited for the logged lock that keeps it waiting now, in loop time."""
         self.is_granted = False
 
 
@@ -62,10 +66,10 @@ class AdvisoryLocks:
         return sum(1 for waiter in self._waiters.values() if not waiter.is_granted)
 
     def acquire(self, client: ClientConnection, request_id: int, txid: bytes, keys: list[bytes]) -> None:
-        """Grant the request in its turn.
+        """Grant the request in FIFO order.
 
         Within LOCK_WAIT_S_MAX it is answered in any case, if need be with the txid of a transaction that it waits for.
-        The client then asks again, and keeps its turn.
+        The client then asks again, and keeps its position.
         """
         waiter = self._waiters.get(txid)
         if waiter is None:
@@ -82,10 +86,10 @@ class AdvisoryLocks:
         self._tell_to_ask_again(waiter)
         waiter.client, waiter.request_id = client, request_id
         if not waiter.is_granted:
-            waiter.deadline_s = self._loop.time() + LOCK_WAIT_S_MAX - LOOK_S
+            waiter.deadline_s = self._loop.time() + LOCK_WAIT_S_MAX - CHECK_S
         self._try(waiter)
         if self._timer is None:
-            self._timer = self._loop.call_later(LOOK_S, self._look)
+            self._timer = self._loop.call_later(CHECK_S, self._check)
 
     def release(self, txid: bytes) -> None:
         waiter = self._waiters.pop(txid, None)
@@ -134,7 +138,8 @@ class AdvisoryLocks:
                 return
             holder = self._logged_holder(waiter)
             if holder is not None:
-                self._blocked[waiter] = holder
+                if self._blocked.get(waiter) != holder:
+                    self._blocked[waiter], waiter.blocked_s = holder, self._loop.time()
                 self._decisions.hurry(holder)
                 return
             self._blocked.pop(waiter, None)
@@ -160,12 +165,17 @@ class AdvisoryLocks:
                 return holder
         return None
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         now_s = self._loop.time()
+        slow = {holder for waiter, holder in self._blocked.items() if waiter.blocked_s + BLOCKED_S_MAX <= now_s}
         for waiter in list(self._waiters.values()):
-            if waiter.client.closed or (waiter.deadline_s <= now_s and waiter.request_id is None):
+            if slow and waiter.request_id is not None and self._logged_holder(waiter) in slow:
+                waiter.client.reply(waiter.request_id, [])
+                waiter.request_id = None
+                self.release(waiter.txid)
+            elif waiter.client.closed or (waiter.deadline_s <= now_s and waiter.request_id is None):
                 self.release(waiter.txid)
             elif waiter.deadline_s <= now_s:
                 self._tell_to_ask_again(waiter)
                 waiter.deadline_s = now_s + HOLD_S_MAX
-        self._timer = self._loop.call_later(LOOK_S, self._look) if self._waiters else None
+        self._timer = self._loop.call_later(CHECK_S, self._check) if self._waiters else None

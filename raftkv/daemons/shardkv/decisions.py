@@ -3,8 +3,8 @@
 No client waits for a decision to be logged, so it is held back for a moment to share the next entry. Meanwhile its
 writes are *handed over* to unconfirmed reads. So under contention one entry has a commit and its successor's vote.
 
-A write gets its version when it is applied. The hand-over predicts the shard's next revision, which is safe even if it
-is wrong: the key is locked until this write, so no other write can give the key that version, and validation fails.
+A write gets its version when it is applied. The hand-over predicts the shard's next revision, and a wrong prediction
+is safe: the key is locked until this write, so no other write can give the key that version, and validation fails.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftkv.machines.machine import Command
 from raftkv.machines.txn_commands import TXN_DECIDE
 
 DELAY_S = 0.01
-"""How long a decision waits at most for another command. It doesn't wait while a request needs its keys."""
+"""How long a decision waits at most for another command. It doesn't wait while a request here needs its keys."""
 
 
 class Decisions:

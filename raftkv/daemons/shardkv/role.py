@@ -224,6 +224,10 @@ class ShardKvRole:
         """Whether writes to the key wait for a lock on it. Further writes then have to queue behind them."""
         return bool(self._waits) and self._waits.has_queue((shard, key))
 
+    def flush_decisions(self) -> None:
+        """Submit the decisions that are held back, so that a commit that follows doesn't conflict with their locks."""
+        self._transactions.decisions.flush()
+
     def count_commit(self, result: Any) -> None:
         """See `Transactions.count_commit`."""
         self._transactions.count_commit(result)

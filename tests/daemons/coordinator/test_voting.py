@@ -22,7 +22,7 @@ from raftkv.machines.participants import VOTED
 from raftkv.machines.rows import KIND_OUTCOME
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import TXN_DECIDE, TXN_PREPARE, TXN_VOTE
-from raftkv.protocol.errors import Aborted, Conflict
+from raftkv.protocol.errors import Aborted, Conflict, Expired
 from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.messages import Verb
@@ -512,3 +512,35 @@ def test_nothing_of_a_transaction_stays_in_the_leaders_memory() -> None:
         assert driver is not None and driver.in_progress == driver._voted.size_bytes == 0
         assert sorted(task.get_name() for task in driver._groups._running) == ["safe point", "take-over"]
         assert alive() == before
+
+
+@pytest.mark.usefixtures("short_lifetime")
+def test_a_fence_does_not_take_a_dropped_outcome_for_an_abort(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The coordinators' clock is behind that of the groups, so they still accept the txid."""
+    monkeypatch.setattr(coordinator, "OUTCOME_LIFETIME_MS", 3_600_000)
+    with TxnRig(servers=1) as rig:
+        client = TxnClient(rig)
+        txid, keys, parts = new_txn(rig, client)
+        assert client.do(client.commit(txid, parts)) is State.COMMITTED
+        rig.wait_clean()
+        rig.wait_until(lambda: not any(outcomes_at(rig, group) for group in rig.cluster.serving_groups), "swept")
+        with pytest.raises(Expired):
+            client.do(client.resolve(txid, [part[0] for part in parts]))
+        assert client.do(client.status(txid)) is State.UNKNOWN
+        assert client.do(client.values(keys)) == [b"new", b"new"]
+        rig.wait_clean()
+
+
+def test_votes_for_an_unreachable_group_are_dropped_with_their_transaction() -> None:
+    with TxnRig(servers=1) as rig:
+        client = TxnClient(rig)
+        one, two = rig.keys()
+        rig.cut(rig.coordinators.hosts, rig.group_of_key(two).hosts)
+        for _ in range(5):
+            refused = client.do(client.commit(client.txid(), rig.part({two: b"value"}, {one: 999})))
+            assert isinstance(refused, Conflict)
+        rig.sleep(0.01)
+        running = rig.driver(rig.leader(rig.coordinators))._groups._running
+        bodies = [task.get_coro().cr_frame.f_locals.get("body") for task in running]
+        assert any(bodies) and not any(b"value" in body[1] for body in bodies if body)
+        rig.heal()

@@ -36,6 +36,9 @@ class FakeRole:
     def is_waited_for(self, shard: int, key: bytes) -> bool:
         return key in self.waited_for
 
+    def flush_decisions(self) -> None:
+        pass
+
     def count_commit(self, result: Any) -> None:
         self.commits.append(result)
 

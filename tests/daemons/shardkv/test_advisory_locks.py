@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.shardkv import advisory_locks
-from raftkv.daemons.shardkv.advisory_locks import HOLD_S_MAX, LOOK_S, AdvisoryLocks
+from raftkv.daemons.shardkv.advisory_locks import BLOCKED_S_MAX, CHECK_S, HOLD_S_MAX, AdvisoryLocks
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
 from tests.virtual import run_virtual
 
@@ -109,11 +109,23 @@ async def test_a_waiter_for_several_keys_is_not_overtaken_at_a_free_one(leader: 
 
 
 @with_leader
+async def test_waiters_give_up_on_a_logged_lock_that_stays(leader: Leader) -> None:
+    leader.logged[A] = b"explicit"
+    first, second = leader.join(b"first", A), leader.join(b"second", A)
+    await asyncio.sleep(BLOCKED_S_MAX + 2 * CHECK_S)
+    assert (first.answer, second.answer, leader.locks.queues) == ([], [], {})
+
+
+@with_leader
 async def test_a_waiter_keeps_its_position_over_repeated_requests(leader: Leader) -> None:
     leader.logged[A] = b"explicit"
     first, second = leader.join(b"first", A), leader.join(b"second", A)
     for _ in range(5):
-        await asyncio.sleep(LOCK_WAIT_S_MAX + 0.001)
+        for holder in (b"one", b"two", b"explicit"):
+            leader.logged[A] = holder
+            leader.unlocks += 1
+            leader.locks.applied()
+            await asyncio.sleep(LOCK_WAIT_S_MAX / 3 + 0.001)
         assert (first.answer, second.answer) == (b"explicit", b"explicit")
         second.ask()
         first.ask()
@@ -134,7 +146,7 @@ async def test_a_lock_expires_although_its_holder_asks_again(leader: Leader) -> 
         holder.ask()
         assert (holder.answer, waiter.answer) == ([A], b"holder")
         waiter.ask()
-    await asyncio.sleep(0.1 * HOLD_S_MAX + 2 * LOOK_S)
+    await asyncio.sleep(0.1 * HOLD_S_MAX + 2 * CHECK_S)
     assert waiter.answer == [A]
 
 
@@ -142,7 +154,7 @@ async def test_a_lock_expires_although_its_holder_asks_again(leader: Leader) -> 
 async def test_a_waiter_that_does_not_ask_again_loses_its_position(leader: Leader) -> None:
     leader.logged[A] = b"explicit"
     leader.join(b"silent", A)
-    await asyncio.sleep(LOCK_WAIT_S_MAX + HOLD_S_MAX + 2 * LOOK_S)
+    await asyncio.sleep(LOCK_WAIT_S_MAX + HOLD_S_MAX + 2 * CHECK_S)
     assert not leader.locks.queues
 
 
@@ -150,7 +162,7 @@ async def test_a_waiter_that_does_not_ask_again_loses_its_position(leader: Leade
 async def test_a_disconnect_ends_a_lock_and_a_wait(leader: Leader) -> None:
     holder, gone, waiter = (leader.join(txid, A) for txid in (b"holder", b"gone", b"waiter"))
     holder.closed = gone.closed = True
-    await asyncio.sleep(1.5 * LOOK_S)
+    await asyncio.sleep(1.5 * CHECK_S)
     assert waiter.answer == [A]
 
 

@@ -29,7 +29,9 @@ def test_a_vote_is_never_asked_about_with_doubt(monkeypatch):
     monkeypatch.setattr(in_doubt, "named_client", lambda *_: None)
     monkeypatch.setattr(in_doubt, "GroupCalls", lambda *_, **__: SimpleNamespace(ask=ask))
     options, polls = SimpleNamespace(name="g", client_ssl=None), SimpleNamespace(coordinators={7: ["a"], 8: ["b"]})
-    doubts = in_doubt.InDoubtTransactions(options, None, replica.machine, polls, random.Random(0), SimpleNamespace(reach=reach))
+    doubts = in_doubt.InDoubtTransactions(
+        options, None, replica.machine, polls, random.Random(0), SimpleNamespace(reach=reach)
+    )
     doubts.replica = object()
 
     async def run():
