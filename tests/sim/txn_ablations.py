@@ -17,6 +17,7 @@ from raftkv.client.transactions import Transaction
 from raftkv.daemons import map_follower
 from raftkv.daemons.coordinator import open_transactions, safe_point
 from raftkv.daemons.coordinator import role as coordinator_daemon
+from raftkv.daemons.coordinator.broadcasts import StateRequests
 from raftkv.daemons.coordinator.open_transactions import OpenTransactions
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.coordinator.voting import Ballot
@@ -25,7 +26,7 @@ from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.locks import unpack_outcome
 from raftkv.machines.participants import Participants
 from raftkv.machines.results import EXPIRED
-from raftkv.machines.txn_commands import txid_ms
+from raftkv.machines.txn_commands import TXN_DECIDE, txid_ms
 from raftkv.protocol.errors import Aborted, Expired, OutcomeUnknown, Timeout
 from raftkv.protocol.txn_messages import State
 from raftkv.sim.scenario import Scenario
@@ -128,12 +129,26 @@ def abort_reported_before_its_tombstone(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(OpenTransactions, "abandon", report_all)
 
 
+def first_shard_hears_early(patch: pytest.MonkeyPatch) -> None:
+    """The other shards of a commit hear of it when the first one's outcome is old, which does no harm."""
+    tell = Ballot._tell
+
+    def slowly(self: Ballot, commit: bool) -> None:
+        if commit:
+            txid = self._txn.txid
+            StateRequests(self._groups, [TXN_DECIDE, txid, True], txid, lambda _: None).send(self._txn.shards[:1])
+        asyncio.get_running_loop().call_later(5.0 if commit else 0.0, tell, self, commit)
+
+    patch.setattr(Ballot, "_tell", slowly)
+    short_lifetime(patch)
+
+
 def swept_without_a_safe_point(patch: pytest.MonkeyPatch) -> None:
     def is_old(self: Participants, txid: bytes, row: bytes) -> bool:
         return max(unpack_outcome(row).recorded_ms, txid_ms(txid)) < self._horizon_ms
 
     patch.setattr(Participants, "_is_garbage", is_old)
-    short_lifetime(patch)
+    first_shard_hears_early(patch)
 
 
 def unconfirmed_read_escapes(patch: pytest.MonkeyPatch) -> None:
@@ -197,7 +212,7 @@ STALE = transacting(
     {"isolate_leader": 20.0, "pause": 6.0},
     transactions={"retried": 1.0, "lists": 2, "mix": {"read": 2.0, "plain": 1.0}},
 )
-LAGGING = transacting("transactions that one group hears of late", {"kill_group": 6.0, "kill_leader": 10.0} | STEPS)
+LAGGING = transacting("transactions that one group hears of late", {"transfer": 10.0, "kill_leader": 4.0})
 MOVING = transacting("transactions and moves", STEPS | {"move": 20.0, "kill_leader": 3.0})
 LOSING = transacting("transactions and lost answers", LOSS | {"move": 6.0, "kill_leader": 3.0})
 LATE = transacting("transactions and late steps", {"stall_at_step": 16.0, "isolate_leader": 4.0, "clog": 4.0})
@@ -227,7 +242,9 @@ TXN_ABLATIONS: dict[str, Ablation] = {
         acknowledged_before_the_decision_is_logged, ISOLATING_LOGGED, WRONG
     ),
     "abort reported before its tombstone": Ablation(abort_reported_before_its_tombstone, ISOLATING, WRONG),
-    "outcome swept before the safe point": Ablation(swept_without_a_safe_point, LAGGING, WRONG, beside=short_lifetime),
+    "outcome swept before the safe point": Ablation(
+        swept_without_a_safe_point, LAGGING, WRONG, beside=first_shard_hears_early
+    ),
     "unconfirmed read escapes": Ablation(unconfirmed_read_escapes, STALE, (*WRONG, "stale-read", "cycle")),
     "lock released before the decision is applied": Ablation(lock_released_before_the_decision, PLAIN, WRONG),
     "reads not re-checked": Ablation(reads_not_rechecked, PLAIN, WRONG),
