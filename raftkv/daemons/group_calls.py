@@ -1,8 +1,8 @@
 """Asks the leader of another group, whichever replica that is at the moment.
 
-Each replica has one connection, which is kept. For each question, every replica of the group is tried at most once. A
-question that the leader has refused isn't asked again. If nobody leads or answers, the error says so in words that the
-status shows.
+Each replica has one connection, which is kept. For each question, every replica is tried once, and once more as a
+relay. A question that the leader has refused isn't asked again. If nobody leads or answers, the error says so in words
+that the status shows.
 """
 
 from __future__ import annotations
@@ -91,8 +91,6 @@ class GroupCalls:
         self._looking: set[asyncio.Task[None]] = set()
         self._level = 0
         """This group's level as the open connections named it in their hellos. When it changes, they are made anew."""
-        self._suspects: dict[int, str] = {}
-        """The replica of each group that has failed a `send`, by gid. The next `ask` tries it last."""
 
     def send(self, gid: int, verb: int, body: list[Any], deliver: Callable[[Any], None]) -> bool:
         """Send a request to the known leader of a group, once and without a task. Return False if `ask` is needed.
@@ -109,7 +107,7 @@ class GroupCalls:
         if isinstance(answer, _ASK_ANOTHER):
             _abort_if_unresponsive(channel, heard, answer)
             if self._leaders.get(gid) == channel.address:
-                self._suspects[gid] = self._leaders.pop(gid)
+                del self._leaders[gid]
         deliver(answer)
 
     async def ask(self, gid: int, addresses: Sequence[str], verb: int, body: list[Any]) -> Any:
@@ -127,13 +125,16 @@ class GroupCalls:
             with contextlib.suppress(*_ASK_ANOTHER):
                 return await self._by_relay(gid, self._look_for_leader(gid, relayed), verb, body)
         tried: dict[str, RaftKVError] = {}
-        queue = sorted(addresses, key=lambda address: address == self._suspects.get(gid))
+        may_relay: set[str] = set()
+        queue = list(addresses)
         if gid in self._leaders:
             queue.insert(0, self._leaders[gid])
         while queue:
             address = queue.pop(0)
-            if address in tried:
+            if address in tried and address not in may_relay:
                 continue
+            is_first_try = address not in tried
+            may_relay.discard(address)
             try:
                 channel = await self._channel(address, gid)
                 answer = await self._request(channel, verb, body)
@@ -150,6 +151,9 @@ class GroupCalls:
                         tried[address] = refusal
                 elif leader is not None and len(tried) <= MEMBERS_MAX:  # the leader's address need not be in the map
                     queue.insert(0, leader)
+                    if is_first_try and leader not in tried:  # this one may be the only replica that can reach it
+                        may_relay.add(address)
+                        queue.append(address)
             except _ASK_ANOTHER as error:
                 tried[address] = error
             except RaftKVError:

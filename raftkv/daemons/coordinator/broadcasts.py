@@ -93,6 +93,8 @@ class Groups:
             answer = error.with_traceback(None)
         except OSError as problem:
             answer = Unavailable(str(problem))
+        except asyncio.CancelledError:
+            return  # a cancelled task would keep the traceback, and with it the command, in a reference cycle
         deliver(answer)
 
     async def request(self, gid: int, verb: int, body: list[Any]) -> Any:
