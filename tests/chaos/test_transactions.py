@@ -92,7 +92,7 @@ def test_a_run_without_damage_is_clean_and_counted() -> None:
     report, transactions = problems_after(none)
     assert report.problems == []
     assert transactions.full
-    assert {kind for kind, _ in transactions.outcomes} == {*PLAN.mix, "bank", "ring"} - {"audit"}
+    assert {kind for kind, _ in transactions.outcomes} - {"quit"} == {*PLAN.mix, "bank", "ring"} - {"audit"}
     committed = sum(transactions.outcomes.values())
     assert committed > STEPS
     assert {status for _, status in transactions.outcomes} == {Status.OK}

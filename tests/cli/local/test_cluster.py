@@ -135,8 +135,9 @@ def test_kill_9_of_everything_then_up_again(cluster: LocalCluster, tmp_path: Pat
     cluster.up()
     assert cluster.kv("scan", "all").out.count(b"\n") == 50
     shell.wait_for_prompt()  # it finds the cluster again by itself: until then there is a question mark
-    assert shell.ask("append all7 +") == ["OK"]
-    assert shell.ask("get all7") == ["v7+"]
+    for line, answer in (("append all7 +", "OK"), ("get all7", "v7+")):
+        notices = (" leads now", ": no leader answers")  # the shell prints these whenever it finds out
+        assert [said for said in shell.ask(line) if not said.endswith(notices)] == [answer]
     shell.send("\x04")
     assert shell.wait_for_end() == 0
 
