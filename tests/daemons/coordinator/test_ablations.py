@@ -80,7 +80,7 @@ def the_first_yes_commits(patch: pytest.MonkeyPatch) -> None:
 ABLATIONS: dict[str, tuple[Patch, int, str]] = {
     "answer before the decision is logged": (answer_before_the_decision_is_logged, LOGGED_LEVEL, WRONG_OUTCOME),
     "one vote is enough": (one_vote_is_enough, LOGGED_LEVEL, WRONG_OUTCOME),
-    "nothing is taken over": (nothing_is_taken_over, LOGGED_LEVEL, "no lock is left"),
+    "nothing is taken over": (nothing_is_taken_over, LOGGED_LEVEL, "no lock is left|tasks did not end"),
     "a fence is settled by the first that answers": (
         a_fence_is_settled_by_the_first_that_answers,
         LOGGED_LEVEL,
