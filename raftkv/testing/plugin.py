@@ -1,0 +1,55 @@
+"""The pytest plugin, which provides the fixture `raftkv_cluster`.
+
+pytest loads it in every run, through an entry point. It must do nothing until a test requests the fixture.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from raftkv.testing import Cluster, ClusterError, cluster
+
+CONNECTION_VARIABLES = ("RAFTKV_TLS_", "RAFTKV_USER", "RAFTKV_PASSWORD", "RAFTKV_DATA_DIR")
+"""Prefixes of the variables that say how to connect to the developer's own cluster."""
+
+
+@pytest.fixture(scope="session")
+def _raftkv_empty_cluster() -> Iterator[Callable[[], Cluster]]:
+    """A function that returns an empty cluster: the previous one if it can be reset, which is much faster."""
+    current: Cluster | None = None
+
+    def empty_cluster() -> Cluster:
+        nonlocal current
+        previous, current = current, None  # a cluster whose reset is interrupted isn't reused
+        with suppress(ClusterError):  # a crash during one test must not fail the following ones
+            if previous is not None and previous.reset():
+                current = previous
+                return current
+        with suppress(ClusterError):
+            stack.close()
+        current = stack.enter_context(cluster(redis=True))
+        return current
+
+    with suppress(ClusterError), ExitStack() as stack:  # `raftkv_cluster` has reported the crash
+        yield empty_cluster
+
+
+@pytest.fixture
+def raftkv_cluster(_raftkv_empty_cluster: Callable[[], Cluster], monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    """An empty raftkv cluster, with the addresses `.controllers` and `.redis`.
+
+    During the test, RAFTKV_CONTROLLERS names it, and the settings file, TLS settings and credentials are ignored. So
+    `raftkv.connect()` and `raftkv-kv` reach this cluster. Tests share it, and all keys are deleted between them.
+    """
+    running = _raftkv_empty_cluster()
+    for name in list(os.environ):
+        if name.startswith(CONNECTION_VARIABLES):
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("RAFTKV_CONFIG", "")
+    monkeypatch.setenv("RAFTKV_CONTROLLERS", ",".join(running.controllers))
+    yield running
+    running.check()
