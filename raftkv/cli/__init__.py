@@ -3,7 +3,8 @@
 From words to an exit code:
 
     main           the entry points; programs runs `raftkv-kv` and `raftkv-ctl`
-    command_table  the grammar of commands, and their help; commands/ has what each one does
+    command_table  the grammar of commands; commands/ has what each one does
+    help           their help, grouped by topic and wrapped to the terminal
     words          splits lines into words, and quotes them
     oneshot, script, shell/
                    one command, commands on standard input, commands that somebody types
@@ -25,6 +26,6 @@ Other commands of `raftkv`:
     completion     scripts for shells
 
 And lines, open_quote, folding, config_file and tls_files: standard input line by line, commands of a script that have
-several, help on narrow terminals, the configuration file, the three options for TLS. The pages docs/commands.md and
+several, long lines on terminals, the configuration file, the three options for TLS. The pages docs/commands.md and
 docs/limits.md are made by reference and limits, the first of catalogue, which has all commands and options as values.
 """

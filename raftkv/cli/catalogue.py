@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, cast
 
 import click
 
-from raftkv.cli.command_table import Argument, Command, Option, about_lines
+from raftkv.cli.command_table import Argument, Command, Option
+from raftkv.cli.help import about_lines
 from raftkv.cli.main import _COMMANDS, _root
 from raftkv.cli.programs import command_table
 from raftkv.cli.shell.backslash import with_backslash_commands

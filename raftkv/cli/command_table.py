@@ -1,4 +1,4 @@
-"""The command table: what a command is, its grammar, and the help that follows from it.
+"""The command table: what a command is, and its grammar.
 
 Everything that knows about commands — the parser of argument vectors and of lines of scripts and the shell, `help`,
 `--help` — reads this table; no command is described anywhere else. Nothing here talks to a server, and nothing here
@@ -160,7 +160,7 @@ class Command:
     """One command: its names and help, its arguments and options, and the function that carries it out (`run`)."""
 
     name: str
-    summary: str
+    summary: str  # short enough for one row of `help` at 80 columns
     run: Handler
     arguments: tuple[Argument, ...] = ()
     options: tuple[Option, ...] = ()
@@ -173,12 +173,18 @@ class Command:
     forms_of_many: Forms | None = None  # how it looks if the call has several words; None: as always
     in_transaction: InTransaction = InTransaction.REFUSED
     aliases: tuple[str, ...] = ()  # names that people know from other programs; help doesn't list them
+    topic: str = "Other"  # the heading under which help lists it
+
+    @property
+    def synopsis(self) -> str:
+        """The name and the arguments without options, such as `Put KEY VALUE`."""
+        return " ".join([self.name, *(argument.usage for argument in self.arguments)])
 
     @property
     def usage(self) -> str:
         """The usage line, such as `Get KEY [--for-update]`. It leaves out the options that every command has."""
         options = [f"[{option.usage.split(', ')[-1]}]" for option in self.options]
-        return " ".join([self.name, *(argument.usage for argument in self.arguments), *options])
+        return " ".join([self.synopsis, *options])
 
     @property
     def is_destructive(self) -> bool:
@@ -307,7 +313,8 @@ def parse(
             options[option.key] = _value(option, option.environment, environment[option.environment])
     for option, *_ in given.values():
         subject = command_row.name if command_row is not None else table.program
-        raise UsageError(f"{subject} takes no {option.names[-1]}; `help {subject}` shows what it takes")
+        see = f"help {subject}" if command_row is not None else f"{subject} --help"
+        raise UsageError(f"{subject} takes no {option.names[-1]}; `{see}` shows what it takes")
     words_after = plain[1:]
     return Parsed(
         command_row,
@@ -384,62 +391,6 @@ def _value(option: Option, name: str, text: str | None) -> Any:
         return option.parse(text)
     except ValueError as error:
         raise UsageError(f"{name}: {error}") from None
-
-
-def help_text(table: CommandTable, command: Command | None = None) -> str:
-    """Return the help on `command`, or on the whole program if that is None. Examples come before explanations."""
-    if command is None:
-        return _overview(table)
-    options = (*command.options, *(option for option in table.options if not option.program_only))
-    return "\n".join([*about_lines(command), "", _OPTIONS, *_option_lines(options)])
-
-
-def about_lines(command: Command) -> list[str]:
-    """Return the help on one command as lines: usage, examples and explanations, but not its options."""
-    lines = [f"{command.usage}", ""]
-    if command.examples:
-        lines += ["Examples:", *(f"  {example}" for example in command.examples), ""]
-    lines.append(f"  {command.summary}")
-    if command.details:
-        lines += ["", *(f"  {line}" for line in command.details.splitlines())]
-    if command.danger:
-        lines += ["", f"  Danger: {command.danger}"]
-    return lines
-
-
-def _overview(table: CommandTable) -> str:
-    """Return the help on the whole program: its commands and its options."""
-    width = max(len(command.usage) for command in table.commands)
-    rows = [f"  {command.usage:<{width}}  {command.summary}" for command in table.commands]
-    lines = [
-        f"{table.program} [OPTIONS] [COMMAND ARG…]",
-        "",
-        "Examples:",
-        *(f"  {example}" for example in table.examples),
-        "",
-        *(f"  {line}" for line in table.about.splitlines()),
-        "",
-        f"Commands (in any case; `{table.program} COMMAND --help` has examples of each):",
-        *rows,
-        "",
-        _OPTIONS,
-        *_option_lines(table.options),
-    ]
-    return "\n".join(lines)
-
-
-_OPTIONS = "Options (in brackets the environment variable that sets it, too):"
-
-
-def _option_lines(options: Sequence[Option]) -> list[str]:
-    """Return a line of help for each option, with aligned columns."""
-    width = max(len(option.usage) for option in options)
-    defaults = [f"; default: {option.default}" if option.default else "" for option in options]
-    variables = [f" [{option.environment}]" if option.variable else "" for option in options]
-    return [
-        f"  {option.usage:<{width}}  {option.help}{default}{variable}"
-        for option, default, variable in zip(options, defaults, variables, strict=True)
-    ]
 
 
 def parse_seconds(text: str) -> float:

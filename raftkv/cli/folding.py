@@ -1,4 +1,4 @@
-"""Break lines of help for a terminal that is narrower. One-shot commands don't import this, to start fast."""
+"""Break messages and lists for a terminal that is narrower. One-shot commands don't import this, to start fast."""
 
 from __future__ import annotations
 

@@ -22,7 +22,6 @@ from raftkv.cli.command_table import (
     InTransaction,
     Option,
     Parsed,
-    help_text,
     parse,
     parse_controllers,
     parse_count,
@@ -109,7 +108,7 @@ _EXAMPLES = {
         "raftkv-kv scan user: --limit 10 -o json",
         "raftkv-kv --controllers 10.0.0.1:7000,10.0.0.2:7000 --timeout 2 get greeting",
         "raftkv-kv --pipeline 64 < commands.txt",
-        "raftkv-kv                               # a shell; `help` lists the commands there",
+        "raftkv-kv                               # an interactive shell",
     ),
     "raftkv-ctl": (
         "raftkv-ctl status",
@@ -130,6 +129,8 @@ def command_table(program: str) -> CommandTable:
         from raftkv.cli.commands.ctl import COMMANDS as own
 
     async def show_help(session: Session, call: Call) -> Result:
+        from raftkv.cli.help import help_text
+
         return Text(help_text(table, table.find(call.words[0]) if call.words else None))
 
     async def leave(session: Session, call: Call) -> Result:
@@ -197,9 +198,9 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
     table = command_table(program)
     parsed = parse(table, [Word(os.fsencode(argument)) for argument in arguments], environment=environment)
     if parsed.options.get("help"):
-        from raftkv.cli.folding import folded
+        from raftkv.cli.help import help_text
 
-        sys.stdout.buffer.write(folded(help_text(table, parsed.command), sys.stdout).encode() + b"\n")
+        sys.stdout.buffer.write(help_text(table, parsed.command).encode() + b"\n")
         sys.stdout.buffer.flush()
         return ExitCode.DONE
     if parsed.options.get("version"):

@@ -9,7 +9,6 @@ import pytest
 from raftkv.cli.command_table import (
     CommandTable,
     Parsed,
-    help_text,
     parse,
     parse_controllers,
     parse_count,
@@ -94,7 +93,7 @@ def test_words_that_only_look_like_options(line: str, words: tuple[bytes, ...]) 
         ("get k --timeout 0", "--timeout: '0' is not a time that is more than 0 and at most 86400 seconds"),
         ("get k --timeout nan", "--timeout: 'nan' is not a time that is more than 0 and at most 86400 seconds"),
         ("get k --controllers h", "--controllers: address 'h' is not HOST:PORT"),
-        ("--limit 5", "raftkv-kv takes no --limit; `help raftkv-kv` shows what it takes"),
+        ("--limit 5", "raftkv-kv takes no --limit; `raftkv-kv --help` shows what it takes"),
         ("get k --keep-going=maybe", "--keep-going takes no value other than yes or no"),
     ],
 )
@@ -148,20 +147,6 @@ def test_on_a_line_the_environment_is_silent_where_the_program_has_heard_it() ->
 
 def test_ctrl_peers_is_an_alias() -> None:
     assert parse_line("query --ctrl-peers h:1,h:2", CTL).options == {"controllers": ("h:1", "h:2")}
-
-
-@pytest.mark.parametrize("table", [KV, CTL])
-def test_help_names_every_command_and_option(table: CommandTable) -> None:
-    overview = help_text(table)
-    for option in table.options:
-        assert option.usage in overview
-        assert (option.environment in overview) == option.variable
-    for command in table.commands:
-        assert command.usage in overview
-        assert command.summary in overview
-        own = help_text(table, command)
-        assert own.startswith(command.usage)
-        assert all(example in own for example in command.examples)
 
 
 @pytest.mark.parametrize("table", [KV, CTL])

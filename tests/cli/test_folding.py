@@ -1,4 +1,4 @@
-"""Help on a narrow terminal."""
+"""Long lines on a narrow terminal."""
 
 from __future__ import annotations
 
@@ -8,13 +8,11 @@ import pty
 import struct
 import termios
 
-from raftkv.cli.command_table import help_text
 from raftkv.cli.folding import folded
-from raftkv.cli.programs import command_table
 
 
 def test_words_stay_whole_in_their_column() -> None:
-    text = help_text(command_table("raftkv-kv"))
+    text = "Options:\n  --controllers HOST:PORT  where " + "the controllers are " * 10
     master, slave = pty.openpty()
     fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
     with os.fdopen(slave, "w") as terminal:

@@ -52,22 +52,24 @@ def _rate(default: str) -> Option:
 
 BACKUP = Command(
     "Backup",
-    "save all keys as they are at one instant, into a directory, or with - to standard output",
+    "save a consistent snapshot of all keys",
     _back_up,
     (Argument("DIR", completes="files"),),
     (
         Option(("--keep",), "afterwards remove all backups in DIR but the last N", parse_count, "N", variable=False),
         _rate("64M"),
     ),
+    "DIR is a directory, or - for standard output.\n"
     "Reads go on, and writes wait for a moment. Only files that DIR doesn't have are sent, so the same command goes\n"
     "on after a break. A stream is always whole: set -o pipefail; raftkv-ctl backup - | zstd > all.tar.zst",
     ("Backup /backups/kv", "Backup /backups/kv --keep 7 --rate 20M"),
     forms=_SUMMARY,
+    topic="Maintenance",
 )
 
 RESTORE = Command(
     "Restore",
-    "fill an empty cluster of any shape from a backup, or bring some keys back into one that is in use",
+    "restore a backup, or some of its keys",
     _restore,
     (Argument("BACKUP", required=False, completes="files"),),
     (
@@ -86,6 +88,7 @@ RESTORE = Command(
         Option(("--cancel",), "give up a restore that isn't complete, and open the cluster, empty", variable=False),
         _rate("0"),
     ),
+    "Fills an empty cluster of any shape; with --only, restores some keys into a cluster that is in use.\n"
     "BACKUP is a directory, for its latest backup; a backup-NUMBER.json in one; a file that `Backup -` has written;\n"
     "or - for standard input. The cluster is closed until all is there, and the same command goes on after a break.\n"
     "A stream is unpacked in $TMPDIR first.",
@@ -96,4 +99,5 @@ RESTORE = Command(
     ),
     writes=True,
     forms=_SUMMARY,
+    topic="Maintenance",
 )

@@ -292,13 +292,18 @@ _WAITS = "Waits until the shards that it moves are served by their new owners; -
 COMMANDS = (
     Command(
         "Join",
-        "add one or several groups; shards move to them, as few as make it even",
+        "add groups and rebalance the shards",
         join,
         (Argument("GID:ADDR,ADDR,…", many=True),),
         (_NO_WAIT,),
-        "Each address is asked first who it is; one of another group or cluster is refused.\n" + _WAITS,
+        "Moves as few shards as an even distribution needs. Each address is checked first; a daemon of another group\n"
+        "or cluster is refused.\n"
+        f"{_WAITS}\n"
+        "Then waits up to 10 s for the new groups to reach the cluster version (`level` in output and JSON). If they\n"
+        "are still behind, Join succeeds with a warning, and they catch up automatically. --no-wait skips both waits.",
         ("Join 1:10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001", "Join 1:h1:7001 2:h2:7001"),
         writes=True,
+        topic="Groups and shards",
     ),
     Command(
         "Leave",
@@ -312,16 +317,18 @@ COMMANDS = (
         ("Leave 2", "Leave 2,3", "Leave 2 --lost", "Leave coordinator --lost", "Leave 2 --force --yes"),
         danger="stop a group's replicas only when Leave has returned: until then they hold its data",
         writes=True,
+        topic="Groups and shards",
     ),
     Command(
         "Move",
-        "give SHARD to group GID until the next Join or Leave",
+        "move SHARD to group GID",
         move,
         (Argument("SHARD", completes="shards"), Argument("GID", completes="gids")),
         (_NO_WAIT,),
-        _WAITS,
+        "The next Join or Leave may move the shard again.\n" + _WAITS,
         ("Move 3 2",),
         writes=True,
+        topic="Groups and shards",
     ),
     Command(
         "Wait",
@@ -332,20 +339,22 @@ COMMANDS = (
             "its way. --timeout counts from the last progress."
         ),
         examples=("Wait", "Wait --timeout 60"),
+        topic="Groups and shards",
     ),
     Command(
         "Plan",
-        "print what a Join or Leave would move: SHARD, from group, to group",
+        "print the shards that a Join or Leave would move",
         plan,
         (Argument("Join|Leave", choices=("Join", "Leave")), Argument("GROUP", many=True, completes="gids")),
         (),
-        "Changes nothing.",
+        "Prints SHARD, source group and target group for each move. Changes nothing.",
         ("Plan Join 3:10.0.0.7:7001", "Plan Leave 2"),
         forms=MOVES,
+        topic="Groups and shards",
     ),
     Command(
         "Replace",
-        "give a replica's place to a daemon that waits with an empty directory",
+        "replace a replica with a new, empty daemon",
         replace,
         (_PLACE, Argument("HOST:PORT", required=False)),
         (_BEGIN_ONLY,),
@@ -355,20 +364,22 @@ COMMANDS = (
         ("Replace 1/2", "Replace 1/2 10.0.0.9:7100", "Replace controller/0"),
         danger="never start a replaced replica again on its old directory",
         writes=True,
+        topic="Replicas",
     ),
     Command(
         "Add",
-        "add a replica to a group: a daemon that waits with an empty directory",
+        "add a new, empty daemon to a group as a replica",
         add,
         (Argument("GROUP/ID=HOST:PORT", completes="waiting"),),
         (_BEGIN_ONLY,),
-        _MEMBERS,
+        "Start the daemon first, with an empty data directory.\n" + _MEMBERS,
         ("Add 1/3=10.0.0.4:7100",),
         writes=True,
+        topic="Replicas",
     ),
     Command(
         "Remove",
-        "remove a replica from its group, or end its replacement",
+        "remove a replica, or cancel its replacement",
         remove,
         (_PLACE,),
         (_BEGIN_ONLY,),
@@ -376,33 +387,38 @@ COMMANDS = (
         ("Remove 1/3", "Remove coordinator/2"),
         danger="with fewer replicas the group survives fewer losses",
         writes=True,
+        topic="Replicas",
     ),
     Command(
         "Lead",
-        "let a replica lead its group",
+        "transfer a group's leadership to a replica",
         lead,
         (_PLACE,),
         examples=("Lead 1/2",),
         writes=True,
+        topic="Replicas",
     ),
     Command(
         "Query",
-        "print configuration NUM, or the latest",
+        "print shard configuration NUM, or the latest",
         query,
         (Argument("NUM", required=False),),
         examples=("Query", "Query 0", "Query -o json"),
         forms=CONFIGURATION,
+        topic="Monitoring",
     ),
     Command(
         "Status",
-        "groups, leaders, terms, commit and applied index, lag, shards and moves; exit code 5 if anything is unhealthy",
+        "print the health of replicas, shards and moves",
         status,
+        details="Shows leaders, terms, commit and applied indexes, and lag. Exit code 5 if anything is unhealthy.",
         examples=("Status", "Status -o json"),
         forms=HEALTH,
+        topic="Monitoring",
     ),
     Command(
         "Upgrade",
-        "after a new release: let the cluster use what it brings, once every daemon runs it",
+        "raise the cluster version after a new release",
         upgrade,
         (),
         (
@@ -416,17 +432,19 @@ COMMANDS = (
                 ("--no-wait",), "return once the controllers are there, before the groups have followed", variable=False
             ),
         ),
+        "Enables the features of a new release once every daemon runs it. Output calls the cluster version `level`.\n"
         "Refused while a daemon is silent or of an earlier release. Earlier releases can't open the data afterwards;\n"
         "their clients go on working. --timeout counts from the last progress.",
         ("Upgrade --dry-run", "Upgrade"),
         danger="there is no way back to the earlier release",
         writes=True,
+        topic="Maintenance",
     ),
     BACKUP,
     RESTORE,
     Command(
         "Txns",
-        "open transactions over several groups, and the locks that transactions hold",
+        "list open cross-group transactions, and locks",
         txns,
         details=(
             "Coordinators show what they have not ended; groups show what is prepared there and explicit locks, with\n"
@@ -434,5 +452,6 @@ COMMANDS = (
         ),
         examples=("Txns", "Txns -o json"),
         forms=TRANSACTIONS,
+        topic="Monitoring",
     ),
 )

@@ -82,13 +82,14 @@ _KEY = Argument("KEY", completes="keys")
 EXPIRY_COMMANDS = (
     Command(
         "Ttl",
-        "print how many seconds KEY still lives; - if it stays",
+        "print the seconds until KEY expires, or - for never",
         ttl,
         (_KEY,),
         examples=("Ttl session:17",),
         pipelines=True,
         forms=LIFETIME,
         in_transaction=InTransaction.PART,
+        topic="Expiry",
     ),
     Command(
         "Expire",
@@ -101,10 +102,11 @@ EXPIRY_COMMANDS = (
         pipelines=True,
         forms=OK_OR_MISSING,
         in_transaction=InTransaction.PART,
+        topic="Expiry",
     ),
     Command(
         "Persist",
-        "let KEY stay until it is deleted",
+        "remove the expiry of KEY",
         persist,
         (_KEY,),
         details="A missing key ends with exit code 4.",
@@ -113,5 +115,6 @@ EXPIRY_COMMANDS = (
         pipelines=True,
         forms=OK_OR_MISSING,
         in_transaction=InTransaction.PART,
+        topic="Expiry",
     ),
 )

@@ -100,7 +100,7 @@ def _parse_key(text: str) -> bytes:
 
 EXPORT = Command(
     "Export",
-    "print keys that begin with PREFIX and their values as lines that Import reads",
+    "print keys and values in a format that Import reads",
     export,
     (Argument("PREFIX", required=False, completes="keys"),),
     (
@@ -115,7 +115,7 @@ EXPORT = Command(
         Option(("--after",), "only keys after KEY, written as in a tsv", _parse_key, "KEY", variable=False),
     ),
     "All formats are exact for any bytes:\n"
-    "tsv is KEY<TAB>VALUE in ASCII, where \\\\ \\n \\r \\t \\0 \\xHH stand for other bytes;\n"
+    "tsv is KEY<TAB>VALUE in ASCII, where \\\\ \\n \\r \\t \\0 \\xHH stand for other bytes.\n"
     "text is the same, but letters of every language stay readable; it also says when keys expire, and so does\n"
     'jsonl: {"key": …, "value": …}, where what isn\'t UTF-8 is {"b64": "…"}.\n'
     "In key order over all shards, streamed; each shard is read linearizably, not all at one instant.\n"
@@ -123,4 +123,5 @@ EXPORT = Command(
     ("Export", "Export user: --format text", "Export --after user:4711"),
     forms=LINES,
     in_transaction=InTransaction.REFUSED,
+    topic="Files",
 )

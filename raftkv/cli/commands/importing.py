@@ -293,4 +293,5 @@ IMPORT = Command(
     ("Import pairs.tsv", "Import users.csv --key id --value email", "Import dump.jsonl.gz --dry-run", "Import -"),
     writes=True,
     in_transaction=InTransaction.REFUSED,
+    topic="Files",
 )

@@ -172,7 +172,7 @@ _KEYS = Argument("KEY", many=True, completes="keys")
 _VALUE_HELP = (
     'A value `-` is read from standard input (one-shot only; on a line "-" in quotes is a dash), `@FILE` from\n'
     "a file; `@@` is a literal @.\n"
-    "On a line, words with spaces or other bytes stand in quotes: \"a b\\n\\x00\" or 'a b'."
+    "In scripts and the shell, quote spaces and special bytes: \"a b\\n\\x00\" or 'a b'."
 )
 _KEEP_TTL = Option(("--keep-ttl",), "let the new value expire when the old one would have", variable=False)
 
@@ -210,6 +210,7 @@ COMMANDS = (
         pipelines=True,
         in_transaction=InTransaction.PART,
         aliases=("set",),
+        topic="Keys",
     ),
     Command(
         "Get",
@@ -225,6 +226,7 @@ COMMANDS = (
         forms=VALUE,
         forms_of_many=VALUES,
         in_transaction=InTransaction.PART,
+        topic="Keys",
     ),
     Command(
         "Exists",
@@ -236,44 +238,48 @@ COMMANDS = (
         pipelines=True,
         forms=EXISTENCE,
         in_transaction=InTransaction.PART,
+        topic="Keys",
     ),
     Command(
         "Append",
-        "add SUFFIX to the end of KEY's value (a missing key counts as empty)",
+        "append SUFFIX to the value of KEY",
         append,
         (_KEY, Argument("SUFFIX", is_value=True)),
         (),
-        _VALUE_HELP,
+        "A missing key counts as empty.\n" + _VALUE_HELP,
         ('Append log "one more line\\n"',),
         writes=True,
         pipelines=True,
         in_transaction=InTransaction.PART,
+        topic="Keys",
     ),
     Command(
         "Incr",
-        "add N, or 1, to the number in KEY, and print the sum (a missing key counts as 0)",
+        "add N (default 1) to a counter and print the result",
         incr,
         (_KEY, Argument("N", required=False)),
-        details="N may be negative. The key keeps its expiry.",
+        details="N may be negative. A missing key counts as 0. The key keeps its expiry.",
         examples=("Incr visits", "Incr stock:4711 -3"),
         writes=True,
         pipelines=True,
         forms=one_line_of("{value}"),
         in_transaction=InTransaction.PART,
+        topic="Keys",
     ),
     Command(
         "Delete",
-        "remove KEYs (OK also when they are absent)",
+        "delete KEYs, or all keys with a --prefix",
         delete,
         (Argument("KEY", required=False, many=True, completes="keys", is_destructive=True),),
         PREFIX_OPTIONS,
-        "Outside a transaction, deleting several keys is not atomic.\n"
+        "A missing key is not an error. Outside a transaction, deleting several keys is not atomic.\n"
         "In scripts and the shell, quote a key that starts with #, >, &> or digits and > (2>), and the keys | and ||.",
         ("Delete greeting", "Delete user:1 user:2", "Delete --prefix session:"),
         writes=True,
         pipelines=True,
         in_transaction=InTransaction.PART,
         aliases=("del",),
+        topic="Keys",
     ),
     Command(
         "Cas",
@@ -286,6 +292,7 @@ COMMANDS = (
         writes=True,
         pipelines=True,
         in_transaction=InTransaction.REFUSED,
+        topic="Keys",
     ),
     *RANGE_COMMANDS,
     *EXPIRY_COMMANDS,

@@ -174,7 +174,7 @@ PREFIX_OPTIONS = (
 RANGE_COMMANDS = (
     Command(
         "Scan",
-        "print keys that begin with PREFIX and their values, in key order",
+        "print the keys that begin with PREFIX, with values",
         scan,
         (_PREFIX,),
         (
@@ -192,11 +192,12 @@ RANGE_COMMANDS = (
             Option(("--from",), "begin with KEY, or with the next one", parse_bytes, "KEY", variable=False),
             Option(("--to",), "end before KEY", parse_bytes, "KEY", variable=False),
         ),
-        "KEY<TAB>VALUE a line, over all shards, streamed; bytes outside printable ASCII as \\xHH.\n"
+        "KEY<TAB>VALUE a line, in key order over all shards, streamed; bytes outside printable ASCII as \\xHH.\n"
         "`--format text` and `-o json` are exact. Each shard is read linearizably, not all at one instant.",
         ("Scan user: --limit 10", "Scan --keys --from user:100 --to user:200", "Scan -o json"),
         forms=PAIRS,
         in_transaction=InTransaction.REFUSED,
+        topic="Ranges",
     ),
     Command(
         "Count",
@@ -207,5 +208,6 @@ RANGE_COMMANDS = (
         examples=("Count", "Count user:"),
         forms=one_line_of("{count}"),
         in_transaction=InTransaction.REFUSED,
+        topic="Ranges",
     ),
 )

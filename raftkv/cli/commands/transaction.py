@@ -87,16 +87,20 @@ async def txn(session: Session, call: Call) -> Result:
 TRANSACTION_COMMANDS = (
     Command(
         "Begin",
-        "open a transaction; Put, Get, Append and Delete up to Commit belong to it",
+        "start a transaction",
         begin,
-        details="Prints OK TXID. Writes wait until Commit; Get shows them already. In the shell and in scripts.",
+        details=(
+            "Put, Get, Append and Delete belong to it until Commit or Abort.\n"
+            "Prints OK TXID. Writes wait until Commit; Get shows them already. In the shell and in scripts."
+        ),
         examples=("Begin",),
         forms=one_line_of("OK {txid}"),
         in_transaction=InTransaction.REFUSED,
+        topic="Transactions",
     ),
     Command(
         "Commit",
-        "do everything since Begin at one instant, or nothing",
+        "apply the transaction's writes atomically",
         commit,
         details=(
             "Exit code 7: somebody else was first with a key that it used; nothing was written, run it again.\n"
@@ -105,17 +109,19 @@ TRANSACTION_COMMANDS = (
         examples=("Commit",),
         writes=True,
         in_transaction=InTransaction.NEEDED,
+        topic="Transactions",
     ),
     Command(
         "Abort",
-        "forget everything since Begin",
+        "discard the transaction",
         abort,
         examples=("Abort",),
         in_transaction=InTransaction.NEEDED,
+        topic="Transactions",
     ),
     Command(
         "Lock",
-        "in a transaction: keep others from writing KEYs until it ends",
+        "block other writers of KEYs until Commit or Abort",
         lock,
         (Argument("KEY", many=True, completes="keys"),),
         details=(
@@ -125,13 +131,15 @@ TRANSACTION_COMMANDS = (
         ),
         examples=("Lock account:1 account:2",),
         in_transaction=InTransaction.NEEDED,
+        topic="Transactions",
     ),
     Command(
         "Txn",
-        "print what became of a transaction: committed, aborted, pending, expired or unknown",
+        "print or settle the outcome of a transaction",
         txn,
         (Argument("status|resolve", choices=("status", "resolve")), Argument("TXID", completes="txids")),
         details=(
+            "The outcome is committed, aborted, pending, expired or unknown.\n"
             "status only asks. pending: not decided yet. expired: over an hour old, and maybe forgotten.\n"
             "unknown: no server has heard of it: it is open still, or has ended without writing anything.\n"
             "resolve, after exit code 6: committed or aborted, from now on for ever. What nobody has committed is\n"
@@ -143,5 +151,6 @@ TRANSACTION_COMMANDS = (
         ),
         forms=one_line_of("{state}"),
         in_transaction=InTransaction.BESIDE,
+        topic="Transactions",
     ),
 )

@@ -12,11 +12,12 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTransaction, help_text, parse_seconds
+from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTransaction, parse_seconds
 from raftkv.cli.commands.expiry import expiry_of
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.folding import folded
 from raftkv.cli.forms import OUTPUTS, TEXT
+from raftkv.cli.help import help_text, overview
 from raftkv.cli.oneshot import complaint
 from raftkv.cli.printers import note
 from raftkv.cli.results import Done, Nothing, Result, Text
@@ -47,7 +48,7 @@ Lines that begin with a space are not kept in the history."""
 def with_backslash_commands(shell: Shell, table: CommandTable) -> CommandTable:
     """Return the program's command table, completed by the shell's own commands, such as `\\timing`.
 
-    Help then shows these, too.
+    `help COMMAND` then explains these, too.
     """
     own: tuple[Command, ...] = (
         Command(
@@ -116,10 +117,11 @@ def _edit_row(shell: Shell) -> Command:
 
 
 async def show_help(shell: Shell, session: Session, call: Call) -> Result:
-    """Show the help on the program, with the shell's own commands and keys, or the help on one command."""
+    """List the program's commands, or show the help on one command. `\\?` lists the shell's own."""
     if call.words:
-        return Text(folded(help_text(shell.table, shell.table.find(call.words[0])), sys.stdout))
-    return Text(folded(f"{help_text(shell.table)}\n\n{SHELL_HELP}", sys.stdout))
+        return Text(help_text(shell.table, shell.table.find(call.words[0])))
+    rows = [row for row in shell.table.commands if not row.name.startswith("\\")]
+    return Text(overview(rows, "`help COMMAND` shows options and examples, `\\?` the shell's commands and keys."))
 
 
 async def show_shell_help(shell: Shell, session: Session, call: Call) -> Result:

@@ -102,7 +102,7 @@ def test_what_is_offered_says_what_it_is() -> None:
     (found,) = candidates(CTL, known(), "move 3")
     assert found.meta == "of group 12"
     (found,) = candidates(KV, known(), "sca")
-    assert found.meta == "print keys that begin with PREFIX and their values, in key order"
+    assert found.meta == "print the keys that begin with PREFIX, with values"
 
 
 def test_unasked_it_waits_for_a_beginning_and_is_silent_at_the_end() -> None:

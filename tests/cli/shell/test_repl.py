@@ -443,9 +443,11 @@ def test_help_shows_what_only_the_shell_has(tmp_path: Path) -> None:
         assert {row.usage for row in rig.shell.table.commands if f"  {row.usage}" in shown} == own
         assert "Ctrl-R" in shown
         rig.type("help" + ENTER)
-        await rig.until(lambda: b"OPTIONS" in rig.out.getvalue() and rig.screen.lines()[-1] == PROMPT)
+        await rig.until(lambda: b"`help COMMAND`" in rig.out.getvalue() and rig.screen.lines()[-1] == PROMPT)
         whole = rig.out.getvalue().decode()
-        assert [row.name for row in rig.shell.table.commands if f"  {row.usage}" not in whole] == []
+        assert [row.name for row in rig.shell.table.commands if f"  {row.synopsis}" not in whole] == []
+        overview = whole[whole.rindex("Keys:\n  Put") :]
+        assert "--controllers" not in whole and "Ctrl-R" not in overview and "`\\?`" in overview
 
     play(tmp_path, dialogue)
 
