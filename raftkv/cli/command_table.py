@@ -8,7 +8,7 @@ prints.
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any
@@ -194,10 +194,25 @@ class Command:
     def check_arity(self, words: Sequence[bytes]) -> None:
         """Raise UsageError if there are too few or too many `words` for the command's arguments."""
         least = sum(argument.required for argument in self.arguments)
-        most = None if any(argument.many for argument in self.arguments) else len(self.arguments)
-        if len(words) < least or (most is not None and len(words) > most):
-            problem = "needs more words" if len(words) < least else "got too many words"
-            raise UsageError(f"{self.name} {problem}: usage: {self.usage}")
+        if len(words) < least:
+            raise UsageError(f"{self.name} needs more arguments: usage: {self.usage}")
+        if len(words) > len(self.arguments) and not any(argument.many for argument in self.arguments):
+            hints = "".join(f"; {hint}" for hint in self._hints(words[len(self.arguments) :]))
+            raise UsageError(f"{self.name} got too many arguments{hints}: usage: {self.usage}")
+
+    def _hints(self, extra: Sequence[bytes]) -> Iterator[str]:
+        """Yield advice on the likely causes of `extra` arguments: an expiry without --ttl, or missing quotes."""
+        if any(option.key == "ttl" for option in self.options):
+            text = b" ".join(extra).decode("ascii", "replace").lower()
+            found = re.fullmatch(rf"(?:(ex|px|ttl|expires?)[ =])?({_LIFETIME.pattern})", text)  # as in Redis: EX 30
+            if found:
+                yield f"to set an expiry, use --ttl {found[2]}{'ms' if found[1] == 'px' and not found[4] else ''}"
+                if found[1]:
+                    return
+        if any(argument.is_value for argument in self.arguments):
+            yield "quote a value that contains spaces"
+        elif self.arguments and self.arguments[-1].name == "PREFIX":  # the user's shell may have expanded a *
+            yield "PREFIX is one literal string: omit *, and quote spaces"
 
 
 @dataclass(frozen=True, slots=True)

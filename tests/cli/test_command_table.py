@@ -73,9 +73,9 @@ def test_words_that_only_look_like_options(line: str, words: tuple[bytes, ...]) 
         ("frobnicate", "unknown command frobnicate; `help` lists the commands"),
         ("keys", "unknown command keys; type Scan --keys PREFIX"),
         ("status", "unknown command status; it is one of raftkv-ctl"),
-        ("get", "Get needs more words: usage: Get KEY … [--for-update]"),
-        ("ttl a b", "Ttl got too many words: usage: Ttl KEY"),
-        ("put k", "Put needs more words: usage: Put KEY VALUE [--if-version N] [--ttl TIME] [--keep-ttl]"),
+        ("get", "Get needs more arguments: usage: Get KEY … [--for-update]"),
+        ("ttl a b", "Ttl got too many arguments: usage: Ttl KEY"),
+        ("put k", "Put needs more arguments: usage: Put KEY VALUE [--if-version N] [--ttl TIME] [--keep-ttl]"),
         ("put k v --ttl 0", "--ttl: '0' is no time to live; write 30, 30s, 10m, 1h or 7d, at most 100 years"),
         ("put k v --ttl 1y", "--ttl: '1y' is no time to live"),
         ("get k --controllers http://h:1/", "--controllers: 'http://h:1/': write it without http://, as in h:1"),
@@ -171,3 +171,22 @@ def test_numbers_and_times() -> None:
     for text in ("", ",", "h:0", "h:65536", ":1", "h:x", "h"):
         with pytest.raises(ValueError, match=r"HOST:PORT|the port must be"):
             parse_controllers(text)
+
+
+@pytest.mark.parametrize(
+    ("line", "hints"),
+    [
+        ("put k hello world", "; quote a value that contains spaces"),
+        ("append k v 30s", "; quote a value that contains spaces"),
+        ("put k v 10m", "; to set an expiry, use --ttl 10m; quote a value that contains spaces"),
+        ("set k v EX 30", "; to set an expiry, use --ttl 30"),
+        ("set k v px 500", "; to set an expiry, use --ttl 500ms"),
+        ("put k v ttl=1h", "; to set an expiry, use --ttl 1h"),
+        ("scan LICENSE README.md", "; PREFIX is one literal string: omit *, and quote spaces"),
+        ("begin now", ""),
+    ],
+)
+def test_too_many_arguments_names_the_likely_cause(line: str, hints: str) -> None:
+    with pytest.raises(UsageError) as refused:
+        parse_line(line).call()
+    assert f" got too many arguments{hints}: usage: " in str(refused.value)

@@ -77,7 +77,7 @@ def test_the_first_missing_key_stops_it(tmp_path: Path, window: int, capsys: pyt
     ("line", "code", "complaint"),
     [
         (b"frobnicate", ExitCode.USAGE, "line 2: unknown command frobnicate; `help` lists the commands"),
-        (b"put a", ExitCode.USAGE, "line 2: Put needs more words: usage: Put KEY VALUE [--if-version N] "
+        (b"put a", ExitCode.USAGE, "line 2: Put needs more arguments: usage: Put KEY VALUE [--if-version N] "
          "[--ttl TIME] [--keep-ttl]"),
         (b'put a "', ExitCode.USAGE, "line 2: column 7: this quote is never closed"),
         (b"-o json", ExitCode.USAGE, "line 2: no command on the line: \"-o json\""),

@@ -110,7 +110,7 @@ async def delete(session: Session, call: Call) -> Result:
     if "prefix" in call.options:
         return await delete_prefix(session, call)
     if not call.words:
-        raise UsageError(f"Delete needs more words: usage: {call.command.usage}")
+        raise UsageError(f"Delete needs more arguments: usage: {call.command.usage}")
     txn = session.open_transaction(call.options)
     if txn is not None:
         for key in call.words:

@@ -81,7 +81,7 @@ def test_query() -> None:
         ),
         ("move 1.5 1", "SHARD: '1.5' is not a whole number"),
         ("query -1", f"NUM: -1 is out of range: it must be between 0 and {INTEGER_MAX}"),
-        ("join", "Join needs more words: usage: Join GID:ADDR,ADDR,… … [--no-wait]"),
+        ("join", "Join needs more arguments: usage: Join GID:ADDR,ADDR,… … [--no-wait]"),
     ],
 )
 def test_bad_words_are_refused_before_anything_is_sent(line: str, complaint: str) -> None:

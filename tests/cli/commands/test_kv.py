@@ -98,7 +98,7 @@ def test_keys_live_as_long_as_they_are_told(level: int) -> None:
         ("incr n x", 2, "Incr: 'x' is not a whole number"),
         ("expire n soon", 2, "Expire: 'soon' is no time to live; write 30"),
         ("put a 1 --ttl 1m --keep-ttl", 2, "Put takes --ttl or --keep-ttl, not both"),
-        ("delete", 2, "Delete needs more words: usage: Delete [KEY …] [--prefix P] [--yes]"),
+        ("delete", 2, "Delete needs more arguments: usage: Delete [KEY …] [--prefix P] [--yes]"),
         ("delete a --prefix user: --yes", 2, "Delete takes keys or --prefix, not both"),
     ],
 )

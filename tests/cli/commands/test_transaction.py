@@ -158,9 +158,9 @@ def test_each_end_of_a_commit(
         (b"txn status xyz", "line 1: Txn status: xyz is not a TXID: 32 hexadecimal digits, as Begin prints them"),
         (b"txn status 00", "line 1: Txn status: 00 is not a TXID: 32 hexadecimal digits, as Begin prints them"),
         (b"txn list " + TXID.encode(), "line 1: Txn list: there are Txn status TXID and Txn resolve TXID"),
-        (b"txn status", "line 1: Txn needs more words: usage: Txn status|resolve TXID"),
-        (b"begin x", "line 1: Begin got too many words: usage: Begin"),
-        (b"lock", "line 1: Lock needs more words: usage: Lock KEY …"),
+        (b"txn status", "line 1: Txn needs more arguments: usage: Txn status|resolve TXID"),
+        (b"begin x", "line 1: Begin got too many arguments: usage: Begin"),
+        (b"lock", "line 1: Lock needs more arguments: usage: Lock KEY …"),
     ],
 )
 def test_what_makes_no_sense(tmp_path: Path, lines: bytes, complaint: str, capsys: pytest.CaptureFixture[str]) -> None:
