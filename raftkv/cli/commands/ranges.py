@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -41,9 +42,35 @@ async def scan(session: Session, call: Call) -> Result:
     """Return the keys that begin with PREFIX, and their values, in key order."""
     prefix = call.words[0] if call.words else b""
     pairs = _first(_between(session.kv(call.options), prefix, call.options), call.options.get("limit"))
+    if "from" not in call.options and "to" not in call.options:  # either may be why nothing is found
+        pairs = _hinting(session, prefix, pairs)
     if call.options.get("format"):
         return Lines(_as_text(pairs, only_keys=call.options.get("keys", False)))
     return Pairs((key, found.value) async for key, found in pairs)
+
+
+async def _hinting(session: Session, prefix: bytes, pairs: AsyncIterator[Pair]) -> AsyncIterator[Pair]:
+    """Yield `pairs`, and call `_hint_at_glob` if there are none."""
+    is_empty = True
+    async for pair in pairs:
+        is_empty = False
+        yield pair
+    if is_empty:
+        _hint_at_glob(session, prefix)
+
+
+def _hint_at_glob(session: Session, prefix: bytes, *, suggest: bool = True) -> None:
+    """Explain on standard error why `prefix` matched no key, if it looks like a glob pattern.
+
+    Delete must not `suggest` the part before the wildcard: it may match more keys than the pattern was meant to.
+    """
+    wildcard = re.search(rb"[*?\[]", prefix)
+    if wildcard is None:
+        return
+    stem = prefix[: wildcard.start()]
+    advice = f"; try {show_word(stem)}" if stem else "; omit it to match all keys"
+    hint = f"{show_word(prefix)} is a literal prefix, not a glob pattern{advice if suggest else ''}"
+    note(f"{session.settings.program}: {hint}")
 
 
 async def _as_text(pairs: AsyncIterator[Pair], *, only_keys: bool) -> AsyncIterator[bytes]:
@@ -87,7 +114,10 @@ async def _first(pairs: AsyncIterator[Pair], limit: int | None) -> AsyncIterator
 async def count_keys(session: Session, call: Call) -> Result:
     """Return how many keys begin with PREFIX."""
     prefix = call.words[0] if call.words else b""
-    return Done({"count": await _count(session, call, prefix)})
+    number = await _count(session, call, prefix)
+    if number == 0:
+        _hint_at_glob(session, prefix)
+    return Done({"count": number})
 
 
 async def _count(session: Session, call: Call, prefix: bytes) -> int:
@@ -145,6 +175,8 @@ async def delete_prefix(session: Session, call: Call) -> Result:
         except RaftKVError as error:
             text = describe(error, controllers=session.settings.controllers)
             raise LocalFailure(f"{call}: {text}; {how_to_go_on()}", exit_code_of(error)) from None
+    if deleted == 0:
+        _hint_at_glob(session, call.options["prefix"], suggest=False)
     return Done({"deleted": deleted})
 
 

@@ -132,3 +132,26 @@ def test_no_prefix_is_deleted_unasked_not_even_an_empty_one(prefix: str) -> None
     assert question_about(call) is not None and preview_of(call) is not None
     with pytest.raises(UsageError):
         require_yes(call)
+
+
+@pytest.mark.parametrize(
+    ("line", "printed", "hint"),
+    [
+        ("scan *", "", "* is a literal prefix, not a glob pattern; omit it to match all keys"),
+        ("scan user:* --keys", "", "user:* is a literal prefix, not a glob pattern; try user:"),
+        ("count user:?", "0\n", "user:? is a literal prefix, not a glob pattern; try user:"),
+        ("delete --prefix user:[12] --yes", "OK\n", "user:[12] is a literal prefix, not a glob pattern"),
+        ("scan nope", "", ""),
+        ("scan x* --keys", "x*1\n", ""),
+        ("scan x* --from y", "", ""),
+        ("count x*", "1\n", ""),
+        ("delete --prefix x* --yes", "OK\n", ""),
+    ],
+)
+def test_a_glob_that_matches_nothing_gets_a_hint(
+    line: str, printed: str, hint: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shell = stored()
+    shell.fakes.kv_client.data[b"x*1"] = FakeValue(b"", 1)
+    assert run(shell, line) == (0, printed)
+    assert capsys.readouterr().err == (f"raftkv-kv: {hint}\n" if hint else "")
