@@ -64,7 +64,7 @@ class Option:
     variable: bool = True  # an environment variable can set it; False where it only makes sense for one command
     choices: tuple[str, ...] = ()  # the only texts that it takes; empty if it takes others, too
     danger: str = ""  # what data is lost, for the question to the user; empty if none is
-    preview: Handler | None = None  # tells the user what exactly is lost, before the question
+    preview: Handler | None = None  # says what exactly is lost, before the question; returns Done if nothing is
     forms: Forms | None = None  # how the result looks with this option; None: as without it
 
     @property

@@ -7,10 +7,15 @@ shards move elsewhere, and needs no confirmation.
 from __future__ import annotations
 
 import sys
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
-from raftkv.cli.command_table import Call, Option
+from raftkv.cli.command_table import Call, Handler, Option
 from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.results import Done, Nothing, Result
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session
 
 
 def question_about(call: Call) -> str | None:
@@ -31,7 +36,36 @@ def preview_of(call: Call) -> Call | None:
     if call.options.get("yes"):
         return None
     given = [option.preview for option in call.command.options if option.preview and _is_given(call, option)]
-    return replace(call, command=replace(call.command, run=given[0], writes=False)) if given else None
+    return replace(call, command=replace(call.command, run=_Preview(given[0]), writes=False)) if given else None
+
+
+@dataclass(slots=True)
+class _Preview:
+    """Runs a preview handler, and keeps its result for `after_preview` instead of printing it."""
+
+    handler: Handler
+    result: Result | None = None
+
+    async def __call__(self, session: Session, call: Call) -> Result:
+        self.result = await self.handler(session, call)
+        return Nothing()
+
+
+def after_preview(call: Call, preview: Call) -> Call:
+    """Return the call to confirm and run once its `preview` has run.
+
+    If the preview found nothing to lose, that is a call that needs no confirmation and only reports the preview's
+    result. The real handler must not run unconfirmed, because the data may have changed since.
+    """
+    assert isinstance(preview.command.run, _Preview)
+    result = preview.command.run.result
+    if not isinstance(result, Done):
+        return call
+
+    async def report(session: Session, call: Call) -> Result:
+        return result
+
+    return replace(call, command=replace(call.command, run=report, writes=False), options={**call.options, "yes": True})
 
 
 def _is_given(call: Call, option: Option) -> bool:
@@ -59,10 +93,15 @@ def ask_once(call: Call) -> bool:
     question = question_about(call)
     if question is None:
         return True
-    if not (_is_terminal(sys.stdin) and _is_terminal(sys.stderr)):
+    if not can_ask():
         require_yes(call)
     print(question, end="", file=sys.stderr, flush=True)
     return is_yes(sys.stdin.readline())
+
+
+def can_ask() -> bool:
+    """Whether a one-shot command has a terminal on which to ask the user."""
+    return _is_terminal(sys.stdin) and _is_terminal(sys.stderr)
 
 
 def _is_terminal(stream: object) -> bool:

@@ -27,7 +27,7 @@ from raftkv.cli.command_table import (
     parse_count,
     parse_seconds,
 )
-from raftkv.cli.confirmation import ask_once, preview_of
+from raftkv.cli.confirmation import after_preview, ask_once, can_ask, preview_of
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.forms import OUTPUTS, TEXT
 from raftkv.cli.oneshot import LeaveShell, run_one
@@ -229,6 +229,8 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
             code = interrupts.run(run_one(session, Printer(settings.output, out), preview), session.interrupt)
             if code is not ExitCode.DONE:
                 return code
+            if can_ask():  # a script needs --yes whatever the data is
+                call = after_preview(call, preview)
         if not ask_once(call):
             note(f"{program}: {call}: not confirmed; nothing was changed")
             return ExitCode.REFUSED

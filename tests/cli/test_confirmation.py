@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
+from collections.abc import AsyncIterator
+from io import StringIO
+from typing import Any
 
 import pexpect
 import pytest
 
+from raftkv.cli import confirmation, interrupts, programs
 from raftkv.cli.command_table import Call, parse
 from raftkv.cli.confirmation import is_yes, question_about, require_yes
 from raftkv.cli.exit_codes import ExitCode, UsageError
@@ -15,7 +20,7 @@ from raftkv.cli.programs import command_table
 from raftkv.cli.script import Script
 from raftkv.cli.words import split_words
 from tests.cli.clusters import BIN, clean_environment, run
-from tests.cli.fakes import Shell
+from tests.cli.fakes import FakeKv, Fakes, FakeValue, Shell
 from tests.nobody import NOBODY
 from tests.waiting import HANG_S
 
@@ -104,3 +109,42 @@ def test_one_shot_on_a_terminal_asks(answer: str, code: int, said: str) -> None:
     child.close()
     assert child.exitstatus == code
     assert said in (child.before or "")
+
+
+class RacingKv(FakeKv):
+    """Another client creates a matching key right after each scan."""
+
+    async def scan(self, prefix: bytes = b"", **options: Any) -> AsyncIterator[tuple[bytes, Any]]:
+        async for pair in super().scan(prefix, **options):
+            yield pair
+        self.data[prefix + b"new"] = FakeValue(b"", 1)
+
+
+@pytest.mark.parametrize(
+    ("keys", "on_a_terminal", "code", "printed", "asks"),
+    [
+        ([], True, ExitCode.DONE, '{"ok": true, "deleted": 0}\n', False),
+        ([], False, ExitCode.USAGE, "", False),
+        ([b"p:1"], True, ExitCode.REFUSED, "", True),
+    ],
+)
+def test_an_empty_prefix_range_needs_no_question_and_nothing_is_deleted_unconfirmed(
+    keys: list[bytes],
+    on_a_terminal: bool,
+    code: ExitCode,
+    printed: str,
+    asks: bool,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    kv = RacingKv(dict.fromkeys(keys, FakeValue(b"", 1)))
+    monkeypatch.setattr(programs, "SdkConnector", lambda *_, **__: Fakes(kv))
+    monkeypatch.setattr(interrupts, "run", lambda main, _: asyncio.run(main))  # leave pytest's signal handlers alone
+    monkeypatch.setattr(interrupts, "raise_once", lambda: None)
+    monkeypatch.setattr(confirmation, "_is_terminal", lambda _: on_a_terminal)
+    monkeypatch.setattr(sys, "stdin", StringIO("n\n"))
+    monkeypatch.setenv("RAFTKV_CONFIG", "")
+    assert programs.main("raftkv-kv", ["--controllers", NOBODY, "-o", "json", "delete", "--prefix", "p:"]) == code
+    out, err = capsys.readouterr()
+    assert (out, "Go on?" in err) == (printed, asks)
+    assert list(kv.data) == [*keys, b"p:new"]

@@ -131,7 +131,10 @@ async def _count(session: Session, call: Call, prefix: bytes) -> int:
 
 
 async def show_prefix(session: Session, call: Call) -> Result:
-    """Tell the user how many keys `Delete --prefix` would delete, before it is confirmed."""
+    """Tell the user how many keys `Delete --prefix` would delete, before it is confirmed.
+
+    If there are none, return the final result. The deletion must not run then: it would find keys created since.
+    """
     _check_prefix(session, call)
     prefix = call.options["prefix"]
     number = await _count(session, call, prefix)
@@ -141,6 +144,9 @@ async def show_prefix(session: Session, call: Call) -> Result:
         else (f"there {'is' if number == 1 else 'are'} {count(number, 'key')}, and the prefix is empty")
     )
     note(f"{session.settings.program}: {keys}")
+    if number == 0:
+        _hint_at_glob(session, prefix, suggest=False)
+        return Done({"deleted": 0})
     return Nothing()
 
 

@@ -33,7 +33,7 @@ from prompt_toolkit.utils import is_dumb_terminal
 
 from raftkv.cli.calls import carry_out, with_values
 from raftkv.cli.command_table import Call, CommandTable, InTransaction, parse
-from raftkv.cli.confirmation import is_yes, preview_of, question_about, require_yes
+from raftkv.cli.confirmation import after_preview, is_yes, preview_of, question_about, require_yes
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.oneshot import LeaveShell, complaint, interrupted
 from raftkv.cli.printers import OutputClosed, Printer, note
@@ -238,8 +238,10 @@ class Shell:
                 return True
             self.running = call
             preview = preview_of(call)
-            if preview is not None and not await self._run_interruptibly(preview, None):
-                return False
+            if preview is not None:
+                if not await self._run_interruptibly(preview, None):
+                    return False
+                call = after_preview(call, preview)
             question = question_about(call)
             if question is not None and not await self._ask(question):
                 note(f"{call}: not confirmed; nothing was changed")
