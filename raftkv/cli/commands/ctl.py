@@ -383,7 +383,7 @@ COMMANDS = (
         remove,
         (_PLACE,),
         (_BEGIN_ONLY,),
-        _MEMBERS,
+        "Idempotent: removing a replica that isn't a member succeeds and changes nothing.\n" + _MEMBERS,
         ("Remove 1/3", "Remove coordinator/2"),
         danger="with fewer replicas the group survives fewer losses",
         writes=True,

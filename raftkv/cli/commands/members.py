@@ -294,6 +294,8 @@ def _announcement(op: MemberOp, group: Group, place: Place, address: str | None,
     if not present:
         if op is MemberOp.ADD:
             return f"{place} at {address} joins {group}: {endurance(members.voters + 1)}"
+        if op is MemberOp.REMOVE:  # succeeds, so that an interrupted Remove can be repeated
+            return f"nothing to remove: {place} is already absent from {group}; {_roll(group, members)}"
         return _no_such_place(group, place, members)
     old, new = present[0], present[-1]
     if op is MemberOp.REMOVE:

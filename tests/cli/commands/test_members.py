@@ -87,6 +87,8 @@ class World(FakeControllers):
             raise self.refusal
         there = [each for each in self.members if each["place"] == place]
         if op is MemberOp.REMOVE:
+            if not there:
+                return MemberChange(-1, True)
             self.change(members=[each for each in self.members if each is not there[-1]], plan=None)
             return MemberChange(there[-1]["number"], False)
         joining = member(place, NEXT, address or there[0]["address"], votes=False)
@@ -172,6 +174,14 @@ def test_add_and_remove_say_what_the_group_can_lose_afterwards(capsys: pytest.Ca
         "raftkv-ctl: 1/2 at g1:3 leaves group 1: then none of the 2 replicas may be down",
         "raftkv-ctl: 1/1 at g1:2 leaves group 1: then the disk of the last replica must not be lost",
     ]
+
+
+def test_removing_an_absent_replica_succeeds_and_says_that_nothing_changed(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(shell_on(World()), "remove 1/7") == (ExitCode.DONE, "OK\n")
+    assert capsys.readouterr().err == (
+        "raftkv-ctl: nothing to remove: 1/7 is already absent from group 1; "
+        "the members are 1/0 at g1:1, 1/1 at g1:2 and 1/2 at g1:3\n"
+    )
 
 
 def test_a_change_that_somebody_ends() -> None:
