@@ -66,6 +66,12 @@ def consequences(found: Releases) -> str:
             "afterwards, and there is no way back; clients of any release go on working"
         )
     if behind := found.behind(highest):
+        if all(daemon.release is None for daemon in behind):  # whole groups are down: nothing is known to be behind
+            groups = " or ".join(f"group {name}" for name in dict.fromkeys(daemon.group for daemon in behind))
+            return (
+                f"every daemon that answers is at {highest}, the highest that they know; no replica of {groups} "
+                "answers, and a group that is behind catches up automatically after a restart"
+            )
         reason = next((daemon.waits_for for daemon in behind if daemon.waits_for), f"{behind[0]} isn't there yet")
         return f"the controllers are at {highest}, there is no way back, and the others follow: {reason}"
     silent = "".join(f"; {daemon} is silent, and follows when it is started again" for daemon in found.silent())

@@ -107,6 +107,14 @@ def test_a_silent_daemon_of_a_group_that_is_there_does_not_hold_it_up(capsys: py
     assert code == ExitCode.DONE and "the controllers are at level 1, there is no way back" in shown
 
 
+def test_a_silent_group_is_not_reported_as_an_upgrade_in_progress() -> None:
+    fake = cluster(**{f"g0_{number}": {**NEW, "level": 1} for number in (1, 2, 3)})
+    del fake.statuses["g1:1"], fake.statuses["g1:2"], fake.statuses["g1:3"]
+    code, shown = run(shell_on(fake), "Upgrade --dry-run")
+    assert code == ExitCode.DONE and "no way back" not in shown
+    assert "every daemon that answers is at level 1, the highest that they know; no replica of group 1 answers" in shown
+
+
 def test_an_interrupted_upgrade_does_not_say_that_nothing_was_changed() -> None:
     """Ctrl-C while the groups follow: the controllers are there."""
 
