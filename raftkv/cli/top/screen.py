@@ -50,6 +50,7 @@ def top(**options: Any) -> int:
       raftkv top | head                      no terminal: prints once, and exits with 5 if it is unhealthy
 
     q quits, p pauses, s sorts by another column, r the other way round, + and - change the interval, arrows scroll.
+    a shows all problems, and ? explains the keys and columns.
     PER S are log entries that a group has committed: many writes at once share one, reads make none. MS is how long
     a daemon took to answer. A daemon that hasn't answered within a second is shown as down.
     """
@@ -91,6 +92,7 @@ def _print_once(before: Sample, now: Sample, view: View) -> int:
 
     The lines have no colours, and are as wide as they need to be.
     """
+    view.all_problems = True
     console = Console(file=sys.stdout, width=PLAIN_COLUMNS, no_color=True, force_terminal=False)
     with console.capture() as captured:
         console.print(body(before, now, view))
@@ -131,7 +133,7 @@ class Display:
             stack.callback(loop.remove_signal_handler, signal.SIGTSTP)
             while not self._quit:
                 clock = time.strftime("%H:%M:%S")
-                self._view.columns = self._console.size.width
+                self._view.columns, self._view.lines = self._console.size
                 age_s = loop.time() - self._now.at_s
                 screen.update(screenful(self._before, self._now, age_s, self._error, clock, self._view))
                 self._changed.clear()
@@ -180,6 +182,10 @@ class Display:
         elif key in ("p", " "):
             view.paused = not view.paused
             self._hurry.set()
+        elif key in ("?", "h"):
+            view.legend, view.first_line = not view.legend, 0
+        elif key == "a":
+            view.all_problems, view.legend, view.first_line = not view.all_problems, False, 0
         elif key == "s":
             view.sort = SORTS[(SORTS.index(view.sort) + 1) % len(SORTS)]
         elif key == "r":

@@ -17,7 +17,27 @@ from raftkv.cli.results import MoveHealth, ReplicaHealth, count
 from raftkv.cli.top.poll import Group, Sample, rates
 
 SORTS = ("group", "state", "lag", "rate", "ms")
-KEYS = "q quit  s sort  r reverse  p pause  + - interval  ↑ ↓ scroll"
+KEYS = "q quit  ? help  s sort  p pause  + - interval  ↑ ↓ scroll"
+LEGEND = """\
+Keys
+  q         quit
+  ?         show or hide this help
+  a         show all problems, or only the first lines
+  s         sort replicas by group, state, lag, rate (PER S) or ms
+  r         reverse the order
+  p, Space  pause or resume
+  + -       poll less or more often
+  ↑ ↓, k j  scroll by a line; PgUp and PgDn by a page
+
+Columns
+  STATE     Raft role; down if the daemon didn't answer within a second
+  TERM      Raft term; it increases with each election
+  COMMIT    index of the last committed log entry
+  LAG       entries that the leader has committed and this replica not applied
+  PER S     log entries that the group commits per second; concurrent writes
+            share an entry, and reads need none
+  MS        round-trip time of top's status request, in milliseconds
+  WHICH     the numbers of the group's shards"""
 LAG_MANY = 1000
 """A replica that is this many entries behind its leader is shown in yellow."""
 
@@ -32,7 +52,10 @@ class View:
     interval_s: float = 1.0
     first_line: int = 0  # the line of the body at the top of the screen
     keys: bool = True  # there is a keyboard
+    legend: bool = False  # LEGEND replaces the body
+    all_problems: bool = False  # problems may take any number of lines
     columns: int = 80  # of the screen
+    lines: int = 24
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +99,8 @@ def screenful(before: Sample | None, now: Sample, age_s: float, error: str, cloc
     didn't.
     """
     keys = KEYS if view.keys else "Ctrl-C quits"
-    return Screenful(_head(now, age_s, error, clock, view), body(before, now, view), Text(keys, "dim"), view)
+    shown = Text(LEGEND) if view.legend else body(before, now, view)
+    return Screenful(_head(now, age_s, error, clock, view), shown, Text(keys, "dim"), view)
 
 
 def _head(now: Sample, age_s: float, error: str, clock: str, view: View) -> Text:
@@ -100,9 +124,7 @@ def _head(now: Sample, age_s: float, error: str, clock: str, view: View) -> Text
 def body(before: Sample | None, now: Sample, view: View) -> RenderableType:
     """Return what stands between head and foot: problems, tables, transactions and locks."""
     speed = rates(before, now)
-    parts: list[RenderableType] = [Text(f"UNHEALTHY: {one_line(text)}", "red") for text in now.health.problems]
-    if parts:
-        parts.append(Text())
+    parts: list[RenderableType] = [_Problems(now.health.problems, view), Text()] if now.health.problems else []
     parts += [_replicas(now, speed, view), Text(), _shards(now, speed)]
     if now.health.moves:
         parts += [Text(), _moves(now.health.moves)]
@@ -114,6 +136,23 @@ def body(before: Sample | None, now: Sample, view: View) -> RenderableType:
         Text(f"locks: {load.prepared} prepared, {count(load.locked_keys, 'key')} explicitly, {load.waiting} waiting"),
     ]
     return Stack(*parts)
+
+
+@dataclass(frozen=True, slots=True)
+class _Problems:
+    """The problems, cut to a sixth of the screen after wrapping, so that the tables stay visible."""
+
+    problems: Sequence[str]
+    view: View
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        text = Text("\n".join(f"UNHEALTHY: {one_line(problem)}" for problem in self.problems), "red")
+        lines = list(text.wrap(console, options.max_width))
+        most = max(2, self.view.lines // 6)
+        if len(lines) > most and not self.view.all_problems:
+            how = "press a to show all" if self.view.keys else "`raftkv-ctl status` shows all"
+            lines[most - 1 :] = [Text(f"… {len(lines) - most + 1} more lines: {how}", "red")]
+        yield from lines
 
 
 def _table(*columns: str, numbers: Sequence[str] = ()) -> Table:

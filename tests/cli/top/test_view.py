@@ -6,7 +6,7 @@ import asyncio
 import io
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from rich.console import Console
@@ -14,6 +14,7 @@ from rich.console import Console
 from raftkv.cli.results import ClusterHealth, MoveHealth, ReplicaHealth, ShardHealth
 from raftkv.cli.top.keyboard import keys_of
 from raftkv.cli.top.poll import Load, Sample, Watch, rates
+from raftkv.cli.top.screen import Display, _print_once
 from raftkv.cli.top.view import SORTS, View, screenful
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Unavailable
@@ -62,7 +63,7 @@ def unwell() -> Sample:
 
 def screen(before: Sample | None, now: Sample, view: View, columns: int = 80, lines: int = 24, **more: Any) -> str:
     """What a terminal shows, without colour."""
-    view.columns = columns
+    view.columns, view.lines = columns, lines
     console = Console(
         file=io.StringIO(),
         width=columns,
@@ -112,6 +113,34 @@ def test_a_low_narrow_screen_scrolls() -> None:
     view.first_line = -5
     assert screen(None, sample(), view, lines=10).splitlines()[1].startswith("GROUP")
     screen(None, sample(), view, lines=3, columns=10)
+
+
+def press(key: str, view: View) -> None:
+    Display(Console(file=io.StringIO()), cast("Watch", None), sample(), view)._pressed(key)
+
+
+def test_the_legend_fits_one_screen_and_is_toggled() -> None:
+    view = View(first_line=5)
+    press("?", view)
+    shown = screen(None, sample(), view)
+    assert "per second" in shown and "milliseconds" in shown and "ADDRESS" not in shown
+    assert shown.splitlines()[-1].startswith("q quit  ? help")
+    press("?", view)
+    assert "ADDRESS" in screen(None, sample(), view)
+
+
+@pytest.mark.parametrize("detail", ["", " is down" * 12], ids=["short", "wrapped"])
+def test_problems_leave_room_for_the_tables(detail: str, capsys: pytest.CaptureFixture[str]) -> None:
+    now, view = sample(), View()
+    now = replace(now, health=replace(now.health, problems=[f"problem {n}{detail}" for n in range(10)]))
+    lines = screen(None, now, view).splitlines()
+    assert "10 problems" in lines[0] and lines[6].startswith("GROUP")
+    assert lines[4] == f"… {17 if detail else 7} more lines: press a to show all"
+    press("a", view)
+    assert "problem 9" in screen(None, now, view)
+    assert "`raftkv-ctl status` shows all" in screen(None, now, View(keys=False))
+    _print_once(now, now, View())
+    assert capsys.readouterr().out.count("UNHEALTHY: problem") == 10
 
 
 def test_the_head_says_how_old_it_is() -> None:
