@@ -8,6 +8,7 @@ A group that serves shards:
     imports        the side of a move that gets the shard
     exports        the side that gives it away
     clearing       deletes all keys with a prefix
+    counters       the arithmetic of INCR
     expiry         keys that expire
     participants   transactions at this group; locks has their locks and rows
 

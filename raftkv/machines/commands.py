@@ -16,6 +16,7 @@ These fields mean more than their names tell. `_ms` stands for milliseconds, and
     expires_ms         when the value expires by the shard's clock; 0 if `ttl_ms` is given
     map_time_ms        a lower bound of the controllers' replicated time
     rows_max           how many keys to look at, at most
+    by                 a signed 64-bit integer
     spared             a longer prefix, whose keys stay; empty if none do
 
     config_num         in a move: the configuration that gave the shard to the group that imports it
@@ -65,6 +66,7 @@ EXPIRE_IF: Final = 7  # let a value expire at another time, or never, if the key
 SET: Final = 8  # store a value, for a sender that never repeats the command
 DELETE_IF: Final = 9  # delete a key if it is at a version
 CLEAR: Final = 10  # delete the shard's keys that have a prefix
+INCR: Final = 11  # add to the integer in a key
 CONFIG: Final = 32  # take the next configuration
 MAP_TIME: Final = 33  # move map time on, and drop what has grown too old
 IMPORT_START: Final = 34  # begin to copy a shard
@@ -189,6 +191,7 @@ GROUP_COMMANDS: Final[CommandTable] = table_of(
         CommandSpec(SET, "SET", ("shard", "key", "value", "ttl_ms", "expires_ms"), _LEADER, 1),
         CommandSpec(DELETE_IF, "DELETE_IF", (*_HEADER, "key", "if_version"), _CLIENT, 1),
         CommandSpec(CLEAR, "CLEAR", (*_HEADER, "prefix", "spared"), _CLIENT, 1),
+        CommandSpec(INCR, "INCR", (*_HEADER, "key", "by"), _CLIENT, 2),
         CommandSpec(CONFIG, "CONFIG", ("encoded_map",), _LEADER),
         CommandSpec(MAP_TIME, "MAP_TIME", ("map_time_ms",), _LEADER),
         CommandSpec(IMPORT_START, "IMPORT_START", ("shard", "config_num", "attempt", "source_gid", "list_id"), _LEADER),

@@ -20,6 +20,7 @@ from raftkv.machines.commands import (
     CLEAR,
     DELETE_IF,
     GROUP_COMMANDS,
+    INCR,
     LOCATED,
     PURGE,
     RESTORE_CLOSE,
@@ -36,6 +37,7 @@ from raftkv.machines.commands import MAP_TIME as MAP_TIME
 from raftkv.machines.commands import PUT as PUT
 from raftkv.machines.commands import PUT_EXPIRING as PUT_EXPIRING
 from raftkv.machines.commands import SET as SET
+from raftkv.machines.counters import incremented, is_step
 from raftkv.machines.drains import Drain
 from raftkv.machines.expiry import Expiry, Found
 from raftkv.machines.exports import Exports, Page
@@ -102,7 +104,7 @@ if TYPE_CHECKING:
 
 _ITEMS: Final = {
     op: GROUP_COMMANDS[op].items
-    for op in (PUT, APPEND, DELETE, CAS, PUT_EXPIRING, APPEND_IF, EXPIRE_IF, DELETE_IF, CLEAR)
+    for op in (PUT, APPEND, DELETE, CAS, PUT_EXPIRING, APPEND_IF, EXPIRE_IF, DELETE_IF, CLEAR, INCR)
 }
 """How many items each command of a client's session has, by the command's number."""
 _SET_ITEMS: Final = GROUP_COMMANDS[SET].items
@@ -156,6 +158,7 @@ class KvMachine(SessionedMachine):
             EXPIRE_IF: self._expire_if,
             DELETE_IF: self._delete_if,
             CLEAR: self._clear,
+            INCR: self._incr,
         }
         """The handlers of the commands of clients' sessions, by number."""
         self._system = {
@@ -603,6 +606,8 @@ class KvMachine(SessionedMachine):
             return refusal
         if number == DELETE_IF:
             return None if _is_number(command[-1]) else bad_request("the version is not a number")
+        if number == INCR:
+            return None if is_step(command[-1]) else bad_request("the increment is not a 64-bit integer")
         if number == EXPIRE_IF:
             _, _, _, _, _, _, _, if_version, ttl_ms = command
             return _refuse_version(if_version) or (
@@ -757,6 +762,20 @@ class KvMachine(SessionedMachine):
         value = suffix if row is None else unpack_value(row)[0] + suffix
         if len(value) > VALUE_BYTES_MAX:
             return [TOO_LARGE, "the value with the suffix", VALUE_BYTES_MAX]
+        return self._replace(view, shard, key, row, value)
+
+    def _incr(self, view: Overlay, shard: Shard, command: Command) -> Result:
+        """Add to the key's counter, which keeps its expiry. The result is [0, sum, version]."""
+        _, _, _, _, _, _, key, by = command
+        row = self._expiry.live(view, shard, key)
+        try:
+            total = incremented(None if row is None else unpack_value(row)[0], by)
+        except errors.BadCounter as error:
+            return error.to_result()
+        return [OK, total, self._replace(view, shard, key, row, str(total).encode())[1]]
+
+    def _replace(self, view: Overlay, shard: Shard, key: bytes, row: bytes | None, value: bytes) -> Result:
+        """Store a value with the expiry of `row`, the key's present row."""
         if row is not None and row[0]:
             return self._store_expiring(view, shard, key, value, 0, expiry_of(row))
         return self._store(view, shard, key, value)

@@ -25,6 +25,7 @@ EXPIRED: Final = errors.Expired.code
 UNAVAILABLE: Final = errors.Unavailable.code
 CAS_MISMATCH: Final = errors.CasMismatch.code
 VERSION_MISMATCH: Final = errors.VersionMismatch.code
+BAD_COUNTER: Final = errors.BadCounter.code
 NO_SUCH_GROUP: Final = errors.NoSuchGroup.code
 GROUP_EXISTS: Final = errors.GroupExists.code
 BAD_SHARD: Final = errors.BadShard.code
@@ -34,7 +35,7 @@ LIST_LOST: Final = errors.ListLost.code
 NOT_HOLDER: Final = errors.NotHolder.code
 DRAIN_OVER: Final = errors.DrainOver.code
 
-FINAL_CODES: Final = frozenset((OK, CAS_MISMATCH, VERSION_MISMATCH))
+FINAL_CODES: Final = frozenset((OK, CAS_MISMATCH, VERSION_MISMATCH, BAD_COUNTER))
 
 
 def bad_request(reason: str) -> Result:

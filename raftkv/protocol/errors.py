@@ -30,6 +30,7 @@
     ├── DrainOver                 30   never      the map was changed while the last group was to leave
     ├── CasMismatch               12   never      final: logged as this request's reply
     ├── VersionMismatch           13   never      final: logged as this request's reply
+    ├── BadCounter                32   never      final: the value is no integer, or the sum would overflow
     ├── HandshakeRefused           –   never      the two sides don't belong together
     │   ├── WrongCluster          14
     │   ├── WrongPeer             15
@@ -443,20 +444,43 @@ class CasMismatch(RaftKVError):
 
 
 class VersionMismatch(RaftKVError):
-    """The key is at `version` (0: absent), not at the one that the write asked for."""
+    """The key is at `version` (0: absent), not at the one that the write asked for. Only `commit_if` sets `key`."""
 
     code: ClassVar[int] = 13
     final = True
     shape = (_INT,)
 
-    def __init__(self, version: int) -> None:
+    def __init__(self, version: int, key: bytes | None = None) -> None:
         super().__init__(version)
         self.version = version
+        self.key = key
 
     def __str__(self) -> str:
-        if self.version == 0:
-            return "version mismatch: the key does not exist; nothing was written"
-        return f"version mismatch: the key is at version {self.version}; nothing was written"
+        key = "the key" if self.key is None else f"key {show(self.key)}"
+        state = "does not exist" if self.version == 0 else f"is at version {self.version}"
+        return f"version mismatch: {key} {state}; nothing was written"
+
+
+class BadCounter(RaftKVError):
+    """An increment was refused: the value is not a 64-bit integer in decimal, or the sum would not be one.
+
+    `current` is the value, cut after 65 bytes.
+    """
+
+    code: ClassVar[int] = 32
+    final = True
+    shape = (_BYTES, (bool,))
+
+    def __init__(self, current: bytes, overflows: bool) -> None:
+        super().__init__(current, overflows)
+        self.current = current
+        self.overflows = overflows
+
+    def __str__(self) -> str:
+        shown = show(self.current[:SHOWN_BYTES_MAX]) + "…" * (len(self.current) > SHOWN_BYTES_MAX)
+        if self.overflows:
+            return f"the value is {shown}, and the sum would overflow 64 bits; nothing was written"
+        return f"the value {shown} is not an integer; nothing was written"
 
 
 class HandshakeRefused(RaftKVError):

@@ -31,10 +31,10 @@ class Release(NamedTuple):
         return Level(number, self.first[number])
 
 
-PRESENT: Final = Release(__version__, ("0.1.0", "0.2.0", "0.3.0"))
+PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0"))
 """The release of this program. Its last level may still change until the release is published."""
 
-GROUND: Final = PRESENT.level(0)
+GROUND: Final[Level] = PRESENT.level(0)
 """Level 0: that of a group whose log has no LEVEL entry, and the only one that a daemon of release 0.1.0 knows."""
 
 MEMBERS_LEVEL: Final = 1
@@ -54,6 +54,9 @@ RELAYING_LEVEL: Final = 1
 
 VOTES_LEVEL: Final = 2
 """From this level on a transaction over several groups is committed as soon as all its shards have logged a yes."""
+
+INCR_LEVEL: Final = 2
+"""From this level on an increment is one command. Below it, clients use a transaction."""
 
 
 def too_old(who: str, release: str, needed: Level) -> str:

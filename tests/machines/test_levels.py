@@ -34,6 +34,7 @@ COMMANDS = """\
 1 GROUP 8 SET shard key value ttl_ms expires_ms
 1 GROUP 9 DELETE_IF … key if_version
 1 GROUP 10 CLEAR … prefix spared
+2 GROUP 11 INCR … key by
 0 GROUP 32 CONFIG encoded_map
 0 GROUP 33 MAP_TIME map_time_ms
 0 GROUP 34 IMPORT_START shard config_num attempt source_gid list_id
