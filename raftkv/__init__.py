@@ -1,3 +1,55 @@
-"""RaftKV: a sharded, replicated, linearizable key-value store on Raft."""
+"""RaftKV: a sharded, replicated, linearizable key-value store on Raft.
+
+    import raftkv
+
+    with raftkv.connect() as kv:  # or: async with raftkv.connect_async() as kv:
+        kv.put("greeting", "hello")
+        print(kv.get("greeting").text)
+
+All public names are here. Each is imported when it is first used, because every command imports this package.
+"""
 
 __version__ = "0.3.0"
+
+_NAMES = {
+    "client.attempts": "Attempts",
+    "client.connecting": "connect connect_async",
+    "client.controllers": "Controllers Status",
+    "client.kv": "ExpiringValue RaftKV Value",
+    "client.losses": "Forecast",
+    "client.members": "MemberChange",
+    "client.sync": "SyncControllers SyncRaftKV",
+    "client.sync_transactions": "SyncTransaction",
+    "client.transactions": "Transaction TxnPhase",
+    "client.txn_status": "TxnStatus",
+    "client.values": "Values",
+    "machines.shard_map": "ShardMap",
+    "machines.slots": "shard_of",
+    "protocol.errors": """
+        Aborted BadCounter BadRequest BadShard BadVersion Busy CasMismatch CommitUnknown Conflict ConnectFailed
+        ConnectionLost DrainOver Expired GroupExists HandshakeRefused Interrupted LastGroup ListLost Locked Malformed
+        MigrationRefused NoAnswer NoSuchConfig NoSuchGroup NotHolder NotLeader OutcomeUnknown RaftKVError
+        ReplicaMustBeReplaced ServerError ShuttingDown Superseded Timeout TlsRefused TooLarge TooOld Unavailable
+        VersionMismatch WrongCluster WrongGroup WrongPeer
+    """,
+    "protocol.member_messages": "MemberOp",
+    "protocol.tls": "BadTls client_context",
+}
+_MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
+
+__all__ = [*_MODULES]
+
+
+def __getattr__(name: str) -> object:
+    from importlib import import_module
+
+    if name == "testing":
+        return import_module("raftkv.testing")
+    if name not in _MODULES:
+        raise AttributeError(f"module 'raftkv' has no attribute {name!r}")
+    found = globals()[name] = getattr(import_module(f"raftkv.{_MODULES[name]}"), name)
+    return found
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *_MODULES})

@@ -26,10 +26,10 @@ from raftkv.cli import interrupts
 from raftkv.cli.daemons import CONTROLLERS_HELP, AddressesType, Seconds, tls_options
 from raftkv.cli.daemons import option as setting
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
-from raftkv.cli.local.state import default_controllers
 from raftkv.cli.printers import note
 from raftkv.cli.session import NO_CONTROLLERS, TIMEOUT_S_DEFAULT
 from raftkv.cli.tls_files import client_ssl
+from raftkv.client.settings import local_controllers
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 
@@ -171,7 +171,7 @@ def _plan(options: dict[str, Any]) -> Plan:
     Raises UsageError if they contradict each other, or if no controllers are known.
     """
     scenario = SCENARIOS[options["scenario"]]
-    controllers = options["controllers"] or default_controllers()
+    controllers = options["controllers"] or local_controllers()
     if not controllers:
         raise UsageError(NO_CONTROLLERS)
     if options["conflict"] is not None and scenario.conflict is None:

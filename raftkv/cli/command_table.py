@@ -408,21 +408,6 @@ def _value(option: Option, name: str, text: str | None) -> Any:
         raise UsageError(f"{name}: {error}") from None
 
 
-def parse_seconds(text: str) -> float:
-    """Convert a time such as `10`, `0.5`, `10s` or `500ms` to seconds.
-
-    Raises ValueError unless it is above 0 and at most a day.
-    """
-    number, scale = (text[:-2], 0.001) if text.endswith("ms") else (text.removesuffix("s"), 1.0)
-    try:
-        seconds = float(number) * scale
-    except ValueError:
-        raise ValueError(f"{text!r} is not a time; write seconds, such as 10 or 0.5, or 500ms") from None
-    if not 0 < seconds <= 86_400:
-        raise ValueError(f"{text!r} is not a time that is more than 0 and at most 86400 seconds")
-    return seconds
-
-
 def parse_lifetime(text: str) -> float:
     """Convert how long a key is to live, such as `30`, `30s`, `10m`, `1h` or `7d`, to seconds. Raises ValueError."""
     found = _LIFETIME.fullmatch(text)
@@ -458,27 +443,3 @@ def parse_count(text: str, least: int = 1, most: int = 1 << 62) -> int:
         shown = text if len(text) <= 40 else f"{text[:40]}…"
         raise ValueError(f"{shown} is out of range: it must be between {least} and {most}")
     return int(text)
-
-
-def parse_controllers(text: str) -> tuple[str, ...]:
-    """Return the addresses in `HOST:PORT,HOST:PORT,…`. Blanks may stand for commas. Raises ValueError."""
-    addresses = tuple(text.replace(",", " ").split())
-    if not addresses:
-        raise ValueError("give at least one HOST:PORT")
-    for address in addresses:
-        check_address(address)
-    return addresses
-
-
-def check_address(address: str) -> None:
-    """Raise ValueError unless `address` is HOST:PORT."""
-    from raftkv.protocol.addresses import parse_address
-    from raftkv.protocol.errors import BadRequest
-
-    scheme, slashes, rest = address.partition("://")
-    if slashes:
-        raise ValueError(f"{address!r}: write it without {scheme}://, as in {rest.rstrip('/') or 'HOST:PORT'}")
-    try:
-        parse_address(address)
-    except BadRequest as error:
-        raise ValueError(error.reason) from None

@@ -7,10 +7,10 @@ from typing import Any, TypeVar
 
 import click
 
-from raftkv.cli.command_table import parse_controllers, parse_seconds
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.printers import settle_stdout
 from raftkv.cli.tls_files import TLS_OPTIONS, daemon_tls
+from raftkv.client.settings import parse_controllers, parse_seconds
 from raftkv.daemons.options import (
     CACHE_BYTES_DEFAULT,
     ELECTION_TIMEOUT_MS_DEFAULT,

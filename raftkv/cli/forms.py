@@ -29,7 +29,6 @@ from raftkv.cli.results import (
 )
 from raftkv.cli.words import escape_bytes
 
-OUTPUTS = ("plain", "json", "table")
 LINE_END = "\N{DOWNWARDS ARROW WITH CORNER LEFTWARDS}"
 CELL_CHARS_MAX = 200
 """Keys and values that are longer than this are cut in tables for people."""

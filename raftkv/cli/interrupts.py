@@ -10,11 +10,14 @@ import os
 
 TYPE_CHECKING = False  # typing is an import too
 if TYPE_CHECKING:
+    import signal
     from collections.abc import Callable, Coroutine
     from types import FrameType
     from typing import Any, TypeVar
 
     T = TypeVar("T")
+else:
+    import _signal as signal  # `signal` only adds enums, which take milliseconds
 
 INTERRUPTED = 130
 TERMINATED = 143
@@ -33,9 +36,7 @@ def end_at_once() -> None:
     scripts/start-quietly), and a SIGINT has come since, this call ends the program.
     """
     try:
-        import signal
-
-        if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
+        if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
             signal.signal(signal.SIGINT, _end)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
     except KeyboardInterrupt:
@@ -47,8 +48,6 @@ def expect_to_be_stopped(*, is_daemon: bool) -> None:
 
     A daemon then exits with 0: one that hasn't begun has nothing to finish. It ignores SIGHUP, to outlive its terminal.
     """
-    import signal
-
     if is_daemon:
         signal.signal(signal.SIGTERM, lambda number, frame: os._exit(0))
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -58,17 +57,35 @@ def expect_to_be_stopped(*, is_daemon: bool) -> None:
 
 def ignore() -> None:
     """Ignore SIGINT from now on: the program is about to end, and its exit status is decided."""
-    import signal
-
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
 def raise_once() -> None:
-    """Let the next SIGINT raise KeyboardInterrupt, and the one after it end the program."""
-    import signal
-
-    if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
+    """Let the next SIGINT raise KeyboardInterrupt, and the one after it end the program. `Deferral` overrides this."""
+    handler = signal.getsignal(signal.SIGINT)
+    if handler != signal.SIG_IGN and not isinstance(handler, Deferral):
         signal.signal(signal.SIGINT, _raise)
+
+
+class Deferral:
+    """A SIGINT handler that leaves the signal to `run`, which knows what to report once a write has been sent.
+
+    While `raises` is true, the first SIGINT also raises KeyboardInterrupt, to end a blocking call.
+    """
+
+    raises = False
+    is_pending = False
+
+    def install(self, *, raises: bool) -> None:
+        self.raises = raises
+        if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
+            signal.signal(signal.SIGINT, self)
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        self.is_pending = True
+        if self.raises:
+            self.raises = False
+            raise KeyboardInterrupt
 
 
 def run(work: Coroutine[Any, Any, T], on_interrupt: Callable[[Any], object] | None = None) -> T:
@@ -79,7 +96,6 @@ def run(work: Coroutine[Any, Any, T], on_interrupt: Callable[[Any], object] | No
     interrupted command can still say what became of it.
     """
     import asyncio
-    import signal
 
     first_s: float | None = None
     before = signal.getsignal(signal.SIGINT)
@@ -98,6 +114,8 @@ def run(work: Coroutine[Any, Any, T], on_interrupt: Callable[[Any], object] | No
 
         # Not the loop's own handler: that leaves one that raises KeyboardInterrupt anywhere.
         signal.signal(signal.SIGINT, interrupted)
+        if isinstance(before, Deferral) and before.is_pending:
+            interrupted(signal.SIGINT, None)
         try:
             return await task
         finally:
@@ -117,16 +135,12 @@ class Held:
     """A context that delays SIGINT: if one comes during the block, it takes effect after the block."""
 
     def __enter__(self) -> None:
-        import signal
-
         self._before = signal.getsignal(signal.SIGINT)
         self._frames: list[FrameType | None] = []
         if callable(self._before):
             signal.signal(signal.SIGINT, lambda number, frame: self._frames.append(frame))
 
     def __exit__(self, *_: object) -> None:
-        import signal
-
         if callable(self._before):
             signal.signal(signal.SIGINT, self._before)
             if self._frames:

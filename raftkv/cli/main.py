@@ -47,6 +47,10 @@ def _run(program: str, arguments: Sequence[str]) -> None:
     if program == "raftkv":
         status = _run_click(arguments)
     else:
+        if program == "raftkv-kv":
+            from raftkv.cli import quick
+
+            quick.try_first(arguments)  # ends the process if it succeeds
         from raftkv.cli.programs import main
 
         status = main(program, arguments)

@@ -13,8 +13,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import IO, Any, BinaryIO
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, one_line
-from raftkv.cli.forms import OUTPUTS, Forms
+from raftkv.cli.forms import Forms
 from raftkv.cli.results import Lines, Missing, Nothing, Pairs, Result, Text, Values
+from raftkv.client.settings import OUTPUTS
 
 NARROWEST = 60
 """Shorter lines needn't be broken: no window is that narrow."""

@@ -23,27 +23,20 @@ from raftkv.cli.command_table import (
     Option,
     Parsed,
     parse,
-    parse_controllers,
     parse_count,
-    parse_seconds,
 )
 from raftkv.cli.confirmation import after_preview, ask_once, can_ask, preview_of
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
-from raftkv.cli.forms import OUTPUTS, TEXT
+from raftkv.cli.forms import TEXT
 from raftkv.cli.oneshot import LeaveShell, run_one
 from raftkv.cli.printers import OutputClosed, Printer, note, settle_stdout
 from raftkv.cli.results import Result, Text
 from raftkv.cli.session import TIMEOUT_S_DEFAULT, SdkConnector, Session, Settings
 from raftkv.cli.tls_files import TLS_OPTIONS, client_ssl
 from raftkv.cli.words import Word
+from raftkv.client.settings import OUTPUTS, local_controllers, parse_controllers, parse_output, parse_seconds
 
 WINDOW_MAX = 10_000
-
-
-def _parse_output(text: str) -> str:
-    if text.lower() not in OUTPUTS:
-        raise ValueError(f"{text!r} is not one of {', '.join(OUTPUTS)}")
-    return text.lower()
 
 
 OPTIONS = (
@@ -58,7 +51,7 @@ OPTIONS = (
     Option(
         ("-o", "--output"),
         "plain, json or table",
-        _parse_output,
+        parse_output,
         "FORM",
         "table on a terminal, plain elsewhere",
         choices=OUTPUTS,
@@ -214,7 +207,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
     cert, tls_key, ca = (parsed.options.get(name) for name in ("tls_cert", "tls_key", "tls_ca"))
     settings = Settings(
         program,
-        _controllers(parsed),
+        parsed.options.get("controllers") or local_controllers(),
         parsed.options.get("timeout", TIMEOUT_S_DEFAULT),
         parsed.options.get("output") or ("table" if sys.stdout.isatty() else "plain"),
         cert,
@@ -265,13 +258,3 @@ def _script(
         window=parsed.options.get("pipeline", 1),
     )
     return interrupts.run(script.run(sys.stdin.fileno()), session.interrupt)
-
-
-def _controllers(parsed: Parsed) -> tuple[str, ...]:
-    """Return the addresses of the controllers: the given ones, or those of the cluster of `raftkv local`."""
-    given: tuple[str, ...] | None = parsed.options.get("controllers")
-    if given is not None:
-        return given
-    from raftkv.cli.local.state import default_controllers
-
-    return default_controllers()

@@ -13,6 +13,7 @@ No attempt is made after one whose outcome is unknown.
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
@@ -118,6 +119,9 @@ async def run_transaction(attempts: Attempts, body: Callable[[Transaction], Awai
         try:
             async with txn:
                 await attempts.prepare(txn)
-                return await body(txn)
+                work = body(txn)
+                if not inspect.isawaitable(work):
+                    raise TypeError("the asyncio client's run_transaction needs an `async def`; nothing was written")
+                return await work
         except (Conflict, Aborted) as error:
             await attempts.failed(txn, error)

@@ -10,25 +10,38 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from typing import Any, NamedTuple, TypeVar
 
+from raftkv.client.direct import FirstAttempt
 from raftkv.client.pool import Pool, check_server
 from raftkv.client.replicas import Replicas
 from raftkv.client.retry import Call, Step
-from raftkv.protocol.channel import Channel
+from raftkv.protocol.channel import Channel, os_reason
 from raftkv.protocol.errors import (
     ConnectFailed,
+    ConnectionLost,
     HandshakeRefused,
+    Malformed,
     NoAnswer,
     NotLeader,
     RaftKVError,
     TlsRefused,
 )
+from raftkv.protocol.frames import decode_body
 from raftkv.protocol.levels import RELAYING_LEVEL
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S, DIAL_PATIENCE_S
-from raftkv.protocol.messages import Verb
+from raftkv.protocol.messages import Verb, decode_reply
 
 T = TypeVar("T")
+
+
+_resumed: ContextVar[FirstAttempt | None] = ContextVar("first attempt", default=None)
+
+
+def resume(first: FirstAttempt) -> None:
+    """Have the next request of this context that has the attempt's name and key continue it, instead of starting."""
+    _resumed.set(first)
 
 
 class Route(NamedTuple):
@@ -47,13 +60,33 @@ class Caller:
         """How many attempts failed and were followed by another one, over all requests so far."""
         self._rng = rng
         self._looking: set[asyncio.Task[None]] = set()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def running_loop(self) -> asyncio.AbstractEventLoop:
+        """Return the running loop. Raise RuntimeError if this client's connections belong to another one."""
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            if self._loop is not None and self.pool.is_used:
+                raise RuntimeError(
+                    "this RaftKV client belongs to another event loop, such as that of an earlier asyncio.run(); "
+                    "make and close a client inside each loop, or use the blocking client, raftkv.connect()"
+                )
+            self._loop = loop
+        return loop
 
     def call(
         self, name: str, key: bytes | None, *, is_write: bool, timeout_s: float, command: str | None = None
     ) -> Call:
         """Return a new request, whose deadline is `timeout_s` from now."""
-        now = asyncio.get_running_loop().time()
-        return Call(name, key, is_write=is_write, now=now, timeout_s=timeout_s, rng=self._rng, command=command)
+        now = self.running_loop().time()
+        call = Call(name, key, is_write=is_write, now=now, timeout_s=timeout_s, rng=self._rng, command=command)
+        first = _resumed.get()
+        if first is not None and not first.is_taken and (first.name, first.key) == (name, key):
+            first.is_taken = True
+            call.deadline -= first.spent_s
+            if first.address:
+                call.first, call.in_flight, call.asked_gid = first, True, first.gid
+        return call
 
     async def ask(
         self,
@@ -72,6 +105,17 @@ class Caller:
         decides: a refusal, OutcomeUnknown or Timeout.
         """
         loop = asyncio.get_running_loop()
+        if call.first is not None:
+            first, call.first = call.first, None
+            try:
+                return decode(_outcome_of(first))
+            except RaftKVError as error:
+                if first.group is not None:
+                    self._learn(first.group, first.address, error, loop.time(), relayed=False)
+                call.judge(error, first.address)
+                self.retries += 1
+                if isinstance(error, NoAnswer):
+                    call.mute_s = loop.time()
         while True:
             if self.pool.closed:
                 raise call.judge_final(call.unavailable("the client was closed"))
@@ -190,3 +234,18 @@ class Caller:
         pause_s = min(call.next_backoff_s(), call.deadline - now)
         if pause_s > 0:
             await asyncio.sleep(pause_s)
+
+
+def _outcome_of(first: FirstAttempt) -> Any:
+    """Return or raise what `Channel.request` would have, had it made this attempt."""
+    if isinstance(first.failure, TimeoutError):
+        raise NoAnswer(f"{first.address}: no answer within {first.spent_s:.3g} s")
+    if first.reply is None:
+        raise ConnectionLost(f"{first.address}: {os_reason(first.failure) if first.failure else 'interrupted'}")
+    try:
+        _, error, body = decode_reply(decode_body(first.reply))
+    except Malformed as malformed:  # or the server's last word before it closes the connection
+        raise ConnectionLost(f"{first.address}: {malformed}") from None
+    if error is not None:
+        raise error
+    return body

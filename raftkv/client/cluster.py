@@ -16,7 +16,9 @@ from raftkv.client.pool import Pool
 from raftkv.client.retry import Call
 from raftkv.client.routing import Router
 from raftkv.client.sessions import Sessions
+from raftkv.client.settings import TIMEOUT_S_DEFAULT as TIMEOUT_S_DEFAULT
 from raftkv.machines.commands import GROUP_COMMANDS
+from raftkv.machines.header import KEY as HEADER_ITEMS
 from raftkv.protocol.addresses import parse_addresses
 from raftkv.protocol.errors import BadRequest, Expired, Malformed, RaftKVError, ServerError, from_result
 from raftkv.protocol.frames import encode_body
@@ -26,8 +28,6 @@ if TYPE_CHECKING:
     import ssl
 
 T = TypeVar("T")
-
-TIMEOUT_S_DEFAULT = 10.0
 
 
 class ReadAt(Protocol):
@@ -120,23 +120,29 @@ class Cluster:
         the controllers' clock (map time), as far as this client knows it. If the command was certainly refused because
         its stamp is too old, it is sent again, once, with a new stamp.
         """
-        router = self.router
-        await router.freshen_map_time(call)
-        session = self.sessions.of_shard(shard)
-        seq = session.try_begin()
-        if seq is None:
-            seq = await call.before_deadline(session.begin(), "earlier writes of the same client did not end")
+        router, session = self.router, self.sessions.of_shard(shard)
+        seq = None
+        if call.first is not None:  # its maker holds the number
+            assert call.first.command is not None and call.first.command[HEADER_ITEMS:] == list(args)
+            command = call.first.command
+        else:
+            await router.freshen_map_time(call)
+            seq = session.try_begin()
+            if seq is None:
+                seq = await call.before_deadline(session.begin(), "earlier writes of the same client did not end")
+            command = [op, shard, self.sessions.client_id, seq, session.first_unacked, router.map_time_ms, *args]
         self._unsettled[call] = asyncio.current_task()
         try:
-            header = [op, shard, self.sessions.client_id, seq, session.first_unacked]
             try:
-                return await self._send(call, shard, [*header, router.map_time_ms, *args], result_type)
+                return await self._send(call, shard, command, result_type)
             except Expired:  # nothing has applied: else the error would be OutcomeUnknown
                 await router.renew_map_time(call)
-                return await self._send(call, shard, [*header, router.map_time_ms, *args], result_type)
+                command[HEADER_ITEMS - 1] = router.map_time_ms
+                return await self._send(call, shard, command, result_type)
         finally:
             self._unsettled.pop(call, None)  # in the child of a fork it is gone already
-            session.end(seq)
+            if seq is not None:
+                session.end(seq)
 
     @contextlib.contextmanager
     def unsettled(self, call: Call) -> Iterator[None]:
@@ -156,6 +162,8 @@ class Cluster:
         return [call.what for call, task in writes if call.may_have_applied and of in (None, task)]
 
     async def close(self) -> None:
+        self.begin_anew()
+        self.caller.running_loop()
         for stop in list(self.on_close):
             stop()
         await self.router.close()

@@ -202,7 +202,7 @@ class Controllers:
                 )
 
     async def foresee_loss(self, gids: Sequence[int], *, role: str = "shardkv") -> Forecast:
-        """Return what is lost if groups are given up whose disks are all gone. This changes nothing.
+        """Return what is lost if groups whose disks are all gone are declared lost. This changes nothing.
 
         With role "coordinator" they are groups of coordinators. Raise BadRequest if one of their replicas answers,
         LastGroup if no group that serves shards would be left, and Unavailable if that can't be found out now.
@@ -212,7 +212,7 @@ class Controllers:
         return await (foresee_coordinators if role == "coordinator" else foresee)(self, gids)
 
     async def give_up_lost(self, forecast: Forecast) -> int:
-        """Give up the groups of a forecast that `foresee_loss` has just made. Return the latest configuration's number.
+        """Declare the groups of a fresh `foresee_loss` forecast lost. Return the latest configuration's number.
 
         Their shards go to others, and what the forecast calls lost begins again, empty. Raise BadRequest if the shard
         map has changed since then.
@@ -314,13 +314,13 @@ class Controllers:
     async def change_members(
         self, role: str, gid: int, op: MemberOp, place: int, address: str | None = None, *, seen: int = -1
     ) -> MemberChange:
-        """Begin to replace, add or remove the replica in a place of a group, and return when that can't be lost.
+        """Begin to replace, add or remove the replica with ID `place`, and return once the request is committed.
 
         The group's leader goes on with it; `raftkv.client.members` says how far it is. `role` is that of the group's
         daemons, and `gid` is ignored for controllers. The daemon that is to come waits at `address`, by default that of
         the replica that it replaces. `seen` is the index of the membership that the caller has decided by, or -1.
 
-        Whoever repeats a change takes part in it. Raise BadRequest if the group refuses, and says why; NoSuchGroup.
+        Repeating a change in progress is harmless. Raise BadRequest if the group refuses, and says why; NoSuchGroup.
         """
         call = self._cluster.call(f"{op.name.lower()} of replica {place}", is_write=True, command=op.name.lower())
         route_of = await self._route_to(role, gid)

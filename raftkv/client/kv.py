@@ -1,19 +1,16 @@
 """`RaftKV`: the client of the key-value store for asyncio.
 
-    async with RaftKV(["10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"]) as kv:
-        version = await kv.put(b"greeting", b"hello")
-        found = await kv.get(b"greeting")            # Value(value=b'hello', version=1), or None
-        await kv.put(b"session", b"…", ttl_s=1800)   # gone after half an hour
+    async with raftkv.connect_async() as kv:
+        version = await kv.put("greeting", "hello")
+        found = await kv.get("greeting")            # Value(value=b'hello', version=1), or None
+        await kv.put("session", "…", ttl_s=1800)    # expires after half an hour
 
-Every method may be called any number of times at once; requests share one connection per server. Keys and
-values are bytes. Reads are linearizable; a write applies exactly once, however often it had to be sent.
-What can be raised is in `raftkv.protocol.errors`; most often:
+Any number of tasks may use one client; their requests share one connection per server. Reads are linearizable, and a
+write applies exactly once, however often it is retried. Errors are in `raftkv.protocol.errors`; most often:
 
     Timeout          nothing was done before the deadline
     OutcomeUnknown   a write may have applied, or may still: read before you try again
     CasMismatch, VersionMismatch, TooLarge
-
-Several keys at once are a transaction: `raftkv.client.transactions`.
 
 In the child of a fork (gunicorn --preload, Celery, multiprocessing) a client is a new one, with connections of its own.
 """
@@ -21,31 +18,46 @@ In the child of a fork (gunicorn --preload, Celery, multiprocessing) a client is
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
+from raftkv.client import writes
+from raftkv.client.batches import BatchWriter, Pairs, chunks
 from raftkv.client.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.retry import Call
-from raftkv.client.scan import FIRST_PAGES_AT_ONCE, HELD_BYTES_MAX, PAGE_BYTES_MAX, Page, Pair, merged
+from raftkv.client.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Pair, Scanner
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import (
     ExpiringValue,
     Value,
-    check_key,
-    check_value,
+    Values,
+    as_key,
+    as_keys,
+    as_value,
     check_version,
     decode_value,
+    decode_values,
     expiring,
 )
-from raftkv.machines.commands import APPEND, APPEND_IF, CAS, CLEAR, DELETE, DELETE_IF, EXPIRE_IF, PUT, PUT_EXPIRING
-from raftkv.machines.shard_map import NO_GROUP
+from raftkv.machines.commands import APPEND, APPEND_IF, CAS, CLEAR, DELETE, PUT, PUT_EXPIRING
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import ABSENT_MARK
-from raftkv.protocol.errors import BadRequest, RaftKVError
-from raftkv.protocol.limits import PAGES_SHARDS_MAX
-from raftkv.protocol.messages import FOLLOWER_OK, KEYS_ONLY, ReadOp, Verb
+from raftkv.protocol.errors import Aborted, BadRequest, Conflict, RaftKVError, VersionMismatch
+from raftkv.protocol.levels import INCR_LEVEL
+from raftkv.protocol.messages import FOLLOWER_OK, ReadOp, Verb
 
 if TYPE_CHECKING:
     import ssl
@@ -56,6 +68,8 @@ if TYPE_CHECKING:
     from raftkv.client.txn_status import TxnStatus
 
 T = TypeVar("T")
+K = TypeVar("K", bound=bytes | str)
+W = TypeVar("W", bound=bytes | str)
 
 __all__ = ["APPEND", "APPEND_IF", "CAS", "DELETE", "PUT", "PUT_EXPIRING", "ExpiringValue", "RaftKV", "Value"]
 """Programs import all of these from here, wherever they are defined."""
@@ -63,15 +77,17 @@ __all__ = ["APPEND", "APPEND_IF", "CAS", "DELETE", "PUT", "PUT_EXPIRING", "Expir
 
 KEYS_OF_REQUEST = 512
 KEYS_AT_ONCE = 64
-"""`existing` asks for so many keys with one request, and gets so many at the same time where it has to."""
+"""`get_many` and `existing` ask for so many keys with one request, and get so many concurrently where they have to."""
 
 
 class RaftKV:
-    """A client of the store, found through its controllers ("HOST:PORT" each).
+    """The asyncio client of the store. `raftkv.connect_async` makes one; it belongs to one event loop.
 
-    `timeout_s` is the deadline of each request; a scan makes one request for each page. With `reads='follower'` reads
-    are spread over all replicas; they are as linearizable as the leader's, and somewhat slower. `rng` is for tests: in
-    any other program the generator must be unpredictable, since it makes the client's id.
+    `controllers` are "HOST:PORT" each. `timeout_s` is the deadline of each request; a scan makes one request for each
+    page. With `reads='follower'` reads are spread over all replicas; they are as linearizable as the leader's, and
+    somewhat slower. `rng` is for tests: it makes the client's id, which must be unpredictable in any other program.
+
+    Keys and values are bytes, or str, which is encoded as UTF-8. Results are bytes.
     """
 
     def __init__(
@@ -89,144 +105,214 @@ class RaftKV:
         self._any_replica = reads == "follower"
         self._flags = FOLLOWER_OK if self._any_replica else 0
 
-    async def get(self, key: bytes) -> Value | None:
-        """Return the value of `key`; None if there is no such key."""
-        check_key(key)
+    # ---- one key
+
+    async def get(self, key: bytes | str) -> Value | None:
+        """Return the key's value and version, or None if it doesn't exist. The read is atomic and linearizable."""
+        key = as_key(key)
         call = self._cluster.call("get", key)
         found, _ = await self._read(call, await self._shard_of(call, key), ReadOp.GET, [key], decode_value)
         value: Value | None = found
         return value
 
-    async def trace(self, key: bytes) -> tuple[bool, int]:
+    async def trace(self, key: bytes | str) -> tuple[bool, int]:
         """Return whether the key exists, and a number by which two calls tell whether it was written in between.
 
         If both calls return the same, the key wasn't written in between, not even put and deleted again. Now and then
         they return different numbers although it wasn't.
         """
-        check_key(key)
+        key = as_key(key)
         call = self._cluster.call("get", key)
         trace: tuple[bool, int] = await self._read(call, await self._shard_of(call, key), ReadOp.GET, [key], _trace)
         return trace
 
     async def put(
         self,
-        key: bytes,
-        value: bytes,
+        key: bytes | str,
+        value: bytes | str,
         *,
         if_version: int | None = None,
         ttl_s: float | None = None,
         expires_ms: int | None = None,
     ) -> int:
-        """Store a value. Return its version.
+        """Store a value atomically, and return its version.
 
         If `if_version` is given, the key must be at that version, or absent if it is 0: else raise VersionMismatch.
 
         The value expires `ttl_s` after the write. Or give the `expires_ms` of the value that was there, and the new one
         expires when the old one would have. Without either it never expires, even if the old one did.
         """
-        check_key(key)
-        check_value("the value", value)
-        if if_version is not None:
-            check_version(if_version)
-        item = expiring(value, ttl_s, expires_ms)
-        if type(item) is list:
-            return await self._write("put", PUT_EXPIRING, key, [value, if_version, *item[1:]], int)
-        return await self._write("put", PUT, key, [value, if_version], int)
+        return await self._write(*writes.put(key, value, if_version, ttl_s, expires_ms))
 
-    async def append(self, key: bytes, suffix: bytes, *, if_version: int | None = None) -> int:
-        """Append `suffix` to the value, which keeps its expiry. Return the new version.
+    async def append(self, key: bytes | str, suffix: bytes | str, *, if_version: int | None = None) -> int:
+        """Atomically append `suffix` to the value, which keeps its expiry. Return the new version.
 
-        An absent key gets `suffix` as its value. `if_version` is as in `put`, but a cluster that isn't upgraded to
-        level 1 yet refuses it.
+        An absent key gets `suffix` as its value. `if_version` is as in `put`, and needs cluster version (level) 1.
         """
-        check_key(key)
-        check_value("the suffix", suffix)
-        if if_version is not None:
-            check_version(if_version)
-            return await self._write("append", APPEND_IF, key, [suffix, if_version], int)
-        return await self._write("append", APPEND, key, [suffix], int)
+        return await self._write(*writes.append(key, suffix, if_version))
 
-    async def expire(self, key: bytes, ttl_s: float | None, *, if_version: int | None = None) -> int:
-        """Let the value expire `ttl_s` from now, or never if `ttl_s` is None. Return its new version.
+    async def incr(self, key: bytes | str, by: int = 1) -> int:
+        """Atomically add `by`, which may be negative, to the key's counter. Return the sum.
+
+        A counter is a signed 64-bit integer in decimal, such as b"42". An absent key counts as 0, and the key keeps its
+        expiry. Raise BadCounter if the value is something else, or if the sum would overflow.
+
+        Below cluster version (level) 2 this runs a transaction, which is slower and may raise CommitUnknown.
+        """
+        write = writes.incr(key, by)
+        call = self._cluster.call("incr", write[2], is_write=True)
+        shard = await self._shard_of(call, write[2])
+        if call.first is not None or self._cluster.router.level >= INCR_LEVEL:
+            # BadRequest: the group hasn't reached the controllers' level yet, and no attempt can have applied.
+            with contextlib.suppress(BadRequest):
+                return await self._cluster.write(call, shard, write[1], [write[2], by], int)
+        return await self.run_transaction(lambda txn: txn.incr(key, by))
+
+    async def expire(self, key: bytes | str, ttl_s: float | None, *, if_version: int | None = None) -> int:
+        """Atomically let the value expire `ttl_s` from now, or never if `ttl_s` is None. Return its new version.
 
         The value isn't sent again, however large it is. Raise VersionMismatch if there is no such key, or if it isn't
-        at `if_version`. A cluster that isn't upgraded to level 1 yet refuses this request.
+        at `if_version`. This needs cluster version (level) 1.
         """
-        check_key(key)
-        if if_version is not None:
-            check_version(if_version)
-        term = expiring(b"", ttl_s, None)
-        ttl_ms = term[1] if type(term) is list else 0
-        return await self._write("expire", EXPIRE_IF, key, [if_version, ttl_ms], int)
+        return await self._write(*writes.expire(key, ttl_s, if_version))
 
-    async def delete(self, key: bytes, *, if_version: int | None = None) -> bool:
-        """Delete the key. Return whether it existed. `if_version` is as in `append`."""
-        check_key(key)
-        if if_version is not None:
-            check_version(if_version)
-            return await self._write("delete", DELETE_IF, key, [if_version], bool)
-        return await self._write("delete", DELETE, key, [], bool)
+    async def delete(self, key: bytes | str, *, if_version: int | None = None) -> bool:
+        """Delete the key atomically. Return whether it existed. `if_version` is as in `append`."""
+        return await self._write(*writes.delete(key, if_version))
+
+    async def cas(self, key: bytes | str, expected: bytes | str, new: bytes | str) -> int:
+        """Atomically set the value to `new` if it is `expected`, else raise CasMismatch. Return the new version."""
+        return await self._write(*writes.cas(key, expected, new))
+
+    # ---- many keys
+
+    async def get_many(self, keys: Iterable[bytes | str]) -> Values:
+        """Return a dict from those keys that exist to their values, in the order of `keys`.
+
+        Its keys are bytes, but lookups accept a str, too. One request reads hundreds of keys. This is not atomic: each
+        key is read linearizably, and a transaction may commit between two reads.
+        """
+        wanted = as_keys(keys)
+        found = await self._read_many("get", ReadOp.GETS, wanted, _values, self.get)
+        return Values((key, value) for key in wanted if (value := found[key]) is not None)
+
+    async def existing(self, keys: Iterable[bytes | str]) -> set[bytes]:
+        """Return those of the keys that exist, without fetching their values. Like `get_many`, this is not atomic."""
+
+        async def exists(key: bytes) -> bool:
+            return await self.get(key) is not None
+
+        found = await self._read_many("exists", ReadOp.EXISTS, as_keys(keys), _flags, exists)
+        return {key for key, is_there in found.items() if is_there}
+
+    async def put_many(self, mapping: Pairs[K], *, ttl_s: float | None = None) -> None:
+        """Store any number of pairs: a mapping, or an iterable of (key, value). With `ttl_s` each value expires.
+
+        This is not atomic: pairs are written in batches, and after an error any subset of them may be stored. Calling
+        it again is safe. If a key occurs twice, the later value wins. For an atomic write, use `commit_if`.
+        """
+        expiring(b"", ttl_s, None)
+        for chunk in chunks(mapping):
+            await self._put_chunk(chunk, ttl_s)
+
+    async def commit_if(self, versions: Mapping[K, int], writes: Mapping[W, bytes | str | None]) -> None:
+        """Atomically apply `writes` if every key of `versions` is at its version; 0 means that it must be absent.
+
+        A value of None deletes its key. If a version differs, nothing is written, and VersionMismatch names the `key`.
+        This is a transaction, with the limits and the errors of `run_transaction`.
+        """
+        expected = [(as_key(key), version) for key, version in versions.items()]
+        changes = [(as_key(key), None if value is None else as_value(value)) for key, value in writes.items()]
+        for key, version in expected:
+            check_version(version, f"the entry for {key!r}")
+
+        async def body(txn: Transaction) -> None:
+            await txn.read_ahead(key for key, _ in expected)
+            for key, version in expected:
+                found = await txn.get(key)
+                if (actual := 0 if found is None else found.version) != version:
+                    raise VersionMismatch(actual, key)
+            for key, value in changes:
+                await (txn.delete(key) if value is None else txn.put(key, value))
+
+        await self.run_transaction(body)
+
+    # ---- ranges of keys
+
+    async def scan(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        after: bytes | str | None = None,
+        limit: int | None = None,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+    ) -> AsyncGenerator[tuple[bytes, Value], None]:
+        """Yield (key, value) for the keys that begin with `prefix`, in byte order: at most `limit`.
+
+        `start` is an inclusive lower bound, `after` an exclusive one, and `end` an exclusive upper bound. Pages are
+        fetched as the pairs are consumed, and other requests may be made in between. This is not atomic: only each page
+        is a consistent snapshot of its shard.
+        """
+        async with contextlib.aclosing(self._scanner(prefix).batches(after, limit, start, end)) as batches:
+            async for batch in batches:
+                for pair in batch:
+                    yield pair
+
+    async def count(self, prefix: bytes | str = b"", *, progress: Callable[[int], object] | None = None) -> int:
+        """Return how many keys begin with `prefix`. This scans the keys, without their values, and is not atomic.
+
+        `progress` is called now and then with the number so far. It must not use the client.
+        """
+
+        async def tally(pairs: list[Pair]) -> int:
+            return len(pairs)
+
+        return await self._scanner(prefix, keys_only=True).total(tally, progress)
+
+    async def delete_prefix(self, prefix: bytes | str, *, progress: Callable[[int], object] | None = None) -> int:
+        """Delete the keys that begin with `prefix`, and return how many. An empty prefix deletes ALL keys.
+
+        This is not atomic: keys are deleted in batches, one that is created meanwhile may stay, and after an error some
+        may be deleted. Calling it again is safe. `progress` is as in `count`.
+        """
+        scanner = self._scanner(prefix, keys_only=True)
+        with self._in_batches("delete_prefix", "some of the keys may be deleted") as call:
+
+            async def delete(pairs: list[Pair]) -> int:
+                call.unknown = True
+                # The versions make the count exact: the commit fails if another client has deleted one of the keys.
+                with contextlib.suppress(Conflict, Aborted):
+                    async with self.transaction() as txn:
+                        for key, found in pairs:
+                            await txn._note_version(key, found.version)
+                            await txn.delete(key)
+                    return len(pairs)
+                return sum(await gather_ordered((self.delete(key) for key, _ in pairs), KEYS_AT_ONCE))
+
+            return await scanner.total(delete, progress)
+
+    # ---- single shards
 
     async def clear_shard(self, shard: int, prefix: bytes, *, spared: bytes = b"") -> None:
         """Delete the keys of a shard that begin with `prefix`, however many, but not those that begin with `spared`.
 
-        They go at one instant, but for those that transactions hold, which follow. A cluster that isn't upgraded to
-        level 1 yet refuses this request.
+        This is atomic, except for keys that transactions hold, which are deleted afterwards. It needs cluster version
+        (level) 1.
         """
         call = self._cluster.call("clear", prefix or None, is_write=True)
         held = await self._cluster.write(call, shard, CLEAR, [prefix, spared], list)
         await gather_ordered((self.delete(key) for key in held), KEYS_AT_ONCE)
-
-    async def cas(self, key: bytes, expected: bytes, new: bytes) -> int:
-        """Set the value to `new` if it is `expected`, else raise CasMismatch. Return the new version."""
-        check_key(key)
-        check_value("the expected value", expected)
-        check_value("the new value", new)
-        return await self._write("cas", CAS, key, [expected, new], int)
-
-    async def scan(
-        self, prefix: bytes = b"", *, after: bytes | None = None, limit: int | None = None
-    ) -> AsyncGenerator[tuple[bytes, Value], None]:
-        """Yield the pairs whose key begins with `prefix` and comes after the key `after`, in key order over all shards.
-
-        The pairs are fetched page by page, as they are consumed. Each page shows its shard at one instant, but the
-        pages are of different instants.
-        """
-        check_key(prefix)
-        if after is not None:
-            check_key(after)
-        if limit is not None and limit < 0:
-            raise BadRequest(f"the limit must not be negative, not {limit}")
-        first = self._cluster.call("scan", prefix or None)
-        shards = (await self._cluster.router.shard_map(first)).shards
-        wanted = [shard_of(prefix, shards)] if _has_tag(prefix) else range(shards)
-
-        async def page(shard: int, last: bytes | None, pairs_max: int, bytes_max: int) -> Page:
-            call = self._cluster.call("scan", prefix or None)
-            args = [prefix, last, pairs_max, bytes_max]
-            got: Page = await self._read(call, shard, ReadOp.SCAN, args, lambda body: _page(body, prefix, last))
-            return got
-
-        async def first_pages(last: bytes | None, pairs_max: int) -> dict[int, Page]:
-            return await self._first_pages(wanted, prefix, last, pairs_max) if len(wanted) > 1 else {}
-
-        async for pair in merged(page, wanted, limit, after, first_pages):
-            yield pair
 
     async def scan_shard(
         self, shard: int, prefix: bytes = b"", *, after: bytes | None = None, limit: int, keys_only: bool = False
     ) -> tuple[list[tuple[bytes, Value]], bytes | None]:
         """Return one page of a shard's pairs, and the key after which the next page begins; None at the end.
 
-        Any page may be empty. This method is for callers that remember by themselves how far their scan is. With
-        `keys_only` the values may be empty.
+        Any page may be empty. This method is for callers that keep their own cursor. With `keys_only` the values may be
+        empty.
         """
-        check_key(prefix)
-        call = self._cluster.call("scan", prefix or None)
-        args = [prefix, after, limit, PAGE_BYTES_MAX]
-        page: Page = await self._read(
-            call, shard, ReadOp.SCAN, args, lambda body: _page(body, prefix, after), KEYS_ONLY if keys_only else 0
-        )
+        page = await self._scanner(prefix, keys_only).page(shard, after, limit, PAGE_BYTES_MAX)
         return page.pairs, page.last_key
 
     async def scan_shards(
@@ -237,103 +323,35 @@ class RaftKV:
         One request fetches the pages of many shards of a group. Pages may be missing, even all of them: get these with
         `scan_shard`.
         """
-        check_key(prefix)
-        return {
-            shard: (page.pairs, page.last_key)
-            for shard, page in (await self._first_pages(shards, prefix, None, limit, keys_only)).items()
-        }
-
-    async def _first_pages(
-        self, shards: Sequence[int], prefix: bytes, after: bytes | None, pairs_max: int, keys_only: bool = False
-    ) -> dict[int, Page]:
-        """Fetch the first pages of these shards, with one request for many shards of a group. Return them by shard.
-
-        Servers leave out pages that don't fit into the reply, or for which they would have to wait.
-        """
-        cluster = self._cluster
-        owners = (await cluster.router.shard_map(cluster.call("scan", prefix or None))).owners
-        by_group: dict[int, list[int]] = {}
-        for shard in shards:
-            by_group.setdefault(owners[shard], []).append(shard)
-        requests = [
-            theirs[at : at + PAGES_SHARDS_MAX]
-            for gid, theirs in sorted(by_group.items())
-            for at in range(0, len(theirs), PAGES_SHARDS_MAX)
-            if gid != NO_GROUP
-        ]
-        bytes_max = min(PAGE_BYTES_MAX, HELD_BYTES_MAX // max(1, len(requests)))
-
-        async def ask(some: list[int]) -> dict[int, Page]:
-            args = [prefix, after, pairs_max, bytes_max, some]
-            try:
-                got: dict[int, Page] = await self._read(
-                    cluster.call("scan", prefix or None),
-                    some[0],
-                    ReadOp.PAGES,
-                    args,
-                    lambda body: _pages(body, some, prefix, after),
-                    KEYS_ONLY if keys_only else 0,
-                )
-            except BadRequest:  # release 0.1.0 doesn't know this request
-                return {}
-            return got
-
-        found: dict[int, Page] = {}
-        for pages in await gather_ordered((ask(some) for some in requests), FIRST_PAGES_AT_ONCE):
-            found |= pages
-        return found
+        pages = await self._scanner(prefix, keys_only).first_pages(shards, None, limit)
+        return {shard: (page.pairs, page.last_key) for shard, page in pages.items()}
 
     async def shard_count(self) -> int:
         """Return the cluster's number of shards, which never changes."""
         call = self._cluster.call("the shard map")
         return (await self._cluster.router.shard_map(call)).shards
 
+    # ---- transactions
+
     def transaction(self) -> Transaction:
-        """Return a new transaction: `async with kv.transaction() as txn:`. See `raftkv.client.transactions`."""
+        """Return a new transaction, which is atomic and strictly serializable. Use it as a context manager.
+
+        It commits at the end of the block, and aborts if an exception leaves the block. This is one attempt: after
+        Conflict or Aborted nothing was written. `run_transaction` retries instead.
+        """
         from raftkv.client.transactions import Transaction
 
         return Transaction(self._cluster, self._read)
 
-    async def existing(self, keys: Iterable[bytes]) -> set[bytes]:
-        """Return those of the keys that exist. No value is sent, and many keys of a group need one request.
-
-        Each key is read linearizably, but not all at one instant.
-        """
-        shard_map = await self._cluster.router.shard_map(self._cluster.call("exists", None))
-        by_group: dict[int, list[bytes]] = {}
-        for key in dict.fromkeys(keys):
-            check_key(key)
-            by_group.setdefault(shard_map.owners[shard_of(key, shard_map.shards)], []).append(key)
-
-        async def ask(some: list[bytes]) -> list[bytes]:
-            call = self._cluster.call("exists", some[0])
-            shard = shard_of(some[0], shard_map.shards)
-            try:
-                answers = await self._read(call, shard, ReadOp.EXISTS, [some], lambda body: _flags(body, len(some)))
-            except BadRequest:  # release 0.1.0 doesn't know this request
-                answers = []
-            found = [key for key, exists in zip(some, answers, strict=False) if exists]
-            # A group leaves out the keys that it would have to wait for, or has no longer.
-            rest = some[len(answers) :]
-            values = await gather_ordered((self.get(key) for key in rest), KEYS_AT_ONCE)
-            return found + [key for key, value in zip(rest, values, strict=True) if value is not None]
-
-        requests = (
-            ask(theirs[at : at + KEYS_OF_REQUEST])
-            for _, theirs in sorted(by_group.items())
-            for at in range(0, len(theirs), KEYS_OF_REQUEST)
-        )
-        return {key for found in await gather_ordered(requests, FIRST_PAGES_AT_ONCE) for key in found}
-
     async def run_transaction(self, body: Callable[[Transaction], Awaitable[T]]) -> T:
-        """Run `await body(txn)` in a transaction, commit it, and return what `body` has returned.
+        """Run `body(txn)` in a transaction, commit it atomically, and return what `body` has returned.
 
         After a conflict the transaction waits for its keys in a FIFO queue, and is retried. So `body` may run several
         times, also on stale values, and should do nothing but read and write in `txn`. Its result or exception reaches
         the caller only if what it read was current.
 
         If `body` raises, the transaction is aborted. CommitUnknown means that it may have been committed: then it isn't
-        run again.
+        run again. `body` is an `async def` for the asyncio client, and a plain function for the blocking one.
         """
         from raftkv.client.attempts import run_transaction
 
@@ -349,17 +367,17 @@ class RaftKV:
         return Attempts(self._cluster, self._read)
 
     async def txn_status(self, txid: bytes) -> TxnStatus:
-        """Return what became of a transaction, as far as servers know. An open one may still be committed later."""
+        """Return a transaction's state, as far as the servers know it. An open one may still be committed later."""
         from raftkv.client.txn_status import txn_status
 
         return await txn_status(self._cluster, self._read, txid)
 
     async def resolve_txn(self, txid: bytes) -> TxnStatus:
-        """End a transaction for ever, and return whether it is committed or aborted. Use this after CommitUnknown.
+        """End a transaction permanently, and return whether it is committed or aborted. Use this after CommitUnknown.
 
         A transaction that isn't committed yet is aborted, even if its client is alive. Every shard has to answer. Raise
-        Expired if the transaction is so old that nobody knows how it ended, Unavailable if no coordinator is
-        registered, Timeout.
+        Expired if the transaction is so old that its outcome is forgotten, Unavailable if no coordinator is
+        registered, or Timeout.
         """
         from raftkv.client.txn_status import resolve_txn
 
@@ -381,6 +399,10 @@ class RaftKV:
         """Close the connections. Requests in progress fail."""
         await self._cluster.close()
 
+    def __await__(self) -> Generator[Any, None, RaftKV]:
+        """Allow `kv = await raftkv.connect_async()`. Connections are made by the first request."""
+        return self.__aenter__().__await__()
+
     async def __aenter__(self) -> RaftKV:
         return self
 
@@ -392,6 +414,8 @@ class RaftKV:
     # ---- inside
 
     async def _shard_of(self, call: Call, key: bytes) -> int:
+        if call.first is not None:  # its outcome must be judged before anything else can fail
+            return call.first.shard
         return shard_of(key, (await self._cluster.router.shard_map(call)).shards)
 
     async def _write(self, name: str, op: int, key: bytes, args: list[Any], result_type: type[T]) -> T:
@@ -413,11 +437,75 @@ class RaftKV:
             any_replica=self._any_replica,
         )
 
+    def _scanner(self, prefix: bytes | str, keys_only: bool = False) -> Scanner:
+        return Scanner(self._cluster, self._read, prefix, keys_only=keys_only)
 
-def _has_tag(prefix: bytes) -> bool:
-    """Whether `prefix` has a whole hash tag, like {user1}. Then all keys that begin with it are in one shard."""
-    opened = prefix.find(b"{")
-    return opened >= 0 and prefix.find(b"}", opened + 1) > opened + 1
+    async def _read_many(
+        self,
+        name: str,
+        op: int,
+        keys: list[bytes],
+        decode: Callable[[Any], list[T]],
+        read_one: Callable[[bytes], Coroutine[Any, Any, T]],
+    ) -> dict[bytes, T]:
+        """Return the answer of `op` for each key. `read_one` gets those that a group leaves out of its reply."""
+        shard_map = await self._cluster.router.shard_map(self._cluster.call(name, None))
+        by_group: dict[int, list[bytes]] = {}
+        for key in keys:
+            by_group.setdefault(shard_map.owners[shard_of(key, shard_map.shards)], []).append(key)
+        found: dict[bytes, T] = {}
+
+        async def ask(some: list[bytes]) -> None:
+            def answers_in(body: Any) -> list[T]:
+                if type(body) is not list or len(body) > len(some):
+                    raise bad_reply(name)
+                return decode(body)
+
+            call, shard = self._cluster.call(name, some[0]), shard_of(some[0], shard_map.shards)
+            try:
+                answers = await self._read(call, shard, op, [some], answers_in)
+            except BadRequest:  # release 0.1.0 doesn't know this request
+                answers = []
+            # A group leaves out the keys that it would have to wait for, has no longer, or can't fit into the reply.
+            answers += await gather_ordered((read_one(key) for key in some[len(answers) :]), KEYS_AT_ONCE)
+            found.update(zip(some, answers, strict=True))
+
+        requests = (
+            ask(theirs[at : at + KEYS_OF_REQUEST])
+            for _, theirs in sorted(by_group.items())
+            for at in range(0, len(theirs), KEYS_OF_REQUEST)
+        )
+        await gather_ordered(requests, FIRST_PAGES_AT_ONCE)
+        return found
+
+    async def _put_chunk(self, chunk: list[tuple[bytes, bytes]], ttl_s: float | None) -> None:
+        async def store(batch: list[tuple[bytes, bytes]]) -> None:
+            async def put_all(txn: Transaction) -> None:
+                for key, value in batch:
+                    txn._write(key, expiring(value, ttl_s, None))
+
+            await self.run_transaction(put_all)
+
+        with self._in_batches("put_many", "some of the pairs may be stored") as call:
+            writer = BatchWriter(store, (await self._cluster.router.shard_map(call)).shards)
+            call.unknown = True
+            try:
+                for pair in chunk:
+                    await writer.add(pair, pair[0], len(pair[0]) + len(pair[1]))
+                await writer.finish()
+            finally:
+                await writer.cancel()
+
+    @contextlib.contextmanager
+    def _in_batches(self, name: str, partly_done: str) -> Iterator[Call]:
+        """Run a write of several requests. Once the call is `unknown`, Ctrl-C reports that it may have applied."""
+        call = self._cluster.call(name, is_write=True)
+        try:
+            with self._cluster.unsettled(call):
+                yield call
+        except RaftKVError as error:
+            error.add_note(f"{name} is not atomic: {partly_done}; calling it again is safe")
+            raise
 
 
 def _trace(body: Any) -> tuple[bool, int]:
@@ -432,43 +520,11 @@ def _trace(body: Any) -> tuple[bool, int]:
     return False, body[2] if len(body) > 2 and type(body[2]) is int else version & ~ABSENT_MARK
 
 
-def _flags(body: Any, most: int) -> list[bool]:
-    if type(body) is not list or len(body) > most or not all(type(exists) is bool for exists in body):
+def _values(body: list[Any]) -> list[Value | None]:
+    return [value for value, _ in decode_values(body)]
+
+
+def _flags(body: list[Any]) -> list[bool]:
+    if not all(type(exists) is bool for exists in body):
         raise bad_reply("exists")
     return body
-
-
-def _pages(body: Any, shards: Sequence[int], prefix: bytes, after: bytes | None) -> dict[int, Page]:
-    if type(body) is not list or not all(type(item) is list and len(item) > 2 for item in body):
-        raise bad_reply("a scan")
-    wanted = set(shards)
-    if not all(type(shard) is int and shard in wanted for shard, *_ in body):
-        raise bad_reply("a scan")
-    return {shard: _page(page, prefix, after) for shard, *page in body}
-
-
-def _page(body: Any, prefix: bytes, after: bytes | None) -> Page:
-    """Decode one page of a scan. Raise an error unless its keys ascend from `after` on: the merge relies on that."""
-    problem: RaftKVError = bad_reply("a scan")
-    if type(body) is not list or len(body) < 2 or type(body[0]) is not list or type(body[1]) not in (bool, bytes):
-        raise problem
-    pairs: list[Pair] = []
-    for item in body[0]:
-        if type(item) is not list or len(item) < 3:
-            raise problem
-        key = item[0]
-        value, _ = decode_value(item[1:], "a scan")
-        if type(key) is not bytes or value is None:
-            raise problem
-        if not key.startswith(prefix) or (after is not None and key <= after):
-            raise problem
-        pairs.append((key, value))
-        after = key
-    more = body[1]
-    if more is False:
-        return Page(pairs, None)
-    if more is True and pairs:
-        return Page(pairs, after)
-    if more is not True and (after is None or more > after):
-        return Page(pairs, more)
-    raise problem  # the same page again: the scan would never end

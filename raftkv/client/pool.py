@@ -28,10 +28,15 @@ class Pool:
 
     def __init__(self, ssl: ssl.SSLContext | None = None) -> None:
         self.cluster_id = b""
-        self._ssl = ssl
+        self.ssl = ssl
         self._channels: dict[str, Channel] = {}
         self._dials: dict[str, asyncio.Task[Channel]] = {}
         self.closed = False
+
+    @property
+    def is_used(self) -> bool:
+        """Whether there are connections, open or being made. They belong to the event loop that made them."""
+        return bool(self._channels or self._dials)
 
     def ready(self, address: str) -> Channel | None:
         """Return the open connection to `address`; None if there is none."""
@@ -77,7 +82,7 @@ class Pool:
             descriptor = channel.fileno()
             if descriptor >= 0:
                 let_go(descriptor)
-        pool = Pool(self._ssl)
+        pool = Pool(self.ssl)
         pool.cluster_id = self.cluster_id
         pool.closed = self.closed
         return pool
@@ -98,7 +103,7 @@ class Pool:
     async def _dial(self, address: str) -> Channel:
         try:
             channel = await Channel.open(
-                address, Hello.of_client(self.cluster_id), ssl=self._ssl, timeout_s=CONNECT_TIMEOUT_S
+                address, Hello.of_client(self.cluster_id), ssl=self.ssl, timeout_s=CONNECT_TIMEOUT_S
             )
         finally:
             self._dials.pop(address, None)

@@ -11,6 +11,7 @@ import random
 from collections.abc import Awaitable
 from typing import Literal, NamedTuple, TypeVar
 
+from raftkv.client.direct import LOCKED_ATTEMPT_S, FirstAttempt, attempt_timeout_s
 from raftkv.client.patience import bounded_s, present_patience
 from raftkv.protocol.error_details import Details, Tried
 from raftkv.protocol.errors import (
@@ -26,23 +27,13 @@ from raftkv.protocol.errors import (
     Unavailable,
     show,
 )
-from raftkv.protocol.limits import LOCK_WAIT_S_MAX
 
 BACKOFF_S_MIN = 0.02
 BACKOFF_S_MAX = 0.25
 """The longest pause between attempts: short enough that a new leader, elected within a second, is found at once."""
 
-READ_ATTEMPT_S = 1.0
-WRITE_ATTEMPT_S = 2.0
-"""How long one server may stay silent on a read, and on a write, before another one is asked. Both are doubled after
-the first silence, so that a slow cluster isn't flooded. They aren't raised further, so that the end of a partition is
-noticed soon."""
-
 ATTEMPT_S_MIN = 0.02
 """With less time than this left there is no further attempt."""
-LOCKED_ATTEMPT_S = LOCK_WAIT_S_MAX + 0.1
-"""How long an attempt must be able to last if the key is locked: the group waits for the lock, and then answers who
-holds it."""
 
 TRIED_TEXT_MAX = 80
 """How many characters an error may have for each address that was tried."""
@@ -98,6 +89,7 @@ class Call:
 
         unknown      an earlier attempt may have applied, or may still apply
         in_flight    an attempt has been sent, and nothing is known of it yet
+        first        an attempt that was made on a blocking socket, and hasn't been judged yet
 
     which addresses and connections to leave out:
 
@@ -121,6 +113,7 @@ class Call:
         "backoff_s",
         "command",
         "deadline",
+        "first",
         "in_flight",
         "is_lost",
         "is_write",
@@ -158,6 +151,7 @@ class Call:
         self.deadline = now + self.timeout_s
         self.unknown = False
         self.in_flight = False
+        self.first: FirstAttempt | None = None
         self.last_error: RaftKVError | None = None
         self.tried: dict[str, Tried] = {}
         self.visited: set[str] = set()
@@ -183,10 +177,7 @@ class Call:
 
     def attempt_s(self, now: float) -> float:
         """Return how long the next attempt may wait for its answer, in seconds."""
-        patience_s = WRITE_ATTEMPT_S if self.is_write else READ_ATTEMPT_S
-        # A short deadline is shared out too: one silent server must not eat it.
-        share_s = max(self.timeout_s / 4, LOCKED_ATTEMPT_S)
-        patience_s = min(patience_s, share_s) * (2.0 if self.silences else 1.0)
+        patience_s = attempt_timeout_s(self.timeout_s, self.is_write) * (2.0 if self.silences else 1.0)
         return min(patience_s, self.deadline - now)
 
     def has_time(self, now: float) -> bool:

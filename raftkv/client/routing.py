@@ -17,6 +17,7 @@ from raftkv.client.patience import with_patience
 from raftkv.client.replicas import Replicas
 from raftkv.client.retry import Call
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import (
     ConnectFailed,
     HandshakeRefused,
@@ -73,6 +74,8 @@ class Fetched(NamedTuple):
     """Where the controllers live now; empty if a controller of an earlier release has answered."""
     locations: Mapping[int, tuple[str, ...]] = {}
     """Where groups live that have left the map and have moved since they joined, by gid."""
+    level: int = 0
+    """The controllers' level, which the groups follow."""
 
 
 class Router:
@@ -92,6 +95,8 @@ class Router:
         self._earlier: dict[int, ShardMap] = {}
         self._map: ShardMap | None = None
         self._holders: dict[int, Replicas] = {}
+        self.level = 0
+        """The highest level that the controllers have reported."""
         self._map_time_ms = 0
         self._fetched_at = 0.0
         self._looked_at = 0.0
@@ -139,6 +144,19 @@ class Router:
                     f"no group serves the shards (configuration {shard_map.num}); "
                     "add one with `raftkv-ctl Join GID:ADDR,…`"
                 ) from error
+
+    def cached_route(self, key: bytes) -> tuple[ShardMap, int, Replicas] | None:
+        """Return the cached map, the key's shard and its group; None if they aren't known. Any thread may call this."""
+        shard_map = self._map
+        if shard_map is None:
+            return None
+        shard = shard_of(key, len(shard_map.owners))
+        group = self._holders.get(shard) or self._groups.get(shard_map.owners[shard])
+        return None if group is None else (shard_map, shard, group)
+
+    def is_map_time_fresh(self, now: float) -> bool:
+        """Whether `freshen_map_time` would do nothing. Any thread may call this."""
+        return now < self._freshen_due
 
     def are_apart(self, shards: Sequence[int]) -> bool:
         """Whether the cached map has these shards at several groups, and none is known to be moving."""
@@ -398,6 +416,7 @@ class Router:
 
     def _take(self, fetched: Fetched, asked_at: float) -> None:
         self._looked_at = asked_at
+        self.level = max(self.level, fetched.level)
         if fetched.map_time_ms >= self._map_time_ms:
             self._map_time_ms = fetched.map_time_ms
             self._fetched_at = asked_at
@@ -458,13 +477,13 @@ def _fetched(body: Any) -> Fetched:
     if type(body) is not list or len(body) < 2 or type(body[0]) is not bytes or type(body[1]) is not int:
         raise ServerError(ServerError.code, "its reply to CONFIG is not a map and a time")
     left_out: list[Any] = [[], [], [], []]
-    coordinators, _, controllers, locations, *_ = [*body[3:], *left_out[max(0, len(body) - 3) :]]
+    coordinators, level, controllers, locations, *_ = [*body[3:], *left_out[max(0, len(body) - 3) :]]
     try:
         if type(controllers) is not list or not all(type(address) is str for address in controllers):
             raise ValueError("the controllers' addresses are not an array of texts")
-        return Fetched(
-            ShardMap.decode(body[0]), body[1], _locations(coordinators), tuple(controllers), _locations(locations)
-        )
+        number = level[0] if type(level) is list and level and type(level[0]) is int else 0
+        shard_map = ShardMap.decode(body[0])
+        return Fetched(shard_map, body[1], _locations(coordinators), tuple(controllers), _locations(locations), number)
     except ValueError as error:
         raise ServerError(ServerError.code, str(error)) from None
 

@@ -6,6 +6,8 @@ thread pays for no other.
 
 Signal handlers run in the main thread, and their exceptions interrupt whatever it is doing. So the main thread drives
 the loop only while no other thread waits: then an exception can't hit a request of another thread.
+
+A thread that runs an event loop of its own, as a notebook does, can't drive a second one. A temporary thread stands in.
 """
 
 from __future__ import annotations
@@ -38,13 +40,14 @@ class _Request:
     `turn` is set when that thread has something to do: its request has ended, or the thread is to drive the loop.
     """
 
-    __slots__ = ("coroutine", "in_main_thread", "interrupted", "task", "turn", "unsettled")
+    __slots__ = ("coroutine", "in_main_thread", "interrupted", "proxy", "task", "turn", "unsettled")
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], *, in_main_thread: bool) -> None:
         self.coroutine = coroutine
         self.in_main_thread = in_main_thread
         self.task: asyncio.Task[Any] | None = None
         self.turn: threading.Event | None = None
+        self.proxy: threading.Event | None = None
         self.interrupted = False
         self.unsettled: list[str] = []
 
@@ -90,6 +93,11 @@ class Runner:
     def closed(self) -> bool:
         return self._closing
 
+    @property
+    def is_inside(self) -> bool:
+        """Whether the calling thread is in `run`: the caller is a signal handler, a finalizer or a callback."""
+        return threading.get_ident() in self._inside
+
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine to its end. Return its result, or raise its error.
 
@@ -111,19 +119,21 @@ class Runner:
 
     def _run(self, coroutine: Coroutine[Any, Any, T], *, closes: bool) -> T:
         thread = threading.get_ident()
-        if thread in self._inside or asyncio._get_running_loop() is not None:
+        if thread in self._inside:
             coroutine.close()
-            raise RuntimeError("an event loop is running in this thread: use `RaftKV`, or `Controllers`, with await")
-        request = _Request(coroutine, in_main_thread=thread == threading.main_thread().ident)
-        restore = self._catch_sigint(request)
+            raise RuntimeError("the client can't be used by a signal handler or callback that runs during its own call")
+        is_main, has_loop = thread == threading.main_thread().ident, asyncio._get_running_loop() is not None
+        request = _Request(coroutine, in_main_thread=is_main and not has_loop)
+        restore = self._catch_sigint(request) if is_main else _nothing
+        finish = self._finish_by_proxy if has_loop else self._finish
         try:
             self._inside.add(thread)
             self._join(request, closes=closes)
             try:
-                self._finish(request)
+                finish(request)
             except BaseException as error:  # a signal handler of the program has raised it
                 self._interrupt(request)
-                self._finish(request)
+                finish(request)
                 if not isinstance(error, KeyboardInterrupt):
                     raise
             assert request.task is not None
@@ -162,6 +172,24 @@ class Runner:
             self._loop.run_forever()
             if not request.done:
                 self._give_way(request)
+
+    def _finish_by_proxy(self, request: _Request) -> None:
+        """Wait while a temporary thread runs `_finish`."""
+        if request.proxy is None:
+            ended = threading.Event()
+
+            def stand_in() -> None:
+                self._inside.add(threading.get_ident())
+                try:
+                    self._finish(request)
+                finally:
+                    self._inside.discard(threading.get_ident())
+                    ended.set()
+
+            thread = threading.Thread(target=stand_in, name="raftkv request", daemon=True)
+            request.proxy = ended  # before `start`, which waits, so that Ctrl-C there can't start a second one
+            thread.start()
+        request.proxy.wait()
 
     def _give_way(self, request: _Request) -> None:
         """Let another thread drive the loop instead of the main thread, if one is waiting."""
@@ -233,9 +261,9 @@ class Runner:
     def _catch_sigint(self, request: _Request) -> Callable[[], None]:
         """Let Ctrl-C cancel the request, so that it can't interrupt the protocol halfway. Return what undoes this.
 
-        Do nothing outside the main thread, or if the program has a SIGINT handler of its own.
+        Do nothing if the program has a SIGINT handler of its own.
         """
-        if not request.in_main_thread or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        if signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
             return _nothing
 
         def on_sigint(number: int, frame: FrameType | None) -> None:

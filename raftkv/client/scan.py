@@ -1,17 +1,25 @@
-"""Merges the pages of all shards into one stream in key order.
+"""Scans: `Scanner` fetches pages of shards, and `merged` makes one stream in key order of them.
 
-It holds one page of each shard, and fetches the next one when that is used up. So memory is bounded by the number of
-shards, not of keys. It knows nothing of servers: pages come from a function.
+A merge holds one page of each shard, and fetches the next one when that is used up. So memory is bounded by the number
+of shards, not of keys.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import NamedTuple
+from bisect import bisect_left
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing
+from typing import Any, NamedTuple
 
+from raftkv.client.cluster import Cluster, ReadAt, bad_reply
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.values import Value
+from raftkv.client.values import Value, as_key, decode_value
+from raftkv.machines.shard_map import NO_GROUP
+from raftkv.machines.slots import shard_of
+from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.limits import KEY_BYTES_MAX, PAGES_SHARDS_MAX
+from raftkv.protocol.messages import KEYS_ONLY, ReadOp
 
 Pair = tuple[bytes, Value]
 
@@ -59,8 +67,11 @@ async def merged(
     limit: int | None = None,
     after: bytes | None = None,
     fetch_first: FetchFirst | None = None,
-) -> AsyncIterator[Pair]:
-    """Yield the shards' pairs in key order: at most `limit`, after the key `after`. No key is in two shards."""
+) -> AsyncGenerator[list[Pair], None]:
+    """Yield the shards' pairs in key order: at most `limit`, after the key `after`. No key is in two shards.
+
+    They come in batches. A batch ends before each fetch, so an error never drops pairs that could be yielded.
+    """
     if limit == 0 or not shards:
         return
     pairs_max = PAGE_PAIRS_MAX if limit is None else min(PAGE_PAIRS_MAX, limit)
@@ -87,18 +98,178 @@ async def merged(
     del cursors
     heapq.heapify(heap)
     left = limit if limit is not None else -1
+    batch: list[Pair] = []
     while heap:
         _, shard, cursor = heap[0]
-        pair = cursor.pairs[cursor.position]
-        yield pair
+        batch.append(cursor.pairs[cursor.position])
         left -= 1
         if left == 0:
-            return
+            break
         cursor.position += 1
         if cursor.position == len(cursor.pairs) and cursor.last_key is not None:
+            yield batch
+            batch = []
             cursor.pairs, cursor.last_key = await next_page(shard, cursor.last_key)
             cursor.position = 0
         if cursor.position < len(cursor.pairs):
             heapq.heapreplace(heap, (cursor.pairs[cursor.position][0], shard, cursor))
         else:
             heapq.heappop(heap)
+    if batch:
+        yield batch
+
+
+class Scanner:
+    """Fetches the pages of the keys that begin with `prefix`. With `keys_only` their values may be empty."""
+
+    def __init__(self, cluster: Cluster, read: ReadAt, prefix: bytes | str, *, keys_only: bool = False) -> None:
+        self._cluster = cluster
+        self._read = read
+        self._prefix = as_key(prefix)
+        self._named = self._prefix or None
+        self._flags = KEYS_ONLY if keys_only else 0
+
+    async def batches(
+        self, after: bytes | str | None, limit: int | None, start: bytes | str | None, end: bytes | str | None
+    ) -> AsyncGenerator[list[Pair], None]:
+        """Yield the pairs of `RaftKV.scan` in batches."""
+        after, start, end = (None if key is None else as_key(key) for key in (after, start, end))
+        if limit is not None and limit < 0:
+            raise BadRequest(f"the limit must not be negative, not {limit}")
+        if start is not None and start > self._prefix:
+            if not start.startswith(self._prefix) or (end is not None and start >= end):
+                return
+            after = max(after or b"", _key_before(start))
+            shared = next((at for at, (a, b) in enumerate(zip(start, end or b"", strict=False)) if a != b), 0)
+            self._prefix = start[: max(shared, len(self._prefix))]  # servers then stop near `end`
+        shards = await self._shards()
+
+        async def first_pages(last: bytes | None, pairs_max: int) -> dict[int, Page]:
+            return await self.first_pages(shards, last, pairs_max) if len(shards) > 1 else {}
+
+        async with aclosing(merged(self.page, shards, limit, after, first_pages)) as batches:
+            async for batch in batches:
+                if end is not None and batch[-1][0] >= end:
+                    yield batch[: bisect_left(batch, (end,))]
+                    return
+                yield batch
+
+    async def total(
+        self, tally: Callable[[list[Pair]], Awaitable[int]], progress: Callable[[int], object] | None
+    ) -> int:
+        """Return the sum of `tally` over all pages, which come in no order. `progress` gets each partial sum."""
+        shards = await self._shards()
+        total = 0
+
+        async def walk(shard: int, page: Page | None) -> None:
+            nonlocal total
+            after = None
+            while True:
+                pairs, after = page or await self.page(shard, after, PAGE_PAIRS_MAX, PAGE_BYTES_MAX)
+                if pairs:
+                    counted = await tally(pairs)
+                    total += counted
+                    if progress is not None:
+                        progress(total)
+                if after is None:
+                    return
+                page = None
+
+        first = await self.first_pages(shards, None, PAGE_PAIRS_MAX) if len(shards) > 1 else {}
+        await gather_ordered((walk(shard, first.pop(shard, None)) for shard in shards), FIRST_PAGES_AT_ONCE)
+        return total
+
+    async def page(self, shard: int, after: bytes | None, pairs_max: int, bytes_max: int) -> Page:
+        args = [self._prefix, after, pairs_max, bytes_max]
+        call = self._cluster.call("scan", self._named)
+        page: Page = await self._read(
+            call, shard, ReadOp.SCAN, args, lambda body: _page(body, self._prefix, after), self._flags
+        )
+        return page
+
+    async def first_pages(self, shards: Sequence[int], after: bytes | None, pairs_max: int) -> dict[int, Page]:
+        """Fetch the first pages of these shards, with one request for many shards of a group. Return them by shard.
+
+        Servers leave out pages that don't fit into the reply, or for which they would have to wait.
+        """
+        cluster, prefix = self._cluster, self._prefix
+        owners = (await cluster.router.shard_map(cluster.call("scan", self._named))).owners
+        by_group: dict[int, list[int]] = {}
+        for shard in shards:
+            by_group.setdefault(owners[shard], []).append(shard)
+        requests = [
+            theirs[at : at + PAGES_SHARDS_MAX]
+            for gid, theirs in sorted(by_group.items())
+            for at in range(0, len(theirs), PAGES_SHARDS_MAX)
+            if gid != NO_GROUP
+        ]
+        bytes_max = min(PAGE_BYTES_MAX, HELD_BYTES_MAX // max(1, len(requests)))
+
+        async def ask(some: list[int]) -> dict[int, Page]:
+            call, args = cluster.call("scan", self._named), [prefix, after, pairs_max, bytes_max, some]
+            try:
+                got: dict[int, Page] = await self._read(
+                    call, some[0], ReadOp.PAGES, args, lambda body: _pages(body, some, prefix, after), self._flags
+                )
+            except BadRequest:  # release 0.1.0 doesn't know this request
+                return {}
+            return got
+
+        found: dict[int, Page] = {}
+        for pages in await gather_ordered((ask(some) for some in requests), FIRST_PAGES_AT_ONCE):
+            found |= pages
+        return found
+
+    async def _shards(self) -> Sequence[int]:
+        """Return the shards that may have keys with the prefix."""
+        count = (await self._cluster.router.shard_map(self._cluster.call("scan", self._named))).shards
+        return [shard_of(self._prefix, count)] if _has_tag(self._prefix) else range(count)
+
+
+def _key_before(key: bytes) -> bytes:
+    """Return the greatest possible key below `key`, which isn't empty: servers scan from after a key."""
+    return key[:-1] if key[-1] == 0 else (key[:-1] + bytes([key[-1] - 1])).ljust(KEY_BYTES_MAX, b"\xff")
+
+
+def _has_tag(prefix: bytes) -> bool:
+    """Whether `prefix` has a whole hash tag, like {user1}. Then all keys that begin with it are in one shard."""
+    opened = prefix.find(b"{")
+    return opened >= 0 and prefix.find(b"}", opened + 1) > opened + 1
+
+
+def _pages(body: Any, shards: Sequence[int], prefix: bytes, after: bytes | None) -> dict[int, Page]:
+    if type(body) is not list or not all(type(item) is list and len(item) > 2 for item in body):
+        raise bad_reply("a scan")
+    wanted = set(shards)
+    if not all(type(shard) is int and shard in wanted for shard, *_ in body):
+        raise bad_reply("a scan")
+    return {shard: _page(page, prefix, after) for shard, *page in body}
+
+
+def _page(body: Any, prefix: bytes, after: bytes | None) -> Page:
+    """Decode one page of a scan. Raise an error unless its keys ascend from `after` on: the merge relies on that."""
+    if type(body) is not list or len(body) < 2 or type(body[0]) is not list or type(body[1]) not in (bool, bytes):
+        raise bad_reply("a scan")
+    pairs: list[Pair] = []
+    for item in body[0]:
+        if type(item) is not list or len(item) < 3:
+            raise bad_reply("a scan")
+        key = item[0]
+        if len(item) == 3 and type(item[1]) is bytes and type(item[2]) is int:  # the usual case, in half the time
+            value: Value | None = tuple.__new__(Value, item[1:])
+        else:
+            value, _ = decode_value(item[1:], "a scan")
+        if type(key) is not bytes or value is None:
+            raise bad_reply("a scan")
+        if not key.startswith(prefix) or (after is not None and key <= after):
+            raise bad_reply("a scan")
+        pairs.append((key, value))
+        after = key
+    more = body[1]
+    if more is False:
+        return Page(pairs, None)
+    if more is True and pairs:
+        return Page(pairs, after)
+    if more is not True and (after is None or more > after):
+        return Page(pairs, more)
+    raise bad_reply("a scan")  # the same page again: the scan would never end

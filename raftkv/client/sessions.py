@@ -10,7 +10,9 @@ The window bounds how many replies a server must keep for us. Nothing here grows
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
+import threading
 from collections import deque
 
 from raftkv.protocol.limits import ID_BYTES
@@ -21,65 +23,88 @@ that a server keeps."""
 
 
 class ShardSession:
-    """The numbers (seqs) that one client gives its writes in one shard; they begin with 1."""
+    """The numbers (seqs) that one client gives its writes in one shard; they begin with 1.
 
-    __slots__ = ("_next_seq", "_out", "_waiters")
+    It is thread-safe: the blocking client's threads take numbers outside the event loop (`shortcut`).
+    """
+
+    __slots__ = ("_lock", "_next_seq", "_out", "_waiters")
 
     def __init__(self) -> None:
         self._next_seq = 1
-        self._out: dict[int, None] = {}  # ascending: seqs are handed out in order
+        self._out: dict[int, object] = {}  # the owner of each; ascending, because seqs are handed out in order
+        self._lock = threading.RLock()  # a signal handler may write
         self._waiters: deque[asyncio.Future[int]] = deque()
 
     @property
     def first_unacked(self) -> int:
-        return next(iter(self._out), self._next_seq)
+        with self._lock:
+            return next(iter(self._out), self._next_seq)
 
     @property
     def in_flight(self) -> int:
         return len(self._out)
 
-    def try_begin(self) -> int | None:
+    def try_begin(self, owner: object = None) -> int | None:
         """Take the number for a new write, or return None if the window is full or others wait for theirs.
 
-        `end` must follow when the write has ended.
+        `end`, or `end_of(owner)`, must follow when the write has ended.
         """
-        return self._take() if not self._waiters and self._has_room else None
+        with self._lock:
+            return self._take(owner) if not self._waiters and self._has_room else None
 
     async def begin(self) -> int:
         """Wait until the window has room, and take the number for a new write; first come, first served.
 
         `end` must follow when the write has ended.
         """
-        seq = self.try_begin()
-        if seq is not None:
-            return seq
-        waiter: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._waiters.append(waiter)
+        with self._lock:
+            seq = self.try_begin()
+            if seq is not None:
+                return seq
+            waiter: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+            self._waiters.append(waiter)
         try:
             return await waiter
         except asyncio.CancelledError:
             if waiter.done() and not waiter.cancelled():
                 self.end(waiter.result())  # it was our turn already
-            elif waiter in self._waiters:  # else `end` has come across it already
-                self._waiters.remove(waiter)
+            with self._lock:
+                if waiter in self._waiters:  # else `end` has come across it already
+                    self._waiters.remove(waiter)
             raise
 
     def end(self, seq: int) -> None:
         """Give a write's number back: the reply to the write has arrived, or nobody waits for it any more."""
-        del self._out[seq]
-        while self._waiters and self._has_room:
-            waiter = self._waiters.popleft()
-            if not waiter.done():
-                waiter.set_result(self._take())
+        with self._lock:
+            del self._out[seq]
+            if self._waiters:
+                self._admit()
+
+    def end_of(self, owner: object) -> None:
+        """Like `end`, but from any thread, and idempotent: Ctrl-C may strike before the owner has seen its number."""
+        with self._lock:
+            for seq in [seq for seq, holder in self._out.items() if holder is owner]:
+                del self._out[seq]
+            if self._waiters:
+                with contextlib.suppress(RuntimeError):  # the client is closed
+                    self._waiters[0].get_loop().call_soon_threadsafe(self._admit)
+
+    def _admit(self) -> None:
+        with self._lock:
+            while self._waiters and self._has_room:
+                waiter = self._waiters.popleft()
+                if not waiter.done():
+                    waiter.set_result(self._take(None))
 
     @property
     def _has_room(self) -> bool:
-        return self._next_seq - self.first_unacked < WINDOW
+        return self._next_seq - next(iter(self._out), self._next_seq) < WINDOW
 
-    def _take(self) -> int:
+    def _take(self, owner: object) -> int:
         seq = self._next_seq
         self._next_seq += 1
-        self._out[seq] = None
+        self._out[seq] = owner
         return seq
 
 
@@ -91,7 +116,4 @@ class Sessions:
         self._shards: dict[int, ShardSession] = {}
 
     def of_shard(self, shard: int) -> ShardSession:
-        session = self._shards.get(shard)
-        if session is None:
-            session = self._shards[shard] = ShardSession()
-        return session
+        return self._shards.get(shard) or self._shards.setdefault(shard, ShardSession())

@@ -28,7 +28,18 @@ from raftkv.client.commit import Commit
 from raftkv.client.locking import Locks
 from raftkv.client.retry import Call
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.values import ExpiringValue, Value, check_key, check_value, decode_value, expiring
+from raftkv.client.values import (
+    ExpiringValue,
+    Value,
+    as_key,
+    as_keys,
+    as_value,
+    check_step,
+    decode_value,
+    expiring,
+    keeping_expiry,
+)
+from raftkv.machines.counters import incremented
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import is_as_read, make_txid, value_of
@@ -127,6 +138,7 @@ class Transaction:
 
     @property
     def phase(self) -> TxnPhase:
+        """The transaction's state, as far as this client knows it."""
         return self._phase
 
     @property
@@ -164,12 +176,12 @@ class Transaction:
 
     # ---- operations
 
-    async def get(self, key: bytes, *, for_update: bool = False) -> Value | None:
+    async def get(self, key: bytes | str, *, for_update: bool = False) -> Value | None:
         """Return the value that the transaction has written to the key, with version 0, or else the one it read first.
 
         With `for_update` the key is locked first. Raise Conflict if the key has changed since it was read or locked.
         """
-        check_key(key)
+        key = as_key(key)
         self._check_open()
         if for_update:
             await self.lock(key)
@@ -186,7 +198,7 @@ class Transaction:
             await self._read(key)
         return self._values[key]
 
-    async def read_ahead(self, keys: Iterable[bytes]) -> None:
+    async def read_ahead(self, keys: Iterable[bytes | str]) -> None:
         """Read keys before `get` asks for them, with one request for many keys of a group.
 
         Some keys may be left out. Then `get` reads them itself.
@@ -195,8 +207,7 @@ class Transaction:
         call = self._call("get", None)
         owners = (await self._cluster.router.shard_map(call)).owners
         by_group: dict[int, list[bytes]] = {}
-        for key in dict.fromkeys(keys):
-            check_key(key)
+        for key in as_keys(keys):
             if not self.has_read(key) and self._granted(key) is not None:
                 await self._read(key)
             elif not self.has_read(key):
@@ -228,61 +239,68 @@ class Transaction:
         if is_first and len(answers) == 1:
             self._read_together = len(self._versions)
 
-    def forget(self, keys: Iterable[bytes]) -> None:
+    def forget(self, keys: Iterable[bytes | str]) -> None:
         """Go on as if these keys had not been read: the commit doesn't depend on them. Locked keys stay as they are.
 
         This is for keys that were read ahead, and whose values nobody has looked at.
         """
         were_together = len(self._versions) == self._read_together
-        for key in keys:
+        for key in as_keys(keys):
             if key in self._versions and key not in self._locked:
                 del self._versions[key], self._values[key]
                 self._keys -= key not in self._writes
                 self._bytes -= len(key)
         self._read_together = len(self._versions) if were_together else 0
 
-    def has_read(self, key: bytes) -> bool:
+    def has_read(self, key: bytes | str) -> bool:
         """Whether `get` knows the key's value without asking a server."""
+        key = key.encode() if isinstance(key, str) else key
         return key in self._writes or key in self._values
 
-    async def put(self, key: bytes, value: bytes, *, ttl_s: float | None = None, expires_ms: int | None = None) -> None:
+    async def put(
+        self, key: bytes | str, value: bytes | str, *, ttl_s: float | None = None, expires_ms: int | None = None
+    ) -> None:
         """Store a value when the transaction commits. Raise TooLarge if it is too large, or makes the transaction so.
 
-        `ttl_s` counts from the commit. Otherwise both times are as in `RaftKV.put`.
+        `ttl_s` counts from the commit. Otherwise both times are as in the client's `put`.
         """
-        check_key(key)
-        check_value("the value", value)
-        self._write(key, expiring(value, ttl_s, expires_ms))
+        self._write(as_key(key), expiring(as_value(value), ttl_s, expires_ms))
 
-    async def append(self, key: bytes, suffix: bytes) -> None:
-        """Read the value and put it back with `suffix` behind it. Its expiry stays."""
-        check_value("the suffix", suffix)
-        await self.get(key)
-        found = await self.get(key)  # waits for nobody now: what another task has written meanwhile counts
+    async def append(self, key: bytes | str, suffix: bytes | str) -> None:
+        """Read the value, and store it with `suffix` appended when the transaction commits. It keeps its expiry."""
+        key, suffix = as_key(key), as_value(suffix, "the suffix")
+        found = await self._latest(key)
         value = suffix if found is None else found.value + suffix
         if len(value) > VALUE_BYTES_MAX:
             raise TooLarge("the value with the suffix", VALUE_BYTES_MAX)
-        if found is None:
-            self._write(key, value)
-        else:
-            self._write(key, expiring(value, found.ttl_s if found.expires_ms is None else None, found.expires_ms))
+        self._write(key, keeping_expiry(value, found))
 
-    async def delete(self, key: bytes) -> None:
+    async def incr(self, key: bytes | str, by: int = 1) -> int:
+        """Read the counter, store it plus `by` when the transaction commits, and return the sum.
+
+        An absent key counts as 0, and the key keeps its expiry. Raise BadCounter as the client's `incr` does.
+        """
+        key = as_key(key)
+        check_step(by)
+        found = await self._latest(key)
+        total = incremented(None if found is None else found.value, by)
+        self._write(key, keeping_expiry(b"%d" % total, found))
+        return total
+
+    async def delete(self, key: bytes | str) -> None:
         """Delete the key when the transaction commits, whether it exists or not."""
-        check_key(key)
-        self._write(key, None)
+        self._write(as_key(key), None)
 
-    async def lock(self, *keys: bytes) -> None:
+    async def lock(self, *keys: bytes | str) -> None:
         """Lock keys, so that nobody else can write them until the transaction ends. Wait while others hold them.
 
         Raise Locked if the wait is too long, Aborted if the transaction has lost its locks to an older one, Conflict if
         a key has changed since this transaction read it.
         """
-        for key in keys:
-            check_key(key)
+        wanted = as_keys(keys)
         self._check_open()
         by_shard: dict[int, list[bytes]] = {}
-        for key in sorted({*keys} - self._locked.keys()):
+        for key in sorted(wanted - self._locked.keys()):
             by_shard.setdefault(shard_of(key, self._shards), []).append(key)
         new = [key for keys_there in by_shard.values() for key in keys_there if key not in self._versions]
         self._check_room(len([key for key in new if key not in self._writes]), sum(map(len, new)))
@@ -297,11 +315,11 @@ class Transaction:
         return await self._advisory.acquire(keys, self.timeout_s)
 
     async def commit(self) -> None:
-        """Write everything, or nothing.
+        """Apply all writes atomically.
 
-        After Conflict or Aborted nothing was written, and the transaction may be run again. CommitUnknown says that
-        nobody knows whether it is committed. After any other error nothing was written. If the caller is cancelled,
-        `phase` says how the transaction stands.
+        After Conflict or Aborted nothing was written, and the transaction may be retried. After CommitUnknown it may be
+        committed: `resolve_txn` settles that. After any other error nothing was written. If the call is cancelled or
+        interrupted, `phase` has the transaction's state.
         """
         self._check_open()
         locks = self._locks
@@ -334,7 +352,7 @@ class Transaction:
         locks.stop()
 
     async def abort(self) -> None:
-        """Give the transaction up: nothing is written. Do nothing if it is aborted already."""
+        """Abort the transaction: nothing is written. Do nothing if it is aborted already."""
         self._check_process()
         if self._phase in (TxnPhase.COMMITTING, TxnPhase.COMMITTED, TxnPhase.UNKNOWN):
             raise BadRequest(f"the transaction can't be aborted: it is {self._phase.value}")
@@ -363,6 +381,10 @@ class Transaction:
                 self._advisory.release()
 
     # ---- inside
+
+    async def _latest(self, key: bytes) -> Value | None:
+        await self.get(key)
+        return await self.get(key)  # doesn't wait, so it sees what another task has written during the first
 
     def _call(self, name: str, key: bytes | None) -> Call:
         return self._cluster.call(name, key, timeout_s=self.timeout_s)

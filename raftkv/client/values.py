@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from raftkv.client.cluster import bad_reply
+from raftkv.machines.counters import is_step
 from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX
 
@@ -14,6 +16,11 @@ class Value(NamedTuple):
 
     value: bytes
     version: int
+
+    @property
+    def text(self) -> str:
+        """The value decoded as UTF-8. Raises UnicodeDecodeError if it is something else."""
+        return self.value.decode()
 
     @property
     def ttl_s(self) -> float | None:
@@ -41,27 +48,64 @@ class ExpiringValue(Value):
         return made
 
 
+class Values(dict[bytes, Value]):
+    """What `get_many` returns: a dict with bytes as keys, in which `[]`, `in` and `get` also accept a str."""
+
+    def __getitem__(self, key: bytes | str) -> Value:
+        return super().__getitem__(key.encode() if isinstance(key, str) else key)
+
+    def __contains__(self, key: object) -> bool:
+        return super().__contains__(key.encode() if isinstance(key, str) else key)
+
+    def get(self, key: bytes | str, default: Any = None) -> Value | Any:
+        return super().get(key.encode() if isinstance(key, str) else key, default)
+
+
 # Programs import both from there, and pickles name that module: those of this release are read by earlier ones, too.
 Value.__module__ = ExpiringValue.__module__ = "raftkv.client.kv"
 
 
-def check_key(key: bytes) -> None:
+def as_key(key: bytes | str) -> bytes:
+    """Return the key as bytes; a str is encoded as UTF-8. Raise TypeError or TooLarge."""
     if type(key) is not bytes:
-        raise TypeError(f"a key must be bytes, not {type(key).__name__}")
+        key = _encoded("a key", key)
     if len(key) > KEY_BYTES_MAX:
         raise TooLarge("the key", KEY_BYTES_MAX)
+    return key
 
 
-def check_value(what: str, value: bytes) -> None:
+def as_keys(keys: Iterable[bytes | str]) -> list[bytes]:
+    """Return the distinct keys as bytes, in their order."""
+    if keys and isinstance(keys, (str, bytes)):
+        raise TypeError(f"expected a collection of keys, not one {type(keys).__name__}: put it in a list")
+    return list(dict.fromkeys(map(as_key, keys)))
+
+
+def as_value(value: bytes | str, what: str = "the value") -> bytes:
+    """Like `as_key`. `what` names the value in errors."""
     if type(value) is not bytes:
-        raise TypeError(f"{what} must be bytes, not {type(value).__name__}")
+        value = _encoded(what, value)
     if len(value) > VALUE_BYTES_MAX:
         raise TooLarge(what, VALUE_BYTES_MAX)
+    return value
 
 
-def check_version(if_version: int) -> None:
-    if type(if_version) is not int or if_version < 0:
-        raise BadRequest(f"if_version must be a version or 0, not {if_version!r}")
+def _encoded(what: str, text: object) -> bytes:
+    if not isinstance(text, str):
+        raise TypeError(f"{what} must be bytes or str, not {type(text).__name__}")
+    return text.encode()
+
+
+def check_version(version: int, what: str = "if_version") -> None:
+    if type(version) is not int or version < 0:
+        raise BadRequest(f"{what} must be a version or 0, not {version!r}")
+
+
+def check_step(by: int) -> None:
+    if type(by) is not int:
+        raise TypeError(f"an increment must be an int, not {type(by).__name__}")
+    if not is_step(by):
+        raise BadRequest("an increment must be a signed 64-bit integer")
 
 
 def expiring(value: bytes, ttl_s: float | None, expires_ms: int | None) -> bytes | list[Any]:
@@ -76,6 +120,13 @@ def expiring(value: bytes, ttl_s: float | None, expires_ms: int | None) -> bytes
         raise BadRequest(f"expires_ms must be that of a value, not {expires_ms!r}")
     ttl_ms = 0 if ttl_s is None else max(1, round(min(ttl_s * 1000, NUMBER_MAX)))
     return [value, ttl_ms, expires_ms or 0]
+
+
+def keeping_expiry(value: bytes, replaced: Value | None) -> bytes | list[Any]:
+    """Like `expiring`, with the expiry of the value that is replaced."""
+    if replaced is None:
+        return value
+    return expiring(value, replaced.ttl_s if replaced.expires_ms is None else None, replaced.expires_ms)
 
 
 def decode_value(body: Any, of: str = "a get") -> tuple[Value | None, int]:

@@ -7,7 +7,10 @@ model), so keys with the same `{tag}` are in the same slot. It must never change
 from __future__ import annotations
 
 from binascii import crc_hqx
-from typing import Final
+
+TYPE_CHECKING = False  # one-shot commands import this module, and typing takes milliseconds
+if TYPE_CHECKING:
+    from typing import Final
 
 SLOTS: Final = 16384
 """Redis Cluster's number of slots; also the greatest number of shards a cluster can have."""

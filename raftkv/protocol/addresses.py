@@ -1,28 +1,52 @@
 """Addresses as people write them: HOST:PORT, and [IPV6]:PORT.
 
-This module never looks a name up: `lookup` does.
+This module never looks a name up: `lookup` does. One-shot commands import it, so it imports nothing slow.
 """
 
 from __future__ import annotations
 
-import socket
-from collections.abc import Iterable
+import _socket
 
-from raftkv.protocol.errors import BadRequest
+TYPE_CHECKING = False  # importing typing takes milliseconds
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 
 def parse_address(text: str) -> tuple[str, int]:
     """Return (host, port) from `text`. Raise BadRequest if it isn't HOST:PORT with a port of 1 … 65535."""
+    try:
+        return split_address(text)
+    except ValueError as error:
+        from raftkv.protocol.errors import BadRequest
+
+        raise BadRequest(str(error)) from None
+
+
+def split_address(text: str) -> tuple[str, int]:
+    """Like `parse_address`, but raise ValueError."""
+    scheme, slashes, rest = text.partition("://")
+    if slashes:
+        raise ValueError(f"{text!r}: write it without {scheme}://, as in {rest.rstrip('/') or 'HOST:PORT'}")
     host, colon, port_text = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        raise BadRequest(f"address {text!r}: write an IPv6 host in brackets, as in [::1]:7000")
+        raise ValueError(f"address {text!r}: write an IPv6 host in brackets, as in [::1]:7000")
     if not colon or not host or any(character.isspace() for character in host):
-        raise BadRequest(f"address {text!r} is not HOST:PORT")
+        raise ValueError(f"address {text!r} is not HOST:PORT")
     if not (port_text.isascii() and port_text.isdigit() and 0 < int(port_text[:6]) < 65_536):
-        raise BadRequest(f"address {text!r}: the port must be a number from 1 to 65535")
+        raise ValueError(f"address {text!r}: the port must be a number from 1 to 65535")
     return host, int(port_text)
+
+
+def is_ip_address(host: str) -> bool:
+    for family in (_socket.AF_INET, _socket.AF_INET6):
+        try:
+            _socket.inet_pton(family, host)
+        except (OSError, ValueError):
+            continue
+        return True
+    return False
 
 
 def is_any_host(host: str) -> bool:
@@ -31,7 +55,7 @@ def is_any_host(host: str) -> bool:
     0.0.0.0 stands for those of IPv4, `::` for those of IPv4 and IPv6.
     """
     try:
-        return host == "0.0.0.0" or socket.inet_pton(socket.AF_INET6, host) == bytes(16)
+        return host == "0.0.0.0" or _socket.inet_pton(_socket.AF_INET6, host) == bytes(16)
     except (OSError, ValueError):
         return False
 
@@ -49,7 +73,12 @@ def format_address(host: str, port: int) -> str:
 
 
 def parse_addresses(texts: Iterable[str]) -> tuple[str, ...]:
-    """Return the addresses in their order, each only once. Raise BadRequest if one is bad."""
+    """Return the addresses in their order, each only once. Raise BadRequest if one is bad.
+
+    A single string is taken for a comma-separated list.
+    """
+    if isinstance(texts, str):
+        texts = texts.replace(",", " ").split()
     addresses = tuple(dict.fromkeys(text.strip() for text in texts))
     for address in addresses:
         parse_address(address)

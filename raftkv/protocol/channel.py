@@ -73,7 +73,7 @@ async def dial(
         raise ConnectFailed(address, f"{step} within {timeout_s:g} s") from None
     except OSError as error:
         is_refused = isinstance(error, ConnectionRefusedError)
-        raise ConnectFailed(address, _os_reason(error), is_refused=is_refused) from None
+        raise ConnectFailed(address, os_reason(error), is_refused=is_refused) from None
     except UnicodeError:
         raise ConnectFailed(address, "this can't be the name of a host") from None
     except ConnectionLost as error:
@@ -113,7 +113,7 @@ async def _connect_with_tls(
     return connection
 
 
-def _os_reason(error: Exception) -> str:
+def os_reason(error: Exception) -> str:
     """Return the system's text for an error, without the numbers and addresses that asyncio puts around it."""
     if isinstance(error, ConnectionRefusedError):
         return "connection refused"
@@ -289,7 +289,7 @@ class Channel:
         if self._lost is None and isinstance(error, RaftKVError):
             self._lost = error
         elif self._lost is None:
-            self._lost = ConnectionLost(_os_reason(error) if error is not None else "the connection was closed")
+            self._lost = ConnectionLost(os_reason(error) if error is not None else "the connection was closed")
         if self._greeting is not None and not self._greeting.done():
             self._greeting.set_exception(_as_refusal(self.address, self._lost))
         self._greeting = None

@@ -48,9 +48,8 @@ KEEPALIVE_PROBE_S after the last. So a connection whose other end has vanished w
 minutes."""
 
 
-def keep_alive(transport: asyncio.BaseTransport) -> None:
-    """Turn on TCP's keep-alive. Do nothing if the transport has no socket, as in the simulator."""
-    sock = transport.get_extra_info("socket")
+def keep_alive(sock: Any) -> None:
+    """Turn on TCP's keep-alive. Do nothing if the socket is None, as in the simulator."""
     if sock is None:
         return
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -244,7 +243,7 @@ class Connection(asyncio.Protocol):
         if isinstance(name, tuple) and len(name) >= 2:
             self.peername = format_address(name[0], name[1])
         self._transport.set_write_buffer_limits(high=self._high_bytes, low=self._low_bytes)
-        keep_alive(transport)
+        keep_alive(transport.get_extra_info("socket"))
         if self.closing:
             self._transport.abort()
         elif self.on_made is not None:

@@ -17,6 +17,8 @@ import time
 from concurrent.futures import Future
 from typing import Any
 
+from raftkv.protocol.addresses import is_ip_address
+
 KEPT_S = 1.0
 """How long an answer is kept for callers that gave up shortly before it came, and ask again."""
 
@@ -34,7 +36,7 @@ async def look_up(host: str) -> list[str]:
     if simulated is not None:
         addresses: list[str] = simulated(host)
         return addresses
-    if _is_address(host):
+    if is_ip_address(host):
         return [host]
     name = (os.getpid(), host)
     found = _under_way.get(name)
@@ -43,16 +45,6 @@ async def look_up(host: str) -> list[str]:
         found.set_running_or_notify_cancel()  # from here on whoever gives up can't cancel it for the others
         threading.Thread(target=_look_up, args=(name, found), name=f"lookup of {host}", daemon=True).start()
     return await asyncio.wrap_future(found)
-
-
-def _is_address(host: str) -> bool:
-    for family in (socket.AF_INET, socket.AF_INET6):
-        try:
-            socket.inet_pton(family, host)
-        except (OSError, ValueError):
-            continue
-        return True
-    return False
 
 
 def _look_up(name: tuple[int, str], found: Future[list[str]]) -> None:

@@ -14,6 +14,7 @@ from raftkv.cli.session import Session, Settings
 from raftkv.client.losses import Forecast
 from raftkv.client.members import MemberChange
 from raftkv.client.transactions import TxnPhase
+from raftkv.machines.counters import incremented
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Aborted, BadRequest, CasMismatch, RaftKVError, Unavailable, VersionMismatch
 from raftkv.protocol.member_messages import MemberOp
@@ -115,16 +116,30 @@ class FakeKv:
         return self._store(key, new)
 
     async def scan(
-        self, prefix: bytes = b"", *, after: bytes | None = None, limit: int | None = None
+        self, prefix=b"", *, after=None, limit=None, start=None, end=None
     ) -> AsyncIterator[tuple[bytes, Any]]:
         await self._enter("scan", prefix)
         keys = sorted(key for key in self.data if key.startswith(prefix) and (after is None or key > after))
-        for key in keys[:limit]:
+        for key in [key for key in keys if key >= (start or b"") and (end is None or key < end)][:limit]:
             if key in self.errors:
                 raise self.errors[key]
             if key in self.gates:
                 await self.gates[key].wait()
             yield key, self.data[key]
+
+    async def incr(self, key: bytes, by: int = 1) -> int:
+        return await self.run_transaction(lambda txn: txn.incr(key, by))
+
+    async def count(self, prefix=b"", *, progress=None) -> int:
+        return len([key async for key, _ in self.scan(prefix)])
+
+    async def delete_prefix(self, prefix, *, progress=None) -> int:
+        deleted = 0
+        await self._enter("scan", prefix)
+        for key in sorted(key for key in self.data if key.startswith(prefix)):
+            deleted += await self.delete(key)
+            progress(deleted)
+        return deleted
 
     async def existing(self, keys: Iterable[bytes]) -> set[bytes]:
         return set(keys) & self.data.keys()
@@ -195,6 +210,12 @@ class FakeTransaction:
         found = self._data.get(key)
         self._written.add(key)
         self._data[key] = FakeValue((found.value if found else b"") + suffix, 0)
+
+    async def incr(self, key: bytes, by: int = 1) -> int:
+        found = await self.get(key)
+        total = incremented(found and found.value, by)
+        await self.put(key, b"%d" % total, expires_ms=found and found.expires_ms)
+        return total
 
     async def delete(self, key: bytes) -> None:
         await self._enter("delete", key)

@@ -10,13 +10,12 @@ from raftkv.cli.command_table import (
     CommandTable,
     Parsed,
     parse,
-    parse_controllers,
     parse_count,
-    parse_seconds,
 )
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.programs import command_table
 from raftkv.cli.words import Word, split_words
+from raftkv.client.settings import parse_controllers, parse_seconds
 
 KV = command_table("raftkv-kv")
 CTL = command_table("raftkv-ctl")

@@ -21,9 +21,9 @@ import pytest
 
 from raftkv.cli.command_table import parse
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.forms import OUTPUTS
 from raftkv.cli.oneshot import run_one
 from raftkv.cli.words import split_words
+from raftkv.client.settings import OUTPUTS
 from tests.cli.commands.test_ctl import CONTROLLERS, healthy
 from tests.cli.fakes import FakeValue, Shell
 from tests.cli.golden import agrees

@@ -22,8 +22,9 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
         assert defaults is not None
         monkeypatch.setitem(defaults, "timeout_s", NEVER_S)
     for name in (
-        "retry.READ_ATTEMPT_S",
-        "retry.WRITE_ATTEMPT_S",
+        "direct.READ_ATTEMPT_S",
+        "direct.WRITE_ATTEMPT_S",
+        "direct.DIAL_PATIENCE_S",
         "calls.DIAL_PATIENCE_S",
         "calls.CONNECT_TIMEOUT_S",
         "pool.CONNECT_TIMEOUT_S",

@@ -5,13 +5,14 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from raftkv.cli.command_table import Argument, Call, Command, Option, check_address, parse_count
+from raftkv.cli.command_table import Argument, Call, Command, Option, parse_count
 from raftkv.cli.commands.backups import BACKUP, RESTORE
 from raftkv.cli.exit_codes import LocalFailure, UsageError
 from raftkv.cli.forms import CONFIGURATION, HEALTH, MOVES, RELEASES, TRANSACTIONS, ranges
 from raftkv.cli.printers import note
 from raftkv.cli.results import Configuration, Done, Moves, Result
 from raftkv.cli.words import show_word
+from raftkv.protocol.addresses import split_address
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -239,7 +240,7 @@ def parse_group(word: bytes) -> tuple[int, list[str]]:
     addresses = rest.decode("utf-8", "replace").split(",")
     for address in addresses:
         try:
-            check_address(address)
+            split_address(address)
         except ValueError as error:
             raise UsageError(f"Join: group {gid}: {error}") from None
     if len(set(addresses)) != len(addresses):

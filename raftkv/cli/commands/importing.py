@@ -63,7 +63,7 @@ class Import:
             while (records := await self._more()) is not None:
                 for record in filter(self.remarks.admit, records):
                     self.has_begun = True
-                    await self.writes.add(record)
+                    await self.writes.add(record, record.key, record.size_bytes)
                 self.writes.settle()
                 if self.writes.last is not None:
                     self._show(self._file.position_of(self.writes.last), count(self.pairs, "pair"))

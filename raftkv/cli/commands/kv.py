@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
@@ -13,18 +12,16 @@ from raftkv.cli.commands.exporting import EXPORT
 from raftkv.cli.commands.importing import IMPORT
 from raftkv.cli.commands.ranges import PREFIX_OPTIONS, RANGE_COMMANDS, delete_prefix
 from raftkv.cli.commands.transaction import TRANSACTION_COMMANDS
-from raftkv.cli.exit_codes import LocalFailure, UsageError
+from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.forms import EXISTENCE, VALUE, VALUES, one_line_of
 from raftkv.cli.results import Done, Existence, Found, Missing, Result, Values
-from raftkv.cli.words import show_word
+from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session, TransactionClient
 
 KEYS_AT_ONCE = 64
 """How many keys of one command are asked for at the same time, and how many values are held."""
-NUMBER_MIN, NUMBER_MAX = -(1 << 63), (1 << 63) - 1
-"""The numbers that Incr counts with: the same ones as Redis."""
 
 
 async def put(session: Session, call: Call) -> Result:
@@ -143,28 +140,16 @@ async def cas(session: Session, call: Call) -> Result:
     return await client.run_transaction(replace)
 
 
-_WHOLE = re.compile(rb"0|-?[1-9][0-9]{0,18}")
-
-
 async def incr(session: Session, call: Call) -> Result:
     """Add to a number, which keeps its expiry. A missing key counts as 0."""
     key, *rest = call.words
     try:
-        step = parse_count(rest[0].decode("utf-8", "replace"), NUMBER_MIN, NUMBER_MAX) if rest else 1
+        step = parse_count(rest[0].decode("utf-8", "replace"), COUNTER_MIN, COUNTER_MAX) if rest else 1
     except ValueError as error:
         raise UsageError(f"Incr: {error}") from None
 
-    async def add(txn: TransactionClient) -> Result:
-        found = await txn.get(key)
-        if found is not None and not _WHOLE.fullmatch(found.value):
-            raise LocalFailure(f"the value {show_word(found.value)} is no whole number; nothing was written")
-        number = (0 if found is None else int(found.value)) + step
-        if not NUMBER_MIN <= number <= NUMBER_MAX:
-            raise LocalFailure(f"{number} has more than 64 bits; nothing was written")
-        await txn.put(key, b"%d" % number, **expiry_of(found))
-        return Done({"value": number})
-
-    return await in_one_transaction(session, call, add)
+    txn = session.open_transaction(call.options)
+    return Done({"value": await (session.kv(call.options) if txn is None else txn).incr(key, step)})
 
 
 _KEY = Argument("KEY", completes="keys")

@@ -11,13 +11,14 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftkv.cli.command_table import Call, check_address
+from raftkv.cli.command_table import Call
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, exit_code_of
 from raftkv.cli.printers import note
 from raftkv.cli.results import Done, Result, count
 from raftkv.cli.words import show_word
 from raftkv.client.members import UNFORMED, Answer, Group, Members, View, groups_of, look
+from raftkv.protocol.addresses import split_address
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, OutcomeUnknown, Unavailable
 from raftkv.protocol.levels import MEMBERS_LEVEL
 from raftkv.protocol.limits import REPLICA_MAX
@@ -57,7 +58,7 @@ def parse_address(command: str, word: bytes) -> str:
     """Return the HOST:PORT in `word`. Raises UsageError, which begins with the `command`."""
     address = word.decode("utf-8", "replace")
     try:
-        check_address(address)
+        split_address(address)
     except ValueError as error:
         raise UsageError(f"{command}: {error}") from None
     return address

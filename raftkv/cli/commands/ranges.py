@@ -6,7 +6,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import (
     Argument,
@@ -28,20 +28,16 @@ from raftkv.cli.results import Done, Lines, Nothing, Pairs, Result, count
 from raftkv.cli.words import show_word
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import KvClient, Session, VersionedValue
+    from raftkv.cli.session import Session, VersionedValue
 
     Pair = tuple[bytes, VersionedValue]
-
-DELETED_TOGETHER = 512
-"""After so many keys Delete --prefix waits until they are deleted, before it looks for more."""
-DELETES_AT_ONCE = 64
-SHOWN_EVERY = 1_000
 
 
 async def scan(session: Session, call: Call) -> Result:
     """Return the keys that begin with PREFIX, and their values, in key order."""
     prefix = call.words[0] if call.words else b""
-    pairs = _first(_between(session.kv(call.options), prefix, call.options), call.options.get("limit"))
+    option = call.options.get
+    pairs = session.kv(call.options).scan(prefix, limit=option("limit"), start=option("from"), end=option("to"))
     if "from" not in call.options and "to" not in call.options:  # either may be why nothing is found
         pairs = _hinting(session, prefix, pairs)
     if call.options.get("format"):
@@ -80,37 +76,6 @@ async def _as_text(pairs: AsyncIterator[Pair], *, only_keys: bool) -> AsyncItera
         yield readable(key) if only_keys else encode_text(key, found.value, expiry_in_files(found))
 
 
-async def _between(client: KvClient, prefix: bytes, options: Any) -> AsyncIterator[Pair]:
-    """Yield the pairs with `prefix` from the key --from on, and before the key --to."""
-    start: bytes = options.get("from", b"")
-    end: bytes | None = options.get("to")
-    limit: int | None = options.get("limit")
-    after = None
-    if start > prefix:
-        if not start.startswith(prefix):
-            return  # it is behind all keys with the prefix
-        if end is not None and start >= end:
-            return
-        found = await client.get(start)  # a scan begins behind a key, never with it
-        if found is not None:
-            yield start, found
-        after = start
-    async for key, found in client.scan(prefix, after=after, limit=limit):
-        if end is not None and key >= end:
-            return
-        yield key, found
-
-
-async def _first(pairs: AsyncIterator[Pair], limit: int | None) -> AsyncIterator[Pair]:
-    left = limit
-    async for pair in pairs:
-        yield pair
-        if left is not None:
-            left -= 1
-            if left == 0:
-                return
-
-
 async def count_keys(session: Session, call: Call) -> Result:
     """Return how many keys begin with PREFIX."""
     prefix = call.words[0] if call.words else b""
@@ -121,13 +86,8 @@ async def count_keys(session: Session, call: Call) -> Result:
 
 
 async def _count(session: Session, call: Call, prefix: bytes) -> int:
-    number = 0
     with progress(str(call), None) as show:
-        async for _ in session.kv(call.options).scan(prefix):
-            number += 1
-            if number % SHOWN_EVERY == 0:
-                show(number, "")
-    return number
+        return await session.kv(call.options).count(prefix, progress=lambda number: show(number, ""))
 
 
 async def show_prefix(session: Session, call: Call) -> Result:
@@ -152,29 +112,23 @@ async def show_prefix(session: Session, call: Call) -> Result:
 
 async def delete_prefix(session: Session, call: Call) -> Result:
     """Delete all keys that begin with --prefix, some at a time. Return how many there were."""
-    from raftkv.client.tasks import gather_ordered
     from raftkv.protocol.errors import RaftKVError
 
     _check_prefix(session, call)
     client, deleted = session.kv(call.options), 0
-    keys: list[bytes] = []
-
-    async def delete_these() -> int:
-        found = await gather_ordered((client.delete(key) for key in keys), DELETES_AT_ONCE)
-        keys.clear()
-        return sum(found)
 
     def how_to_go_on() -> str:
         return f"{count(deleted, 'key')} or more are deleted; the same command deletes the others"
 
     with progress(str(call), None) as show:
+
+        def note_deleted(number: int) -> None:
+            nonlocal deleted
+            deleted = number
+            show(number, "")
+
         try:
-            async for key, _ in client.scan(call.options["prefix"]):
-                keys.append(key)
-                if len(keys) == DELETED_TOGETHER:
-                    deleted += await delete_these()
-                    show(deleted, "")
-            deleted += await delete_these()
+            deleted = await client.delete_prefix(call.options["prefix"], progress=note_deleted)
         except asyncio.CancelledError:
             session.go_on = how_to_go_on()
             raise

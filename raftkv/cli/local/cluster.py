@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv import __version__
-from raftkv.cli import config_file, interrupts
+from raftkv.cli import interrupts
 from raftkv.cli.commands.health import ask
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.local import notes as local_notes
@@ -30,6 +30,7 @@ from raftkv.cli.local.ready import LOG_DIRECTORY, STATUS_TIMEOUT_S, NotOurs, log
 from raftkv.cli.local.state import LocalProcess, LocalState, is_running
 from raftkv.cli.local.wiping import wipe_cluster
 from raftkv.cli.results import count
+from raftkv.client import settings
 
 STOP_TIMEOUT_S = 15.0
 LOCK_FILE = "local.lock"
@@ -406,7 +407,7 @@ def _start(data_dir: Path, state: LocalState, process: LocalProcess) -> subproce
         for name, value in os.environ.items()
         if name not in own and not name.startswith("RAFTKV_TLS_")  # local clusters are plain
     }
-    environment[config_file.VARIABLE] = ""  # the configuration file may ask for TLS, too
+    environment[settings.VARIABLE] = ""  # the configuration file may ask for TLS, too
     with log_path(data_dir, process).open("ab") as log:
         return subprocess.Popen(
             daemon_arguments(data_dir, state, process),

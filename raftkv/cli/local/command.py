@@ -16,8 +16,9 @@ from raftkv.cli.forms import table
 from raftkv.cli.local import cluster as local_cluster
 from raftkv.cli.local import members as local_members
 from raftkv.cli.local.ready import STATUS_TIMEOUT_S
-from raftkv.cli.local.state import COORDINATORS, COORDINATORS_MAX, default_data_dir
+from raftkv.cli.local.state import COORDINATORS, COORDINATORS_MAX
 from raftkv.cli.printers import note
+from raftkv.client.settings import local_data_dir
 
 UP_TIMEOUT_S = "60"
 
@@ -36,7 +37,7 @@ def _directory(given: Path | None) -> Path:
     Raises UsageError if the path begins with a home directory that isn't known.
     """
     try:
-        directory = (given or default_data_dir()).expanduser()
+        directory = (given or Path(local_data_dir())).expanduser()
     except RuntimeError:
         whose = given.parts[0] if given else "~"
         raise UsageError(

@@ -1,7 +1,7 @@
 """The state file of `raftkv local`, in the cluster's data directory, and the layout of the cluster's ports.
 
-This module is small and quick to import, because `raftkv-kv` without --controllers looks here for the local cluster. A
-pid in the file isn't trusted: the process belongs to the cluster only if its command line says so.
+Clients read the controllers' addresses from the file (`client/settings.py`). A pid in it isn't trusted: the process
+belongs to the cluster only if its command line says so.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from raftkv.client.settings import STATE_FILE as STATE_FILE
+from raftkv.client.settings import STATE_FORMAT
+
 HOST = "127.0.0.1"
-STATE_FILE = "cluster.json"
-FORMAT = 1
 CONTROLLERS = 3
 COORDINATORS = 3
 PORTS = 200
@@ -188,28 +189,6 @@ def base_ports(data_dir: Path) -> Iterator[int]:
         yield BASE_PORT_FIRST + (first + step) % BASE_PORT_BLOCKS * PORTS
 
 
-def default_data_dir() -> Path:
-    """Return where the cluster is without --data-dir: RAFTKV_DATA_DIR, else `$XDG_DATA_HOME/raftkv/local`."""
-    given = os.environ.get("RAFTKV_DATA_DIR")
-    if given:
-        return Path(given)
-    data_home = os.environ.get("XDG_DATA_HOME") or ""
-    base = Path(data_home) if Path(data_home).is_absolute() else Path.home() / ".local" / "share"
-    return base / "raftkv" / "local"
-
-
-def default_controllers() -> tuple[str, ...]:
-    """Return the addresses of the controllers of the local cluster, for clients without --controllers.
-
-    Empty if there is no cluster in the default directory.
-    """
-    try:
-        state = load(default_data_dir())
-    except (OSError, ValueError, RuntimeError):
-        return ()
-    return state.controllers if state is not None else ()
-
-
 def load(data_dir: Path) -> LocalState | None:
     """Read the state file in `data_dir`; None if there is no file.
 
@@ -223,7 +202,7 @@ def load(data_dir: Path) -> LocalState | None:
         if not data.strip():
             raise ValueError("it is empty")
         raw: dict[str, Any] = json.loads(data)  # of bytes, it passes over a byte-order mark
-        if raw.pop("format") != FORMAT:
+        if raw.pop("format") != STATE_FORMAT:
             raise OtherRelease(f"{data_dir / STATE_FILE} is not a state file of `raftkv local` in this release")
         processes = [LocalProcess(**process) for process in raw.pop("processes")]
         return LocalState(**raw, processes=processes)
@@ -235,7 +214,7 @@ def load(data_dir: Path) -> LocalState | None:
 
 def save(data_dir: Path, state: LocalState) -> None:
     """Replace the state file atomically."""
-    write_json(data_dir / STATE_FILE, {"format": FORMAT, **asdict(state)})
+    write_json(data_dir / STATE_FILE, {"format": STATE_FORMAT, **asdict(state)})
 
 
 def write_json(path: Path, value: dict[str, Any]) -> None:

@@ -15,8 +15,8 @@ from prompt_toolkit.filters import Filter
 from prompt_toolkit.formatted_text import StyleAndTextTuples
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 
-from raftkv.cli.local.state import default_controllers
 from raftkv.cli.session import Session
+from raftkv.client.settings import local_controllers
 
 LOCAL = "local"
 
@@ -28,7 +28,7 @@ def cluster_name(controllers: Sequence[str]) -> str:
     """
     if not controllers:
         return ""
-    return LOCAL if tuple(controllers) == default_controllers() else controllers[0]
+    return LOCAL if tuple(controllers) == local_controllers() else controllers[0]
 
 
 def prompt_pieces(session: Session, cluster: str, operations: int, connected: bool) -> StyleAndTextTuples:

@@ -22,12 +22,12 @@ from rich.console import Console
 from raftkv.cli import interrupts
 from raftkv.cli.daemons import CONTROLLERS_HELP, AddressesType, Seconds, option, tls_options
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
-from raftkv.cli.local.state import default_controllers
 from raftkv.cli.session import NO_CONTROLLERS, TIMEOUT_S_DEFAULT
 from raftkv.cli.tls_files import client_ssl
 from raftkv.cli.top.keyboard import Keyboard
 from raftkv.cli.top.poll import Sample, Watch
 from raftkv.cli.top.view import SORTS, View, body, screenful
+from raftkv.client.settings import local_controllers
 from raftkv.protocol.errors import RaftKVError
 
 INTERVALS_S = (0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
@@ -54,7 +54,7 @@ def top(**options: Any) -> int:
     PER S are log entries that a group has committed: many writes at once share one, reads make none. MS is how long
     a daemon took to answer. A daemon that hasn't answered within a second is shown as down.
     """
-    controllers = options["controllers"] or default_controllers()
+    controllers = options["controllers"] or local_controllers()
     if not controllers:
         raise UsageError(NO_CONTROLLERS)
     ssl = client_ssl(options["tls_cert"], options["tls_key"], options["tls_ca"])

@@ -85,7 +85,7 @@ class _HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._server.connections[self] = None
-        keep_alive(transport)
+        keep_alive(transport.get_extra_info("socket"))
         self._transport.set_write_buffer_limits(high=0)  # writing is paused until the kernel has all of an answer
         self._give_time(REQUEST_TIMEOUT_S)
         if len(self._server.connections) > CONNECTIONS_MAX:

@@ -137,7 +137,7 @@ class RedisConnection(asyncio.Protocol):
         self.peername = _address(transport.get_extra_info("peername"))
         self.sockname = _address(transport.get_extra_info("sockname"))
         self.transport.set_write_buffer_limits(high=CLIENT_HIGH_WATER_BYTES, low=CLIENT_LOW_WATER_BYTES)
-        keep_alive(transport)
+        keep_alive(transport.get_extra_info("socket"))
         if hasattr(transport, "max_size"):
             transport.max_size = READ_BYTES  # asyncio's own 256 KiB are as many words as take a tenth of a second
         refusal = self.listener.made(self, transport)

@@ -1,0 +1,211 @@
+"""The fast path of `raftkv-kv get`, `put`, `append`, `delete` and `incr`, for shell loops.
+
+Importing the command table and asyncio takes thirty times as long as a request. This module makes the first attempt
+without them (`client/direct.py`), and prints a plain success. Everything else is left to `programs.main`, which parses
+the arguments again and continues the attempt: other options, errors, retries and Ctrl-C. So nothing here reports an
+error of the cluster or of the user. It must import nothing slow; tests check that, and compare both paths' output.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from time import monotonic
+
+from raftkv.cli import interrupts
+from raftkv.client import settings as known
+from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import Callable, Sequence
+    from typing import Any
+
+    from raftkv.client.direct import FirstAttempt, Link
+
+COMMANDS: dict[str, tuple[int, int, type, str]] = {
+    "get": (0, 1, bytes, ""),
+    "put": (1, 2, int, "version"),
+    "append": (2, 2, int, "version"),
+    "delete": (3, 1, bool, "existed"),
+    "incr": (11, 1, int, "value"),
+}
+"""The number of each command in the log, its number of arguments, its result's type, and the result's name in JSON."""
+ALIASES = {"set": "put", "del": "delete"}
+OPTIONS = {
+    **{f"--{key.replace('_', '-')}": key for key in known.CLIENT_KEYS},
+    "-o": "output",
+    "--ctrl-peers": "controllers",
+}
+OTHER_VARIABLES = ("RAFTKV_KEEP_GOING", "RAFTKV_PIPELINE")
+"""They don't affect a one-shot command, but a bad value is an error."""
+INCR_LEVEL = 2
+TIMEOUT_S_MIN = 1.0
+"""With a shorter timeout, a failed first attempt would leave too little of it."""
+REFUSED, NOT_FOUND = 1, 4
+
+
+def try_first(arguments: Sequence[str]) -> None:
+    """Run the command and exit, if it is simple and succeeds at once. Else return, and leave the attempt to the SDK."""
+    try:
+        name, key, args, settings = _parse(arguments)
+    except ValueError:
+        return
+    from raftkv.client.direct import FirstAttempt
+
+    first, started = FirstAttempt(name, key), monotonic()
+    deferral = interrupts.Deferral()
+    try:
+        try:
+            deferral.install(raises=True)
+            body = _attempt(first, args, settings)
+        finally:
+            deferral.raises = False
+    except (KeyboardInterrupt, OSError, ValueError, TypeError, LookupError):  # the last three: an unexpected reply
+        body = None
+    if body is not None and not deferral.is_pending:
+        if name == "get":
+            interrupts.end_at_once()  # printing a large value may block
+        output = _output(name, key, body, settings.get("output") or ("table" if sys.stdout.isatty() else "plain"))
+        if output is not None:
+            _print_and_exit(output, NOT_FOUND if name == "get" and body[0] is None else 0)
+    first.spent_s = min(monotonic() - started, settings["timeout"] / 2)
+    from raftkv.client.calls import resume
+
+    resume(first)
+
+
+def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, Any]]:
+    """Return the command's name, its key, its further fields in the log, and the settings.
+
+    Raise ValueError unless `command_table.parse` is certain to understand the arguments in the same way.
+    """
+    words: list[str] = []
+    given: dict[str, Any] = {}
+    rest = iter(arguments)
+    for argument in rest:
+        option, equals, text = argument.partition("=")
+        if option in OPTIONS:
+            given[OPTIONS[option]] = known.CLIENT_KEYS[OPTIONS[option]](text if equals else next(rest, ""))
+        elif argument[:1] == "-" and not argument[1:2].isdigit():
+            raise ValueError("another option, or standard input")
+        else:
+            words.append(argument)
+    name = words.pop(0).lower() if words and all(word.isascii() or word[0] != "-" for word in words) else ""
+    name = ALIASES.get(name, name)
+    args: list[Any] = []
+    if name == "incr":
+        step = words.pop() if len(words) == 2 else "1"
+        if not (step.isascii() and step.removeprefix("-").isdigit() and len(step) <= 18):
+            raise ValueError("no small integer")
+        args = [int(step)]
+    if name not in COMMANDS or len(words) != COMMANDS[name][1] or any(map(os.environ.get, OTHER_VARIABLES)):
+        raise ValueError("another command")
+    key, *values = map(os.fsencode, words)
+    if len(key) > KEY_BYTES_MAX or any(value[:1] == b"@" or len(value) > VALUE_BYTES_MAX for value in values):
+        raise ValueError("too large, or a file")
+    settings = {"timeout": known.TIMEOUT_S_DEFAULT, **known.client_settings(os.environ), **given}
+    settings["controllers"] = settings.get("controllers") or known.local_controllers()
+    if not settings["controllers"] or settings["timeout"] < TIMEOUT_S_MIN or sys.stdout is None:
+        raise ValueError("no cluster, no time, or no output")
+    settings["ssl"] = _tls([settings.get(key) for key in ("tls_cert", "tls_key", "tls_ca")])
+    return name, key, [*args, *values, None] if name == "put" else [*args, *values], settings
+
+
+def _tls(files: list[Any]) -> ssl.SSLContext | None:
+    if not any(files):
+        return None
+    if not all(files):
+        raise ValueError("some TLS files are missing")
+    from raftkv.protocol.tls import client_context
+
+    return client_context(*files)
+
+
+def _attempt(first: FirstAttempt, args: list[Any], settings: dict[str, Any]) -> list[Any] | None:
+    """Fetch the shard map, and send the request to the shard's owner. Return what `FirstAttempt.send` returns."""
+    from msgpack import unpackb
+
+    from raftkv.client import direct
+    from raftkv.machines.slots import shard_of
+
+    timeout_s = direct.attempt_timeout_s(settings["timeout"], False)
+    cluster_id = b""
+
+    def at_leader(addresses: Sequence[str], role: str, gid: int, ask: Callable[[Link], bytes | None]) -> bytes:
+        """Ask one replica and, if it names another as the leader, that one. Return the last reply."""
+        nonlocal cluster_id
+        address = addresses[os.getpid() % len(addresses)]
+        for _ in range(2):
+            link = direct.Link(address, role, gid, cluster_id, settings["ssl"])
+            try:
+                cluster_id = cluster_id or link.cluster_id
+                reply = ask(link) or b""
+            finally:
+                link.sock.close()
+            code, fields = direct.answer_in(reply)
+            if code != direct.NOT_LEADER or type(address := fields[0]) is not str:
+                break
+        return reply
+
+    request = direct.pack((direct.KIND_REQUEST, 0, direct.CONFIG, -1, -1, 0))
+    reply = at_leader(settings["controllers"], "controller", 0, lambda link: link.exchange(request, timeout_s))
+    code, config = direct.answer_in(reply)
+    if code != 0 or (first.name == "incr" and config[4][0] < INCR_LEVEL):
+        return None
+    config_num, owners, groups, *_ = unpackb(config[0])
+    first.shard = shard_of(first.key, len(owners))
+    first.gid = owners[first.shard]
+    if first.name != "get":  # the only write of a new client
+        first.command = [COMMANDS[first.name][0], first.shard, os.urandom(16), 1, 1, config[1], first.key, *args]
+    body = None
+
+    def send(link: Link) -> bytes | None:
+        nonlocal body
+        body = first.send(link, config_num, direct.attempt_timeout_s(settings["timeout"], first.command is not None))
+        return first.reply
+
+    at_leader(dict(groups)[first.gid], "shardkv", first.gid, send)
+    return body
+
+
+def _output(name: str, key: bytes, body: list[Any], form: str) -> bytes | None:
+    """Return what `forms` would print for this reply; None if that needs escapes, or the reply is unexpected."""
+    _, _, result_type, result_name = COMMANDS[name]
+    result = body[0] if name == "get" else body[1]
+    if (type(result) is not result_type and (name, result) != ("get", None)) or not isinstance(body[1], int):
+        return None
+    if name != "get" and form != "json":
+        return b"%d\n" % result if name == "incr" else b"OK\n"
+    if form != "json" and (form == "plain" or result is None):
+        return b"" if result is None else bytes(result + b"\n")
+    try:
+        if form == "table":
+            return bytes(result + b"\n") if result.decode().isprintable() else None
+        fields = {"ok": True, result_name: result}
+        if name == "get":
+            found = {} if result is None else {"value": result.decode(), "version": body[1]}
+            fields = {"key": key.decode(), "value": None, **found}
+    except UnicodeDecodeError:
+        return None
+    import json
+
+    return json.dumps(fields, ensure_ascii=False).encode() + b"\n"
+
+
+def _print_and_exit(output: bytes, status: int) -> None:
+    """Exit without the interpreter's cleanup. Return if nothing can be written, for the general path to say why."""
+    written = 0
+    try:
+        while written < len(output):
+            written += os.write(sys.stdout.fileno(), memoryview(output)[written:])
+    except OSError as error:
+        if not written:
+            return
+        if not isinstance(error, BrokenPipeError):
+            from raftkv.cli.printers import note
+
+            note(f"raftkv-kv: can't write to standard output: {error.strerror}")
+        status = REFUSED
+    os._exit(status)

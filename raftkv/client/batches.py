@@ -1,0 +1,150 @@
+"""Bulk writes: pairs are grouped by shard, and each batch is one transaction. `put_many` and Import share this.
+
+A transaction in one shard needs no coordinator. The batches of a shard run one after another, so the values of a key
+are stored in their order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Generic, TypeVar
+
+from raftkv.client.values import as_key, as_value
+from raftkv.machines.slots import shard_of
+
+R = TypeVar("R")
+K = TypeVar("K", bound=bytes | str)
+
+Pairs = Mapping[K, bytes | str] | Iterable[tuple[bytes | str, bytes | str]]
+
+BATCH_PAIRS = 256
+BATCH_BYTES = 1 << 20
+"""A batch is sent when it has so many pairs or bytes."""
+IN_FLIGHT = 16 * BATCH_PAIRS
+IN_FLIGHT_BYTES = 16 * BATCH_BYTES
+"""The limits for all batches together."""
+CHUNK_PAIRS = 16 * IN_FLIGHT
+CHUNK_BYTES = 2 * IN_FLIGHT_BYTES
+"""How much `put_many` takes from an iterator before it writes."""
+
+
+def chunks(pairs: Pairs[K]) -> Iterator[list[tuple[bytes, bytes]]]:
+    """Yield the pairs as bytes, in lists of a bounded size. Raise TypeError or TooLarge."""
+    chunk: list[tuple[bytes, bytes]] = []
+    size_bytes = 0
+    for pair in pairs.items() if isinstance(pairs, Mapping) else pairs:
+        if type(pair) is not tuple and isinstance(pair, (str, bytes)):  # "ab" would unpack
+            raise TypeError("put_many takes a mapping or (key, value) pairs, not only keys")
+        key, value = pair
+        key, value = as_key(key), as_value(value)
+        chunk.append((key, value))
+        size_bytes += len(key) + len(value)
+        if len(chunk) == CHUNK_PAIRS or size_bytes >= CHUNK_BYTES:
+            yield chunk
+            chunk, size_bytes = [], 0
+    if chunk:
+        yield chunk
+
+
+class _Batch(Generic[R]):
+    """Some records of one shard. `task` stores them once they are sent."""
+
+    __slots__ = ("records", "shard", "size_bytes", "task")
+
+    def __init__(self, shard: int) -> None:
+        self.shard = shard
+        self.records: list[R] = []
+        self.size_bytes = 0
+        self.task: asyncio.Task[None] | None = None
+
+
+class BatchWriter(Generic[R]):
+    """Has `store` write records in batches. `last` is the last record that is stored with all those added before it."""
+
+    def __init__(self, store: Callable[[list[R]], Awaitable[None]], shards: int) -> None:
+        self.last: R | None = None
+        self._store = store
+        self._shards = shards
+        self._filling: dict[int, _Batch[R]] = {}
+        self._last_of_shard: dict[int, asyncio.Task[None]] = {}
+        self._waiting: deque[tuple[R, int, _Batch[R]]] = deque()  # in the order of `add`
+        self._waiting_bytes = 0
+
+    @property
+    def first_waiting(self) -> asyncio.Task[None] | None:
+        """The task that stores the first record that isn't stored yet; None if it hasn't begun."""
+        return self._waiting[0][2].task if self._waiting else None
+
+    @property
+    def first_record(self) -> R:
+        """The first record that isn't stored yet. After an error, it is in the batch that failed."""
+        return self._waiting[0][0]
+
+    async def add(self, record: R, key: bytes, size_bytes: int) -> None:
+        """Take a record to be stored. Wait while too many are in flight. Raise the error of an earlier one."""
+        while len(self._waiting) >= IN_FLIGHT or self._waiting_bytes > IN_FLIGHT_BYTES:
+            await self._finish_first()
+        shard = shard_of(key, self._shards)
+        batch = self._filling.get(shard)
+        if batch is None:
+            batch = self._filling[shard] = _Batch(shard)
+        batch.records.append(record)
+        batch.size_bytes += size_bytes
+        self._waiting.append((record, size_bytes, batch))
+        self._waiting_bytes += size_bytes
+        if len(batch.records) == BATCH_PAIRS or batch.size_bytes >= BATCH_BYTES:
+            self._send(batch)
+
+    def send(self) -> None:
+        """Begin to store all records that were taken."""
+        for batch in list(self._filling.values()):
+            self._send(batch)
+
+    async def finish(self) -> None:
+        """Wait until all records are stored. Raise the error of the first that can't be."""
+        self.send()
+        while self._waiting:
+            await self._finish_first()
+
+    def settle(self) -> None:
+        """Advance `last`. Raise the error of the first record that can't be stored."""
+        while self._waiting:
+            record, size_bytes, batch = self._waiting[0]
+            if batch.task is None or not batch.task.done():
+                return
+            batch.task.result()
+            self._waiting.popleft()
+            self._waiting_bytes -= size_bytes
+            self.last = record
+
+    async def cancel(self) -> None:
+        """Cancel the batches in flight, and advance `last`."""
+        with suppress(Exception, asyncio.CancelledError):
+            self.settle()
+        tasks = list(self._last_of_shard.values())
+        tasks += [batch.task for _, _, batch in self._waiting if batch.task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _send(self, batch: _Batch[R]) -> None:
+        del self._filling[batch.shard]
+        before = self._last_of_shard.get(batch.shard)
+        batch.task = asyncio.get_running_loop().create_task(self._store_after(before, batch.records))
+        self._last_of_shard[batch.shard] = batch.task
+
+    async def _finish_first(self) -> None:
+        batch = self._waiting[0][2]
+        if batch.task is None:
+            self._send(batch)
+        assert batch.task is not None
+        await asyncio.wait([batch.task])
+        self.settle()
+
+    async def _store_after(self, before: asyncio.Task[None] | None, records: list[R]) -> None:
+        if before is not None:
+            await before
+        await self._store(records)

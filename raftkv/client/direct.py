@@ -1,0 +1,203 @@
+"""The first attempt of a single-key request, on a blocking socket: the fast path of `SyncRaftKV` and `raftkv-kv`.
+
+Nearly every request succeeds at once, and then asyncio would cost more than the request. This module never retries and
+never interprets an error. Unless the reply is a plain success, the general client gets the `FirstAttempt`, judges it
+like an attempt of its own (`calls.Caller.ask`), and retries with the same client id and sequence number.
+
+One-shot commands import nothing else of the SDK, and this module imports nothing slow: not typing, socket or asyncio.
+So it repeats a few numbers of the wire protocol, which never change; a test compares them.
+"""
+
+from __future__ import annotations
+
+import _socket
+import _thread
+from time import monotonic
+
+from msgpack import Packer, unpackb
+
+from raftkv.protocol.addresses import is_ip_address, split_address
+from raftkv.protocol.limits import DIAL_PATIENCE_S, FRAME_BYTES_MAX, LOCK_WAIT_S_MAX, PROTOCOL_VERSION
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import ssl
+    from typing import Any
+
+    from raftkv.client.replicas import Replicas
+
+KIND_HELLO, KIND_HELLO_REPLY, KIND_REQUEST, KIND_REPLY = 1, 2, 10, 11
+WRITE, READ, CONFIG = 1, 2, 3
+GET = 1
+NOT_LEADER = 1
+HIGHEST_LEVEL = 2
+
+READ_ATTEMPT_S = 1.0
+WRITE_ATTEMPT_S = 2.0
+"""How long one server may stay silent on a read, and on a write, before another one is asked. Both are doubled after
+the first silence, so that a slow cluster isn't flooded. They aren't raised further, so that the end of a partition is
+noticed soon."""
+LOCKED_ATTEMPT_S = LOCK_WAIT_S_MAX + 0.1
+"""How long an attempt must be able to last if the key is locked: the group waits for the lock, and then answers who
+holds it."""
+
+RECEIVE_BYTES = 64 * 1024
+
+pack = Packer().pack
+
+
+def attempt_timeout_s(timeout_s: float, is_write: bool) -> float:
+    """Return how long one attempt may wait, if the request has `timeout_s`. One silent server must not use it all."""
+    return min(WRITE_ATTEMPT_S if is_write else READ_ATTEMPT_S, max(timeout_s / 4, LOCKED_ATTEMPT_S))
+
+
+class Link:
+    """A blocking connection to one server, with one request in flight. After any exception it must be closed."""
+
+    __slots__ = ("_timeout_s", "address", "cluster_id", "sock")
+
+    def __init__(self, address: str, role: str, gid: int, cluster_id: bytes, ssl: ssl.SSLContext | None) -> None:
+        """Connect, and check that a replica of that role and group answers. Raise OSError or ValueError otherwise."""
+        host, port = split_address(address)
+        self.address = address
+        self.sock: Any = _connect(host, port)
+        self._timeout_s = DIAL_PATIENCE_S
+        try:
+            self.sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NODELAY, 1)
+            if ssl is not None:
+                self.sock = ssl.wrap_socket(self.sock, server_hostname=host)
+            theirs = unpackb(self.exchange(pack(client_hello(cluster_id)), DIAL_PATIENCE_S))
+            is_hello = type(theirs) is list and theirs[:2] == [KIND_HELLO_REPLY, PROTOCOL_VERSION]
+            if not is_hello or theirs[3:5] != [role, gid] or type(theirs[2]) is not bytes:
+                raise ValueError("another server, or a refusal")
+            self.cluster_id: bytes = theirs[2]
+        except BaseException:
+            self.sock.close()
+            raise
+
+    def exchange(self, body: bytes, timeout_s: float) -> bytes:
+        """Send one frame, and return the body of the next. Raise TimeoutError or another OSError."""
+        sock = self.sock
+        if timeout_s != self._timeout_s:  # a system call
+            self._timeout_s = timeout_s
+            sock.settimeout(timeout_s)
+        deadline = monotonic() + timeout_s
+        sock.sendall(len(body).to_bytes(4) + body)
+        data: bytes = sock.recv(RECEIVE_BYTES)
+        if len(data) == 4 + int.from_bytes(data[:4]):
+            return data[4:]
+        received = bytearray(data)
+        while data:
+            size = 4 + int.from_bytes(received[:4])
+            if len(received) >= 4 and (size > 4 + FRAME_BYTES_MAX or len(received) > size):
+                raise ConnectionError("it sent something other than one reply")
+            if len(received) == size:
+                return bytes(received[4:])
+            self._timeout_s = max(deadline - monotonic(), 0.001)
+            sock.settimeout(self._timeout_s)
+            data = sock.recv(4 * RECEIVE_BYTES)
+            received += data
+        raise ConnectionError("the connection was closed")
+
+
+class FirstAttempt:
+    """A get or a write of one key, and how it ended: `reply` is the frame that came back, or `failure` why none did.
+
+    `address` is empty as long as nothing has been sent. `command` is None for a get. `spent_s` counts against the
+    request's timeout. `group` learns from the outcome which replica leads. `is_taken` becomes true when the general
+    client has taken the request over.
+    """
+
+    address = ""
+    gid = 0
+    shard = 0
+    command: list[Any] | None = None
+    reply: bytes | None = None
+    failure: OSError | None = None
+    spent_s = 0.0
+    group: Replicas | None = None
+    is_taken = False
+
+    def __init__(self, name: str, key: bytes) -> None:
+        self.name = name
+        self.key = key
+
+    def send(self, link: Link, config_num: int, timeout_s: float, flags: int = 0) -> list[Any] | None:
+        """Make the attempt. Return the reply's body, or None unless it is a plain success.
+
+        The body of a write is its result, [0, value, …]. If `reply` is None afterwards, `link` must be closed.
+        """
+        command = self.command
+        if command is None:
+            request = pack((KIND_REQUEST, 0, READ, config_num, flags, GET, self.shard, self.key))
+        else:
+            request = pack((KIND_REQUEST, 0, WRITE, config_num, pack(command)))
+        self.reply = None
+        self.address = link.address
+        try:
+            self.reply = link.exchange(request, timeout_s)
+        except OSError as error:
+            self.failure = error.with_traceback(None)
+            return None
+        code, body = answer_in(self.reply)
+        return body if code == 0 and len(body) >= 2 and (command is None or body[0] == 0) else None
+
+
+def answer_in(reply: bytes) -> tuple[int, list[Any]]:
+    """Return the error code, 0 for success, and the body of a reply. The code is -1 if this is no such reply."""
+    try:
+        kind, request_id, code, body = unpackb(reply)
+    except (ValueError, TypeError):
+        return -1, []
+    return (code, body) if kind == KIND_REPLY and request_id == 0 and type(body) is list else (-1, [])
+
+
+def client_hello(cluster_id: bytes) -> list[Any]:
+    """Return `messages.Hello.of_client` as its array."""
+    from raftkv import __version__
+
+    stranger = ["client", 0, -1, b"", "client", False, [], []]
+    return [KIND_HELLO, PROTOCOL_VERSION, cluster_id, *stranger, 0, HIGHEST_LEVEL, __version__, -1, "", b"", b"", b""]
+
+
+def _connect(host: str, port: int) -> Any:
+    failure: OSError = ConnectionError("the host's name was not resolved in time")
+    for family, kind, protocol, _, address in _look_up(host, port):
+        sock = _socket.socket(family, kind, protocol)
+        try:
+            sock.settimeout(DIAL_PATIENCE_S)
+            sock.connect(address)
+        except BaseException as error:
+            sock.close()
+            if not isinstance(error, OSError) or isinstance(error, TimeoutError):
+                raise
+            failure = error
+        else:
+            return sock
+    raise failure
+
+
+def _look_up(host: str, port: int) -> list[Any]:
+    """Return what getaddrinfo returns; nothing if it fails or is slow. It can't be interrupted, so it gets a thread."""
+    name = host.encode("ascii")  # a str would import the IDNA codec
+    found: list[Any] = []
+    ended = _thread.allocate_lock()
+
+    def look_up() -> None:
+        try:
+            found.extend(_socket.getaddrinfo(name, port, 0, _socket.SOCK_STREAM))
+        except (OSError, ValueError):
+            pass
+        finally:
+            ended.release()
+
+    ended.acquire()
+    if is_ip_address(host):
+        look_up()
+    else:
+        try:
+            _thread.start_new_thread(look_up, ())
+        except RuntimeError:  # no more threads, or the interpreter is shutting down
+            return []
+        ended.acquire(timeout=DIAL_PATIENCE_S)
+    return found[:]

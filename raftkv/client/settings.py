@@ -1,0 +1,225 @@
+"""How clients find the cluster: environment variables, then the settings file, then the cluster of `raftkv local`.
+
+The command line and `raftkv.connect` share this module. One-shot commands import it, so it imports nothing slow, not
+even pathlib. The file is `$XDG_CONFIG_HOME/raftkv/config.toml`:
+
+    controllers = ["10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"]
+    timeout = 5                      # seconds, or "500ms"
+    output = "json"
+    tls_cert = "client.crt"          # a relative path begins at this file's directory
+    tls_key = "client.key"
+    tls_ca = "ca.crt"
+
+    [daemon]                         # for `raftkv controller`, `shardkv` and `coordinator`
+    log_format = "json"
+
+RAFTKV_CONFIG names another file, which must exist; if the variable is empty, no file is read. A setting that can't be
+understood is an error that names file and key: a program that stops is better than a setting that is silently not in
+force. The TOML parser is imported only if there is a file, because the import slows down the start of every command.
+"""
+
+# ruff: noqa: PTH111, PTH117, PTH118, PTH120
+from __future__ import annotations
+
+import os
+
+from raftkv.protocol.addresses import split_address
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from typing import Any
+
+VARIABLE = "RAFTKV_CONFIG"
+DAEMON = "daemon"
+OUTPUTS = ("plain", "json", "table")
+TIMEOUT_S_DEFAULT = 10.0
+STATE_FILE = "cluster.json"
+STATE_FORMAT = 1
+"""The file in which `raftkv local` describes its cluster, and the version of its format."""
+
+
+class BadSettings(ValueError):
+    """A setting can't be used. The text says in one line which, and why."""
+
+
+def client_settings(environment: Mapping[str, str]) -> dict[str, Any]:
+    """Return the settings for clients by their keys in the file; variables take precedence. Raise BadSettings."""
+    settings = read_file(environment)[0]
+    for key, parse in CLIENT_KEYS.items():
+        variable = f"RAFTKV_{key.upper()}"
+        if text := environment.get(variable):
+            try:
+                settings[key] = parse(text)
+            except ValueError as error:
+                raise BadSettings(f"{variable}: {error}") from None
+    return settings
+
+
+# ---- the settings file
+
+
+def path_of(environment: Mapping[str, str]) -> str | None:
+    """Return the path of the settings file; None if RAFTKV_CONFIG is empty, or no home directory is known."""
+    given = environment.get(VARIABLE)
+    if given is not None:
+        return given or None
+    try:
+        return os.path.join(_base(environment.get("XDG_CONFIG_HOME", ""), ".config"), "raftkv", "config.toml")
+    except RuntimeError:
+        return None
+
+
+def read_file(environment: Mapping[str, str]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the file's settings for clients and for daemons; both are empty without a file. Raise BadSettings."""
+    path = path_of(environment)
+    if path is None:
+        return {}, {}
+    try:
+        with open(path, "rb") as file:
+            data = file.read()
+    except (FileNotFoundError, NotADirectoryError):
+        if environment.get(VARIABLE):
+            raise BadSettings(f"{path}: there is no such file; {VARIABLE} names it") from None
+        return {}, {}
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else str(error)
+        raise BadSettings(f"can't read the configuration file {path}: {reason}") from None
+    import tomllib
+
+    try:
+        text = data.decode().removeprefix("\ufeff")  # some editors write a byte-order mark
+        settings = tomllib.loads(text if "\n" in text else text.replace("\r", "\n"))
+    except UnicodeDecodeError as error:
+        what = "UTF-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else f"not UTF-8: {error}"
+        raise BadSettings(f"{path} is {what}: save it as UTF-8") from None
+    except ValueError as error:
+        raise BadSettings(f"{path} is not TOML: {error}") from None
+    daemon = settings.pop(DAEMON, {})
+    if not isinstance(daemon, dict):
+        raise BadSettings(f"{path}: {DAEMON} must be a table: [{DAEMON}]")
+    return _parsed(path, "", CLIENT_KEYS, settings), _parsed(path, f"{DAEMON}.", DAEMON_KEYS, daemon)
+
+
+def _parsed(
+    path: str, prefix: str, known: Mapping[str, Callable[[Any], Any]], settings: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Check the settings of one table of the file, and convert their values.
+
+    `known` has the function that converts a value, by key. Raises BadSettings, also for any other key.
+    """
+    parsed: dict[str, Any] = {}
+    for key, value in settings.items():
+        if key not in known:
+            raise BadSettings(f"{path}: unknown key {prefix}{key}; there are {', '.join(known)}")
+        try:
+            parsed[key] = known[key](value)
+            if key.startswith("tls_"):
+                parsed[key] = os.path.join(os.path.dirname(path), _expanded(parsed[key]))
+        except (ValueError, RuntimeError) as error:  # RuntimeError: no home directory is known
+            raise BadSettings(f"{path}: {prefix}{key}: {error}") from None
+    return parsed
+
+
+def _text(value: Any) -> str:
+    if not isinstance(value, str) or not value:
+        raise ValueError(f"{value!r} is not a text in quotes")
+    return value
+
+
+def _addresses(value: Any) -> tuple[str, ...]:
+    texts = value if isinstance(value, list) else [value]
+    if not all(isinstance(text, str) for text in texts):
+        raise ValueError(f'{value!r} is no list of texts, such as ["10.0.0.1:7000", "10.0.0.2:7000"]')
+    return parse_controllers(",".join(texts))
+
+
+def _seconds(value: Any) -> float:
+    if isinstance(value, bool) or not isinstance(value, int | float | str):
+        raise ValueError(f'{value!r} is not a time; write seconds, such as 10 or 0.5, or "500ms"')
+    return parse_seconds(str(value))
+
+
+def parse_output(value: Any) -> str:
+    if not isinstance(value, str) or value.lower() not in OUTPUTS:
+        raise ValueError(f"{value!r} is not one of {', '.join(OUTPUTS)}")
+    return value.lower()
+
+
+def _number(value: Any) -> int:
+    if isinstance(value, bool) or not isinstance(value, int):
+        raise ValueError(f"{value!r} is not a whole number")
+    return value
+
+
+_TLS_KEYS: dict[str, Callable[[Any], Any]] = dict.fromkeys(("tls_cert", "tls_key", "tls_ca"), _text)
+CLIENT_KEYS = {"controllers": _addresses, "timeout": _seconds, "output": parse_output, **_TLS_KEYS}
+DAEMON_KEYS = {
+    "controllers": _addresses,
+    **dict.fromkeys(("snapshot_entries", "snapshot_bytes", "snapshot_bytes_per_s"), _number),
+    **dict.fromkeys(("cache_bytes", "move_bytes_per_s"), _number),
+    **dict.fromkeys(("reads", "log_level", "log_format"), _text),
+    **_TLS_KEYS,
+}
+
+
+# ---- values
+
+
+def parse_seconds(text: str) -> float:
+    """Convert a time such as `10`, `0.5`, `10s` or `500ms` to seconds.
+
+    Raises ValueError unless it is above 0 and at most a day.
+    """
+    number, scale = (text[:-2], 0.001) if text.endswith("ms") else (text.removesuffix("s"), 1.0)
+    try:
+        seconds = float(number) * scale
+    except ValueError:
+        raise ValueError(f"{text!r} is not a time; write seconds, such as 10 or 0.5, or 500ms") from None
+    if not 0 < seconds <= 86_400:
+        raise ValueError(f"{text!r} is not a time that is more than 0 and at most 86400 seconds")
+    return seconds
+
+
+def parse_controllers(text: str) -> tuple[str, ...]:
+    """Return the addresses in `HOST:PORT,HOST:PORT,…`. Blanks may stand for commas. Raises ValueError."""
+    addresses = tuple(text.replace(",", " ").split())
+    if not addresses:
+        raise ValueError("give at least one HOST:PORT")
+    for address in addresses:
+        split_address(address)
+    return addresses
+
+
+# ---- the cluster of `raftkv local`
+
+
+def local_data_dir() -> str:
+    """Return RAFTKV_DATA_DIR, or else `$XDG_DATA_HOME/raftkv/local`. Raise RuntimeError without a home directory."""
+    given = os.environ.get("RAFTKV_DATA_DIR")
+    return given or os.path.join(_base(os.environ.get("XDG_DATA_HOME", ""), ".local/share"), "raftkv", "local")
+
+
+def local_controllers() -> tuple[str, ...]:
+    """Return the addresses of the local cluster's controllers; empty if `local_data_dir` has no cluster."""
+    try:
+        with open(os.path.join(local_data_dir(), STATE_FILE), "rb") as file:
+            import json
+
+            state = json.loads(file.read())
+        if state["format"] != STATE_FORMAT:
+            return ()
+        return tuple(process["addr"] for process in state["processes"] if process["role"] == "controller")
+    except (OSError, ValueError, RuntimeError, KeyError, TypeError):
+        return ()
+
+
+def _base(given: str, in_home: str) -> str:
+    return given if os.path.isabs(given) else _expanded(f"~/{in_home}")
+
+
+def _expanded(path: str) -> str:
+    expanded = os.path.expanduser(path)
+    if expanded.startswith("~"):
+        raise RuntimeError("no home directory is known")
+    return expanded
