@@ -73,7 +73,7 @@ def test_completion_and_hints(shared_cluster: Cluster, tmp_path: Path) -> None:
     shell.send("\x03")
     shell.wait_for_prompt()
     shell.send("sc")
-    shell.wait_until(lambda lines: "in key order" in lines[-1])
+    shell.wait_until(lambda lines: "with values" in lines[-1])
     shell.send("\t --l")
     shell.wait_until(lambda lines: "--limit" in lines[-1])
     check(shell, "completion-of-options")
