@@ -1,8 +1,8 @@
-"""The CPU time of a one-shot `raftkv-kv get` and of a shell session, beside that of Python importing asyncio.
+"""The CPU time of a session of the shell `raftkv-kv`, beside that of Python importing asyncio.
 
     python -m bench.startup
 
-The targets are at most 4 and 8 times Python's. Each figure is the least of five runs.
+The target is at most 8 times Python's. Each figure is the least of five runs.
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ def main() -> None:
 
         acts = {
             "python": lambda: subprocess.run([sys.executable, "-c", "import asyncio"], check=True),
-            "one-shot get": lambda: cluster.kv("get", "k"),
             "shell session": session,
         }
         costs_s = {name: min(cpu_s(act) for _ in range(5)) for name, act in acts.items()}

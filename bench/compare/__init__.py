@@ -3,6 +3,7 @@
     python -m bench.compare [--rounds 3] [--seconds 5] [--connections 1,64,256] [--systems raftkv,etcd,…]
                             [--workloads put-get,txn,scan] [--txn-cells 1/0,64/10,…] [--scan-clients 1,64]
                             [-o FILE.json] [--chart FILE.png]
+    python -m bench.compare --workloads clients [--installed VENV] [--before VENV]
     python -m bench.compare --from FILE.json [--chart FILE.png]      # the tables of an earlier run again
 
 The default workload is `put-get`. `RAFTKV_TEST_COMPILED=FOLDER` takes RaftKV's daemons and its load process from the
@@ -56,11 +57,17 @@ What isn't equal in these:
   and each page is a snapshot of its shard only.
 * etcd keeps old revisions and is never compacted here. In both, inserts overwrite the keys that earlier loads inserted.
 
+The workload `clients` measures the clients of the installation in `--installed`, which needs redis-py too: the elapsed
+time of one-shot commands, which take turns, and the CPU and rates of the blocking SDK. An editable installation starts
+more slowly. RaftKV's cluster is that of `txn`, with a second one for TLS; all servers keep running. `--before` adds the
+clients of an earlier release, against the same servers. etcdctl is given its leader; `raftkv-kv` has to find its own.
+
     measurements.py    a sample, the processor time of processes, how long a sync takes
     loads.py           redis-benchmark and h2load: how they are called and what they print
     systems.py         the systems: start, stop, stop for a while, load
     sdk_loads.py       `raftkv bench` and etcd_load.go: transactions and scans
     sdk_systems.py     the clusters for those
+    clients.py         the workload `clients`, and its table; client_load.py is its SDK part
     pysyncobj_node.py  a node of PySyncObj that talks to redis-benchmark
     table.py           medians, ratios, bars, as text
     chart.py           the same as a picture

@@ -13,16 +13,17 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import asdict
 from datetime import date
 from importlib.metadata import version
 from importlib.util import find_spec
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import bench.compare
-from bench.compare import sdk_systems, systems
+from bench.compare import clients, sdk_systems, systems
 from bench.compare.chart import draw
 from bench.compare.measurements import Cell, CompareError, Load, Sample, sync_times
 from bench.compare.sdk_loads import PACKAGES
@@ -218,7 +219,7 @@ def cells_of(arguments: argparse.Namespace) -> list[Cell]:
     try:
         return [cell for workload in arguments.workloads.split(",") for cell in cells[workload]]
     except KeyError as error:
-        raise CompareError(f"no such workload: {error}; there are {', '.join(WORKLOADS)}") from None
+        raise CompareError(f"no such workload: {error}; there are {', '.join(WORKLOADS)}, or clients alone") from None
 
 
 def systems_of(arguments: argparse.Namespace) -> list[type[System]]:
@@ -250,7 +251,11 @@ def parsed(argv: Sequence[str] | None = None) -> argparse.Namespace:
 
     parser = argparse.ArgumentParser(prog="bench.compare", description=(bench.compare.__doc__ or "").splitlines()[0])
     parser.add_argument("--systems", default=",".join(TITLES), help="some of them: " + ",".join(TITLES))
-    parser.add_argument("--workloads", default="put-get", help="some of them: " + ",".join(WORKLOADS))
+    parser.add_argument("--workloads", default="put-get", help=f"clients, or some of {','.join(WORKLOADS)}")
+    parser.add_argument(
+        "--installed", type=Path, default=Path(sys.prefix), metavar="VENV", help="of clients: has RaftKV and redis-py"
+    )
+    parser.add_argument("--before", type=Path, metavar="VENV", help="of clients: has an earlier release to compare")
     parser.add_argument("--connections", type=numbers, default="1,64,256", help="of put-get")
     parser.add_argument(
         "--txn-cells", type=txn_cells, default="1/0,64/0,64/10,64/50,16/100", metavar="CLIENTS/CONFLICT,…",
@@ -282,7 +287,21 @@ def main() -> None:
         sys.exit(130)
 
 
+def compare_clients(arguments: argparse.Namespace) -> None:
+    if arguments.chart or arguments.earlier or arguments.output:
+        raise CompareError("the workload clients takes neither --chart, --from nor --output")
+    if missing := [program for program in ("etcd", "etcdctl", "redis-server") if shutil.which(program) is None]:
+        raise CompareError(f"there is no {missing[0]}; on Debian: apt-get install etcd-server etcd-client redis-server")
+    with tempfile.TemporaryDirectory(dir=arguments.data_dir, ignore_cleanup_errors=True) as name:
+        rounds = clients.rounds(Path(name), arguments.installed, arguments.before, arguments.seconds, arguments.keys)
+        with closing(rounds):
+            print("\n".join(clients.table(list(islice(rounds, arguments.rounds)))))
+
+
 def compare(arguments: argparse.Namespace) -> None:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    if arguments.workloads == "clients":
+        return compare_clients(arguments)
     if arguments.chart is not None and find_spec("matplotlib") is None:
         raise CompareError("a chart needs matplotlib: pip install 'raftkv[chart]'")
     report: dict[str, Any] = {}
@@ -295,7 +314,6 @@ def compare(arguments: argparse.Namespace) -> None:
         for system in chosen:
             system.check()
         systems.PySyncObj.options = ["--unbatched"] if arguments.unbatched else []
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
 
         def keep(measured: dict[str, Any]) -> None:
             report.update(measured)

@@ -1,7 +1,8 @@
 """The SDK, which is all that clients know of a cluster: routing, retries, exactly-once writes, transactions.
 
-What programs use (docs/python.md says which names are for them):
+What programs use (they import it from `raftkv`; see docs/python.md):
 
+    connecting         `connect` and `connect_async`; settings finds the cluster, also for the command line
     kv                 `RaftKV`: keys and values, with await
     controllers        `Controllers`: the shard map, and the status of any daemon
     sync               both without await, for any number of threads
@@ -17,7 +18,13 @@ One request:
     sessions           numbers the writes, so that one that is sent again applies once
     pool               one connection to each server
     patience           ends a request early when nobody waits for it any more
-    scan               merges the pages of all shards
+    writes             from the arguments of a write to its command
+    direct, shortcut   the first attempt on a blocking socket, and how `sync` makes it
+
+Many keys:
+
+    scan               fetches and merges the pages of all shards
+    batches            groups writes by shard
 
 Transactions:
 
@@ -33,5 +40,5 @@ And runner, forks, tasks, members, past_owners, upgrade and losses: the event lo
 of a fork, coroutines at the same time, who belongs to each group, who owned shards before, the releases of all daemons,
 and what is lost with groups whose disks are gone.
 
-It never imports the servers' storage or daemons, and nothing heavy: a one-shot command must start fast.
+It never imports the servers' storage or daemons. `direct` and `settings` import nothing slow, for one-shot commands.
 """

@@ -14,7 +14,6 @@ import pytest
 ROOT = Path(__file__).parents[2]
 SCRIPTS = {
     "backups": (["sums", "--backups", "2"], r"^\d groups, \d+ shards: sum (1000000), (\d+) accounts changed", 2),
-    "sdk": (["--seconds", "0.3"], r"^(?:put|get): (\d+) µs a call; CPU of the client (\d+) µs", 2),
     "durable": (
         ["--seconds", "0.5", "--connections", "2"],
         r"^(?:put|get) +2 connections +([\d,]+)/s +mean +([\d.]+) ms +p99 +([\d.]+) ms",
@@ -46,7 +45,7 @@ SCRIPTS = {
         2,
     ),
     "stall": (["2"], r"^ +(2) MB: moved in .* longest gap between writes +(\d+) ms", 1),
-    "startup": ([], r"^(?:python|one-shot get|shell session) +(\d+) ms", 3),
+    "startup": ([], r"^(?:python|shell session) +(\d+) ms", 2),
     "redis_gateway": (
         ["--requests", "640", "--connections", "64"],
         r"^(?:set|get) +pipelined: ([\d.]+) × the rate",

@@ -1,21 +1,21 @@
-"""docs/python.md names what is there, and all that is promised."""
+"""docs/python.md lists exactly the public names."""
 
 from __future__ import annotations
 
 import re
-from importlib import import_module
 from pathlib import Path
 
-from tests.compatibility.python_uses import PUBLIC
+import raftkv
 
 PAGE = (Path(__file__).parents[2] / "docs" / "python.md").read_text(encoding="utf-8")
-ROWS = re.findall(r"^\| `([\w.]+)` \| (.*?) \|", PAGE, re.MULTILINE)
-NAMED = {module: set(re.findall(r"`(\w+)`", names)) for module, names in ROWS}
+TABLE = PAGE.partition("## What a program may import")[2]
+NAMED = {name for names in re.findall(r"^\| (`.*?) \|", TABLE, re.MULTILINE) for name in re.findall(r"`(\w+)`", names)}
 
 
-def test_every_name_on_the_page_is_there() -> None:
-    assert [name for module in NAMED for name in NAMED[module] if not hasattr(import_module(module), name)] == []
+def test_the_page_lists_exactly_the_public_names() -> None:
+    errors = {name for name in raftkv.__all__ if getattr(raftkv, name) in subclasses(raftkv.RaftKVError)}
+    assert {*raftkv.__all__, "testing", "__version__"} - errors == NAMED
 
 
-def test_the_page_has_every_name_that_is_promised() -> None:
-    assert [name for module, names in PUBLIC.items() for name in names if name not in NAMED[module]] == []
+def subclasses(root: type) -> list[type]:
+    return [found for child in root.__subclasses__() for found in (child, *subclasses(child))]
