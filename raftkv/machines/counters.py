@@ -26,7 +26,7 @@ def incremented(value: bytes | None, by: int) -> int:
     """Return the sum of `value`, which is None for an absent key, and `by`. Raise BadCounter."""
     if value is None:
         return by
-    if _INTEGER.fullmatch(value) is None:
+    if _INTEGER.fullmatch(value) is None or not COUNTER_MIN <= int(value) <= COUNTER_MAX:
         raise BadCounter(value[:REPORTED_BYTES_MAX], False)
     total = int(value) + by
     if not COUNTER_MIN <= total <= COUNTER_MAX:

@@ -480,7 +480,9 @@ class BadCounter(RaftKVError):
         shown = show(self.current[:SHOWN_BYTES_MAX]) + "…" * (len(self.current) > SHOWN_BYTES_MAX)
         if self.overflows:
             return f"the value is {shown}, and the sum would overflow 64 bits; nothing was written"
-        return f"the value {shown} is not an integer; nothing was written"
+        digits = self.current.removeprefix(b"-")
+        is_too_large = digits.isdigit() and len(digits) >= len(str(1 << 63))
+        return f"the value {shown} is not an integer{' of 64 bits' * is_too_large}; nothing was written"
 
 
 class HandshakeRefused(RaftKVError):

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.machines.commands import INCR
 from raftkv.machines.kv import APPEND, APPEND_IF, CAS, DELETE, EXPIRE_IF, PUT, KvMachine
 from raftkv.machines.sessions import Session
 from raftkv.machines.slots import shard_of
@@ -15,6 +16,15 @@ from tests.machines.support import Client, Replica, kv_replica
 
 SHARDS = 10
 KEYS = [b"%d" % number for number in range(12)] + [b"{1}x", b"{1}y"]
+INT64 = range(-(2**63), 2**63)
+
+
+def counter_in(value: bytes) -> int | None:
+    try:
+        number = int(value)
+    except ValueError:
+        return None
+    return number if b"%d" % number == value and number in INT64 else None
 
 
 class Model:
@@ -48,7 +58,14 @@ class Model:
             return [13, version]
         if op == CAS and args[0] != value:
             return [12, value, version]
+        if op == INCR:
+            number = 0 if value is None else counter_in(value)
+            if number is None or number + args[0] not in INT64:
+                return [32, value and value[:65], number is not None]
         revision = self.revisions[shard] = self.revisions[shard] + 1
+        if op == INCR:
+            self.values[key] = (b"%d" % (number + args[0]), revision)
+            return [0, number + args[0], revision]
         if op == DELETE:
             del self.values[key]
             self.last_deletes[shard] = revision
@@ -64,14 +81,15 @@ class Model:
 
 def random_command(rng: random.Random, client: Client, known: tuple[bytes | None, int], key: bytes) -> list[Any]:
     value, version = known
-    op = rng.choice([PUT, APPEND, DELETE, CAS, APPEND_IF, EXPIRE_IF])
-    new = rng.randbytes(rng.randrange(6))
+    op = rng.choice([PUT, APPEND, DELETE, CAS, APPEND_IF, EXPIRE_IF, INCR, INCR])
+    new = rng.choice([rng.randbytes(rng.randrange(6)), b"%d" % rng.randrange(-2, 10)])
     arguments: dict[int, list[Any]] = {
         PUT: [new, rng.choice([None, 0, version, version + 1])],
         APPEND: [new],
         APPEND_IF: [new, rng.choice([None, 0, version, version])],
         EXPIRE_IF: [rng.choice([None, 0, version, version]), 0],
         DELETE: [],
+        INCR: [rng.choice([1, -1, 0, 1000, INT64[0], INT64[-1]])],
         CAS: [rng.choice([value or b"", b"?"]), new],
     }
     command = client.command(op, key, *arguments[op])

@@ -52,11 +52,13 @@ EXAMPLES: list[tuple[int, RaftKVError]] = [
     (29, errors.NotHolder()),
     (30, errors.DrainOver()),
     (31, errors.TlsRefused("speaks TLS")),
+    (32, errors.BadCounter(b"x" * 65, False)),
+    (32, errors.BadCounter(b"9223372036854775807", True)),
 ]
 
 
 def test_every_class_with_a_code_has_an_example() -> None:
-    assert {code for code, _ in EXAMPLES} == set(BY_CODE) == set(range(1, 32)) - {21}
+    assert {code for code, _ in EXAMPLES} == set(BY_CODE) == set(range(1, 33)) - {21}
 
 
 @pytest.mark.parametrize(("code", "error"), EXAMPLES, ids=[type(e).__name__ for _, e in EXAMPLES])
@@ -97,7 +99,14 @@ def test_the_docstring_draws_the_tree() -> None:
 
 
 def test_only_logged_refusals_are_final_and_only_unknown_fates_indefinite() -> None:
-    logged = {errors.CasMismatch, errors.VersionMismatch, errors.Conflict, errors.Aborted, errors.TooOld}
+    logged = {
+        errors.CasMismatch,
+        errors.VersionMismatch,
+        errors.BadCounter,
+        errors.Conflict,
+        errors.Aborted,
+        errors.TooOld,
+    }
     assert {e for e in tree(RaftKVError) if e.final} == logged
     assert {e for e in tree(RaftKVError) if not e.definite} == {
         errors.OutcomeUnknown,
@@ -107,6 +116,13 @@ def test_only_logged_refusals_are_final_and_only_unknown_fates_indefinite() -> N
         errors.NoAnswer,
         errors.ServerError,
     }
+
+
+def test_a_bad_counter_says_what_is_wrong_with_the_value() -> None:
+    assert "'abc' is not an integer;" in str(errors.BadCounter(b"abc", False))
+    assert "is not an integer of 64 bits;" in str(errors.BadCounter(b"-9223372036854775809", False))
+    assert "x'… is not an integer;" in str(errors.BadCounter(b"x" * 65, False))
+    assert "would overflow" in str(errors.BadCounter(b"1", True))
 
 
 def test_an_unknown_code_is_a_server_error() -> None:

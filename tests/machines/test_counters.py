@@ -1,0 +1,242 @@
+"""INCR: its arithmetic, and its interaction with expiry, locks, sessions, shard moves and cluster versions."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftkv.daemons.redis.strings import parse_int
+from raftkv.machines.commands import (
+    DELETE,
+    INCR,
+    PURGE,
+    PUT,
+    PUT_EXPIRING,
+    TXN_COMMIT,
+    TXN_DECIDE,
+    TXN_LOCK,
+    TXN_PREPARE,
+)
+from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN, REPORTED_BYTES_MAX
+from raftkv.machines.kv import KvMachine
+from raftkv.machines.results import BAD_COUNTER, BAD_REQUEST, CONFLICT, LOCKED, TOO_LARGE, WRONG_GROUP
+from raftkv.machines.txn_commands import make_txid
+from raftkv.protocol import errors
+from raftkv.protocol.levels import INCR_LEVEL
+from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from tests.machines.support import Client, DictEngine
+from tests.machines.test_moves import KEYS, SHARD, Group
+
+KEY, OTHER = KEYS[:2]
+TXID = make_txid(5, b"entropy8")
+
+
+class Counters(Group):
+    """A group at the cluster version of INCR, with one client. Group 1 serves SHARD, and group 2 is its next owner."""
+
+    def __init__(self, gid: int = 1) -> None:
+        super().__init__(gid, 1, 2)
+        self.machine.set_level(INCR_LEVEL)
+        self.stamp_ms = 5_000
+        self.client = Client(gid)
+
+    def write(self, op: int, *args: Any) -> list[Any]:
+        return self.run_one(self.client.command(op, *args))
+
+    def get(self, key: bytes = KEY) -> tuple[Any, ...]:
+        return self.machine.get(self.engine, SHARD, key)
+
+
+@pytest.fixture
+def group() -> Counters:
+    return Counters()
+
+
+# ---- arithmetic
+
+
+def test_an_absent_key_counts_as_zero(group: Counters) -> None:
+    assert [group.write(INCR, KEY, by) for by in (5, -7, 2, 0)] == [[0, 5, 1], [0, -2, 2], [0, 0, 3], [0, 0, 4]]
+    assert group.get() == (b"0", 4)
+    assert group.write(INCR, OTHER, 0) == [0, 0, 5], "an increment by 0 creates the key"
+    group.write(DELETE, KEY)
+    assert group.write(INCR, KEY, -1) == [0, -1, 7]
+
+
+def test_increments_in_one_entry_see_each_other(group: Counters) -> None:
+    commands = [Client(number).command(INCR, KEY, 10) for number in range(3)]
+    assert group.run(*commands, commands[0]) == [[0, 10, 1], [0, 20, 2], [0, 30, 3], [0, 10, 1]]
+
+
+@pytest.mark.parametrize(
+    ("start", "by"),
+    [(COUNTER_MAX - 1, 1), (COUNTER_MIN + 1, -1), (0, COUNTER_MAX), (0, COUNTER_MIN), (COUNTER_MAX, COUNTER_MIN)],
+)
+def test_the_bounds_are_inclusive(group: Counters, start: int, by: int) -> None:
+    group.write(PUT, KEY, b"%d" % start, None)
+    assert group.write(INCR, KEY, by) == [0, start + by, 2]
+    assert group.get() == (b"%d" % (start + by), 2)
+
+
+@pytest.mark.parametrize(("start", "by"), [(COUNTER_MAX, 1), (COUNTER_MIN, -1), (1, COUNTER_MAX), (-1, COUNTER_MIN)])
+def test_an_overflow_is_refused(group: Counters, start: int, by: int) -> None:
+    group.write(PUT, KEY, b"%d" % start, None)
+    assert group.write(INCR, KEY, by) == [BAD_COUNTER, b"%d" % start, True]
+    assert group.get() == (b"%d" % start, 1)
+
+
+@pytest.mark.parametrize("by", [-1, 1])
+@pytest.mark.parametrize(
+    "value",
+    [b"", b"-", b"-0", b"00", b"01", b"+1", b" 1", b"1 ", b"1\n", b"1\0", b"1_0", b"1.0", b"1e3", b"0x1", b"--1",
+     "\N{ARABIC-INDIC DIGIT ONE}".encode(), b"%d" % (COUNTER_MAX + 1), b"%d" % (COUNTER_MIN - 1), b"1" * 20],
+)  # fmt: skip
+def test_only_canonical_64_bit_integers_are_counters_as_for_redis_clients(
+    group: Counters, value: bytes, by: int
+) -> None:
+    group.write(PUT, KEY, value, None)
+    assert group.write(INCR, KEY, by) == [BAD_COUNTER, value, False]
+    assert group.get() == (value, 1)
+    assert parse_int(value) is None
+
+
+def test_the_refusal_of_a_large_value_keeps_the_session_small(group: Counters) -> None:
+    group.write(PUT, KEY, b"1" * VALUE_BYTES_MAX, None)
+    assert group.write(INCR, KEY, 1) == [BAD_COUNTER, b"1" * REPORTED_BYTES_MAX, False]
+    (size,) = [len(key) + len(row) for key, row in group.engine.rows.items() if group.client.client_id in key]
+    assert size <= 200
+
+
+# ---- expiry
+
+
+def test_the_key_keeps_its_expiry(group: Counters) -> None:
+    group.write(PUT_EXPIRING, KEY, b"41", None, 100, 0)
+    group.tick(99)
+    assert group.write(INCR, KEY, 1) == [0, 42, 2]
+    assert group.get() == (b"42", 2, 1, 5_100)
+    assert group.machine.expiry.next_due() == 5_100
+    group.tick(1)
+    assert group.get()[0] is None
+
+
+@pytest.mark.parametrize("value", [b"41", b"text"])
+def test_an_expired_key_counts_as_zero_and_loses_its_expiry(group: Counters, value: bytes) -> None:
+    group.write(PUT_EXPIRING, KEY, value, None, 100, 0)
+    group.tick(100)
+    assert group.write(INCR, KEY, 1) == [0, 1, 2]
+    assert group.run_one([PURGE, SHARD, 10]) == [0, 1]
+    assert group.get() == (b"1", 2)
+
+
+# ---- transactions
+
+
+def test_a_locked_key_refuses_the_attempt_but_not_its_retry(group: Counters) -> None:
+    assert group.run_one([TXN_PREPARE, TXID, 1, 1, [[SHARD, [], [[KEY, b"10"]]]]])[0] == 0
+    command = group.client.command(INCR, KEY, 1)
+    assert group.run_one(command) == [LOCKED, TXID]
+    assert group.run_one([TXN_DECIDE, TXID, True, [SHARD]])[0] == 0
+    assert group.run_one(command) == [0, 11, 2]
+
+
+def test_an_explicit_lock_blocks_only_its_key(group: Counters) -> None:
+    assert group.run_one([TXN_LOCK, TXID, TXID, SHARD, [KEY]])[0] == 0
+    assert group.write(INCR, KEY, 1) == [LOCKED, TXID]
+    assert group.write(INCR, OTHER, 1) == [0, 1, 1]
+
+
+@pytest.mark.parametrize("by", [0, 1])
+def test_an_increment_conflicts_with_an_earlier_read(group: Counters, by: int) -> None:
+    """Redis' WATCH and the scripts of the gateway rely on the same check of the version."""
+    group.write(INCR, KEY, 1)
+    group.write(INCR, KEY, by)
+    assert group.run_one([TXN_COMMIT, TXID, [[SHARD, [[KEY, 1]], [[KEY, b"2"]]]]])[0] == CONFLICT
+
+
+# ---- retries
+
+
+def answered(group: Counters) -> tuple[list[list[Any]], list[list[Any]]]:
+    """Return unacknowledged increments and their replies. Executing any of them again would give another reply."""
+    group.write(PUT, OTHER, b"text", None)
+    steps = [(KEY, COUNTER_MIN), (KEY, -1), (KEY, COUNTER_MAX), (OTHER, 1)]
+    commands = [group.client.command(INCR, key, by, first_unacked=1) for key, by in steps]
+    replies = group.run(*commands)
+    assert replies == [
+        [0, COUNTER_MIN, 2],
+        [BAD_COUNTER, b"%d" % COUNTER_MIN, True],
+        [0, -1, 3],
+        [BAD_COUNTER, b"text", False],
+    ]
+    group.run_one(Client(9).command(PUT, OTHER, b"7", None))
+    return commands, replies
+
+
+def check_retries(group: Counters, commands: list[list[Any]], replies: list[list[Any]]) -> None:
+    assert group.run(*commands) == replies
+    assert (group.get(KEY), group.get(OTHER)) == ((b"-1", 3), (b"7", 4))
+
+
+def test_a_retry_gets_the_recorded_reply(group: Counters) -> None:
+    check_retries(group, *answered(group))
+
+
+def test_a_retry_gets_the_recorded_reply_after_a_snapshot(group: Counters) -> None:
+    commands, replies = answered(group)
+    group.machine, group.engine = KvMachine(1), DictEngine(group.engine.rows)
+    group.machine.load(group.engine)
+    group.machine.set_level(INCR_LEVEL)
+    check_retries(group, commands, replies)
+
+
+@pytest.mark.parametrize("during_the_copy", [False, True])
+def test_a_retry_gets_the_recorded_reply_after_a_shard_move(group: Counters, during_the_copy: bool) -> None:
+    target = Counters(2)
+    earlier = None if during_the_copy else answered(group)
+    (_, list_id) = group.open_list(2, 2)
+    claim = (2, 2, 1, list_id)
+    rows, _ = group.machine.pull(group.engine, SHARD, claim, b"")
+    target.start(2)
+    target.chunk(2, 0, rows, None, list_id)
+    target.bind(2)
+    commands, replies = earlier or answered(group)
+    assert group.ask(2, 2, list_id) == [0]
+    assert group.run_one(commands[0])[0] == WRONG_GROUP
+    (changed, _), final = group.machine.changed_rows(group.engine, SHARD, claim, list_id, b"")
+    assert final is not None
+    assert target.install(2, 2, changed, *final) == [0, True]
+    check_retries(target, commands, replies)
+
+
+# ---- refusals before the session
+
+
+@pytest.mark.parametrize("level", range(INCR_LEVEL))
+def test_a_group_below_level_2_refuses_it_and_records_nothing(group: Counters, level: int) -> None:
+    group.machine.set_level(level)
+    assert INCR in group.machine.above, "so the leader keeps it out of the log"
+    command, rows = group.client.command(INCR, KEY, 1), dict(group.engine.rows)
+    code, reason = group.run_one(command)
+    assert code == BAD_REQUEST and "INCR needs level 2" in reason
+    assert group.engine.rows == rows
+    group.machine.set_level(INCR_LEVEL)
+    assert group.run_one(command) == [0, 1, 1]
+
+
+@pytest.mark.parametrize(
+    "args",
+    [[KEY], [KEY, 1, 1], [KEY, None], [KEY, True], [KEY, 1.0], [KEY, b"1"], [KEY, "1"], [KEY, [1]],
+     [KEY, COUNTER_MAX + 1], [KEY.decode(), 1], [b"of another shard", 1]],
+)  # fmt: skip
+def test_a_malformed_command_changes_nothing(group: Counters, args: list[Any]) -> None:
+    command, rows = group.client.command(INCR, *args, shard=SHARD), dict(group.engine.rows)
+    with pytest.raises(errors.BadRequest):
+        group.machine.validate(command)
+    assert group.run_one(command)[0] == BAD_REQUEST
+    assert group.engine.rows == rows
+
+
+def test_a_key_that_is_too_long_is_refused(group: Counters) -> None:
+    assert group.write(INCR, b"k" * (KEY_BYTES_MAX + 1), 1) == [TOO_LARGE, "the key", KEY_BYTES_MAX]
