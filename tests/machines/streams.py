@@ -39,6 +39,8 @@ from tests.machines.support import CLUSTER_ID, Replica, addresses_of, config_com
 
 KINDS = [EntryKind.COMMANDS, EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.TICK]
 """Those of release 0.1.0, so that the streams are the same there."""
+INCR = 11
+"""Not imported, because this module also runs with the code of earlier releases."""
 SHARDS = 10
 LIFETIME_MS = 5_000
 """The lifetime of sessions. It is short, so that many of them expire in a stream."""
@@ -257,6 +259,10 @@ def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
             txn = spoil(rng, txn) if rng.random() < 0.1 else txn
             commands.insert(rng.randrange(len(commands) + 1), txn)
         if level >= 2:
+            for _ in range(rng.choice([0, 1, 2])):
+                key, by = rng.choice(keys), rng.choice([1, -7, 2**63 - 1])
+                incr = rng.choice(active).next(INCR, shard_of(key, SHARDS), now_ms, key, by)
+                commands.append(spoil(rng, incr) if rng.random() < 0.1 else incr)
             for _ in range(rng.choice([0, 1, 3])):
                 vote = vote_command(rng, keys, now_ms)
                 commands.insert(rng.randrange(len(commands) + 1), spoil(rng, vote) if rng.random() < 0.1 else vote)

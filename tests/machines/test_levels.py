@@ -97,7 +97,7 @@ Lines are only ever added, and for the last level they may still change."""
 STATES = {
     0: "ce67b97687b38ddada3101079d7ed4804070232d1684a5be46637bcce6c9abb3",
     1: "7e3684f29ef949b1ee91e3c080b04b5ae8f273977b90b8e2ec67d271b294e362",
-    2: "e83b043ea3b6d115a9343c0e7e16af55c7fd5d2fbe8fa8aa1dc2b51b7540ff85",
+    2: "5adcd8af74592d6727a0fcd0fb5c56c3e9f828b591c8ba45dc130f1b6daec28a",
 }
 """What a stream of commands of all kinds leaves in the engine, by level."""
 STREAM = 4
