@@ -6,8 +6,8 @@
     disk        what survives a kill and a power loss; slow, stalled, failing, full and damaged disks
     process     daemons and clients as processes that crash and come back
     cluster     the controllers, groups and clients of one run, and whether all is well at its end
-    workload    the client processes: users, redis_user, script_user, gateway_workload, txn_workload and
-                expiry_workload have what their users do
+    workload    the client processes: users, redis_user, script_user, gateway_workload, txn_workload,
+                expiry_workload and counter_workload have what their users do
     workers     the processes in which the daemons run scripts
     backup_workload
                 a client that makes backups, each of which counts as a read of every key

@@ -20,6 +20,7 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import GroupExists, RaftKVError
 from raftkv.protocol.levels import PRESENT
 from raftkv.sim.backup_workload import BackupUser
+from raftkv.sim.counter_workload import CounterRecorder
 from raftkv.sim.disk import DiskProfile
 from raftkv.sim.expiry_workload import ExpiryRecorder
 from raftkv.sim.invariants import GroupInvariants, ShardInvariants
@@ -170,6 +171,7 @@ class Cluster:
         self._invariants: dict[Group, GroupInvariants] = {}
         self._shards = ShardInvariants()
         self._ends = EndInvariant()
+        level = plan.level if self.world.rng("level").random() < plan.level_share else PRESENT.highest
         for group in self.groups:
             for number, address in group.addresses.items():
                 timeout_ms = round(draw(self.world.rng(f"election timeout of {address}"), plan.election_timeout_ms))
@@ -186,7 +188,7 @@ class Cluster:
                     )
                 host = address.partition(":")[0]
                 process = DaemonProcess(self.world, host, options, self.failed, self._exited)
-                process.release = PRESENT._replace(first=PRESENT.first[: plan.level + 1])
+                process.release = PRESENT._replace(first=PRESENT.first[: level + 1])
                 process.after_turn = self._after_turn
                 process.media.on_event = probes.hit
                 group.processes.append(process)
@@ -206,6 +208,7 @@ class Cluster:
         self.recorder = Recorder(self.world, probes)
         self.transactions = TxnRecorder(self.recorder, scenario.transactions, self.violate)
         self.expiry = ExpiryRecorder(self.recorder, scenario.expiry)
+        self.counters = CounterRecorder(self.recorder, scenario.counters)
         self.workload = Workload(
             self.world,
             scenario.workload,
@@ -215,6 +218,7 @@ class Cluster:
             self.recorder,
             self.transactions,
             self.expiry,
+            self.counters,
             self.failed,
         )
         self.admin = ClientProcess(self.world, "admin", self.failed)

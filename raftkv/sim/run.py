@@ -148,6 +148,10 @@ class _Run:
         if problem is not None:
             cluster.violate(f"KeysExpireInTime: {problem}")
             return
+        problem = cluster.counters.problem()
+        if problem is not None:
+            cluster.violate(f"IncrementsApplyOnce: {problem}")
+            return
         if not self._wait(lambda: cluster.trouble() is None, self.scheduler.now + scenario.liveness_seconds):
             cluster.violate(f"NotWell: replicas don't agree: {cluster.trouble()}")
             return
@@ -179,6 +183,7 @@ class _Run:
             plan = cluster.scenario.workload
             if cluster.scenario.expiry.users:
                 refused.extend(await cluster.expiry.read_all(kv))
+            refused.extend(await cluster.counters.read_all(kv, process.host))
             refused.extend(await read_everything(kv, cluster.recorder, plan, process.host, cluster.workload.keys))
             if cluster.scenario.transactions.users:
                 refused.extend(await read_all_transactions(kv, cluster.transactions, process.host))

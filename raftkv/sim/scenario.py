@@ -33,9 +33,9 @@ class ClusterPlan:
     there are snapshots and new segments. `clock_step_ms` is the unit of the loops' clocks: uvloop's count whole
     milliseconds, asyncio's own are finer (0). `next_release` is the share of the daemons and clients that begin with
     the later release of `next_release.py`; at 0 none ever gets it. `level` is the highest that the other daemons
-    know. With `probes_lag` the replicas check that they have
-    caught up, as real ones do; only the fault `rolling_restart` needs that. Each replica draws its own
-    `election_timeout_ms`.
+    know, in the share `level_share` of the seeds; in the rest they know all levels of the present release. With
+    `probes_lag` the replicas check that they have caught up, as real ones do; only the fault `rolling_restart` needs
+    that. Each replica draws its own `election_timeout_ms`.
     """
 
     controllers: int = 3
@@ -50,6 +50,7 @@ class ClusterPlan:
     clock_step_ms: float = 1.0
     next_release: float = 0.0
     level: int = PRESENT.highest
+    level_share: float = 1.0
     probes_lag: bool = False
     election_timeout_ms: Range = (500, 500)
 
@@ -120,6 +121,20 @@ class ExpiryPlan:
 
 
 @dataclass(frozen=True)
+class CounterPlan:
+    """The `keys` counters, which `users` of each client process increment.
+
+    `reads` and `transactions` are shares of the operations. The rest are calls of the client's `incr`.
+    """
+
+    users: int = 0
+    keys: int = 3
+    think_s: Range = (0.02, 0.15)
+    reads: float = 0.15
+    transactions: float = 0.15
+
+
+@dataclass(frozen=True)
 class BackupPlan:
     """The backups: one begins so long after the one before. At 0 there are none."""
 
@@ -173,6 +188,7 @@ class Scenario:
     workload: WorkPlan = field(default_factory=WorkPlan)
     transactions: TxnPlan = field(default_factory=TxnPlan)
     expiry: ExpiryPlan = field(default_factory=ExpiryPlan)
+    counters: CounterPlan = field(default_factory=CounterPlan)
     backups: BackupPlan = field(default_factory=BackupPlan)
     network: NetworkPlan = field(default_factory=NetworkPlan)
     disk: DiskPlan = field(default_factory=DiskPlan)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from raftkv.client.kv import RaftKV
+from raftkv.sim.counter_workload import CounterRecorder, CounterUser
 from raftkv.sim.expiry_workload import ExpiryRecorder, ExpiryUser
 from raftkv.sim.gateway_workload import GatewayUsers
 from raftkv.sim.process import ClientProcess, Process, World
@@ -36,6 +37,7 @@ class Workload:
         recorder: Recorder,
         transactions: TxnRecorder,
         expiry: ExpiryRecorder,
+        counters: CounterRecorder,
         on_failure: Callable[[Process, str, BaseException], None],
     ) -> None:
         self.world = world
@@ -43,6 +45,7 @@ class Workload:
         self.recorder = recorder
         self.transactions = transactions
         self.expiry = expiry
+        self.counters = counters
         self.stopping = False
         self.is_held_back = False
         """Whether no client may start yet, because the cluster has to be empty for a restore."""
@@ -120,6 +123,9 @@ class Workload:
             own = random.Random(rng.getrandbits(64))
             scripting = ScriptUser(process.host, self._gateways_of(number, own), self.transactions, own)
             users.append(loop.create_task(self._transact(scripting, own)))
+        for _ in range(self.counters.plan.users):
+            own = random.Random(rng.getrandbits(64))
+            users.append(loop.create_task(self._count(CounterUser(process.host, kv, self.counters, own), own)))
         if self.plan.messages:
             others = self._gateway_users
             for work in (others.subscribe, others.publish if number else others.flush):
@@ -151,6 +157,12 @@ class Workload:
 
     async def _let_expire(self, user: ExpiryUser, rng: random.Random) -> None:
         think_s = draw(rng, self.expiry.plan.think_s)
+        while not self.stopping:
+            await user.act()
+            await asyncio.sleep(rng.expovariate(1 / think_s))
+
+    async def _count(self, user: CounterUser, rng: random.Random) -> None:
+        think_s = draw(rng, self.counters.plan.think_s)
         while not self.stopping:
             await user.act()
             await asyncio.sleep(rng.expovariate(1 / think_s))

@@ -8,6 +8,7 @@ from raftkv.sim.run import Report, run_seed
 from tests.sim import ablations
 from tests.sim.ablations import FORGED_MAPS, Ablation, nothing_refused_before_the_log
 from tests.sim.backup_ablations import BACKUP_ABLATIONS
+from tests.sim.counter_ablations import COUNTER_ABLATIONS
 from tests.sim.expiry_ablations import EXPIRY_ABLATIONS
 from tests.sim.level_ablations import LEVEL_ABLATIONS
 from tests.sim.member_ablations import MEMBER_ABLATIONS
@@ -26,6 +27,7 @@ ABLATIONS = (
     | REDIS_ABLATIONS
     | BACKUP_ABLATIONS
     | READINESS_ABLATIONS
+    | COUNTER_ABLATIONS
 )
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")
@@ -35,6 +37,7 @@ LIKELY_SEEDS = {
     "a member that was admitted later is heard": 22,
     "a new leader doesn't know of the halt": 2,
     "a refused checkpoint is not offered again": 13,
+    "a retried INCR applies again": 3,
     "a shard is read while it is imported": 6,
     "abort answered without logging it": 7,
     "abort reported before its tombstone": 5,
@@ -42,6 +45,7 @@ LIKELY_SEEDS = {
     "checkpoints are released after their readers": 5,
     "delta without deletes": 3,
     "expired taken as unknown": 23,
+    "incr falls back after an unknown outcome": 6,
     "install not idempotent": 19,
     "level checked before the log": 3,
     "one change of members at a time": 6,

@@ -101,6 +101,18 @@ def cut_client(nemesis: Nemesis) -> Undo | None:
     return cut_between(cluster.world.network, [client], [d.host for d in cluster.daemons], one_way=one_way)
 
 
+@fault
+def lost_replies(nemesis: Nemesis) -> Undo | None:
+    """A client's requests reach a group on the open connections, but no reply comes back."""
+    cluster = nemesis.cluster
+    if not cluster.serving_groups:
+        return None
+    client = nemesis.rng.choice(cluster.workload.processes).host
+    group = nemesis.rng.choice(cluster.serving_groups)
+    nemesis.say(f"replies of {group.name} to {client} are lost")
+    return cut_between(cluster.world.network, group.hosts, [client], one_way=True)
+
+
 def machine(cluster: Cluster, number: int) -> list[str]:
     """The hosts of replica `number` of every group: together they stand for one machine with several daemons."""
     return [group.hosts[number] for group in cluster.groups if number < len(group.hosts)]

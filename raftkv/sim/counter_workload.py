@@ -1,0 +1,167 @@
+"""Clients that increment a few hot counters, and the check that every increment applies exactly once.
+
+Every increment adds 1, so the sum that it returns is its position in the order of all increments of its key. That makes
+linearizability checkable without a search:
+
+- no two increments return the same sum,
+- the values that increments and reads return respect real time,
+- each value that no acknowledged increment returned is explained by an earlier increment with an unknown outcome.
+
+The run ends with a read of every counter. By these rules it is at least the number of acknowledged increments, and at
+most that plus the unknown ones. These operations are not part of the run's history, whose format has no increment.
+"""
+
+from __future__ import annotations
+
+import random
+from bisect import bisect_right
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+from raftkv.client.kv import RaftKV
+from raftkv.client.transactions import Transaction
+from raftkv.protocol.errors import BadCounter, RaftKVError
+from raftkv.protocol.levels import INCR_LEVEL
+from raftkv.sim.check.history import Status
+from raftkv.sim.recorder import Recorder
+from raftkv.sim.scenario import CounterPlan
+
+
+class Observation(NamedTuple):
+    """The value that an increment or a read returned. An absent key counts as 0."""
+
+    value: int
+    called_ns: int
+    returned_ns: int
+
+    def __str__(self) -> str:
+        return f"{self.value} at {self.called_ns / 1e9:.3f}..{self.returned_ns / 1e9:.3f}"
+
+
+@dataclass(slots=True)
+class CounterHistory:
+    """The operations on one counter. Increments that definitely failed are left out."""
+
+    increments: list[Observation] = field(default_factory=list)
+    reads: list[Observation] = field(default_factory=list)
+    unknown_ns: list[int] = field(default_factory=list)
+    """The call times of the increments that are in flight or have an unknown outcome, ascending."""
+
+    def problem(self) -> str | None:
+        """Describe an operation that isn't linearizable; None if there is none."""
+        return self._duplicate() or self._out_of_order() or self._unexplained()
+
+    def _duplicate(self) -> str | None:
+        for one, other in pairwise(sorted(self.increments)):
+            if one.value == other.value:
+                return f"DuplicateSum ({one}, and {other})"
+        return None
+
+    def _out_of_order(self) -> str | None:
+        by_return = sorted(self.increments + self.reads, key=lambda seen: seen.returned_ns)
+        returns_ns = [seen.returned_ns for seen in by_return]
+        highest = list(accumulate(by_return, max, initial=Observation(0, 0, 0)))
+        for operations, step in ((self.increments, 1), (self.reads, 0)):
+            for seen in operations:
+                before = highest[bisect_right(returns_ns, seen.called_ns - 1)]
+                if seen.value < before.value + step:
+                    return f"WentBack ({before}, then {seen})"
+        return None
+
+    def _unexplained(self) -> str | None:
+        sums = sorted(seen.value for seen in self.increments)
+        for seen in sorted(self.increments + self.reads):
+            acknowledged = bisect_right(sums, seen.value)
+            unknown = bisect_right(self.unknown_ns, seen.returned_ns)
+            if seen.value > acknowledged + unknown:
+                return f"TooHigh ({seen}, after {acknowledged} acknowledged and {unknown} unknown increments)"
+        return None
+
+
+class CounterRecorder:
+    """The histories of all counters of a run, by key."""
+
+    def __init__(self, recorder: Recorder, plan: CounterPlan) -> None:
+        self.recorder = recorder
+        self.plan = plan
+        self.histories = {b"n%d" % number: CounterHistory() for number in range(plan.keys if plan.users else 0)}
+
+    async def read_all(self, kv: RaftKV, host: str) -> list[str]:
+        """Read every counter. Return the unanswered reads."""
+        reader = CounterUser(host, kv, self, random.Random(0))
+        return [f"get {key!r}" for key in self.histories if not await reader.read(key)]
+
+    def problem(self) -> str | None:
+        """Describe an operation that isn't linearizable; None if there is none."""
+        for key, history in self.histories.items():
+            found = history.problem()
+            if found is not None:
+                return f"{found}: key {key.decode()}"
+        return None
+
+
+class CounterUser:
+    """One sequential user, who increments and reads all counters."""
+
+    def __init__(self, host: str, kv: RaftKV, counters: CounterRecorder, rng: random.Random) -> None:
+        self._host = host
+        self._kv = kv
+        self._plan = counters.plan
+        self._histories = counters.histories
+        self._recorder = counters.recorder
+        self._rng = rng
+
+    async def act(self) -> None:
+        keys, choice = list(self._histories), self._rng.random()
+        if choice < self._plan.reads:
+            await self.read(self._rng.choice(keys))
+        elif choice < self._plan.reads + self._plan.transactions:
+            await self._increment(self._rng.sample(keys, min(len(keys), self._rng.randint(1, 2))), in_transaction=True)
+        else:
+            await self._increment([self._rng.choice(keys)], in_transaction=False)
+
+    async def read(self, key: bytes) -> bool:
+        """Read a counter, and return whether there was an answer."""
+        called_ns = self._recorder.now_ns()
+        try:
+            found = await self._kv.get(key)
+        except RaftKVError:
+            self._count(called_ns, Status.FAIL)
+            return False
+        value = 0 if found is None else int(found.value)
+        self._histories[key].reads.append(Observation(value, called_ns, self._recorder.now_ns()))
+        self._count(called_ns, Status.OK)
+        return True
+
+    async def _increment(self, keys: Sequence[bytes], *, in_transaction: bool) -> None:
+        async def body(txn: Transaction) -> list[int]:
+            return [await txn.incr(key) for key in keys]
+
+        recorder, histories = self._recorder, [self._histories[key] for key in keys]
+        called_ns = recorder.now_ns()
+        for history in histories:
+            history.unknown_ns.append(called_ns)  # it stays there if this process is killed
+        try:
+            sums = await self._kv.run_transaction(body) if in_transaction else [await self._kv.incr(keys[0])]
+        except BadCounter:
+            raise  # no user writes anything but counters, so this fails the run
+        except RaftKVError as error:
+            recorder.probes.hit(f"client got {type(error).__name__}")
+            self._count(called_ns, Status.FAIL if error.definite else Status.UNKNOWN)
+            if not error.definite:
+                return
+        else:
+            for history, total in zip(histories, sums, strict=True):
+                history.increments.append(Observation(total, called_ns, recorder.now_ns()))
+            self._count(called_ns, Status.OK)
+            recorder.probes.hit("increment in a transaction" if in_transaction else self._probe())
+        for history in histories:
+            history.unknown_ns.remove(called_ns)
+
+    def _probe(self) -> str:
+        return f"increment {'with' if self._kv._cluster.router.level >= INCR_LEVEL else 'before'} INCR"
+
+    def _count(self, called_ns: int, status: Status) -> None:
+        self._recorder.ended(self._host, called_ns, self._recorder.now_ns(), status)
