@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import random
 import threading
 from collections import deque
@@ -28,12 +29,13 @@ class ShardSession:
     It is thread-safe: the blocking client's threads take numbers outside the event loop (`shortcut`).
     """
 
-    __slots__ = ("_lock", "_next_seq", "_out", "_waiters")
+    __slots__ = ("_lock", "_next_seq", "_out", "_process", "_waiters")
 
     def __init__(self) -> None:
         self._next_seq = 1
         self._out: dict[int, object] = {}  # the owner of each; ascending, because seqs are handed out in order
-        self._lock = threading.RLock()  # a signal handler may write
+        self._lock = threading.RLock()
+        self._process = os.getpid()
         self._waiters: deque[asyncio.Future[int]] = deque()
 
     @property
@@ -76,6 +78,8 @@ class ShardSession:
 
     def end(self, seq: int) -> None:
         """Give a write's number back: the reply to the write has arrived, or nobody waits for it any more."""
+        if self._process != os.getpid():  # the child of a fork closes the parent's tasks; the lock may be held forever
+            return
         with self._lock:
             del self._out[seq]
             if self._waiters:
