@@ -112,10 +112,12 @@ class Caller:
             except RaftKVError as error:
                 if first.group is not None:
                     self._learn(first.group, first.address, error, loop.time(), relayed=False)
-                call.judge(error, first.address)
-                self.retries += 1
+                first.may_have_applied = not error.definite
+                step = call.judge(error, first.address)
                 if isinstance(error, NoAnswer):
                     call.mute_s = loop.time()
+            if first.group is not None:  # else a one-shot command has paused already, to import this module
+                await self._pause(call, first.group, first.address, step, any_replica)
         while True:
             if self.pool.closed:
                 raise call.judge_final(call.unavailable("the client was closed"))
@@ -146,7 +148,7 @@ class Caller:
                 decoded = decode(reply)
             except HandshakeRefused as error:
                 self._not_ours(call, replicas, address, error, loop.time())
-                step: Step = "redirect"
+                step = "redirect"
             except RaftKVError as error:
                 self._learn(replicas, address, error, loop.time(), relayed=relayed)
                 step = call.judge(error, address)
@@ -155,7 +157,7 @@ class Caller:
                 if not any_replica and not relayed:
                     replicas.answered(address)
                 return decoded
-            await self._pause(call, route, address, step, any_replica)
+            await self._pause(call, replicas, address, step, any_replica)
 
     async def _attempt(self, call: Call, channel: Channel, verb: int, body: list[Any], now: float) -> Any:
         heard = channel.replies_received
@@ -216,7 +218,7 @@ class Caller:
                 raise call.judge_final(error)
             call.is_lost = True
 
-    async def _pause(self, call: Call, route: Route, address: str, step: Step, any_replica: bool) -> None:
+    async def _pause(self, call: Call, replicas: Replicas, address: str, step: Step, any_replica: bool) -> None:
         """Wait before the next attempt, so that servers aren't flooded.
 
         A request that is to try another replica goes on at once, as long as there is one that it hasn't asked since the
@@ -226,9 +228,9 @@ class Caller:
         self.retries += 1
         call.visited.add(address)
         now = loop.time()
-        if step == "redirect" and not any_replica and route.replicas.pick(now) not in call.visited:
+        if step == "redirect" and not any_replica and replicas.pick(now) not in call.visited:
             return
-        if step == "redirect" and any_replica and not call.visited.issuperset(route.replicas.addresses):
+        if step == "redirect" and any_replica and not call.visited.issuperset(replicas.addresses):
             return
         call.visited.clear()
         pause_s = min(call.next_backoff_s(), call.deadline - now)

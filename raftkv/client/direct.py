@@ -42,6 +42,8 @@ LOCKED_ATTEMPT_S = LOCK_WAIT_S_MAX + 0.1
 holds it."""
 
 RECEIVE_BYTES = 64 * 1024
+SEND_BYTES = 4096
+"""A frame of up to this size fits into the empty buffer of any socket, so sending it doesn't block."""
 
 pack = Packer().pack
 
@@ -56,17 +58,22 @@ class Link:
 
     __slots__ = ("_timeout_s", "address", "cluster_id", "sock")
 
-    def __init__(self, address: str, role: str, gid: int, cluster_id: bytes, ssl: ssl.SSLContext | None) -> None:
-        """Connect, and check that a replica of that role and group answers. Raise OSError or ValueError otherwise."""
+    def __init__(
+        self, address: str, role: str, gid: int, cluster_id: bytes, ssl: ssl.SSLContext | None, timeout_s: float = 1e9
+    ) -> None:
+        """Connect, and check that a replica of that role and group answers. Raise OSError or ValueError otherwise.
+
+        The four steps (lookup, TCP, TLS, hello) take at most half of `timeout_s`, the request's timeout.
+        """
         host, port = split_address(address)
         self.address = address
-        self.sock: Any = _connect(host, port)
-        self._timeout_s = DIAL_PATIENCE_S
+        self._timeout_s = min(DIAL_PATIENCE_S, timeout_s / 8)
+        self.sock: Any = _connect(host, port, self._timeout_s)
         try:
             self.sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NODELAY, 1)
             if ssl is not None:
                 self.sock = ssl.wrap_socket(self.sock, server_hostname=host)
-            theirs = unpackb(self.exchange(pack(client_hello(cluster_id)), DIAL_PATIENCE_S))
+            theirs = unpackb(self.exchange(pack(client_hello(cluster_id)), self._timeout_s))
             is_hello = type(theirs) is list and theirs[:2] == [KIND_HELLO_REPLY, PROTOCOL_VERSION]
             if not is_hello or theirs[3:5] != [role, gid] or type(theirs[2]) is not bytes:
                 raise ValueError("another server, or a refusal")
@@ -82,7 +89,14 @@ class Link:
             self._timeout_s = timeout_s
             sock.settimeout(timeout_s)
         deadline = monotonic() + timeout_s
-        sock.sendall(len(body).to_bytes(4) + body)
+        frame = len(body).to_bytes(4) + body
+        if len(frame) <= SEND_BYTES:
+            sock.sendall(frame)
+        else:
+            unsent = memoryview(frame)
+            while unsent:
+                unsent = unsent[sock.send(unsent) :]
+                self._time_out_at(deadline)
         data: bytes = sock.recv(RECEIVE_BYTES)
         if len(data) == 4 + int.from_bytes(data[:4]):
             return data[4:]
@@ -93,11 +107,16 @@ class Link:
                 raise ConnectionError("it sent something other than one reply")
             if len(received) == size:
                 return bytes(received[4:])
-            self._timeout_s = max(deadline - monotonic(), 0.001)
-            sock.settimeout(self._timeout_s)
+            self._time_out_at(deadline)
             data = sock.recv(4 * RECEIVE_BYTES)
             received += data
         raise ConnectionError("the connection was closed")
+
+    def _time_out_at(self, deadline: float) -> None:
+        self._timeout_s = deadline - monotonic()
+        if self._timeout_s <= 0:
+            raise TimeoutError
+        self.sock.settimeout(self._timeout_s)
 
 
 class FirstAttempt:
@@ -105,7 +124,7 @@ class FirstAttempt:
 
     `address` is empty as long as nothing has been sent. `command` is None for a get. `spent_s` counts against the
     request's timeout. `group` learns from the outcome which replica leads. `is_taken` becomes true when the general
-    client has taken the request over.
+    client has taken the request over. `may_have_applied` is true from the send until that client has seen a refusal.
     """
 
     address = ""
@@ -117,6 +136,7 @@ class FirstAttempt:
     spent_s = 0.0
     group: Replicas | None = None
     is_taken = False
+    may_have_applied = False
 
     def __init__(self, name: str, key: bytes) -> None:
         self.name = name
@@ -133,10 +153,12 @@ class FirstAttempt:
         else:
             request = pack((KIND_REQUEST, 0, WRITE, config_num, pack(command)))
         self.reply = None
-        self.address = link.address
+        self.address, self.may_have_applied = link.address, True
         try:
             self.reply = link.exchange(request, timeout_s)
         except OSError as error:
+            if is_from_signal_handler(error):
+                raise
             self.failure = error.with_traceback(None)
             return None
         code, body = answer_in(self.reply)
@@ -152,6 +174,20 @@ def answer_in(reply: bytes) -> tuple[int, list[Any]]:
     return (code, body) if kind == KIND_REPLY and request_id == 0 and type(body) is list else (-1, [])
 
 
+def is_from_signal_handler(error: BaseException) -> bool:
+    """Whether a signal handler raised `error`, as a SIGALRM handler may raise TimeoutError. The program must get it.
+
+    A handler is recognized by its argument: the frame that it interrupted.
+    """
+    entry = error.__traceback__
+    while entry is not None and entry.tb_next is not None:
+        for local in entry.tb_next.tb_frame.f_locals.values():
+            if any(argument is entry.tb_frame for argument in (local if type(local) is tuple else (local,))):
+                return True
+        entry = entry.tb_next
+    return False
+
+
 def client_hello(cluster_id: bytes) -> list[Any]:
     """Return `messages.Hello.of_client` as its array."""
     from raftkv import __version__
@@ -160,12 +196,12 @@ def client_hello(cluster_id: bytes) -> list[Any]:
     return [KIND_HELLO, PROTOCOL_VERSION, cluster_id, *stranger, 0, HIGHEST_LEVEL, __version__, -1, "", b"", b"", b""]
 
 
-def _connect(host: str, port: int) -> Any:
+def _connect(host: str, port: int, timeout_s: float) -> Any:
     failure: OSError = ConnectionError("the host's name was not resolved in time")
-    for family, kind, protocol, _, address in _look_up(host, port):
+    for family, kind, protocol, _, address in _look_up(host, port, timeout_s):
         sock = _socket.socket(family, kind, protocol)
         try:
-            sock.settimeout(DIAL_PATIENCE_S)
+            sock.settimeout(timeout_s)
             sock.connect(address)
         except BaseException as error:
             sock.close()
@@ -177,7 +213,7 @@ def _connect(host: str, port: int) -> Any:
     raise failure
 
 
-def _look_up(host: str, port: int) -> list[Any]:
+def _look_up(host: str, port: int, timeout_s: float) -> list[Any]:
     """Return what getaddrinfo returns; nothing if it fails or is slow. It can't be interrupted, so it gets a thread."""
     name = host.encode("ascii")  # a str would import the IDNA codec
     found: list[Any] = []
@@ -186,8 +222,9 @@ def _look_up(host: str, port: int) -> list[Any]:
     def look_up() -> None:
         try:
             found.extend(_socket.getaddrinfo(name, port, 0, _socket.SOCK_STREAM))
-        except (OSError, ValueError):
-            pass
+        except (OSError, ValueError) as error:
+            if is_from_signal_handler(error):
+                raise
         finally:
             ended.release()
 
@@ -199,5 +236,5 @@ def _look_up(host: str, port: int) -> list[Any]:
             _thread.start_new_thread(look_up, ())
         except RuntimeError:  # no more threads, or the interpreter is shutting down
             return []
-        ended.acquire(timeout=DIAL_PATIENCE_S)
+        ended.acquire(timeout=timeout_s)
     return found[:]

@@ -26,6 +26,8 @@ from raftkv.protocol.errors import Interrupted, Unavailable
 
 T = TypeVar("T")
 
+REENTERED = "the client can't be used by a signal handler or callback that runs during its own call"
+
 
 class Client(Protocol):
     """The part of the asynchronous client that a runner uses."""
@@ -34,10 +36,19 @@ class Client(Protocol):
     async def close(self) -> None: ...
 
 
+class _Proxy:
+    """The thread that acquires `claim` takes the request out of the runner. A temporary thread then sets `ended`."""
+
+    def __init__(self) -> None:
+        self.claim = threading.Lock()
+        self.ended = threading.Event()
+
+
 class _Request:
     """A coroutine, and the thread that waits for its end.
 
     `turn` is set when that thread has something to do: its request has ended, or the thread is to drive the loop.
+    `proxy` is there if a temporary thread stands in.
     """
 
     __slots__ = ("coroutine", "in_main_thread", "interrupted", "proxy", "task", "turn", "unsettled")
@@ -47,7 +58,7 @@ class _Request:
         self.in_main_thread = in_main_thread
         self.task: asyncio.Task[Any] | None = None
         self.turn: threading.Event | None = None
-        self.proxy: threading.Event | None = None
+        self.proxy: _Proxy | None = None
         self.interrupted = False
         self.unsettled: list[str] = []
 
@@ -73,8 +84,8 @@ class Runner:
         self._driver: _Request | None = None
         self._waiting: list[_Request] = []
         self._closing = False
-        self._inside: set[int] = set()
-        """The ids of the threads that are in `run`."""
+        self.inside: set[int] = set()
+        """The ids of the threads that are in a call of the client: in `run`, or in the `Shortcut`."""
 
     def begin_anew(self) -> None:
         """In the child of a fork, take a new loop. Threads that waited in the parent don't exist in the child."""
@@ -95,18 +106,18 @@ class Runner:
 
     @property
     def is_inside(self) -> bool:
-        """Whether the calling thread is in `run`: the caller is a signal handler, a finalizer or a callback."""
-        return threading.get_ident() in self._inside
+        """Whether the calling thread is in a call: the caller is a signal handler, a finalizer or a callback."""
+        return threading.get_ident() in self.inside
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run(self, coroutine: Coroutine[Any, Any, T], *, is_entered: bool = False) -> T:
         """Run a coroutine to its end. Return its result, or raise its error.
 
         Ctrl-C ends this coroutine and no other. Then Interrupted is raised if one of its writes may have applied, else
-        KeyboardInterrupt.
+        KeyboardInterrupt. With `is_entered` the caller has added its thread to `inside`, and will remove it.
         """
         if self._process != os.getpid():
             self.begin_anew()
-        return self._run(coroutine, closes=False)
+        return self._run(coroutine, closes=False, is_entered=is_entered)
 
     def close(self) -> None:
         """Close the client. Requests of other threads fail, and are over when this returns."""
@@ -117,17 +128,17 @@ class Runner:
 
     # ---- inside
 
-    def _run(self, coroutine: Coroutine[Any, Any, T], *, closes: bool) -> T:
+    def _run(self, coroutine: Coroutine[Any, Any, T], *, closes: bool, is_entered: bool = False) -> T:
         thread = threading.get_ident()
-        if thread in self._inside:
+        if thread in self.inside and not is_entered:
             coroutine.close()
-            raise RuntimeError("the client can't be used by a signal handler or callback that runs during its own call")
+            raise RuntimeError(REENTERED)
         is_main, has_loop = thread == threading.main_thread().ident, asyncio._get_running_loop() is not None
         request = _Request(coroutine, in_main_thread=is_main and not has_loop)
         restore = self._catch_sigint(request) if is_main else _nothing
         finish = self._finish_by_proxy if has_loop else self._finish
         try:
-            self._inside.add(thread)
+            self.inside.add(thread)
             self._join(request, closes=closes)
             try:
                 finish(request)
@@ -144,8 +155,10 @@ class Runner:
             result: T = request.task.result()
             return result
         finally:
-            self._leave(request)
-            self._inside.discard(thread)
+            if request.proxy is None or request.proxy.claim.acquire(blocking=False):
+                self._leave(request)
+            if not is_entered:
+                self.inside.discard(thread)
             restore()
 
     def _join(self, request: _Request, *, closes: bool) -> None:
@@ -174,22 +187,24 @@ class Runner:
                 self._give_way(request)
 
     def _finish_by_proxy(self, request: _Request) -> None:
-        """Wait while a temporary thread runs `_finish`."""
-        if request.proxy is None:
-            ended = threading.Event()
+        """Wait while a temporary thread runs `_finish`.
 
-            def stand_in() -> None:
-                self._inside.add(threading.get_ident())
+        After an exception it isn't known whether that thread has started. So each call starts one, and the first wins.
+        """
+        proxy = request.proxy = request.proxy or _Proxy()
+
+        def stand_in() -> None:
+            if proxy.claim.acquire(blocking=False):
+                self.inside.add(threading.get_ident())
                 try:
                     self._finish(request)
                 finally:
-                    self._inside.discard(threading.get_ident())
-                    ended.set()
+                    self._leave(request)
+                    self.inside.discard(threading.get_ident())
+                    proxy.ended.set()
 
-            thread = threading.Thread(target=stand_in, name="raftkv request", daemon=True)
-            request.proxy = ended  # before `start`, which waits, so that Ctrl-C there can't start a second one
-            thread.start()
-        request.proxy.wait()
+        threading.Thread(target=stand_in, name="raftkv request", daemon=True).start()
+        proxy.ended.wait()
 
     def _give_way(self, request: _Request) -> None:
         """Let another thread drive the loop instead of the main thread, if one is waiting."""

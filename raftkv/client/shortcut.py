@@ -11,12 +11,14 @@ import contextlib
 import os
 import select
 from collections.abc import Callable, Coroutine
+from threading import get_ident
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.client import forks
 from raftkv.client.calls import resume
-from raftkv.client.direct import FirstAttempt, Link, attempt_timeout_s
+from raftkv.client.direct import FirstAttempt, Link, answer_in, attempt_timeout_s, is_from_signal_handler
+from raftkv.client.runner import REENTERED
 from raftkv.client.values import Value, decode_value
 from raftkv.machines.commands import INCR
 from raftkv.protocol.connection import keep_alive
@@ -55,62 +57,72 @@ class Shortcut:
         if self._process != os.getpid():
             self._process = os.getpid()
             self._cluster.begin_anew()
+            self._runner.begin_anew()
             busy, self._busy = self._busy, {}
             for link in busy.values():
                 link.sock.close()
             self._close_idle()
 
+    # A signal handler's exception can strike at any call, also at one in a `finally` block. So `get` and `write` clean
+    # up inside the `try`, and again in the `except`.
+
     def get(self, key: bytes) -> Value | None:
-        first, started = FirstAttempt("get", key), monotonic()
+        first, started, thread = FirstAttempt("get", key), monotonic(), self._check_caller()
+        inside = self._runner.inside
         try:
+            inside.add(thread)
             config_num = self._prepare(first, started, any_replica=self._kv._any_replica)
-            body = None if config_num is None else self._send(first, config_num)
-        finally:
+            body = None if config_num is None else self._send(first, config_num, started)
+            value = self._finish_get(first, started, body)
+            inside.discard(thread)
+        except BaseException:
+            inside.discard(thread)
             self._release(first)
-        if body is not None:
-            try:
-                return decode_value(body)[0]
-            except ServerError:
-                pass
-        return self._hand_over(first, started, lambda: self._kv.get(key))
+            raise
+        return value
 
     def write(self, write: Write[T], general: Callable[[], Coroutine[Any, Any, T]] | None = None) -> T:
         """Apply a write exactly once. `general` is the same request of the asyncio client, if that does more."""
         name, op, key, args, result_type = write
-        first, started = FirstAttempt(name, key), monotonic()
-        session = None
+        first, started, thread = FirstAttempt(name, key), monotonic(), self._check_caller()
+        inside, router, sessions = self._runner.inside, self._cluster.router, self._cluster.sessions
+        session = result = None
         try:
+            inside.add(thread)
+            is_ready = router.is_map_time_fresh(started) and (op != INCR or router.level >= INCR_LEVEL)
+            config_num = self._prepare(first, started, any_replica=False) if is_ready else None
+            if config_num is not None and _is_open(self._busy[first]):
+                session = sessions.of_shard(first.shard)
+                if (seq := session.try_begin(first)) is not None:
+                    header = op, first.shard, sessions.client_id, seq, session.first_unacked, router.map_time_ms
+                    first.command = [*header, key, *args]
+                    result = self._send(first, config_num, started)
+            if result is not None and type(result[1]) is result_type:
+                value: T = result[1]
+            else:
+                value = self._hand_over(first, started, general or (lambda: self._kv._write(*write)))
+            if session is not None:
+                session.end_of(first)
+            inside.discard(thread)
+        except BaseException as error:
             try:
-                config_num = self._prepare(first, started, any_replica=False)
-                router, sessions = self._cluster.router, self._cluster.sessions
-                is_ready = router.is_map_time_fresh(started) and (op != INCR or router.level >= INCR_LEVEL)
-                if config_num is not None and is_ready and _is_open(self._busy[first]):
-                    session = sessions.of_shard(first.shard)
-                    if (seq := session.try_begin(first)) is not None:
-                        header = op, first.shard, sessions.client_id, seq, session.first_unacked, router.map_time_ms
-                        first.command = [*header, key, *args]
-                        result = self._send(first, config_num)
-                        if result is not None and type(value := result[1]) is result_type:
-                            return value
-                self._release(first)
-                return self._hand_over(first, started, general or (lambda: self._kv._write(*write)))
-            finally:
-                self._release(first)
                 if session is not None:
                     session.end_of(first)
-        except BaseException as error:
-            if session is not None:  # again: the exception of a signal handler may have struck in the `finally`
-                session.end_of(first)
-            if first.address and not first.is_taken:
-                if isinstance(error, KeyboardInterrupt):
-                    raise Interrupted(f"{name} {show(key)}") from None
-                if isinstance(error, Unavailable):
-                    raise OutcomeUnknown(f"{name} {show(key)} (the client was closed)") from None
+            finally:
+                inside.discard(thread)
+            self._release(first)
+            if first.may_have_applied and isinstance(error, KeyboardInterrupt):
+                raise Interrupted(f"{name} {show(key)}") from None
+            if first.may_have_applied and isinstance(error, Unavailable) and not first.is_taken:
+                raise OutcomeUnknown(f"{name} {show(key)} (the client was closed)") from None
             raise
+        return value
 
     def close(self) -> None:
         """Close the connections, after the runner. Requests of other threads fail."""
         self.begin_anew()
+        if not self._runner.closed:  # it has refused: the caller is a signal handler
+            return
         for link in list(self._busy.values()):
             with contextlib.suppress(OSError):  # its thread has closed it meanwhile
                 _socket.socket.shutdown(link.sock, _socket.SHUT_RDWR)  # not SSLSocket's, which isn't thread-safe
@@ -118,12 +130,19 @@ class Shortcut:
 
     # ---- inside
 
-    def _prepare(self, first: FirstAttempt, now: float, *, any_replica: bool) -> int | None:
-        """Route the attempt and give it a link. Return the number of the map; None if the event loop has to act."""
+    def _check_caller(self) -> int:
+        """Return the calling thread's id. Raise RuntimeError if it is in a call already, where it may hold a lock."""
         if self._process != os.getpid():
             self.begin_anew()
+        thread = get_ident()
+        if thread in self._runner.inside:
+            raise RuntimeError(REENTERED)
+        return thread
+
+    def _prepare(self, first: FirstAttempt, now: float, *, any_replica: bool) -> int | None:
+        """Route the attempt and give it a link. Return the number of the map; None if the event loop has to act."""
         route = self._cluster.router.cached_route(first.key)
-        if route is None or len(self._busy) >= LINKS_MAX or self._runner.is_inside:
+        if route is None or len(self._busy) >= LINKS_MAX:
             return None
         shard_map, first.shard, group = route
         first.group, first.gid = group, group.gid
@@ -131,70 +150,78 @@ class Shortcut:
         if address is None:
             return None
         if shard_map is not self._map:  # servers may have left
-            self._map = shard_map
+            self._map, self._redial_at = shard_map, {}
             self._close_idle()
         try:
             self._busy[first] = self._idle[address].pop()
         except (KeyError, IndexError):
             pool = self._cluster.pool
-            if pool.ready(address) is None or now < self._redial_at.get(address, 0.0):
+            # A leader may be known from a hint only. But followers take turns, so the loop would dial the next one.
+            is_reachable = not pool.closed if any_replica else pool.ready(address) is not None
+            if not is_reachable or now < self._redial_at.get(address, 0.0):
                 return None
             try:
-                link = self._busy[first] = Link(address, group.role, group.gid, pool.cluster_id, pool.ssl)
+                link = Link(address, group.role, group.gid, pool.cluster_id, pool.ssl, self._cluster.timeout_s)
+                self._busy[first] = link
                 keep_alive(link.sock)
-            except (OSError, ValueError):
+            except (OSError, ValueError) as error:
+                if is_from_signal_handler(error):
+                    raise
                 self._redial_at[address] = now + REDIAL_S
                 return None
         return None if self._runner.closed else shard_map.num  # last: `close` may have missed this link
 
-    def _send(self, first: FirstAttempt, config_num: int) -> list[Any] | None:
-        is_write, timeout_s = first.command is not None, self._cluster.timeout_s
-        timeout_s = min(timeout_s, attempt_timeout_s(timeout_s, is_write))
-        body = first.send(self._busy[first], config_num, timeout_s, self._kv._flags)
+    def _send(self, first: FirstAttempt, config_num: int, started: float) -> list[Any] | None:
+        timeout_s = self._cluster.timeout_s
+        left_s = max(started + timeout_s - monotonic(), 0.001)
+        attempt_s = min(left_s, attempt_timeout_s(timeout_s, first.command is not None))
+        body = first.send(self._busy[first], config_num, attempt_s, self._kv._flags)
         if body is not None:
-            link = self._busy.pop(first)
-            self._idle.setdefault(link.address, []).append(link)
-            if self._runner.closed:
-                self._close_idle()
+            self._keep(self._busy.pop(first))
         return body
 
-    def _release(self, first: FirstAttempt) -> None:
-        """Give up the attempt's link, if it still has one. Keep the link for others only if it is known to be idle."""
-        link = self._busy.pop(first, None)
-        if link is None:
-            return
-        is_idle = first.reply is not None or not first.address
-        if is_idle and _is_open(link):
-            self._idle.setdefault(link.address, []).append(link)
-        else:
-            link.sock.close()
-            for other in self._take_idle(link.address):  # they have probably shared its fate
-                other.sock.close()
-        if self._runner.closed:
-            self._close_idle()
+    def _finish_get(self, first: FirstAttempt, started: float, body: list[Any] | None) -> Value | None:
+        if body is not None:
+            try:
+                return decode_value(body)[0]
+            except ServerError:
+                pass
+        return self._hand_over(first, started, lambda: self._kv.get(first.key))
 
     def _hand_over(self, first: FirstAttempt, started: float, request: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        self._release(first)
         first.spent_s = monotonic() - started
 
         async def go_on() -> T:
             resume(first)
             return await request()
 
-        return self._runner.run(go_on())
+        return self._runner.run(go_on(), is_entered=True)
 
-    def _close_idle(self) -> None:
-        self._redial_at = {}
-        for address in list(self._idle):
-            for link in self._take_idle(address):
-                link.sock.close()
+    def _release(self, first: FirstAttempt) -> None:
+        """Give up the attempt's link, if it still has one. Keep the link for others only if it is known to be idle."""
+        link = self._busy.pop(first, None)
+        if link is None:
+            return
+        is_answered = first.reply is not None and answer_in(first.reply)[0] >= 0
+        if (is_answered or not first.address) and _is_open(link):
+            self._keep(link)
+        else:
+            link.sock.close()
+            # Other links have probably shared its fate. After a timeout, this host may have been cut off from all.
+            self._close_idle(None if isinstance(first.failure, TimeoutError) else link.address)
 
-    def _take_idle(self, address: str) -> list[Link]:
-        """Take links one by one, as other threads do, so that each has one owner."""
-        links, taken = self._idle.pop(address, []), []
-        with contextlib.suppress(IndexError):
-            while True:
-                taken.append(links.pop())
-        return taken
+    def _keep(self, link: Link) -> None:
+        self._idle.setdefault(link.address, []).append(link)
+        if self._runner.closed:
+            self._close_idle()
+
+    def _close_idle(self, address: str | None = None) -> None:
+        """Close the idle links to one address, or to all. The lists stay, because other threads may be using them."""
+        for links in list(self._idle.values()) if address is None else [self._idle.get(address, [])]:
+            with contextlib.suppress(IndexError):
+                while True:
+                    links.pop().sock.close()
 
 
 def _is_open(link: Link) -> bool:
