@@ -35,6 +35,14 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"raftkv.client.{name}", NEVER_S)
 
 
+@pytest.fixture(params=["direct", "loop"])
+def path(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Run the test twice: with first attempts on blocking sockets, and with all requests in the event loop."""
+    if request.param == "loop":
+        monkeypatch.setattr("raftkv.client.shortcut.LINKS_MAX", 0)
+    return str(request.param)
+
+
 @pytest.fixture
 def served(long_timeouts: None) -> Iterator[Served]:
     made = Served()

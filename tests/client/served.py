@@ -27,6 +27,15 @@ class Served:
 
         asyncio.run_coroutine_threadsafe(run(), self._loop).result(HANG_S)
 
+    def clear_rules(self) -> None:
+        for server in self.cluster.servers:
+            server.rules.clear()
+
+    @property
+    def hellos(self) -> int:
+        """How many connections have been made so far."""
+        return sum(len(server.hellos) for server in self.cluster.servers)
+
     def restart_groups(self) -> None:
         async def start() -> None:
             for servers in self.cluster.groups.values():

@@ -12,6 +12,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import uvloop
@@ -22,6 +23,7 @@ from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.machines.commands import TXN_BEAT
 from raftkv.protocol.messages import Verb
 from tests.client.served import Held, Served
+from tests.client.test_threads import start
 from tests.client.txn_fakes import TxnCluster, key_at
 from tests.waiting import HANG_S, wait_until
 
@@ -58,13 +60,9 @@ def in_child(action: Callable[[], object], fork: Callable[[], int] = os.fork) ->
     return said
 
 
-def hellos(served: Served) -> int:
-    return sum(len(server.hellos) for server in served.cluster.servers)
-
-
 @forks
 @pytest.mark.parametrize("rng", [None, random.Random(1)])
-def test_every_write_is_stored(served: Served, fork: Callable[[], int], rng: random.Random | None) -> None:
+def test_every_write_is_stored(served: Served, path: str, fork: Callable[[], int], rng: random.Random | None) -> None:
     kv = SyncRaftKV(served.cluster.addresses, rng=rng)
 
     def append_and_close() -> int:
@@ -73,11 +71,12 @@ def test_every_write_is_stored(served: Served, fork: Callable[[], int], rng: ran
 
     assert in_child(lambda: kv.append(b"k", b"a"), fork) == "1"
     assert kv.append(b"k", b"b") == 2
+    assert kv.get(b"k") == (b"ab", 2)  # opens the blocking connection
     assert in_child(append_and_close, fork) == "3"
     assert in_child(lambda: kv.append(b"k", b"d"), fork) == "4"
-    before = hellos(served)
+    before = served.hellos
     assert kv.append(b"k", b"e") == 5
-    assert hellos(served) == before  # on the same connection
+    assert served.hellos == before  # on the same connection
     kv.close()
     assert served.cluster.data[b"k"] == (b"abcde", 5)
     assert "closed" in in_child(lambda: kv.get(b"k"), fork)
@@ -108,10 +107,10 @@ def test_without_disturbing_the_loop_of_the_parent(
             return await kv.append(b"k", b"b"), await controllers.move(0, 2)
 
     assert in_child(lambda: asyncio.run(child()), fork) == "(2, 7)"
-    before = hellos(served)
+    before = served.hellos
     loop.run_until_complete(kv.append(b"k", b"c"))
     loop.run_until_complete(controllers.move(0, 3))
-    assert hellos(served) == before  # on the same connections
+    assert served.hellos == before  # on the same connections
     loop.run_until_complete(kv.close())
     loop.run_until_complete(controllers.close())
     loop.close()
@@ -122,6 +121,7 @@ def test_without_disturbing_the_loop_of_the_parent(
 def test_a_child_keeps_no_connection_of_the_parent_open(served: Served) -> None:
     kv = SyncRaftKV(served.cluster.addresses)
     kv.put(b"k", b"1")
+    kv.get(b"k")  # opens the blocking connection
     reader, writer = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -138,7 +138,7 @@ def test_a_child_keeps_no_connection_of_the_parent_open(served: Served) -> None:
 
 
 @forks
-def test_threads_of_the_parent_still_wake_each_other(served: Served, fork: Callable[[], int]) -> None:
+def test_threads_of_the_parent_still_wake_each_other(served: Served, path: str, fork: Callable[[], int]) -> None:
     """The child has closed its copy of the loop by then, and the epoll instance is one for both."""
     with SyncRaftKV(served.cluster.addresses) as kv:
         kv.put(b"k", b"1")
@@ -154,8 +154,9 @@ def test_threads_of_the_parent_still_wake_each_other(served: Served, fork: Calla
 
 
 @forks
-def test_while_another_thread_is_in_the_middle_of_a_request(served: Served, fork: Callable[[], int]) -> None:
+def test_while_another_thread_is_in_the_middle_of_a_request(served: Served, path: str, fork: Callable[[], int]) -> None:
     with SyncRaftKV(served.cluster.addresses) as kv:
+        assert kv.get(b"k") is None
         held = Held(served, Verb.WRITE)
         thread = threading.Thread(target=lambda: kv.put(b"k", b"1"))
         thread.start()
@@ -164,6 +165,21 @@ def test_while_another_thread_is_in_the_middle_of_a_request(served: Served, fork
         held.answer()
         thread.join()
     assert served.cluster.data[b"k"] == (b"1", 1)
+
+
+def test_while_another_thread_holds_the_lock_of_a_session(served: Served) -> None:
+    """The child closes the parent's tasks, which return their sequence numbers."""
+    with SyncRaftKV(served.cluster.addresses) as kv:
+        held = Held(served, Verb.WRITE)
+        writing = start(lambda: kv.put(b"k", b"1"))
+        held.wait_for(1)
+        lock = kv._kv._cluster.sessions.of_shard(held.asked[0].command[1])._lock
+        with ThreadPoolExecutor(1) as holder:
+            holder.submit(lock.acquire).result()
+            said = in_child(lambda: kv.get(b"k"), fork_without_python)
+            holder.submit(lock.release).result()
+        held.answer()
+        assert (said, writing.result(HANG_S)) == ("None", 1)
 
 
 @forks

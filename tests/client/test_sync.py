@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import linecache
 import signal
 import sys
 import threading
@@ -26,25 +26,29 @@ from tests.waiting import wait_until
 def is_blocked_in_a_request(thread: threading.Thread) -> bool:
     """Whether the thread is inside the synchronous client, and waits for its sockets or for another thread."""
     assert thread.ident is not None
-    names = [frame.f_code.co_qualname for frame, _ in traceback.walk_stack(sys._current_frames()[thread.ident])]
-    return "Runner._finish" in names and names[0].endswith((".select", "Condition.wait"))
+    stack = list(traceback.walk_stack(sys._current_frames()[thread.ident]))
+    names = [frame.f_code.co_qualname for frame, _ in stack]
+    if names[:2] == ["Link.exchange", "FirstAttempt.send"]:
+        return "sock.recv(" in linecache.getline(stack[0][0].f_code.co_filename, stack[0][1])
+    in_runner = "Runner._finish" in names or "Runner._finish_by_proxy" in names
+    return in_runner and "Thread.start" not in names and names[0].endswith((".select", "Condition.wait"))
 
 
 def interrupt_when(condition: Callable[[], object], number: int = signal.SIGINT) -> threading.Thread:
-    """Send a signal to this process once the condition holds and the main thread is blocked in a request."""
+    """Send a signal to the main thread once the condition holds and that thread is blocked in a request."""
 
     def wait() -> None:
         try:
             wait_until(lambda: condition() and is_blocked_in_a_request(threading.main_thread()))
         finally:
-            os.kill(os.getpid(), number)
+            signal.pthread_kill(threading.main_thread().ident or 0, number)
 
     thread = threading.Thread(target=wait)
     thread.start()
     return thread
 
 
-def test_every_operation(served: Served) -> None:
+def test_every_operation(served: Served, path: str) -> None:
     with SyncRaftKV(served.cluster.addresses) as kv:
         version = kv.put(b"k", b"1")
         found = kv.get(b"k")
@@ -88,7 +92,7 @@ def test_a_scan_may_be_left_and_mixed_with_other_requests(served: Served) -> Non
     del left
 
 
-def test_ctrl_c_of_a_write_that_was_sent_says_that_it_may_apply(served: Served) -> None:
+def test_ctrl_c_of_a_write_that_was_sent_says_that_it_may_apply(served: Served, path: str) -> None:
     cluster = served.cluster
     with SyncRaftKV(cluster.addresses) as kv:
         kv.put(b"k", b"1")
@@ -99,16 +103,15 @@ def test_ctrl_c_of_a_write_that_was_sent_says_that_it_may_apply(served: Served) 
         with pytest.raises(Interrupted, match="interrupted: put 'k' may have applied"):
             kv.put(b"k", b"2")
         thread.join()
-        hellos = sum(len(server.hellos) for server in cluster.servers)
-        for servers in cluster.groups.values():
-            for server in servers:
-                server.rules.clear()
-        assert kv.put(b"k", b"3") > 0  # on the same connection
-        assert sum(len(server.hellos) for server in cluster.servers) == hellos
+        hellos = served.hellos
+        served.clear_rules()
+        assert kv.put(b"k", b"3") > 0
+        # The loop keeps its connection. A blocking one is replaced, because the late reply may still arrive on it.
+        assert served.hellos == hellos + (path == "direct")
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
-def test_ctrl_c_of_a_read_is_a_keyboard_interrupt(served: Served) -> None:
+def test_ctrl_c_of_a_read_is_a_keyboard_interrupt(served: Served, path: str) -> None:
     cluster = served.cluster
     with SyncRaftKV(cluster.addresses) as kv:
         kv.put(b"k", b"1")
@@ -119,9 +122,7 @@ def test_ctrl_c_of_a_read_is_a_keyboard_interrupt(served: Served) -> None:
         with pytest.raises(KeyboardInterrupt):
             kv.get(b"k")
         thread.join()
-        for servers in cluster.groups.values():
-            for server in servers:
-                server.rules.clear()
+        served.clear_rules()
         assert kv.get(b"k") is not None
 
 
@@ -139,8 +140,8 @@ def test_ctrl_c_of_a_write_that_nobody_took_is_a_keyboard_interrupt(served: Serv
         assert kv.get(b"k") is None
 
 
-def test_a_handler_of_the_programs_own_is_left_alone(served: Served) -> None:
-    """Its KeyboardInterrupt strikes anywhere in the loop; the answer is the same."""
+def test_a_handler_of_the_programs_own_is_left_alone(served: Served, path: str) -> None:
+    """Its KeyboardInterrupt strikes anywhere in the request; the answer is the same."""
     cluster = served.cluster
 
     def handler(number: int, frame: FrameType | None) -> None:

@@ -18,6 +18,8 @@ from tests.client.served import Held, Served
 from tests.client.test_sync import interrupt_when
 from tests.waiting import HANG_S, wait_until
 
+pytestmark = pytest.mark.usefixtures("path")
+
 
 @pytest.fixture
 def kv(served: Served) -> Iterator[SyncRaftKV]:
@@ -146,13 +148,17 @@ def test_closing_ends_what_waits_for_a_connection(served: Served) -> None:
         assert isinstance(ended.exception(HANG_S), Unavailable)
 
 
-def test_in_a_running_loop_nothing_is_sent(kv: SyncRaftKV) -> None:
+def test_a_call_in_a_running_loop_does_not_wait_for_other_threads(served: Served, kv: SyncRaftKV) -> None:
     async def inside() -> None:
-        with pytest.raises(RuntimeError, match="with await"):
-            kv.put(b"k", b"unseen")
+        assert kv.get(b"k") == (b"", 1)
+        assert kv.count() == 1
 
+    held = Held(served, Verb.WRITE)
+    other = start(lambda: kv.append(b"k", b"1"))
+    held.wait_for(1)
     asyncio.run(inside())
-    assert kv.get(b"k") == (b"", 1)
+    held.answer()
+    assert other.result(HANG_S) == 2
 
 
 @pytest.mark.parametrize("drives", [True, False])
@@ -162,6 +168,8 @@ def test_a_signal_handler_cannot_wait_for_what_it_interrupts(served: Served, kv:
     def on_signal(number: int, frame: FrameType | None) -> None:
         with pytest.raises(RuntimeError) as caught:
             kv.put(b"k", b"unseen")
+        with pytest.raises(RuntimeError):
+            kv.close()
         refused.append(str(caught.value))
         answering.append(start(held.answer))
 
