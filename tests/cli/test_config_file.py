@@ -12,12 +12,13 @@ from typing import Any
 import click
 import pytest
 
-from raftkv.cli.config_file import DAEMON, DAEMONS, Config, load, path_of
+from raftkv.cli.config_file import DAEMONS, Config, load
 from raftkv.cli.daemons import coordinator
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.local.cluster import _start
 from raftkv.cli.local.state import LocalProcess, LocalState
 from raftkv.cli.main import _root
+from raftkv.client.settings import CLIENT_KEYS, DAEMON, DAEMON_KEYS, path_of
 from tests.cli.clusters import run
 from tests.manual import blocks
 from tests.nobody import NOBODY
@@ -38,9 +39,9 @@ def loaded(directory: Path, text: str | bytes) -> Config:
 
 def test_where_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/me")
-    assert path_of({}) == path_of({"XDG_CONFIG_HOME": "relative"}) == Path("/home/me/.config/raftkv/config.toml")
-    assert path_of({"XDG_CONFIG_HOME": "/etc/xdg"}) == Path("/etc/xdg/raftkv/config.toml")
-    assert path_of({"XDG_CONFIG_HOME": "/etc/xdg", "RAFTKV_CONFIG": "x.toml"}) == Path("x.toml")
+    assert path_of({}) == path_of({"XDG_CONFIG_HOME": "relative"}) == "/home/me/.config/raftkv/config.toml"
+    assert path_of({"XDG_CONFIG_HOME": "/etc/xdg"}) == "/etc/xdg/raftkv/config.toml"
+    assert path_of({"XDG_CONFIG_HOME": "/etc/xdg", "RAFTKV_CONFIG": "x.toml"}) == "x.toml"
 
 
 def test_without_a_file_nothing_is_set(tmp_path: Path) -> None:
@@ -159,11 +160,9 @@ def test_a_daemon_says_what_it_does_not_take(tmp_path: Path) -> None:
 
 
 def test_every_key_of_the_daemons_is_an_option_of_one() -> None:
-    from raftkv.cli import config_file
-
     names = {param.name for name in DAEMONS for param in _command(name).params}
-    assert set(config_file._DAEMON_KEYS) <= names
-    for key in config_file._CLIENT_KEYS:
+    assert set(DAEMON_KEYS) <= names
+    for key in CLIENT_KEYS:
         defaults = Config(Path("f"), {key: "x"}).click_defaults()
         for name in ("bench", "health"):
             own = {param.name for param in _command(name).params}
@@ -214,10 +213,8 @@ def test_the_parser_is_imported_only_if_there_is_a_file(tmp_path: Path) -> None:
 
 
 def test_the_manual_names_every_key() -> None:
-    from raftkv.cli import config_file
-
     (example,) = blocks("docs/shell.md", "toml")
-    for key in (*config_file._CLIENT_KEYS, *config_file._DAEMON_KEYS, DAEMON):
+    for key in (*CLIENT_KEYS, *DAEMON_KEYS, DAEMON):
         assert re.search(rf"\b{key}\b", example.text), key
 
 

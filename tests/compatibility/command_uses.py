@@ -36,13 +36,22 @@ class Ran(TypedDict):
 def all_uses() -> set[str]:
     """Everything that release 0.1.0 offers, if it is the installed one: its own catalogue says so."""
     catalogue: Any = import_module("raftkv.cli.catalogue")
-    config_file: Any = import_module("raftkv.cli.config_file")
+    client_keys, daemon_keys = _settings_keys()
     exit_codes: Any = import_module("raftkv.cli.exit_codes")
     rows = [row for program in catalogue.programs() for row in program.all()]
     uses = {use for row in rows if not row.path.startswith(("raftkv kv ", "raftkv ctl ")) for use in _uses_of_row(row)}
-    uses |= {f"config.toml {key}" for key in config_file._CLIENT_KEYS}
-    uses |= {f"config.toml daemon.{key}" for key in config_file._DAEMON_KEYS}
+    uses |= {f"config.toml {key}" for key in client_keys}
+    uses |= {f"config.toml daemon.{key}" for key in daemon_keys}
     return uses | {f"exit {int(code)}" for code in exit_codes.ExitCode}
+
+
+def _settings_keys() -> tuple[Any, Any]:
+    """The keys of the settings file, for clients and for daemons. Older releases define them in `config_file`."""
+    config_file: Any = import_module("raftkv.cli.config_file")
+    if hasattr(config_file, "_CLIENT_KEYS"):
+        return config_file._CLIENT_KEYS, config_file._DAEMON_KEYS
+    settings: Any = import_module("raftkv.client.settings")
+    return settings.CLIENT_KEYS, settings.DAEMON_KEYS
 
 
 def _uses_of_row(row: Any) -> Iterator[str]:

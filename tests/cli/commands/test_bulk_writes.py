@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from raftkv.cli.commands import bulk_writes
 from raftkv.cli.commands.bulk_writes import BulkWrites
 from raftkv.cli.files.records import Record
+from raftkv.client import batches
 from tests.cli.fakes import FakeKv
 
 
@@ -16,9 +16,13 @@ def record(number: int, size_bytes: int = 10) -> Record:
     return Record(b"k%d" % number, b"v", number + 1, number + 1, size_bytes, 0)
 
 
+async def add(writes: BulkWrites, one: Record) -> None:
+    await writes.add(one, one.key, one.size_bytes)
+
+
 @pytest.mark.parametrize(("name", "size_bytes"), [("IN_FLIGHT", 1), ("IN_FLIGHT_BYTES", 100)])
 def test_it_waits_while_too_much_is_under_way(name: str, size_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk_writes, name, 20 * size_bytes)
+    monkeypatch.setattr(batches, name, 20 * size_bytes)
 
     async def run() -> None:
         client = FakeKv(gates={b"k0": asyncio.Event()})
@@ -28,7 +32,7 @@ def test_it_waits_while_too_much_is_under_way(name: str, size_bytes: int, monkey
         async def add_all() -> None:
             nonlocal taken
             while True:
-                await writes.add(record(taken, size_bytes))
+                await add(writes, record(taken, size_bytes))
                 taken += 1
 
         adding = asyncio.create_task(add_all())
@@ -51,7 +55,7 @@ def test_new_keys_and_replaced_values() -> None:
         await client.put(b"k1", b"old")
         writes = BulkWrites(client, 4, 0)
         for number in (0, 1, 2, 2):
-            await writes.add(record(number))
+            await add(writes, record(number))
         await writes.finish()
         assert (writes.new, writes.replaced) == (2, 2)
 

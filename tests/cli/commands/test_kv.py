@@ -93,8 +93,12 @@ def test_keys_live_as_long_as_they_are_told(level: int) -> None:
 @pytest.mark.parametrize(
     ("line", "code", "complaint"),
     [
-        ("incr a", 1, 'Incr a: the value "of a" is no whole number; nothing was written'),
-        (f"incr n {(1 << 63) - 1}", 1, "Incr n: 9223372036854775848 has more than 64 bits; nothing was written"),
+        ("incr a", 1, "Incr a: the value 'of a' is not an integer; nothing was written"),
+        (
+            f"incr n {(1 << 63) - 1}",
+            1,
+            "Incr n: the value is '41', and the sum would overflow 64 bits; nothing was written",
+        ),
         ("incr n x", 2, "Incr: 'x' is not a whole number"),
         ("expire n soon", 2, "Expire: 'soon' is no time to live; write 30"),
         ("put a 1 --ttl 1m --keep-ttl", 2, "Put takes --ttl or --keep-ttl, not both"),

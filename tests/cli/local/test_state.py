@@ -17,6 +17,7 @@ from raftkv.cli.local import command as local
 from raftkv.cli.local import notes as local_notes
 from raftkv.cli.local import state as local_state
 from raftkv.cli.local.state import LocalProcess, is_running, load, new_state, save
+from raftkv.client.settings import local_controllers, local_data_dir
 from tests.ports import free_base_port
 
 
@@ -293,7 +294,7 @@ def test_without_a_home_directory_one_line_says_what_to_do(monkeypatch: pytest.M
     for given in (None, Path("~/cluster"), Path("~nobody-of-this-name/cluster")):
         with pytest.raises(UsageError, match="say with --data-dir where the cluster lives, or set HOME"):
             local._directory(given)
-    assert local_state.default_controllers() == ()
+    assert local_controllers() == ()
 
 
 def test_a_directory_that_is_a_circle_of_links_is_one_line(tmp_path: Path) -> None:
@@ -305,10 +306,10 @@ def test_a_directory_that_is_a_circle_of_links_is_one_line(tmp_path: Path) -> No
 
 def test_clients_find_the_default_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTKV_DATA_DIR", str(tmp_path))
-    assert local_state.default_controllers() == ()
+    assert local_controllers() == ()
     save(tmp_path, new_state(1, 1, 10, 20_000))
-    assert local_state.default_controllers()[0] == "127.0.0.1:20000"
+    assert local_controllers()[0] == "127.0.0.1:20000"
     monkeypatch.delenv("RAFTKV_DATA_DIR")
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    assert local_state.default_data_dir() == tmp_path / "raftkv" / "local"
-    assert local_state.default_controllers() == ()
+    assert local_data_dir() == str(tmp_path / "raftkv" / "local")
+    assert local_controllers() == ()
