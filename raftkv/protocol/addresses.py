@@ -34,7 +34,7 @@ def split_address(text: str) -> tuple[str, int]:
         raise ValueError(f"address {text!r}: write an IPv6 host in brackets, as in [::1]:7000")
     if not colon or not host or any(character.isspace() for character in host):
         raise ValueError(f"address {text!r} is not HOST:PORT")
-    if not (port_text.isascii() and port_text.isdigit() and 0 < int(port_text[:6]) < 65_536):
+    if not (port_text.isascii() and port_text.isdigit() and len(port_text) < 20 and 0 < int(port_text) < 65_536):
         raise ValueError(f"address {text!r}: the port must be a number from 1 to 65535")
     return host, int(port_text)
 

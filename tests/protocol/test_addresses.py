@@ -28,7 +28,7 @@ def test_where_a_listener_is() -> None:
 @pytest.mark.parametrize(
     "text",
     ["", ":", "host", "host:", ":7000", "host:0", "host:65536", "host:-1", "host:x", "host:7000000000",
-     "host:٣", "::1:7000", "a b:1", "host:1\n", "host: 1", "[]:1"],
+     "host:٣", "::1:7000", "a b:1", "host:1\n", "host: 1", "[]:1", "host:0000080000"],
 )  # fmt: skip
 def test_bad_addresses(text: str) -> None:
     with pytest.raises(BadRequest) as caught:
