@@ -7,6 +7,7 @@ are called before everything else is imported.
 from __future__ import annotations
 
 import os
+from time import monotonic
 
 TYPE_CHECKING = False  # typing is an import too
 if TYPE_CHECKING:
@@ -70,11 +71,14 @@ def raise_once() -> None:
 class Deferral:
     """A SIGINT handler that leaves the signal to `run`, which knows what to report once a write has been sent.
 
-    While `raises` is true, the first SIGINT also raises KeyboardInterrupt, to end a blocking call.
+    While `raises` is true, the first SIGINT also raises KeyboardInterrupt, to end a blocking call. While
+    `is_printing` is true, a repeated SIGINT ends the program, as in `run`: standard output may block indefinitely.
     """
 
     raises = False
+    is_printing = False
     is_pending = False
+    _first_s = 0.0
 
     def install(self, *, raises: bool) -> None:
         self.raises = raises
@@ -82,7 +86,10 @@ class Deferral:
             signal.signal(signal.SIGINT, self)
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        self.is_pending = True
+        if not self.is_pending:
+            self._first_s, self.is_pending = monotonic(), True
+        elif self.is_printing and monotonic() - self._first_s > PATIENCE_S:
+            os._exit(INTERRUPTED)
         if self.raises:
             self.raises = False
             raise KeyboardInterrupt

@@ -43,14 +43,14 @@ OTHER_VARIABLES = ("RAFTKV_KEEP_GOING", "RAFTKV_PIPELINE")
 INCR_LEVEL = 2
 TIMEOUT_S_MIN = 1.0
 """With a shorter timeout, a failed first attempt would leave too little of it."""
-REFUSED, NOT_FOUND = 1, 4
+REFUSED, NOT_FOUND, OUTCOME_UNKNOWN = 1, 4, 6
 
 
 def try_first(arguments: Sequence[str]) -> None:
     """Run the command and exit, if it is simple and succeeds at once. Else return, and leave the attempt to the SDK."""
     try:
         name, key, args, settings = _parse(arguments)
-    except ValueError:
+    except Exception:  # the general path reports it
         return
     from raftkv.client.direct import FirstAttempt
 
@@ -58,18 +58,19 @@ def try_first(arguments: Sequence[str]) -> None:
     deferral = interrupts.Deferral()
     try:
         try:
-            deferral.install(raises=True)
-            body = _attempt(first, args, settings)
+            body = _attempt(first, args, settings, deferral)
         finally:
             deferral.raises = False
-    except (KeyboardInterrupt, OSError, ValueError, TypeError, LookupError):  # the last three: an unexpected reply
+    except (KeyboardInterrupt, Exception):  # a malformed reply may raise anything
         body = None
     if body is not None and not deferral.is_pending:
         if name == "get":
             interrupts.end_at_once()  # printing a large value may block
         output = _output(name, key, body, settings.get("output") or ("table" if sys.stdout.isatty() else "plain"))
         if output is not None:
-            _print_and_exit(output, NOT_FOUND if name == "get" and body[0] is None else 0)
+            deferral.is_printing = True
+            _print_and_exit(output, NOT_FOUND if name == "get" and body[0] is None else 0, is_write=name != "get")
+            deferral.is_printing = False
     first.spent_s = min(monotonic() - started, settings["timeout"] / 2)
     from raftkv.client.calls import resume
 
@@ -105,6 +106,9 @@ def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, A
     key, *values = map(os.fsencode, words)
     if len(key) > KEY_BYTES_MAX or any(value[:1] == b"@" or len(value) > VALUE_BYTES_MAX for value in values):
         raise ValueError("too large, or a file")
+    path = known.path_of(os.environ)
+    if path and path != os.devnull and os.path.exists(path) and not os.path.isfile(path):  # noqa: PTH110, PTH113
+        raise ValueError("a pipe, which the general path could not read again")
     settings = {"timeout": known.TIMEOUT_S_DEFAULT, **known.client_settings(os.environ), **given}
     settings["controllers"] = settings.get("controllers") or known.local_controllers()
     if not settings["controllers"] or settings["timeout"] < TIMEOUT_S_MIN or sys.stdout is None:
@@ -123,13 +127,16 @@ def _tls(files: list[Any]) -> ssl.SSLContext | None:
     return client_context(*files)
 
 
-def _attempt(first: FirstAttempt, args: list[Any], settings: dict[str, Any]) -> list[Any] | None:
+def _attempt(
+    first: FirstAttempt, args: list[Any], settings: dict[str, Any], deferral: interrupts.Deferral
+) -> list[Any] | None:
     """Fetch the shard map, and send the request to the shard's owner. Return what `FirstAttempt.send` returns."""
     from msgpack import unpackb
 
     from raftkv.client import direct
     from raftkv.machines.slots import shard_of
 
+    deferral.install(raises=True)  # after the imports: importlib may print a KeyboardInterrupt, and swallow it
     timeout_s = direct.attempt_timeout_s(settings["timeout"], False)
     cluster_id = b""
 
@@ -194,7 +201,7 @@ def _output(name: str, key: bytes, body: list[Any], form: str) -> bytes | None:
     return json.dumps(fields, ensure_ascii=False).encode() + b"\n"
 
 
-def _print_and_exit(output: bytes, status: int) -> None:
+def _print_and_exit(output: bytes, status: int, *, is_write: bool) -> None:
     """Exit without the interpreter's cleanup. Return if nothing can be written, for the general path to say why."""
     written = 0
     try:
@@ -203,9 +210,9 @@ def _print_and_exit(output: bytes, status: int) -> None:
     except OSError as error:
         if not written:
             return
-        if not isinstance(error, BrokenPipeError):
+        if is_write or not isinstance(error, BrokenPipeError):
             from raftkv.cli.printers import note
 
-            note(f"raftkv-kv: can't write to standard output: {error.strerror}")
-        status = REFUSED
+            note(f"raftkv-kv: {'it is done, but ' if is_write else ''}can't write to standard output: {error.strerror}")
+        status = OUTCOME_UNKNOWN if is_write else REFUSED
     os._exit(status)
