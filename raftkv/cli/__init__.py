@@ -3,6 +3,7 @@
 From words to an exit code:
 
     main           the entry points; programs runs `raftkv-kv` and `raftkv-ctl`
+    quick          the fast path of one-shot get, put, append, delete and incr, which runs before all that follows
     command_table  the grammar of commands; commands/ has what each one does
     help           their help, grouped by topic and wrapped to the terminal
     words          splits lines into words, and quotes them
@@ -26,6 +27,7 @@ Other commands of `raftkv`:
     completion     scripts for shells
 
 And lines, open_quote, folding, config_file and tls_files: standard input line by line, commands of a script that have
-several, long lines on terminals, the configuration file, the three options for TLS. The pages docs/commands.md and
-docs/limits.md are made by reference and limits, the first of catalogue, which has all commands and options as values.
+several, long lines on terminals, the settings file as option defaults, the three options for TLS. `client/settings.py`
+reads that file and finds the cluster. The modules reference and limits generate docs/commands.md and docs/limits.md;
+reference uses catalogue, which has all commands and options as values.
 """

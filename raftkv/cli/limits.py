@@ -14,16 +14,19 @@ from typing import NamedTuple
 _HEAD = """\
 # Limits
 
-Made by `python -m raftkv.cli.limits > docs/limits.md`; don't edit it. Beyond a limit there is an error that says so,
-and memory doesn't grow. *Busy* is for the moment: clients try again until their time is up. Some limits hold from a
-[level](upgrading.md) on.
+Made by `python -m raftkv.cli.limits > docs/limits.md`; don't edit it. Exceeding a limit causes the error in the last
+column, and memory doesn't grow. *Busy* errors are transient: clients retry until their timeout. *No error* marks a
+limit that only affects performance. Some limits apply from a [level](upgrading.md) on.
 """
+
+NO_ERROR = "*no error:* "
 
 
 class Limit(NamedTuple):
     """One limit: what is counted, and a part of the error that there is beyond it (`refusal`).
 
-    `constant` names the constant that has the number, with its module. The limit holds from `level` on.
+    `constant` names the constant that has the number, with its module. The limit holds from `level` on. A `refusal`
+    that starts with `NO_ERROR` describes what happens instead of an error.
     """
 
     constant: str
@@ -35,6 +38,11 @@ class Limit(NamedTuple):
 _DATA = (
     Limit("protocol.limits.KEY_BYTES_MAX", "bytes of a key", "the key is larger than"),
     Limit("protocol.limits.VALUE_BYTES_MAX", "bytes of a value", "the value is larger than"),
+    Limit(
+        "machines.counters.COUNTER_MAX",
+        "the value of a counter (`Incr`), a signed 64-bit integer; the minimum is -9,223,372,036,854,775,808",
+        "the sum would overflow 64 bits",
+    ),
     Limit("protocol.limits.SHARDS_MAX", "shards of a cluster; their number never changes", "--shards"),
     Limit("machines.controller.GROUPS_MAX", "groups that serve shards", "there would be more than"),
 )
@@ -50,6 +58,16 @@ _TRANSACTIONS = (
         "keys of one group that explicit locks hold together",
         "*busy:* transactions hold all of the",
         1,
+    ),
+    Limit(
+        "protocol.limits.ADVISORY_KEYS_MAX",
+        "keys for which one transaction queues (advisory locks) before a retry",
+        f"{NO_ERROR}the transaction proceeds without queueing for its other keys",
+    ),
+    Limit(
+        "daemons.shardkv.advisory_locks.KEYS_MAX",
+        "positions in all advisory-lock queues of one group",
+        f"{NO_ERROR}further transactions proceed without queueing",
     ),
     Limit(
         "daemons.coordinator.open_transactions.OPEN_MAX",
@@ -159,7 +177,8 @@ def _section(title: str, limits: tuple[Limit, ...]) -> Iterator[str]:
     yield "|---:|---|---|"
     for limit in limits:
         since = f" (from level {limit.level} on)" if limit.level else ""
-        yield f"| {_shown(limit)} | {limit.what}{since} | {limit.refusal} … |"
+        beyond = limit.refusal if limit.refusal.startswith(NO_ERROR) else f"{limit.refusal} …"
+        yield f"| {_shown(limit)} | {limit.what}{since} | {beyond} |"
     yield ""
 
 

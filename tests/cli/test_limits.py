@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.cli.limits import SECTIONS, Limit, number, page
+from raftkv.cli.limits import NO_ERROR, SECTIONS, Limit, number, page
 from raftkv.machines.formats import LIMITS as REPLICATED
 
 SOURCE = Path(raftkv.__file__).parent
@@ -24,6 +24,8 @@ def test_the_page_is_what_is_generated() -> None:
 @pytest.mark.parametrize("limit", LIMITS, ids=lambda limit: limit.constant)
 def test_something_says_the_refusal(limit: Limit) -> None:
     assert number(limit) > 0
+    if limit.refusal.startswith(NO_ERROR):
+        return
     words = limit.refusal.removeprefix("*busy:* ")
     if words.endswith(" is larger than"):
         words = f'"{words.removesuffix(" is larger than")}"'

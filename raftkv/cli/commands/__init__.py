@@ -5,7 +5,7 @@
     expiry             Ttl, Expire, Persist
     transaction        Begin, Commit, Abort, Lock, Txn
     importing          Import, and exporting Export; progress is their bar
-    bulk_writes        stores many pairs fast, for Import
+    bulk_writes        Import's key and line counts, on top of the SDK's `BatchWriter`
     ctl                Join, Leave, Move, Query and the others on the cluster
     arrival            after a change of the map, waits until the shards are there
     join_check         looks at the addresses of a Join before it is sent
