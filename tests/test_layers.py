@@ -34,6 +34,8 @@ THREADS_ALLOWED = {
     "storage/rocks.py",
     "protocol/lookup.py",
     "daemons/log_writer.py",
+    "client/direct.py",
+    "client/runner.py",
     "client/sync_transactions.py",
 }
 

@@ -145,7 +145,7 @@ def _attempt(
         nonlocal cluster_id
         address = addresses[os.getpid() % len(addresses)]
         for _ in range(2):
-            link = direct.Link(address, role, gid, cluster_id, settings["ssl"])
+            link = direct.Link(address, role, gid, cluster_id, settings["ssl"], settings["timeout"])
             try:
                 cluster_id = cluster_id or link.cluster_id
                 reply = ask(link) or b""

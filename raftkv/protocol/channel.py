@@ -212,7 +212,7 @@ class Channel:
         if connection is None or connection.closing:
             raise ConnectFailed(self.address, str(self._lost) if self._lost is not None else "closed")
         reply: asyncio.Future[Any] = self._loop.create_future()
-        request_id = self.send(verb, body, timeout_s, partial(_settle, reply))
+        request_id = self.send(verb, body, timeout_s, partial(settle, reply))
         try:
             return await reply
         finally:
@@ -303,7 +303,8 @@ class Channel:
             self.on_closed(self)
 
 
-def _settle(reply: asyncio.Future[Any], answer: Any) -> None:
+def settle(reply: asyncio.Future[Any], answer: Any) -> None:
+    """Give a future its result, or its exception if that is a RaftKVError, unless it is cancelled."""
     if reply.done():
         return
     if isinstance(answer, RaftKVError):

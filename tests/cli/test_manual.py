@@ -120,13 +120,13 @@ def _answer(shell: Terminal, line: str, prompt: str) -> str:
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/python.md"])
-def test_the_programs_print_what_their_comments_say(shared_cluster: Cluster, page: str) -> None:
+def test_the_programs_print_what_their_comments_say(shared_cluster: Cluster, page: str, monkeypatch) -> None:
+    monkeypatch.setenv("RAFTKV_CONTROLLERS", shared_cluster.addresses)
+    monkeypatch.setenv("RAFTKV_CONFIG", "")
     programs = blocks(page, "python")
     assert programs
     for program in programs:
-        addresses = repr(shared_cluster.addresses.split(","))
-        text, found = re.subn(r'\["\d+\.\d+\.\d+\.\d+:\d+".*?\]', addresses, program.text)
-        assert found == 1, text
+        text = program.text
         printed = io.StringIO()
         with contextlib.redirect_stdout(printed):
             exec(compile(text, page, "exec"), {})

@@ -16,13 +16,13 @@ from typing import Any
 from raftkv.daemons.group_calls import named_client
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers import Peers
-from raftkv.daemons.replica.proposals import caught_up, settle
+from raftkv.daemons.replica.proposals import caught_up
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.service import ClientConnection
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.controller import ADDRESSES_MAX
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.channel import Channel
+from raftkv.protocol.channel import Channel, settle
 from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, RaftKVError, Unavailable
 from raftkv.protocol.levels import MEMBERS_LEVEL, too_old
 from raftkv.protocol.member_messages import MemberOp, MembersBody, decode_members_body

@@ -8,7 +8,8 @@ from typing import Any
 import msgpack
 
 from raftkv.daemons.replica.replica import Replica
-from raftkv.protocol.errors import RaftKVError, from_result
+from raftkv.protocol.channel import settle
+from raftkv.protocol.errors import from_result
 from raftkv.raft.level import Level
 
 
@@ -37,16 +38,6 @@ async def raise_level(replica: Replica, level: Level, *, new_cluster: bool = Fal
     applied: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
     replica.propose_level(level, settle, applied, new_cluster=new_cluster)
     await applied
-
-
-def settle(future: asyncio.Future[Any], result: Any) -> None:
-    """Give a future its result, or its exception if that is a RaftKVError, unless nobody waits for it any more."""
-    if future.done():
-        return
-    if isinstance(result, RaftKVError):
-        future.set_exception(result)
-    else:
-        future.set_result(result)
 
 
 def submit(replica: Replica, command: list[Any]) -> asyncio.Future[Any]:
