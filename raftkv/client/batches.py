@@ -10,10 +10,12 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from types import TracebackType
 from typing import Generic, TypeVar
 
 from raftkv.client.values import as_key, as_value
 from raftkv.machines.slots import shard_of
+from raftkv.protocol.errors import Aborted, Busy, Conflict, Interrupted, Locked, OutcomeUnknown, Unavailable
 
 R = TypeVar("R")
 K = TypeVar("K", bound=bytes | str)
@@ -29,6 +31,31 @@ IN_FLIGHT_BYTES = 16 * BATCH_BYTES
 CHUNK_PAIRS = 16 * IN_FLIGHT
 CHUNK_BYTES = 2 * IN_FLIGHT_BYTES
 """How much `put_many` takes from an iterator before it writes."""
+
+
+class BulkWrite:
+    """The context of a write of several requests. Once it `has_begun`, no error may imply that nothing was written.
+
+    So a transient failure becomes OutcomeUnknown, with the original error as its cause. Any other error gets a note.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.has_begun = False
+
+    def __enter__(self) -> BulkWrite:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+    ) -> None:
+        if not self.has_begun or not isinstance(error, Exception) or isinstance(error, Interrupted):
+            return
+        if isinstance(error, (Unavailable, OutcomeUnknown, Locked, Busy, Conflict, Aborted)):
+            problem = error.details.problem or str(error).partition("; ")[0]  # the rest is about one batch only
+            details = error.details._replace(problem=problem)
+            raise OutcomeUnknown(f"part of {self.name} ({problem})", details=details) from error
+        error.add_note(f"{self.name} is not atomic: part of it may have applied")
 
 
 def chunks(pairs: Pairs[K]) -> Iterator[list[tuple[bytes, bytes]]]:
@@ -138,8 +165,8 @@ class BatchWriter(Generic[R]):
 
     async def _finish_first(self) -> None:
         batch = self._waiting[0][2]
-        if batch.task is None:
-            self._send(batch)
+        if batch.task is None:  # with many shards no batch ever fills: one at a time, each would cost a round trip
+            self.send()
         assert batch.task is not None
         await asyncio.wait([batch.task])
         self.settle()

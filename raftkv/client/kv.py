@@ -20,22 +20,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import (
-    AsyncGenerator,
-    Awaitable,
-    Callable,
-    Coroutine,
-    Generator,
-    Iterable,
-    Iterator,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from raftkv.client import writes
-from raftkv.client.batches import BatchWriter, Pairs, chunks
+from raftkv.client.batches import BatchWriter, BulkWrite, Pairs, chunks
 from raftkv.client.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.retry import Call
 from raftkv.client.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Pair, Scanner
@@ -55,7 +45,7 @@ from raftkv.client.values import (
 from raftkv.machines.commands import APPEND, APPEND_IF, CAS, CLEAR, DELETE, PUT, PUT_EXPIRING
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import ABSENT_MARK
-from raftkv.protocol.errors import Aborted, BadRequest, Conflict, RaftKVError, VersionMismatch
+from raftkv.protocol.errors import Aborted, BadRequest, Conflict, VersionMismatch
 from raftkv.protocol.levels import INCR_LEVEL
 from raftkv.protocol.messages import FOLLOWER_OK, ReadOp, Verb
 
@@ -208,12 +198,15 @@ class RaftKV:
     async def put_many(self, mapping: Pairs[K], *, ttl_s: float | None = None) -> None:
         """Store any number of pairs: a mapping, or an iterable of (key, value). With `ttl_s` each value expires.
 
-        This is not atomic: pairs are written in batches, and after an error any subset of them may be stored. Calling
-        it again is safe. If a key occurs twice, the later value wins. For an atomic write, use `commit_if`.
+        An iterable is read some megabytes ahead of the writes. If a key occurs twice, the later value wins.
+
+        This is not atomic: pairs are written in batches. After OutcomeUnknown, or an error in the input, any subset of
+        them may be stored, and calling it again is safe. For an atomic write, use `commit_if`.
         """
         expiring(b"", ttl_s, None)
-        for chunk in chunks(mapping):
-            await self._put_chunk(chunk, ttl_s)
+        with BulkWrite("put_many") as bulk:
+            for chunk in chunks(mapping):
+                await self._put_chunk(bulk, chunk, ttl_s)
 
     async def commit_if(self, versions: Mapping[K, int], writes: Mapping[W, bytes | str | None]) -> None:
         """Atomically apply `writes` if every key of `versions` is at its version; 0 means that it must be absent.
@@ -273,14 +266,15 @@ class RaftKV:
     async def delete_prefix(self, prefix: bytes | str, *, progress: Callable[[int], object] | None = None) -> int:
         """Delete the keys that begin with `prefix`, and return how many. An empty prefix deletes ALL keys.
 
-        This is not atomic: keys are deleted in batches, one that is created meanwhile may stay, and after an error some
-        may be deleted. Calling it again is safe. `progress` is as in `count`.
+        This is not atomic: keys are deleted in batches, and one that is created meanwhile may stay. After
+        OutcomeUnknown some may be deleted, and calling it again is safe. `progress` is as in `count`.
         """
         scanner = self._scanner(prefix, keys_only=True)
-        with self._in_batches("delete_prefix", "some of the keys may be deleted") as call:
+        call = self._cluster.call("delete_prefix", is_write=True)
+        with BulkWrite(call.name) as bulk, self._cluster.unsettled(call):
 
             async def delete(pairs: list[Pair]) -> int:
-                call.unknown = True
+                call.unknown = bulk.has_begun = True
                 # The versions make the count exact: the commit fails if another client has deleted one of the keys.
                 with contextlib.suppress(Conflict, Aborted):
                     async with self.transaction() as txn:
@@ -478,7 +472,7 @@ class RaftKV:
         await gather_ordered(requests, FIRST_PAGES_AT_ONCE)
         return found
 
-    async def _put_chunk(self, chunk: list[tuple[bytes, bytes]], ttl_s: float | None) -> None:
+    async def _put_chunk(self, bulk: BulkWrite, chunk: list[tuple[bytes, bytes]], ttl_s: float | None) -> None:
         async def store(batch: list[tuple[bytes, bytes]]) -> None:
             async def put_all(txn: Transaction) -> None:
                 for key, value in batch:
@@ -486,26 +480,16 @@ class RaftKV:
 
             await self.run_transaction(put_all)
 
-        with self._in_batches("put_many", "some of the pairs may be stored") as call:
+        call = self._cluster.call(bulk.name, is_write=True)
+        with self._cluster.unsettled(call):
             writer = BatchWriter(store, (await self._cluster.router.shard_map(call)).shards)
-            call.unknown = True
+            call.unknown = bulk.has_begun = True
             try:
                 for pair in chunk:
                     await writer.add(pair, pair[0], len(pair[0]) + len(pair[1]))
                 await writer.finish()
             finally:
                 await writer.cancel()
-
-    @contextlib.contextmanager
-    def _in_batches(self, name: str, partly_done: str) -> Iterator[Call]:
-        """Run a write of several requests. Once the call is `unknown`, Ctrl-C reports that it may have applied."""
-        call = self._cluster.call(name, is_write=True)
-        try:
-            with self._cluster.unsettled(call):
-                yield call
-        except RaftKVError as error:
-            error.add_note(f"{name} is not atomic: {partly_done}; calling it again is safe")
-            raise
 
 
 def _trace(body: Any) -> tuple[bool, int]:

@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Literal, TypeVar
 
 from raftkv.client import writes
-from raftkv.client.batches import Pairs, chunks
+from raftkv.client.batches import BulkWrite, Pairs, chunks
 from raftkv.client.cluster import TIMEOUT_S_DEFAULT
 from raftkv.client.controllers import Controllers, Status
 from raftkv.client.kv import K, RaftKV, Value, W
@@ -22,7 +22,7 @@ from raftkv.client.members import MemberChange
 from raftkv.client.runner import Runner
 from raftkv.client.shortcut import Shortcut
 from raftkv.client.values import Values, as_key, as_keys, expiring
-from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.errors import Interrupted, RaftKVError
 from raftkv.protocol.member_messages import MemberOp
 
 if TYPE_CHECKING:
@@ -129,12 +129,20 @@ class SyncRaftKV:
     def put_many(self, mapping: Pairs[K], *, ttl_s: float | None = None) -> None:
         """Store any number of pairs: a mapping, or an iterable of (key, value). With `ttl_s` each value expires.
 
-        This is not atomic: pairs are written in batches, and after an error any subset of them may be stored. Calling
-        it again is safe. If a key occurs twice, the later value wins. For an atomic write, use `commit_if`.
+        An iterable is read some megabytes ahead of the writes. If a key occurs twice, the later value wins.
+
+        This is not atomic: pairs are written in batches. After OutcomeUnknown, or an error in the input, any subset of
+        them may be stored, and calling it again is safe. For an atomic write, use `commit_if`.
         """
         expiring(b"", ttl_s, None)
-        for chunk in chunks(mapping):
-            self._runner.run(self._kv._put_chunk(chunk, ttl_s))
+        with BulkWrite("put_many") as bulk:
+            try:
+                for chunk in chunks(mapping):  # an iterator runs here: it may use the client
+                    self._runner.run(self._kv._put_chunk(bulk, chunk, ttl_s))
+            except KeyboardInterrupt:
+                if bulk.has_begun:
+                    raise Interrupted(bulk.name) from None
+                raise
 
     def commit_if(self, versions: Mapping[K, int], writes: Mapping[W, bytes | str | None]) -> None:
         """Atomically apply `writes` if every key of `versions` is at its version; 0 means that it must be absent.
@@ -181,8 +189,8 @@ class SyncRaftKV:
     def delete_prefix(self, prefix: bytes | str, *, progress: Callable[[int], object] | None = None) -> int:
         """Delete the keys that begin with `prefix`, and return how many. An empty prefix deletes ALL keys.
 
-        This is not atomic: keys are deleted in batches, one that is created meanwhile may stay, and after an error some
-        may be deleted. Calling it again is safe. `progress` is as in `count`.
+        This is not atomic: keys are deleted in batches, and one that is created meanwhile may stay. After
+        OutcomeUnknown some may be deleted, and calling it again is safe. `progress` is as in `count`.
         """
         return self._runner.run(self._kv.delete_prefix(prefix, progress=progress))
 
