@@ -1,5 +1,6 @@
 # The names that `__init__.py` imports lazily, for type checkers and editors. A test keeps the two files in step.
 
+from raftkv import testing as testing
 from raftkv.client.attempts import Attempts as Attempts
 from raftkv.client.connecting import connect as connect
 from raftkv.client.connecting import connect_async as connect_async

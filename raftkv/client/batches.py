@@ -8,19 +8,27 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from types import TracebackType
-from typing import Generic, TypeVar
+from typing import Generic, Protocol, TypeVar, runtime_checkable
 
 from raftkv.client.values import as_key, as_value
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, Busy, Conflict, Interrupted, Locked, OutcomeUnknown, Unavailable
 
 R = TypeVar("R")
-K = TypeVar("K", bound=bytes | str)
+V_co = TypeVar("V_co", covariant=True)
 
-Pairs = Mapping[K, bytes | str] | Iterable[tuple[bytes | str, bytes | str]]
+
+@runtime_checkable
+class ByKey(Protocol[V_co]):
+    """A mapping whose keys are bytes, str or both. `Mapping` can't express that: it is invariant in its keys."""
+
+    def items(self) -> Iterable[tuple[bytes | str, V_co]]: ...
+
+
+Pairs = Iterable[tuple[bytes | str, bytes | str]]
 
 BATCH_PAIRS = 256
 BATCH_BYTES = 1 << 20
@@ -53,16 +61,16 @@ class BulkWrite:
             return
         if isinstance(error, (Unavailable, OutcomeUnknown, Locked, Busy, Conflict, Aborted)):
             problem = error.details.problem or str(error).partition("; ")[0]  # the rest is about one batch only
-            details = error.details._replace(problem=problem)
+            details = error.details._replace(command="", key=None, problem=problem)
             raise OutcomeUnknown(f"part of {self.name} ({problem})", details=details) from error
         error.add_note(f"{self.name} is not atomic: part of it may have applied")
 
 
-def chunks(pairs: Pairs[K]) -> Iterator[list[tuple[bytes, bytes]]]:
+def chunks(pairs: ByKey[bytes | str] | Pairs) -> Iterator[list[tuple[bytes, bytes]]]:
     """Yield the pairs as bytes, in lists of a bounded size. Raise TypeError or TooLarge."""
     chunk: list[tuple[bytes, bytes]] = []
     size_bytes = 0
-    for pair in pairs.items() if isinstance(pairs, Mapping) else pairs:
+    for pair in pairs.items() if isinstance(pairs, ByKey) else pairs:
         if type(pair) is not tuple and isinstance(pair, (str, bytes)):  # "ab" would unpack
             raise TypeError("put_many takes a mapping or (key, value) pairs, not only keys")
         key, value = pair

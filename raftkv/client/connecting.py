@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import parse_qsl
 
@@ -82,6 +82,8 @@ def _settings(target: str | Sequence[str] | None) -> dict[str, Any]:
     if isinstance(target, str):
         return _parse_url(target.strip()) if "://" in target else {"controllers": parse_controllers(target)}
     if target is not None:
+        if not isinstance(target, Collection) or not all(isinstance(address, str) for address in target):
+            raise TypeError('the target must be "HOST:PORT,…", a list of "HOST:PORT", or a raftkv:// URL')
         return {"controllers": target}
     settings = client_settings(os.environ)
     if not settings.setdefault("controllers", local_controllers()):

@@ -20,12 +20,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from raftkv.client import writes
-from raftkv.client.batches import BatchWriter, BulkWrite, Pairs, chunks
+from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks
 from raftkv.client.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.retry import Call
 from raftkv.client.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Pair, Scanner
@@ -58,8 +58,6 @@ if TYPE_CHECKING:
     from raftkv.client.txn_status import TxnStatus
 
 T = TypeVar("T")
-K = TypeVar("K", bound=bytes | str)
-W = TypeVar("W", bound=bytes | str)
 
 __all__ = ["APPEND", "APPEND_IF", "CAS", "DELETE", "PUT", "PUT_EXPIRING", "ExpiringValue", "RaftKV", "Value"]
 """Programs import all of these from here, wherever they are defined."""
@@ -195,7 +193,11 @@ class RaftKV:
         found = await self._read_many("exists", ReadOp.EXISTS, as_keys(keys), _flags, exists)
         return {key for key, is_there in found.items() if is_there}
 
-    async def put_many(self, mapping: Pairs[K], *, ttl_s: float | None = None) -> None:
+    @overload  # given the union, mypy rejects a dict literal that mixes bytes and str
+    async def put_many(self, mapping: ByKey[bytes | str], *, ttl_s: float | None = None) -> None: ...
+    @overload
+    async def put_many(self, mapping: Pairs, *, ttl_s: float | None = None) -> None: ...
+    async def put_many(self, mapping: ByKey[bytes | str] | Pairs, *, ttl_s: float | None = None) -> None:
         """Store any number of pairs: a mapping, or an iterable of (key, value). With `ttl_s` each value expires.
 
         An iterable is read some megabytes ahead of the writes. If a key occurs twice, the later value wins.
@@ -208,7 +210,7 @@ class RaftKV:
             for chunk in chunks(mapping):
                 await self._put_chunk(bulk, chunk, ttl_s)
 
-    async def commit_if(self, versions: Mapping[K, int], writes: Mapping[W, bytes | str | None]) -> None:
+    async def commit_if(self, versions: ByKey[int], writes: ByKey[bytes | str | None]) -> None:
         """Atomically apply `writes` if every key of `versions` is at its version; 0 means that it must be absent.
 
         A value of None deletes its key. If a version differs, nothing is written, and VersionMismatch names the `key`.

@@ -134,6 +134,8 @@ class Scanner:
     ) -> AsyncGenerator[list[Pair], None]:
         """Yield the pairs of `RaftKV.scan` in batches."""
         after, start, end = (None if key is None else as_key(key) for key in (after, start, end))
+        if limit is not None and not isinstance(limit, int):
+            raise TypeError(f"the limit must be an int, not {type(limit).__name__}")
         if limit is not None and limit < 0:
             raise BadRequest(f"the limit must not be negative, not {limit}")
         if start is not None and start > self._prefix:

@@ -9,15 +9,15 @@ The object stays usable after both, and in the child of a fork, where it is a cl
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar, overload
 
 from raftkv.client import writes
-from raftkv.client.batches import BulkWrite, Pairs, chunks
+from raftkv.client.batches import BulkWrite, ByKey, Pairs, chunks
 from raftkv.client.cluster import TIMEOUT_S_DEFAULT
 from raftkv.client.controllers import Controllers, Status
-from raftkv.client.kv import K, RaftKV, Value, W
+from raftkv.client.kv import RaftKV, Value
 from raftkv.client.members import MemberChange
 from raftkv.client.runner import Runner
 from raftkv.client.shortcut import Shortcut
@@ -126,7 +126,11 @@ class SyncRaftKV:
         """Return those of the keys that exist, without fetching their values. Like `get_many`, this is not atomic."""
         return self._runner.run(self._kv.existing(as_keys(keys)))
 
-    def put_many(self, mapping: Pairs[K], *, ttl_s: float | None = None) -> None:
+    @overload  # given the union, mypy rejects a dict literal that mixes bytes and str
+    def put_many(self, mapping: ByKey[bytes | str], *, ttl_s: float | None = None) -> None: ...
+    @overload
+    def put_many(self, mapping: Pairs, *, ttl_s: float | None = None) -> None: ...
+    def put_many(self, mapping: ByKey[bytes | str] | Pairs, *, ttl_s: float | None = None) -> None:
         """Store any number of pairs: a mapping, or an iterable of (key, value). With `ttl_s` each value expires.
 
         An iterable is read some megabytes ahead of the writes. If a key occurs twice, the later value wins.
@@ -144,7 +148,7 @@ class SyncRaftKV:
                     raise Interrupted(bulk.name) from None
                 raise
 
-    def commit_if(self, versions: Mapping[K, int], writes: Mapping[W, bytes | str | None]) -> None:
+    def commit_if(self, versions: ByKey[int], writes: ByKey[bytes | str | None]) -> None:
         """Atomically apply `writes` if every key of `versions` is at its version; 0 means that it must be absent.
 
         A value of None deletes its key. If a version differs, nothing is written, and VersionMismatch names the `key`.
@@ -160,7 +164,7 @@ class SyncRaftKV:
         limit: int | None = None,
         start: bytes | str | None = None,
         end: bytes | str | None = None,
-    ) -> Iterator[tuple[bytes, Value]]:
+    ) -> Generator[tuple[bytes, Value], None, None]:
         """Yield (key, value) for the keys that begin with `prefix`, in byte order: at most `limit`.
 
         `start` is an inclusive lower bound, `after` an exclusive one, and `end` an exclusive upper bound. Pages are

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar, overload
 
 from raftkv.client.cluster import bad_reply
 from raftkv.machines.counters import is_step
 from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX
+
+T = TypeVar("T")
 
 
 class Value(NamedTuple):
@@ -57,7 +59,11 @@ class Values(dict[bytes, Value]):
     def __contains__(self, key: object) -> bool:
         return super().__contains__(key.encode() if isinstance(key, str) else key)
 
-    def get(self, key: bytes | str, default: Any = None) -> Value | Any:
+    @overload
+    def get(self, key: bytes | str, default: None = None) -> Value | None: ...
+    @overload
+    def get(self, key: bytes | str, default: T) -> Value | T: ...
+    def get(self, key: bytes | str, default: object = None) -> object:
         return super().get(key.encode() if isinstance(key, str) else key, default)
 
 
@@ -76,7 +82,7 @@ def as_key(key: bytes | str) -> bytes:
 
 def as_keys(keys: Iterable[bytes | str]) -> list[bytes]:
     """Return the distinct keys as bytes, in their order."""
-    if keys and isinstance(keys, (str, bytes)):
+    if isinstance(keys, (str, bytes)) and keys:  # in this order: a NumPy array has no truth value
         raise TypeError(f"expected a collection of keys, not one {type(keys).__name__}: put it in a list")
     return list(dict.fromkeys(map(as_key, keys)))
 
@@ -91,6 +97,8 @@ def as_value(value: bytes | str, what: str = "the value") -> bytes:
 
 
 def _encoded(what: str, text: object) -> bytes:
+    if isinstance(text, bytes):  # a subclass
+        return bytes(memoryview(text))
     if not isinstance(text, str):
         raise TypeError(f"{what} must be bytes or str, not {type(text).__name__}")
     return text.encode()

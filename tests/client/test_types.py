@@ -13,6 +13,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 CLIENTS = ROOT / "tests" / "compatibility" / "clients"
+EXAMPLES = [ROOT / "examples" / name for name in ("web_counter.py", "bulk_load.py", "worker.py")]
 
 pytestmark = pytest.mark.long
 
@@ -45,13 +46,21 @@ def mypy(python: Path, program: str, folder: Path) -> str:
     ).stdout
 
 
-def test_a_program_that_uses_all_of_the_sdk_is_accepted(python: Path, tmp_path: Path) -> None:
-    program = (CLIENTS / "program.py").read_text()
-    assert mypy(python, program, tmp_path) == "Success: no issues found in 1 source file\n"
+def test_programs_that_use_all_of_the_sdk_are_accepted(python: Path, tmp_path: Path) -> None:
+    for program in (CLIENTS / "program.py", Path(__file__).with_name("typed_program.py"), *EXAMPLES):
+        assert mypy(python, program.read_text(), tmp_path) == "Success: no issues found in 1 source file\n", program
 
 
-def test_a_wrong_argument_is_found(python: Path, tmp_path: Path) -> None:
-    program = 'from raftkv.client.sync import SyncRaftKV\nSyncRaftKV(["h:1"]).get("text")\n'
-    assert 'Argument 1 to "get" of "SyncRaftKV" has incompatible type "str"; expected "bytes"' in mypy(
-        python, program, tmp_path
-    )
+def test_mistakes_are_found(python: Path, tmp_path: Path) -> None:
+    program = """
+import raftkv
+kv = raftkv.connect()
+kv.get(1)
+kv.get_many(["a"]).get("a").text
+kv.put_many({"a": 1})
+kv.commit_if({1: 1}, {})
+raftkv.conect()
+"""
+    said = mypy(python, program, tmp_path)
+    assert 'Argument 1 to "get" of "SyncRaftKV" has incompatible type "int"; expected "bytes | str"' in said
+    assert {int(line.split(":")[1]) for line in said.splitlines() if ": error: " in line} == {4, 5, 6, 7, 8}
