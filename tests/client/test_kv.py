@@ -675,9 +675,9 @@ def test_what_can_not_be_sent() -> None:
                 await kv.append(b"k", b"v" * (VALUE_BYTES_MAX + 1))
             with pytest.raises(errors.TooLarge, match="the new value"):
                 await kv.cas(b"k", b"", b"v" * (VALUE_BYTES_MAX + 1))
-            with pytest.raises(TypeError, match="a key must be bytes, not str"):
-                await kv.get("k")  # type: ignore[arg-type]
-            with pytest.raises(TypeError, match="the value must be bytes, not bytearray"):
+            with pytest.raises(TypeError, match="a key must be bytes or str, not int"):
+                await kv.get(1)  # type: ignore[arg-type]
+            with pytest.raises(TypeError, match="the value must be bytes or str, not bytearray"):
                 await kv.put(b"k", bytearray())  # type: ignore[arg-type]
             for version in (-1, True, "1"):
                 with pytest.raises(errors.BadRequest, match="if_version"):

@@ -37,8 +37,9 @@ def all_of(pages: Pages, limit: int | None = None) -> list[Pair]:
     got: list[Pair] = []
 
     async def run() -> None:
-        async for pair in merged(pages.fetch, range(len(pages.shards)), limit):
-            got.append(pair)
+        async for batch in merged(pages.fetch, range(len(pages.shards)), limit):
+            assert batch
+            got.extend(batch)
 
     run_virtual(run())
     return got
@@ -89,21 +90,21 @@ def test_a_page_that_fails_ends_the_scan_and_nothing_runs_on() -> None:
     got: list[bytes] = []
 
     async def run() -> None:
-        async for key, _ in merged(pages.fetch, range(2)):
-            got.append(key)
+        async for batch in merged(pages.fetch, range(2)):
+            got.extend(key for key, _ in batch)
 
     with pytest.raises(Unavailable):
         run_virtual(run())
     assert got == [b"a", b"b", b"c", b"d"]
 
 
-def test_a_consumer_may_stop_at_any_pair() -> None:
+def test_a_consumer_may_stop_at_any_batch() -> None:
     async def run() -> None:
         for stop_after in range(6):
-            pairs = merged(Pages([[b"a", b"b"], [b"c", b"d"], [b"e"]], 1).fetch, range(3))
+            batches = merged(Pages([[b"a", b"b"], [b"c", b"d"], [b"e"]], 1).fetch, range(3))
             for _ in range(stop_after):
-                await anext(pairs, None)
-            await pairs.aclose()  # type: ignore[attr-defined]
+                await anext(batches, None)
+            await batches.aclose()
         assert len(asyncio.all_tasks()) == 1
 
     run_virtual(run())

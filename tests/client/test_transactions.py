@@ -226,9 +226,9 @@ def test_limits_are_checked_at_once_and_leave_it_usable() -> None:
                 with pytest.raises(TooLarge, match="the value with the suffix"):
                     await txn.append(A, b"x")
                 with pytest.raises(TypeError):
-                    await txn.put("text", b"x")  # type: ignore[arg-type]
+                    await txn.put(1, b"x")  # type: ignore[arg-type]
                 with pytest.raises(TypeError):
-                    await txn.put(A, "text")  # type: ignore[arg-type]
+                    await txn.put(A, 1)  # type: ignore[arg-type]
                 await txn.put(A, b"small")
             assert cluster.value(A) == b"small"
 

@@ -1,0 +1,271 @@
+"""The multi-key calls, counters and str keys of both clients, on a real cluster. test_batches.py injects faults."""
+
+import asyncio
+import inspect
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+from itertools import product
+
+import pytest
+
+import raftkv
+from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from tests.waiting import HANG_S, wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("raftkv_cluster"), pytest.mark.filterwarnings("error")]
+
+
+class Awaited:
+    """An asyncio client behind the interface of the blocking one."""
+
+    def __init__(self, client, runner):
+        self._client, self._runner = client, runner
+
+    def __getattr__(self, name):
+        async def call(*arguments, **keywords):
+            result = getattr(self._client, name)(*arguments, **keywords)
+            return [pair async for pair in result] if inspect.isasyncgen(result) else await result
+
+        return lambda *arguments, **keywords: self._runner.run(call(*arguments, **keywords))
+
+
+@pytest.fixture
+def blocking(raftkv_cluster):
+    with raftkv.connect(timeout_s=HANG_S) as client:
+        yield client
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def kv(request, raftkv_cluster):
+    if request.param == "blocking":
+        yield request.getfixturevalue("blocking")
+        return
+    with asyncio.Runner() as runner:
+        client = Awaited(raftkv.connect_async(timeout_s=HANG_S), runner)
+        yield client
+        client.close()
+        assert not asyncio.all_tasks(runner.get_loop())
+
+
+def stored(kv, *arguments, **keywords):
+    return {key: found.value for key, found in kv.scan(*arguments, **keywords)}
+
+
+def test_str_is_utf_8(kv):
+    class Digest(bytes):
+        pass
+
+    kv.put("clé", "é")
+    kv.append("clé", "è")
+    kv.cas("clé", "éè", "ü")
+    kv.expire("clé", 1000)
+    assert kv.get(Digest("clé".encode())).text == "ü"
+    assert stored(kv, "cl") == {"clé".encode(): "ü".encode()}
+    assert kv.delete("clé")
+
+
+def test_get_many(kv):
+    class Array(list):
+        def __bool__(self):
+            raise ValueError("the truth value of an array is ambiguous")
+
+    kv.put_many({"a": "1", b"b": b"", "": "empty"})
+    values = kv.get_many(key for key in ("b", "absent", b"a", "a", ""))
+    assert list(values.items()) == [(key, kv.get(key)) for key in (b"b", b"a", b"")]
+    for found in (values, pickle.loads(pickle.dumps(values))):
+        assert found["a"] is found[b"a"] is found.get("a")
+        assert "a" in found and "absent" not in found and found.get("absent", 0) == 0
+    assert kv.existing(Array(["a", "absent"])) == {b"a"}
+    assert kv.get_many([]) == {}
+    with pytest.raises(TypeError, match="put it in a list"):
+        kv.get_many("ab")
+
+
+def test_more_keys_than_one_request_takes(kv):
+    pairs = {b"n:%04d" % number: b"%d" % number for number in range(1200)} | {b"n:{t}%d" % n: b"" for n in range(600)}
+    kv.put_many(pairs)
+    kv.put_many({"n": "", "n;": ""})
+    assert {key: found.value for key, found in kv.get_many(pairs).items()} == stored(kv, "n:") == pairs
+    counted, deleted = [], []
+    assert (kv.count(), kv.count("n:{t}"), kv.count("n:", progress=counted.append)) == (1802, 600, 1800)
+    assert kv.delete_prefix("n:", progress=deleted.append) == 1800
+    for sums in (counted, deleted):
+        assert sums == sorted(set(sums)) and sums[-1] == 1800
+    assert (kv.delete_prefix("n:"), kv.count("n:"), kv.delete_prefix(""), kv.count()) == (0, 0, 2, 0)
+
+
+def test_more_bytes_than_one_transaction_takes(blocking):
+    pairs = {b"{t}%d" % n: bytes([n]) * VALUE_BYTES_MAX for n in range(9)}
+    pairs |= {(b"{t}-%d" % n).ljust(KEY_BYTES_MAX): b"" for n in range(520)}
+    blocking.put_many(pairs)
+    assert {key: found.value for key, found in blocking.get_many(pairs).items()} == pairs
+    assert blocking.delete_prefix("{t}") == len(pairs)
+
+
+def test_last_duplicate_wins_across_batches_and_chunks(kv, monkeypatch):
+    monkeypatch.setattr("raftkv.client.batches.BATCH_PAIRS", 3)
+    monkeypatch.setattr("raftkv.client.batches.CHUNK_PAIRS", 20)
+    kv.put_many((f"k{number % 2}", str(number)) for number in range(50))
+    assert stored(kv) == {b"k0": b"48", b"k1": b"49"}
+
+
+@pytest.mark.parametrize(
+    ("pairs", "ttl_s", "error"),
+    [
+        (["ab"], None, TypeError),
+        ({"a": "1", "b": 2}, None, TypeError),
+        ({"a": "1", "b" * (KEY_BYTES_MAX + 1): ""}, None, raftkv.TooLarge),
+        ({}, 0, raftkv.BadRequest),
+    ],
+)
+def test_put_many_refuses_bad_input(kv, pairs, ttl_s, error):
+    with pytest.raises(error) as raised:
+        kv.put_many(pairs, ttl_s=ttl_s)
+    assert not hasattr(raised.value, "__notes__")
+    assert kv.count() == 0
+
+
+def test_bad_input_after_the_first_chunk_reports_the_partial_write(kv, monkeypatch):
+    monkeypatch.setattr("raftkv.client.batches.CHUNK_PAIRS", 1)
+    with pytest.raises(TypeError) as raised:
+        kv.put_many({"a": "1", "b": 2})
+    assert raised.value.__notes__ == ["put_many is not atomic: part of it may have applied"]
+    assert stored(kv) == {b"a": b"1"}
+
+
+@pytest.mark.parametrize(("before", "error"), [(1, KeyboardInterrupt), (2, raftkv.Interrupted)])
+def test_ctrl_c_in_the_generator_says_whether_pairs_may_be_stored(blocking, monkeypatch, before, error):
+    def pairs():
+        yield from ((str(number), "") for number in range(before))
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("raftkv.client.batches.CHUNK_PAIRS", 2)
+    with pytest.raises((KeyboardInterrupt, raftkv.Interrupted)) as raised:
+        blocking.put_many(pairs())
+    assert raised.type is error
+    assert bool(blocking.count()) is (error is raftkv.Interrupted)
+
+
+def test_generators_may_use_the_blocking_client(blocking):
+    blocking.put_many({"a:1": "x", "a:2": "y"})
+    blocking.put_many((b"b" + key[1:], found.value) for key, found in blocking.scan("a:"))
+    assert [found.text for found in blocking.get_many(key for key, _ in blocking.scan("b:")).values()] == ["x", "y"]
+
+
+def test_expired_keys_are_absent(kv):
+    kv.put_many({"e:1": "", "e:2": "7"}, ttl_s=0.001)
+    kv.put_many({"e:3": ""}, ttl_s=1000)
+    wait_until(lambda: not kv.get_many(["e:1", "e:2"]))
+    assert list(stored(kv, start="e:1", end="e:4")) == [b"e:3"]
+    assert 0 < kv.get_many(["e:3"])["e:3"].ttl_s <= 1000
+    assert kv.count("e:") == kv.delete_prefix("e:") == 1
+    kv.commit_if({"e:1": 0}, {})
+    assert kv.incr("e:2") == 1
+
+
+def test_range_scans_agree_with_a_filter(kv, monkeypatch):
+    monkeypatch.setattr("raftkv.client.scan.PAGE_PAIRS_MAX", 2)
+    longest = b"a".ljust(KEY_BYTES_MAX, b"\xff")
+    bounds = [b"", b"\0", b"a", b"a\0", b"a\xff", longest, b"b", b"{t", b"{t}", b"{t}2", b"{u}", b"\xff"]
+    keys = sorted([*bounds, b"a\0\0", b"ab", b"{t}1", b"{t}3", b"{}1", b"{}2", b"\xff\xff"])
+    kv.put_many(dict.fromkeys(keys, b""))
+    cases = [(b"", None, start, end, None) for start, end in product([None, *bounds], repeat=2)]
+    cases += product([b"a", b"{t}", b"{}"], [None, b"a\0"], [None, b"a", b"a\xff", b"{t}2"], [None, b"ab"], [None, 1])
+    for case in cases:
+        prefix, after, start, end, limit = case
+        expected = [key for key in keys if key.startswith(prefix) and key >= (start or b"")]
+        expected = [key for key in expected if (after is None or key > after) and (end is None or key < end)]
+        found = kv.scan(prefix, after=after, start=start, end=end, limit=limit)
+        assert [key for key, _ in found] == expected[:limit], case
+    with pytest.raises(TypeError, match="the limit must be an int, not float"):
+        stored(kv, limit=1e3)
+
+
+def test_delete_prefix_does_not_count_keys_that_another_client_deleted(kv, monkeypatch):
+    keys = [f"{{t}}{number}" for number in range(5)]
+    kv.put_many(dict.fromkeys(keys, ""))
+    begin = raftkv.Transaction.begin
+
+    async def interfere_then_begin(txn):
+        async with raftkv.connect_async(timeout_s=HANG_S) as other:
+            await other.delete(keys[0])
+            await other.put(keys[1], "changed")
+        return await begin(txn)
+
+    monkeypatch.setattr(raftkv.Transaction, "begin", interfere_then_begin)
+    assert kv.delete_prefix("{t}") == 4
+    assert kv.count() == 0
+
+
+def test_bulk_calls_follow_moving_shards():
+    pairs = {b"%d" % number: b"v" for number in range(200)}
+    with (
+        raftkv.testing.cluster(shards=4) as cluster,
+        raftkv.connect(cluster.controllers, timeout_s=HANG_S) as kv,
+        raftkv.SyncControllers(cluster.controllers, timeout_s=HANG_S) as admin,
+    ):
+        assert kv.count() == 0  # from here on, the client's shard map is out of date at every call
+        calls = [
+            (lambda: kv.put_many(pairs), None),
+            (lambda: len(kv.get_many(pairs)), 200),
+            (kv.count, 200),
+            (lambda: kv.delete_prefix(""), 200),
+        ]
+        for shard, (call, expected) in enumerate(calls):
+            admin.move(shard, 3 - admin.query().owners[shard])
+            assert call() == expected
+        assert kv.count() == 0
+
+
+def test_commit_if(kv):
+    version = kv.put("a", "1")
+    others = {f"k{number}": "v" for number in range(20)}
+    for versions, key, actual in [({"a": version + 1}, b"a", version), ({"a": version, "b": 1}, b"b", 0)]:
+        with pytest.raises(raftkv.VersionMismatch, match=f"key '{key.decode()}'") as raised:
+            kv.commit_if(versions, others)
+        error = pickle.loads(pickle.dumps(raised.value))
+        assert (error.key, error.version) == (key, actual)
+    with pytest.raises(raftkv.BadRequest, match="the entry for b'a' must be a version"):
+        kv.commit_if({"a": None}, others)
+    assert stored(kv) == {b"a": b"1"}
+    kv.commit_if({"a": version, b"b": 0}, {"a": None, **others})
+    assert stored(kv) == {key.encode(): b"v" for key in others}
+
+
+def test_one_of_several_racing_commit_ifs_wins(blocking):
+    def claim(name):
+        try:
+            blocking.commit_if({"a": 0, "b": 0}, {"a": name, "b": name})
+        except raftkv.VersionMismatch:
+            return None
+        return name
+
+    with ThreadPoolExecutor(4) as threads:
+        [winner] = filter(None, threads.map(claim, [b"1", b"2", b"3", b"4"]))
+    assert stored(blocking) == {b"a": winner, b"b": winner}
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_incr(kv, in_transaction):
+    incr = (lambda *arguments: kv.run_transaction(lambda txn: txn.incr(*arguments))) if in_transaction else kv.incr
+    assert [incr("n"), incr("n", 10), incr(b"n", -12), incr("n", 0)] == [1, 11, -1, -1]
+    kv.put_many({"max": str(2**63 - 1), "text": "1.5"}, ttl_s=1000)
+    expires_ms = kv.get("max").expires_ms
+    for key in ("max", "text"):
+        with pytest.raises(raftkv.BadCounter) as raised:
+            incr(key)
+        assert raised.value.overflows is (key == "max")
+    for by, error in [(1.0, TypeError), (True, TypeError), (2**63, raftkv.BadRequest)]:
+        with pytest.raises(error, match="an increment must be"):
+            incr("n", by)
+    assert incr("max", -1) == 2**63 - 2
+    assert kv.get("max").expires_ms == expires_ms
+
+
+def test_run_transaction_refuses_the_other_clients_kind_of_function(kv):
+    async def for_asyncio(txn):
+        await txn.put("k", "v")
+
+    with pytest.raises(TypeError, match=r"`async def`; nothing was written"):
+        kv.run_transaction((lambda txn: None) if isinstance(kv, Awaited) else for_asyncio)
+    assert kv.count() == 0
