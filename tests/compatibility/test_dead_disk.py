@@ -11,6 +11,7 @@ import pytest
 
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.member_messages import MemberOp
+from tests.compatibility.new_calls import check_new_calls
 from tests.compatibility.old_release import old_environment
 from tests.system.cluster import Cluster, running
 
@@ -25,8 +26,9 @@ def ctl(cluster: Cluster, *words: str) -> None:
 
 
 def test_a_disk_that_died_before_the_upgrade(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path, controllers=1)
+    cluster = Cluster(tmp_path, controllers=1, coordinators=1)
     with running(cluster, environment=old_environment()):
+        check_new_calls(cluster, level=0)
         with cluster.client() as client:
             for number in range(50):
                 client.put(b"%d" % number, b"old")

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 from raftkv.protocol.levels import PRESENT
+from tests.compatibility.new_calls import check_new_calls
 from tests.compatibility.old_release import COMMITS, ROOT, old_command, old_environment
 from tests.system.cluster import Cluster, running
 
@@ -82,6 +83,7 @@ def test_its_data_backups_and_exports_open_and_its_clients_work(tmp_path: Path) 
     backups, export = str(tmp_path / "backups"), tmp_path / "export"
     first = Cluster(tmp_path / "first", groups=2, replicas=1, controllers=1, coordinators=1)
     with running(first, environment=old_environment(VERSION)):
+        check_new_calls(first, level=1)
         typed(first, "kv", is_old=True, stdin=script)
         pairs = typed(first, "kv", "scan", is_old=True)
         assert len(pairs.splitlines()) == 5
@@ -95,6 +97,7 @@ def test_its_data_backups_and_exports_open_and_its_clients_work(tmp_path: Path) 
         typed(first, "kv", is_old=True, stdin=script)
         assert typed(first, "kv", "scan", is_old=True) == pairs
         typed(first, "ctl", "backup", backups, "--keep", "2", is_old=False)
+        check_new_calls(first, level=1)
         assert {process.status()["level"] for process in first.processes} == {1}
         typed(first, "ctl", "upgrade", is_old=False)
         reports = [process.status() for process in first.processes]
