@@ -1,0 +1,70 @@
+"""The programs in examples/, run as processes against a real cluster. cli/test_load_text.py covers load_text.py."""
+
+import json
+import re
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+import raftkv
+from tests.waiting import HANG_S
+
+EXAMPLES = Path(__file__).parents[1] / "examples"
+
+pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("raftkv_cluster")]
+
+
+@pytest.fixture
+def kv(raftkv_cluster, monkeypatch):
+    monkeypatch.setenv("RAFTKV_TIMEOUT", str(HANG_S))
+    with raftkv.connect() as client:
+        yield client
+
+
+def command(name, *arguments):
+    return [sys.executable, "-W", "error", EXAMPLES / name, *arguments]
+
+
+def test_web_counter_counts_concurrent_visits(kv):
+    def visit(path):
+        with closing(HTTPConnection("127.0.0.1", port, timeout=HANG_S)) as connection:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return response.status, response.read()
+
+    kv.put("visits:/broken", "text")
+    with subprocess.Popen(command("web_counter.py", "0"), stdout=subprocess.PIPE, text=True) as server:
+        try:
+            port = int(server.stdout.readline().rpartition(":")[2])
+            with ThreadPoolExecutor(4) as threads:
+                assert set(threads.map(visit, ["/a"] * 20)) == {(200, b"%d\n" % n) for n in range(1, 21)}
+            assert visit("/b?query") == (200, b"1\n")
+            assert visit("/broken")[0] == 503
+            assert visit("/" + "x" * 9000)[0] == 414
+            server.send_signal(signal.SIGINT)
+            assert server.wait(HANG_S) == 0
+        finally:
+            server.kill()
+    assert [found.text for found in kv.get_many(["visits:/a", "visits:/b"]).values()] == ["20", "1"]
+
+
+def test_bulk_load_stores_every_row(kv, tmp_path):
+    file = tmp_path / "users.csv"
+    file.write_text("id,name\n" + "".join(f'{n},"Zoë, {n}"\n' for n in range(1000)), encoding="utf-8")
+    assert subprocess.check_output(command("bulk_load.py", file, "user:")) == b"1000 keys begin with user:\n"
+    assert json.loads(kv.get("user:999").text) == {"id": "999", "name": "Zoë, 999"}
+
+
+def test_racing_workers_book_each_payment_once(kv):
+    kv.put_many({f"payment:{n}": json.dumps({"from": "ann", "to": f"shop{n % 2}", "cents": n}) for n in range(20)})
+    with ThreadPoolExecutor(2) as threads:
+        outputs = list(threads.map(subprocess.check_output, [command("worker.py")] * 2))
+    assert sum(int(re.fullmatch(rb"booked (\d+) payments\n", output)[1]) for output in outputs) == 20
+    stored = {key: int(found.value) for key, found in kv.scan()}
+    assert stored == {b"balance:ann": -190, b"balance:shop0": 90, b"balance:shop1": 100}
