@@ -14,7 +14,7 @@ import raftkv
 
 
 def pairs(path: str, prefix: str) -> Iterator[tuple[str, str]]:
-    with open(path, newline="", encoding="utf-8") as file:
+    with open(path, newline="", encoding="utf-8-sig") as file:
         for row in csv.DictReader(file):
             yield prefix + next(iter(row.values())), json.dumps(row)
 

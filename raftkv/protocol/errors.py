@@ -60,6 +60,7 @@ proposal in its log must answer `OutcomeUnknown`, never NotLeader or Unavailable
 
 from __future__ import annotations
 
+import copyreg
 from types import NoneType
 from typing import Any, ClassVar, Literal
 
@@ -98,6 +99,10 @@ class RaftKVError(Exception):
 
     def __init__(self, *fields: Any) -> None:
         super().__init__(*fields)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle without calling `__init__` again: the parameters of some subclasses differ from their `args`."""
+        return copyreg.__newobj__, (type(self), *self.args), self.__dict__  # type: ignore[attr-defined]
 
     @property
     def fields(self) -> list[Any]:

@@ -189,3 +189,18 @@ def test_long_values_are_cut() -> None:
     assert errors.show(b"x" * 100).endswith("… (100 bytes)")
     assert len(errors.show_value("y" * 1000)) < 100
     assert errors.show_value([1, 2]) == "list of 2"
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        *(error for _, error in EXAMPLES),
+        errors.CommitUnknown(bytes(16), "no answer"),
+        errors.ConnectFailed("h:1", "connection refused", is_refused=True),
+        errors.VersionMismatch(3, b"k"),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_an_error_survives_the_way_back_from_a_worker_process(error):
+    copy = pickle.loads(pickle.dumps(error))
+    assert (type(copy), copy.args, vars(copy), str(copy)) == (type(error), error.args, vars(error), str(error))

@@ -11,8 +11,9 @@ from raftkv.cli.confirmation import preview_of, question_about, require_yes
 from raftkv.cli.exit_codes import ExitCode, UsageError
 from raftkv.cli.oneshot import run_one
 from raftkv.cli.words import split_words
-from raftkv.protocol.errors import Busy
-from tests.cli.fakes import FakeValue, Shell
+from raftkv.client.batches import BulkWrite
+from raftkv.protocol.errors import Busy, CommitUnknown, Timeout
+from tests.cli.fakes import FakeKv, FakeValue, Shell
 
 
 def stored(output: str = "plain") -> Shell:
@@ -159,3 +160,21 @@ def test_a_glob_that_matches_nothing_gets_a_hint(
     shell.fakes.kv_client.data[b"x*1"] = FakeValue(b"", 1)
     assert run(shell, line) == (0, printed)
     assert capsys.readouterr().err == (f"raftkv-kv: {hint}\n" if hint else "")
+
+
+@pytest.mark.parametrize(
+    ("cause", "code"),
+    [(Timeout("no leader"), ExitCode.UNAVAILABLE), (CommitUnknown(bytes(16), "no leader"), ExitCode.OUTCOME_UNKNOWN)],
+)
+def test_a_prefix_deletion_that_fails_halfway_exits_with_the_code_of_the_cause(monkeypatch, capsys, cause, code):
+    async def delete_prefix(self, prefix, *, progress):
+        with BulkWrite("delete_prefix") as bulk:
+            bulk.has_begun = True
+            progress(2)
+            raise cause
+
+    monkeypatch.setattr(FakeKv, "delete_prefix", delete_prefix)
+    assert run(stored(), "delete --prefix user: --yes") == (code, "")
+    text = capsys.readouterr().err
+    assert "no leader" in text and "resolve" not in text
+    assert "2 keys or more are deleted; the same command deletes the others" in text
