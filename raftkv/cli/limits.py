@@ -40,8 +40,9 @@ _DATA = (
     Limit("protocol.limits.VALUE_BYTES_MAX", "bytes of a value", "the value is larger than"),
     Limit(
         "machines.counters.COUNTER_MAX",
-        "the value of a counter (`Incr`), a signed 64-bit integer; the minimum is -9,223,372,036,854,775,808",
+        "the value of a counter (`Incr`), a signed 64-bit integer; at lower levels the client enforces the same",
         "the sum would overflow 64 bits",
+        2,
     ),
     Limit("protocol.limits.SHARDS_MAX", "shards of a cluster; their number never changes", "--shards"),
     Limit("machines.controller.GROUPS_MAX", "groups that serve shards", "there would be more than"),
