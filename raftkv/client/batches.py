@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Set
 from contextlib import suppress
 from types import TracebackType
 from typing import Generic, Protocol, TypeVar, runtime_checkable
@@ -71,8 +71,8 @@ def chunks(pairs: ByKey[bytes | str] | Pairs) -> Iterator[list[tuple[bytes, byte
     chunk: list[tuple[bytes, bytes]] = []
     size_bytes = 0
     for pair in pairs.items() if isinstance(pairs, ByKey) else pairs:
-        if type(pair) is not tuple and isinstance(pair, (str, bytes)):  # "ab" would unpack
-            raise TypeError("put_many takes a mapping or (key, value) pairs, not only keys")
+        if type(pair) is not tuple and isinstance(pair, (str, bytes, Mapping, Set)):  # these would unpack
+            raise TypeError(f"put_many takes a mapping or (key, value) pairs, but an item is a {type(pair).__name__}")
         key, value = pair
         key, value = as_key(key), as_value(value)
         chunk.append((key, value))

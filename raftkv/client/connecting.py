@@ -85,7 +85,7 @@ def _settings(target: str | Sequence[str] | None) -> dict[str, Any]:
         if not isinstance(target, Collection) or not all(isinstance(address, str) for address in target):
             raise TypeError('the target must be "HOST:PORT,…", a list of "HOST:PORT", or a raftkv:// URL')
         return {"controllers": target}
-    settings = client_settings(os.environ)
+    settings = client_settings({**os.environ, "RAFTKV_OUTPUT": ""})  # only the command line has output
     if not settings.setdefault("controllers", local_controllers()):
         raise BadSettings(
             'no controllers: call connect("HOST:PORT,…"), set RAFTKV_CONTROLLERS, or start a cluster on this machine '

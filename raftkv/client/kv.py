@@ -32,6 +32,7 @@ from raftkv.client.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Pair, Scanne
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import (
     ExpiringValue,
+    Keys,
     Value,
     Values,
     as_key,
@@ -191,7 +192,7 @@ class RaftKV:
             return await self.get(key) is not None
 
         found = await self._read_many("exists", ReadOp.EXISTS, as_keys(keys), _flags, exists)
-        return {key for key, is_there in found.items() if is_there}
+        return Keys(key for key, is_there in found.items() if is_there)
 
     @overload  # given the union, mypy rejects a dict literal that mixes bytes and str
     async def put_many(self, mapping: ByKey[bytes | str], *, ttl_s: float | None = None) -> None: ...

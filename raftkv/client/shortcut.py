@@ -48,6 +48,7 @@ class Shortcut:
         self._process = os.getpid()
         self._idle: dict[str, list[Link]] = {}
         self._busy: dict[FirstAttempt, Link] = {}
+        self._dialing: set[FirstAttempt] = set()
         self._redial_at: dict[str, float] = {}
         self._map: object = None
         forks.watch(self)
@@ -58,7 +59,7 @@ class Shortcut:
             self._process = os.getpid()
             self._cluster.begin_anew()
             self._runner.begin_anew()
-            busy, self._busy = self._busy, {}
+            busy, self._busy, self._dialing = self._busy, {}, set()
             for link in busy.values():
                 link.sock.close()
             self._close_idle()
@@ -123,9 +124,7 @@ class Shortcut:
         self.begin_anew()
         if not self._runner.closed:  # it has refused: the caller is a signal handler
             return
-        for link in list(self._busy.values()):
-            with contextlib.suppress(OSError):  # its thread has closed it meanwhile
-                _socket.socket.shutdown(link.sock, _socket.SHUT_RDWR)  # not SSLSocket's, which isn't thread-safe
+        self._abort_busy()
         self._close_idle()
 
     # ---- inside
@@ -161,6 +160,9 @@ class Shortcut:
             if not is_reachable or now < self._redial_at.get(address, 0.0):
                 return None
             try:
+                self._dialing.add(first)  # before the check, because other threads run during a dial
+                if len(self._busy) + len(self._dialing) > LINKS_MAX:
+                    return None
                 link = Link(address, group.role, group.gid, pool.cluster_id, pool.ssl, self._cluster.timeout_s)
                 self._busy[first] = link
                 keep_alive(link.sock)
@@ -169,6 +171,8 @@ class Shortcut:
                     raise
                 self._redial_at[address] = now + REDIAL_S
                 return None
+            finally:
+                self._dialing.discard(first)
         return None if self._runner.closed else shard_map.num  # last: `close` may have missed this link
 
     def _send(self, first: FirstAttempt, config_num: int, started: float) -> list[Any] | None:
@@ -200,6 +204,7 @@ class Shortcut:
 
     def _release(self, first: FirstAttempt) -> None:
         """Give up the attempt's link, if it still has one. Keep the link for others only if it is known to be idle."""
+        self._dialing.discard(first)
         link = self._busy.pop(first, None)
         if link is None:
             return
@@ -209,7 +214,17 @@ class Shortcut:
         else:
             link.sock.close()
             # Other links have probably shared its fate. After a timeout, this host may have been cut off from all.
-            self._close_idle(None if isinstance(first.failure, TimeoutError) else link.address)
+            is_silent = isinstance(first.failure, TimeoutError)
+            self._close_idle(None if is_silent else link.address)
+            if is_silent:  # writes needn't wait out their own, longer timeout
+                self._abort_busy(link.address)
+
+    def _abort_busy(self, address: str | None = None) -> None:
+        """End the attempts of other threads at one address, or at all. Each thread hands its request over."""
+        for link in list(self._busy.values()):
+            if address in (None, link.address):
+                with contextlib.suppress(OSError):  # its thread has closed it meanwhile
+                    _socket.socket.shutdown(link.sock, _socket.SHUT_RDWR)  # not SSLSocket's, which isn't thread-safe
 
     def _keep(self, link: Link) -> None:
         self._idle.setdefault(link.address, []).append(link)

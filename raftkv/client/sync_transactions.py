@@ -151,6 +151,8 @@ def _keep(runner: Runner, heartbeat: asyncio.Task[None], owner: weakref.ref[Sync
 
 def run_transaction(attempts: Attempts, runner: Runner, body: Callable[[SyncTransaction], T]) -> T:
     """See `RaftKV.run_transaction`."""
+    if inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body):
+        raise TypeError("run_transaction's function must not yield: it would run after the commit; nothing was written")
     while True:
         txn = attempts._next_unconfirmed()
         try:

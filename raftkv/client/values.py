@@ -51,7 +51,7 @@ class ExpiringValue(Value):
 
 
 class Values(dict[bytes, Value]):
-    """What `get_many` returns: a dict with bytes as keys, in which `[]`, `in` and `get` also accept a str."""
+    """What `get_many` returns: a dict with bytes as keys, in which `[]`, `in`, `get` and `pop` also accept a str."""
 
     def __getitem__(self, key: bytes | str) -> Value:
         return super().__getitem__(key.encode() if isinstance(key, str) else key)
@@ -65,6 +65,19 @@ class Values(dict[bytes, Value]):
     def get(self, key: bytes | str, default: T) -> Value | T: ...
     def get(self, key: bytes | str, default: object = None) -> object:
         return super().get(key.encode() if isinstance(key, str) else key, default)
+
+    def pop(self, key: bytes | str, *default: Any) -> Any:
+        return super().pop(key.encode() if isinstance(key, str) else key, *default)
+
+
+class Keys(set[bytes]):
+    """What `existing` returns: a set of bytes, in which `in` also accepts a str."""
+
+    def __contains__(self, key: object) -> bool:
+        return super().__contains__(key.encode() if isinstance(key, str) else key)
+
+    def __repr__(self) -> str:
+        return repr(set(self))
 
 
 # Programs import both from there, and pickles name that module: those of this release are read by earlier ones, too.

@@ -81,6 +81,21 @@ def test_get_many(kv):
         kv.get_many("ab")
 
 
+def test_results_can_be_searched_for_str_keys(kv):
+    kv.put("bob", "1")
+    keys = kv.existing(["bob", "ann"])
+    assert ("bob" in keys, "ann" in keys, repr(keys)) == (True, False, "{b'bob'}")
+    assert kv.get_many(["bob"]).pop("bob").text == "1"
+
+
+def test_run_transaction_refuses_a_generator(kv):
+    def body(txn):
+        yield txn.put("k", "v")
+
+    with pytest.raises(TypeError, match="nothing was written"):
+        kv.run_transaction(body)
+
+
 def test_more_keys_than_one_request_takes(kv):
     pairs = {b"n:%04d" % number: b"%d" % number for number in range(1200)} | {b"n:{t}%d" % n: b"" for n in range(600)}
     kv.put_many(pairs)
@@ -113,6 +128,8 @@ def test_last_duplicate_wins_across_batches_and_chunks(kv, monkeypatch):
     ("pairs", "ttl_s", "error"),
     [
         (["ab"], None, TypeError),
+        ([{"key": "k", "value": "v"}], None, TypeError),
+        ([{"k", "v"}], None, TypeError),
         ({"a": "1", "b": 2}, None, TypeError),
         ({"a": "1", "b" * (KEY_BYTES_MAX + 1): ""}, None, raftkv.TooLarge),
         ({}, 0, raftkv.BadRequest),

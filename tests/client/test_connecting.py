@@ -101,6 +101,12 @@ def test_bad_settings_matter_only_without_a_target(options, monkeypatch):
     assert options(A)[1] == TIMEOUT_S_DEFAULT
 
 
+def test_the_output_form_of_the_command_line_does_not_matter(options, monkeypatch):
+    monkeypatch.setenv("RAFTKV_CONTROLLERS", A)
+    monkeypatch.setenv("RAFTKV_OUTPUT", "yaml")
+    assert options() == options(A)
+
+
 @needs_openssl
 def test_tls_files(options, tmp_path, monkeypatch):
     files = dict(zip(("tls_cert", "tls_key", "tls_ca"), Authority(tmp_path / "tls").issue("client"), strict=True))

@@ -140,6 +140,43 @@ def test_further_threads_share_the_loop(served: Served, kv: SyncRaftKV, leader: 
     wait_until(lambda: leader.connections == 0)
 
 
+def test_dials_in_progress_count_against_the_limit(served: Served, kv: SyncRaftKV, leader: FakeServer, monkeypatch):
+    kv._shortcut._close_idle()
+    dialing, go_on = [], threading.Event()
+
+    def slow_link(*arguments):
+        dialing.append(arguments)
+        go_on.wait(HANG_S)
+        return Link(*arguments)
+
+    monkeypatch.setattr(shortcut, "Link", slow_link)
+    reading = [start(lambda: kv.get(b"k")) for _ in range(shortcut.LINKS_MAX)]
+    try:
+        wait_until(lambda: len(dialing) == shortcut.LINKS_MAX)
+        assert kv.get(b"k") is not None
+        assert len(dialing) == shortcut.LINKS_MAX
+    finally:
+        go_on.set()
+    assert all(ended.result(HANG_S) for ended in reading)
+
+
+def test_a_read_that_times_out_hands_over_the_writes_at_the_same_server(served: Served, kv: SyncRaftKV, monkeypatch):
+    served.cluster.everywhere(served.cluster.shard_map.owner(SHARD), first(1, apply_and_drop))
+    writing = start(lambda: kv.append(b"k", b"+"))
+    wait_until(lambda: len(served.cluster.applied) == 2)
+    exchange = Link.exchange
+
+    def silent_on_requests(link, body, timeout_s):
+        if direct.unpackb(body)[0] == direct.KIND_REQUEST:
+            raise TimeoutError
+        return exchange(link, body, timeout_s)
+
+    monkeypatch.setattr(Link, "exchange", silent_on_requests)
+    assert kv.get(b"k") == (b"+", 2)
+    assert writing.result(HANG_S) == 2  # its own timeout never expires here
+    assert len(served.cluster.applied) == 2
+
+
 @needs_openssl
 def test_tls(long_timeouts: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = Authority(tmp_path).issue("both")
