@@ -43,6 +43,9 @@ class Home:
         """
         last = command.rpartition("|")[2]
         on_terminal = "raftkv" in last and not re.search(r">[^&]", last)
+        if "sleep 1;" in command:  # the page gives a script a second for two lines; here the test waits for them
+            waiting = command.replace("sleep 1;", 'until [ "$(wc -l < shown)" -ge 2 ]; do sleep 0.05; done;')
+            command = f"{{ {waiting}; }} > shown 2>&1; cat shown; rm shown"
         done = subprocess.run(
             ["bash", "-c", command],
             cwd=self.folder,
