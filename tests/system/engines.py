@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from raftkv.machines.rows import DATA_PREFIX, META_PREFIX, unpack_meta
+from raftkv.machines.rows import DATA_PREFIX, KIND_FENCE, META_PREFIX, unpack_meta
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.shards import META_KEY_BYTES
 from raftkv.storage.rocks import RocksEngine
@@ -65,12 +65,20 @@ def unequal(data_dirs: Sequence[Path], contents: Sequence[tuple[int, Rows]]) -> 
         kinds = COMPARED if index != other_index else (b"",)
         differing = [key for key in sorted(rows.keys() | other.keys()) if rows.get(key) != other.get(key)]
         differing = [key for key in differing if key.startswith(kinds)]
+        if index != other_index:
+            behind, ahead = (rows, other) if index < other_index else (other, rows)
+            differing = [key for key in differing if not _is_later_fence(key, behind, ahead)]
         if differing:
             first = differing[0]
             text = f"{data_dirs[0].name} (applied {index}) and {data_dir.name} (applied {other_index})"
             text += f" differ in {len(differing)} rows, first {first!r}: {rows.get(first)!r} and {other.get(first)!r}"
             problems.append(text[:600])
     return problems
+
+
+def _is_later_fence(key: bytes, behind: Rows, ahead: Rows) -> bool:
+    """Stopping coordinators hand over their leadership, and each new leader raises its term in every shard."""
+    return key.startswith(DATA_PREFIX) and key[15:16] == KIND_FENCE and behind.get(key, b"") < ahead.get(key, b"")
 
 
 def _of_one(gid: int, rows: Rows, owners: Sequence[int]) -> Iterator[str]:
