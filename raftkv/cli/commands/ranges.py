@@ -199,7 +199,7 @@ RANGE_COMMANDS = (
         "print how many keys begin with PREFIX",
         count_keys,
         (_PREFIX,),
-        details="It reads them all, each shard linearizably, not all at one instant.",
+        details="It scans the keys without their values. The count is not atomic.",
         examples=("Count", "Count user:"),
         forms=one_line_of("{count}"),
         in_transaction=InTransaction.REFUSED,
