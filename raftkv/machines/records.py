@@ -1,0 +1,113 @@
+"""Named records for what a read finds and what a write stores.
+
+Replies, commands and rows encode these as arrays whose meaning depends on their length or type. Only the conversions
+here, and shape validation, may tell those forms apart.
+
+`Found` and `Item` are on the request path, so they are slotted classes, immutable by convention.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple, final
+
+
+@final
+class Found:
+    """The result of reading a key. `value` is None if the key is absent.
+
+    `ttl_ms` is the value's remaining time and `expires_ms` its expiry by the shard's clock; both are 0 if it doesn't
+    expire.
+
+    `trace` is set for an absent key. If a later read finds the key absent with the same trace, the key has been absent
+    all the time. A different trace proves nothing.
+    """
+
+    __slots__ = ("expires_ms", "trace", "ttl_ms", "value", "version")
+
+    def __init__(self, value: bytes | None, version: int, ttl_ms: int = 0, expires_ms: int = 0, trace: int = 0) -> None:
+        self.value = value
+        self.version = version
+        self.ttl_ms = ttl_ms
+        self.expires_ms = expires_ms
+        self.trace = trace
+
+    def to_wire(self) -> list[Any]:
+        """Return the array for a reply: [None, version, trace], [value, version], or that with the two times."""
+        if self.value is None:
+            return [None, self.version, self.trace]
+        if self.ttl_ms or self.expires_ms:
+            return [self.value, self.version, self.ttl_ms, self.expires_ms]
+        return [self.value, self.version]
+
+    @staticmethod
+    def from_wire(array: Sequence[Any]) -> Found:
+        """Parse the array of a reply. Old releases send no trace; the version serves as one."""
+        if array[0] is None:
+            return Found(None, array[1], 0, 0, array[-1])
+        if len(array) == 2:
+            return Found(array[0], array[1])
+        return Found(array[0], array[1], array[2], array[3])
+
+    def _fields(self) -> tuple[bytes | None, int, int, int, int]:
+        return self.value, self.version, self.ttl_ms, self.expires_ms, self.trace
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Found) and self._fields() == other._fields()
+
+    def __repr__(self) -> str:
+        return f"Found{self._fields()!r}"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Support pickle, which can't create an instance of a compiled class without its arguments."""
+        return Found, self._fields()
+
+
+@final
+class Item:
+    """A value to write. A deletion is None instead of an Item.
+
+    The value expires `ttl_ms` after the write, or when the shard's clock reaches `expires_ms`. At most one of the two
+    is set; if both are 0, it doesn't expire.
+    """
+
+    __slots__ = ("expires_ms", "ttl_ms", "value")
+
+    def __init__(self, value: bytes, ttl_ms: int = 0, expires_ms: int = 0) -> None:
+        self.value = value
+        self.ttl_ms = ttl_ms
+        self.expires_ms = expires_ms
+
+    def _fields(self) -> tuple[bytes, int, int]:
+        return self.value, self.ttl_ms, self.expires_ms
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Item) and self._fields() == other._fields()
+
+    def __repr__(self) -> str:
+        return f"Item{self._fields()!r}"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Item, self._fields()
+
+
+def item_to_wire(item: Item | None) -> bytes | list[Any] | None:
+    """Return a write as commands and rows hold it: the value, [value, ttl_ms, expires_ms], or None for a deletion."""
+    if item is None:
+        return None
+    return [item.value, item.ttl_ms, item.expires_ms] if item.ttl_ms or item.expires_ms else item.value
+
+
+def item_from_wire(wire: bytes | list[Any] | None) -> Item | None:
+    """Parse a well-formed write; the inverse of `item_to_wire`."""
+    if wire is None:
+        return None
+    return Item(wire) if isinstance(wire, bytes) else Item(wire[0], wire[1], wire[2])
+
+
+class Pair(NamedTuple):
+    """A key and its value in a backup. `left_ms` is its remaining time, 0 if it doesn't expire."""
+
+    key: bytes
+    value: bytes
+    left_ms: int
