@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 from raftkv.backup.manifest import Manifest
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.kv_reads import Pair
 from raftkv.machines.locks import Prepared
+from raftkv.machines.records import Pair
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.store import read_level
 
@@ -43,7 +43,7 @@ class Contents:
             if gid and shard >= start[0]:
                 machine, engine = self._machines[gid]
                 _, first_key = max((shard, prefix), start)
-                for pair in machine.pairs_at_rest(engine, shard, self._is_committed, first_key):
+                for pair in machine.reads.pairs_at_rest(engine, shard, self._is_committed, first_key):
                     if not pair.key.startswith(prefix):
                         break
                     yield shard, pair
@@ -58,11 +58,11 @@ class Contents:
         for shard, gid in enumerate(self.manifest.places):
             if gid:
                 machine, engine = self._machines[gid]
-                outcome = machine.outcome_at_rest(engine, shard, txid)
+                outcome = machine.participants.outcome(engine, machine.shards.here[shard], txid)
                 if outcome is not None and outcome.committed:
                     return True
         return False
 
     def _has_voted(self, shard: int, txid: bytes) -> bool:
         gid = self.manifest.places[shard]
-        return bool(gid and self._machines[gid][0].voters(shard, txid))
+        return bool(gid and self._machines[gid][0].participants.voters(shard, txid))

@@ -12,7 +12,7 @@ from raftkv.client.controllers import Controllers
 from raftkv.client.retry import Call
 from raftkv.client.routing import LATEST
 from raftkv.machines.commands import BACKED_UP, RESTORE_BEGIN, RESTORE_CLOSE, RESTORE_END, RESTORE_FILL, RESTORE_MARK
-from raftkv.machines.kv_reads import Pair
+from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import OutcomeUnknown

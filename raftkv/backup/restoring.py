@@ -20,7 +20,7 @@ from raftkv.backup.requests import BackupClient
 from raftkv.backup.throttle import Throttle
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
-from raftkv.machines.kv_reads import Pair
+from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of

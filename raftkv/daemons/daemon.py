@@ -171,7 +171,7 @@ class Daemon:
             fatal=lambda text: self._fatal(ForGood(text)),
         )
         self._members = Members(options, store, self._peers, self._tasks)
-        held_shards = self._role.machine.held_shards if isinstance(self._role, ShardKvRole) else list
+        held_shards = self._role.machine.placement.held_shards if isinstance(self._role, ShardKvRole) else list
         self._backups = Backups(options.name, store, self._tasks, held_shards, store.free_bytes)
         verbs = {
             **self._role.verbs,

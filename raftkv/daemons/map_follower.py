@@ -246,18 +246,18 @@ class MapFollower(ControllerPolls):
     """Learns the shard map for a group that serves shards: logs each new configuration, and map time when it is due."""
 
     def __init__(self, options: DaemonOptions, store: Store, machine: KvMachine, rng: random.Random) -> None:
-        super().__init__(options, store, machine.addresses, rng)
+        super().__init__(options, store, machine.shards.addresses, rng)
         self._machine = machine
 
     async def _poll(self, channel: Channel) -> None:
         """Log the configurations that are new, one by one, and the map time if that is due."""
         machine = self._machine
-        wait_ms = DRAIN_POLL_MS if machine.drain_num or machine.restore_num else LONG_POLL_MS
+        wait_ms = DRAIN_POLL_MS if machine.drain.num or machine.refill.closed_for else LONG_POLL_MS
         config, reply = await self._query(channel, -1, machine.config_num, wait_ms)
         await self._follow_level(reply)
-        if machine.restore_num and reply.restore.is_over(machine.restore_num):
-            is_complete = machine.restore_num == reply.restore.completed
-            await self._log([RESTORE_OPEN, machine.restore_num, is_complete])
+        if machine.refill.closed_for and reply.restore.is_over(machine.refill.closed_for):
+            is_complete = machine.refill.closed_for == reply.restore.completed
+            await self._log([RESTORE_OPEN, machine.refill.closed_for, is_complete])
             log.info(
                 "%s: the restore is %s, and the group serves", self._name, "complete" if is_complete else "cancelled"
             )
@@ -276,15 +276,15 @@ class MapFollower(ControllerPolls):
             joined = machine.config.groups
             moved = {gid: addresses for gid, addresses in config.groups.items() if addresses != joined[gid]}
             await self._remember(reply, {**moved, **reply.locations})
-        await self._tell_addresses(reply, (machine.given_up_ms, self._options.gid in config.groups))
-        if 0 < machine.drain_num <= reply.drains_over:
-            await self._log([SERVE_AGAIN, machine.drain_num])
+        await self._tell_addresses(reply, (machine.shards.floor_ms, self._options.gid in config.groups))
+        if 0 < machine.drain.num <= reply.drains_over:
+            await self._log([SERVE_AGAIN, machine.drain.num])
             log.info("%s: the group stays, and serves again", self._name)
-        step_ms = 1 if machine.explicit_locks else MAP_TIME_STEP_MS
+        step_ms = 1 if machine.participants.explicit_locks else MAP_TIME_STEP_MS
         if machine.sweep_pending or reply.map_time_ms - machine.map_time_ms >= step_ms:
             await self._log([MAP_TIME, reply.map_time_ms])
         for _ in range(SWEEPS_PER_POLL):
-            if machine.level >= VOTES_LEVEL and machine.outcomes_to_sweep:
+            if machine.level >= VOTES_LEVEL and machine.participants.sweep_pending:
                 await self._log([TXN_SWEEP, 0, []])
 
     async def _prepare_level(self, reply: ConfigReply) -> None:
@@ -296,7 +296,7 @@ class MapFollower(ControllerPolls):
         only at a higher level can this group take the configuration that says so.
         """
         await self._log([MAP_TIME, reply.map_time_ms])  # once this is applied, so is all that was proposed before
-        for shard, state, gid, _ in self._machine.held_shards():
+        for shard, state, gid, _ in self._machine.placement.held_shards():
             if state == ShardState.EXPORTING and reply.losses.groups.get(gid, 0) <= self._machine.config_num:
                 raise Unavailable(f"shard {shard} is on its way to group {gid}")
 

@@ -2,14 +2,16 @@
 
 A group that serves shards:
 
-    kv             its state machine: clients' commands on keys, and their sessions
-    kv_reads       scans, and all pairs of a shard in a backup
+    kv             its state machine: wires the following together, and dispatches commands
+    keyspace       the only reader and writer of value rows; expiry has its index of keys that expire
+    kv_writes      clients' writes outside transactions; counters has the arithmetic of INCR, clearing plans CLEAR
+    kv_reads       clients' reads and scans, and all pairs of a shard in a backup
+    records        what a read finds and what a write stores
     shards         the shards that it has, and who owned each; shard_states has their states as a table
-    imports        the side of a move that gets the shard
-    exports        the side that gives it away
-    clearing       deletes all keys with a prefix
-    counters       the arithmetic of INCR
-    expiry         keys that expire
+    configs        applies the controllers' configurations
+    placement      where a shard is that isn't served here
+    imports        the side of a move that receives the shard
+    exports        the side that sends it
     participants   transactions at this group; locks has their locks and rows
 
 The other two groups:
@@ -28,8 +30,8 @@ What they share:
     leveled        which commands the group's level has
     commands       the table of all commands; header has the fields with which those of clients begin
     addresses      what a group remembers of where others live
-    moves, txn_commands
-                   check the shape of commands
+    shapes, moves, txn_commands
+                   validate the shape of commands
     results        what a command answers
     rows           how everything is stored in the engine
     formats        the table of all formats and limits

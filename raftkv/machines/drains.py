@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgpack
 
+from raftkv.machines.keyspace import has_keys
 from raftkv.machines.results import DRAIN_OVER, LAST_GROUP, OK, UNAVAILABLE, Result
-from raftkv.machines.rows import DRAIN_KEY, KIND_LOCK, KIND_PREPARED, KIND_VALUE, pack_u64, prefix_end, unpack_u64
+from raftkv.machines.rows import DRAIN_KEY, KIND_LOCK, KIND_PREPARED, pack_u64, prefix_end, unpack_u64
 from raftkv.machines.shard_states import ShardEvent, ShardState
 
 if TYPE_CHECKING:
@@ -145,8 +146,7 @@ class Drain:
             self.lift(view, self.num)
 
     def is_drained(self, number: int) -> bool:
-        here = self._shards.here.get(number)
-        return here is not None and here.state == ShardState.DRAINED
+        return self._shards.state(number) == ShardState.DRAINED
 
     def _set(self, view: Overlay, num: int) -> None:
         self.num = num
@@ -159,5 +159,5 @@ def holds_data(view: Overlay, shard: Shard) -> bool:
     Sessions and outcomes of transactions don't count, and may be lost. When the shard begins again, it refuses every
     request that was first sent before, so that none of them has to be recognized.
     """
-    prefixes = [shard.prefix + kind for kind in (KIND_VALUE, KIND_LOCK, KIND_PREPARED)]
-    return any(True for prefix in prefixes for _ in view.scan(prefix, prefix_end(prefix)))
+    prefixes = [shard.prefix + kind for kind in (KIND_LOCK, KIND_PREPARED)]
+    return has_keys(view, shard) or any(True for prefix in prefixes for _ in view.scan(prefix, prefix_end(prefix)))

@@ -39,6 +39,7 @@ from raftkv.machines.shards import META_KEY_BYTES, Shard, Shards
 from raftkv.protocol import errors
 
 if TYPE_CHECKING:
+    from raftkv.machines.keyspace import Keyspace
     from raftkv.storage.engine import Overlay, StorageEngine
 
 # The bounds of lists are part of the state machine: other values need a new level (docs/upgrading.md).
@@ -68,8 +69,9 @@ After the last page the cursor is None."""
 class Exports:
     """What a group keeps for those to which its shards move: lists of changed keys, and frozen shards."""
 
-    def __init__(self, shards: Shards) -> None:
+    def __init__(self, shards: Shards, keyspace: Keyspace) -> None:
         self._shards = shards
+        self._keyspace = keyspace
         self.lists: dict[int, ExportList] = {}
         self._by_prefix: dict[bytes, Shard] = {}
 
@@ -148,7 +150,7 @@ class Exports:
             shard = self._shards.here[number]
             if number in kept:
                 self._drop(view, shard)
-                shard.revision = max(shard.revision, revision)
+                self._keyspace.resume_after_loss(shard, revision)
                 self._shards.change(view, shard, ShardEvent.THAWED)
             else:
                 self._forget(view, shard)
@@ -285,6 +287,13 @@ class Exports:
                 rows.append([last_suffix, row])
                 size_bytes += len(last_suffix) + len(row or b"")
         return rows, None
+
+    def changed_rows(
+        self, engine: StorageEngine, number: int, claim: tuple[int, int, int, int], since: int, cursor: bytes
+    ) -> tuple[Page, list[int] | None]:
+        """Return a page of `changes`, and for a frozen shard its `counters` followed by cluster time in ms."""
+        page, counters = self.changes(engine, number, claim, since, cursor), self.counters(number)
+        return page, None if counters is None else [*counters, self._shards.map_time_ms]
 
     def counters(self, number: int) -> list[Any] | None:
         """Return the counters that move with a frozen shard: [revision, last-delete revision, stamp floor in ms].

@@ -110,7 +110,7 @@ LIMITS: Final = (
     Since("machines.exports.LIST_ROWS_MAX", 1000000),
     Since("machines.exports.LIST_BYTES_MAX", 134217728),
     Since("machines.exports.LIST_IDLE_MS", 600000),
-    Since("machines.kv.CAS_CURRENT_BYTES_MAX", 128),
+    Since("machines.kv_writes.CAS_CURRENT_BYTES_MAX", 128),
     Since("machines.locks.LOCK_MS", 6000),
     Since("machines.locks.LOCKS_MAX", 100000, 1),
     Since("machines.losses.REVISIONS_PER_MS", 1024, 1),
@@ -135,8 +135,8 @@ NOT_REPLICATED: Final = frozenset(
         "machines.exports.PAGE_BYTES_MAX",
         "machines.exports.PAGE_EXAMINED_MAX",
         "machines.exports.PAGE_ROWS_MAX",
-        "machines.kv.SEARCHED_WRITES_MAX",
-        "machines.kv_reads.EXPIRED_MAX",
+        "machines.keyspace.EXPIRED_MAX",
+        "machines.participants.SEARCHED_WRITES_MAX",
     )
 )
 """Limits that machines use for reads and caches only, so each replica may have its own."""

@@ -62,6 +62,14 @@ class Counters(NamedTuple):
     clock_ms: int
 
 
+class Release(NamedTuple):
+    """A shard that has arrived here by configuration `config_num`, and that group `source_gid` still has to delete."""
+
+    shard: int
+    config_num: int
+    source_gid: int
+
+
 class Imports:
     """The shards that a group copies from others, and those that have arrived and that the others still have to delete.
 
@@ -87,6 +95,15 @@ class Imports:
                 self.progress[int.from_bytes(key[1:META_KEY_BYTES])] = unpack_import(row)
             elif kind == b"r":
                 self.releases[split_release_key(key)] = unpack_gid(row)
+
+    def import_of(self, number: int) -> tuple[Incarnation, ImportProgress] | None:
+        """Return which import of the shard is in progress, and how far it is; None if there is none."""
+        progress = self.progress.get(number)
+        return None if progress is None else (self._shards.here[number].incarnation, progress)
+
+    def pending_releases(self) -> list[Release]:
+        """Return the releases that their sources haven't acknowledged yet, ascending."""
+        return [Release(number, config_num, gid) for (number, config_num), gid in sorted(self.releases.items())]
 
     def config_taken(self, view: Overlay) -> None:
         """End the imports of shards that the new configuration has given to other groups.

@@ -19,9 +19,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftkv.machines.expiry import Expiry
 from raftkv.machines.locks import (
     LOCK_MS,
     LOCKS_MAX,
@@ -41,6 +40,7 @@ from raftkv.machines.locks import (
     unpack_outcome,
 )
 from raftkv.machines.machine import Command
+from raftkv.machines.records import Found, item_from_wire
 from raftkv.machines.results import (
     ABORTED,
     BUSY,
@@ -56,7 +56,6 @@ from raftkv.machines.rows import (
     KIND_OUTCOME,
     OUTCOME_CURSOR_KEY,
     SAFE_POINT_KEY,
-    VALUE_HEADER,
     pack_u64,
     prefix_end,
     unpack_u64,
@@ -81,6 +80,8 @@ from raftkv.machines.txn_commands import (
 from raftkv.protocol.levels import VOTES_LEVEL
 
 if TYPE_CHECKING:
+    from raftkv.machines.keyspace import Keyspace
+    from raftkv.machines.placement import Placement
     from raftkv.machines.shards import Shard, Shards
     from raftkv.storage.engine import Overlay, StorageEngine
 
@@ -89,6 +90,8 @@ OUTCOME_LIFETIME_MS: Final = 3_600_000
 and has no outcome is refused."""
 CONFLICT_KEYS_MAX: Final = 100
 """When a transaction is refused because keys have changed or are locked, the refusal names no more keys than this."""
+SEARCHED_WRITES_MAX: Final = 64
+"""How many writes of a prepared transaction `prepared_write` searches."""
 
 YES: Final = 1
 """As a vote: the transaction can commit. In the answer to TXN_DECIDE: it is committed in that shard."""
@@ -112,17 +115,32 @@ _OTHER_CONTENT = "another content was prepared under this transaction id"
 _COORDINATOR = struct.Struct(">I")
 
 
+class InDoubt(NamedTuple):
+    """A transaction that was prepared in `shard` at cluster time `since_ms`, and awaits group `coordinator`."""
+
+    txid: bytes
+    coordinator: int
+    shard: int
+    since_ms: int
+
+
+class HeldLock(NamedTuple):
+    """A transaction's locks of one `kind`, "prepared" or "explicit", in `shard`, since cluster time `since_ms`."""
+
+    txid: bytes
+    shard: int
+    kind: str
+    keys: list[bytes]
+    since_ms: int
+
+
 class Participants:
-    """Votes on transactions, commits and aborts them, and gives them locks, in the shards of one group.
+    """Votes on transactions, commits and aborts them, and gives them locks, in the shards of one group."""
 
-    `wrong_group(shard)` returns the refusal for a shard that isn't served here. `releases` is a counter that advances
-    whenever a key may have been unlocked.
-    """
-
-    def __init__(self, shards: Shards, expiry: Expiry, wrong_group: Callable[[int], Result]) -> None:
+    def __init__(self, shards: Shards, keyspace: Keyspace, placement: Placement) -> None:
         self._shards = shards
-        self._expiry = expiry
-        self._wrong_group = wrong_group
+        self._keyspace = keyspace
+        self._placement = placement
         self.handlers: dict[int, Callable[..., Result]] = {
             TXN_COMMIT: self._commit,
             TXN_PREPARE: self._prepare,
@@ -135,16 +153,15 @@ class Participants:
             TXN_ABORT: self._abort,
             TXN_SWEEP: self._take_safe_point,
         }
-        self.releases = 0
-        self.load(None, 0)
+        self._releases = 0
+        self.load(None)
 
-    def load(self, engine: StorageEngine | None, map_time_ms: int) -> None:
+    def load(self, engine: StorageEngine | None) -> None:
         """Replace what is in memory by the locks that the engine holds. `Shards.load` has to come first."""
         self._fences: dict[int, int] = {}
         self._explicit = 0
         self._explicit_as_of = -1
-        self.releases += 1
-        self.set_map_time(map_time_ms)
+        self._releases += 1
         self.sweep_pending = False
         self._safe_ms = 0
         if engine is None:
@@ -172,11 +189,16 @@ class Participants:
             for txid in list(shard.locks.prepared):
                 self._seal(view, shard, txid)
 
-    def set_map_time(self, map_time_ms: int) -> None:
-        self._map_time_ms = map_time_ms
-        self._horizon_ms = map_time_ms - OUTCOME_LIFETIME_MS
+    @property
+    def _horizon_ms(self) -> int:
+        return self._shards.map_time_ms - OUTCOME_LIFETIME_MS
 
-    # ---- what a shell asks
+    # ---- queries
+
+    @property
+    def unlocks(self) -> int:
+        """A counter that advances whenever a key may have been unlocked, or a shard may no longer be served."""
+        return self._releases + self._shards.changes
 
     def is_expired(self, shard: Shard, txid: bytes) -> bool:
         """Whether a txid is so old that its outcome in the shard may have been dropped.
@@ -189,36 +211,62 @@ class Participants:
         row = view.get(outcome_key(shard, txid))
         return None if row is None else unpack_outcome(row)
 
-    def in_doubt(self) -> list[tuple[bytes, int, int, int]]:
-        """Return the prepared transactions, which wait for a decision.
-
-        There is one item for each transaction and shard: (txid, coordinators' gid, shard, map time of the vote). Only
-        shards that are served here count.
-        """
+    def in_doubt(self) -> list[InDoubt]:
+        """Return the prepared transactions, once for each shard that is served here."""
         return [
-            (txid, prepared.coordinator, number, prepared.since_ms)
+            InDoubt(txid, prepared.coordinator, number, prepared.since_ms)
             for number, shard in sorted(self._shards.serving.items())
             for txid, prepared in shard.locks.prepared.items()
         ]
 
-    def held(self, at_most: int) -> list[tuple[bytes, int, str, list[bytes], int]]:
-        """Return the locks in the shards that are served here, as (txid, shard, kind, keys, map time since when).
-
-        The kind is "prepared" or "explicit", the map time is in ms. `at_most` limits the list, and the keys in each
-        item.
-        """
-        found: list[tuple[bytes, int, str, list[bytes], int]] = []
+    def held_locks(self, at_most: int) -> list[HeldLock]:
+        """Return the locks in the shards that are served here. `at_most` limits the list, and the keys of each item."""
+        found: list[HeldLock] = []
         for number, shard in sorted(self._shards.serving.items()):
             for txid, prepared in shard.locks.prepared.items():
                 keys = sorted({*prepared.reads, *(key for key, _ in prepared.writes)})
-                found.append((txid, number, "prepared", keys[:at_most], max(prepared.since_ms, txid_ms(txid))))
+                found.append(HeldLock(txid, number, "prepared", keys[:at_most], max(prepared.since_ms, txid_ms(txid))))
             for txid, held in shard.locks.held.items():
                 keys = sorted(held)
                 since_ms = txid_ms(shard.locks.explicit[keys[0]].age)
-                found.append((txid, number, "explicit", keys[:at_most], since_ms))
+                found.append(HeldLock(txid, number, "explicit", keys[:at_most], since_ms))
         return found[:at_most]
 
-    def awaited_by(self, command: Command) -> tuple[int, bytes] | None:
+    def is_prepared(self, number: int, txid: bytes) -> bool:
+        """Whether the transaction is prepared in the shard. False if the shard isn't served here."""
+        shard = self._shards.serving.get(number)
+        return shard is not None and txid in shard.locks.prepared
+
+    def holds_locks(self, number: int, txid: bytes) -> bool:
+        """Whether the transaction has any lock in the shard. False if the shard isn't served here."""
+        shard = self._shards.serving.get(number)
+        return shard is not None and (txid in shard.locks.prepared or txid in shard.locks.held)
+
+    def voters(self, number: int, txid: bytes) -> list[int]:
+        """Return all shards of a transaction if this one, even frozen, holds its yes to TXN_VOTE; else no shards."""
+        shard = self._shards.here.get(number)
+        prepared = None if shard is None else shard.locks.prepared.get(txid)
+        return [] if prepared is None else prepared.shards
+
+    def prepared_write(self, number: int, key: bytes, txid: bytes) -> Found | None:
+        """Return the value that a prepared transaction writes, with its version if that is the shard's next write.
+
+        Return None unless the transaction has a vote in a shard that is served here, and the value doesn't expire.
+        """
+        shard = self._shards.serving.get(number)
+        if shard is not None and shard.locks.writers.get(key) == txid and shard.locks.prepared[txid].shards:
+            for written, wire in shard.locks.prepared[txid].writes[:SEARCHED_WRITES_MAX]:
+                item = item_from_wire(wire) if written == key else None
+                if item is not None and not item.ttl_ms and not item.expires_ms:
+                    return Found(item.value, shard.revision + 1)
+        return None
+
+    def writer_blocked_by(self, number: int, key: bytes) -> bytes | None:
+        """Return the txid whose lock blocks writes to the key; None if there is none, or the shard isn't served."""
+        shard = self._shards.serving.get(number)
+        return None if shard is None else shard.locks.of_write(key, self._shards.map_time_ms)
+
+    def commit_blocked_by(self, command: Command) -> tuple[int, bytes] | None:
         """Return (shard, txid) of a prepared transaction with which this TXN_COMMIT would conflict, or None."""
         _, txid, parts = command
         for number, reads, writes in parts:
@@ -300,7 +348,7 @@ class Participants:
             return [CONFLICT, conflicts]
         for number, reads, writes in fresh:
             shard = shards[number]
-            prepared = Prepared(coordinator, term, self._map_time_ms, [key for key, _ in reads], writes, [])
+            prepared = Prepared(coordinator, term, self._shards.map_time_ms, [key for key, _ in reads], writes, [])
             self._hold(view, shard, txid, prepared)
         return [OK, YES]
 
@@ -335,7 +383,7 @@ class Participants:
         if conflicts:
             return self._vote_no(view, txid, shards, [CONFLICT, conflicts])
         for number, reads, writes in fresh:
-            prepared = Prepared(coordinator, term, self._map_time_ms, [key for key, _ in reads], writes, voters)
+            prepared = Prepared(coordinator, term, self._shards.map_time_ms, [key for key, _ in reads], writes, voters)
             self._hold(view, shards[number], txid, prepared)
         vote = VOTED
         for shard in shards.values():
@@ -379,8 +427,7 @@ class Participants:
         known = self.outcome(view, shard, txid)
         if known is not None:
             return [number, YES if known.committed else NO, known.revision]
-        holds_locks = txid in shard.locks.prepared or txid in shard.locks.held
-        if self._shards.level >= VOTES_LEVEL and not holds_locks and self.is_expired(shard, txid):
+        if self._shards.level >= VOTES_LEVEL and not self.holds_locks(number, txid) and self.is_expired(shard, txid):
             return [number, FORGOTTEN, 0]  # it may have committed here, so a tombstone could be false
         self._end(view, shard, txid, None)
         return [number, NO, 0]
@@ -442,7 +489,7 @@ class Participants:
         """
         shard = self._shards.serving.get(number)
         if shard is None:
-            return self._wrong_group(number)
+            return self._placement.refusal(number)
         known = self._known(view, txid, {number: shard})
         if known is not None:
             return bad_request("the transaction is committed") if known[0] == OK else known
@@ -453,7 +500,7 @@ class Participants:
         victims: set[bytes] = set()
         for key in keys:
             holder = locks.of_prepared(key, txid)
-            if holder is None and locks.of_explicit(key, self._map_time_ms, txid) is not None:
+            if holder is None and locks.of_explicit(key, self._shards.map_time_ms, txid) is not None:
                 lock = locks.explicit[key]
                 if lock.txid in locks.prepared or lock.age <= age:
                     holder = lock.txid
@@ -463,14 +510,14 @@ class Participants:
                 return [LOCKED, holder]
         for victim in sorted(victims):
             self._end(view, shard, victim, None)
-        lock = Explicit(txid, age, self._map_time_ms + LOCK_MS)
+        lock = Explicit(txid, age, self._shards.map_time_ms + LOCK_MS)
         for key in keys:
             if key in locks.explicit and locks.explicit[key].txid != txid:
                 self._drop(view, shard, key)
             self._explicit += key not in locks.explicit
             locks.take(key, lock)
             view.put(explicit_key(shard, key), pack_explicit(lock))
-        return [OK, [self._expiry.version(view, shard, key) for key in keys]]
+        return [OK, [self._keyspace.version(view, shard, key) for key in keys]]
 
     def _beat(self, view: Overlay, txid: bytes, numbers: list[int]) -> Result:
         """Take a heartbeat of a transaction's client: extend the transaction's explicit locks in these shards.
@@ -483,7 +530,7 @@ class Participants:
             return shards
         if any(txid not in shard.locks.held for shard in shards.values()):
             return [ABORTED, _GONE]
-        deadline_ms = self._map_time_ms + LOCK_MS
+        deadline_ms = self._shards.map_time_ms + LOCK_MS
         for shard in shards.values():
             for key in shard.locks.prolong(txid, deadline_ms):
                 view.put(explicit_key(shard, key), pack_explicit(shard.locks.explicit[key]))
@@ -491,11 +538,10 @@ class Participants:
 
     # ---- time
 
-    def map_time_taken(self, view: Overlay, map_time_ms: int) -> None:
-        """Drop explicit locks that are past their deadline at `map_time_ms`, and some outcomes that are too old."""
-        self.set_map_time(map_time_ms)
+    def map_time_taken(self, view: Overlay) -> None:
+        """Drop explicit locks that are past their deadline, and some outcomes that are too old."""
         for _, shard in sorted(self._shards.serving.items()):
-            for key in shard.locks.silent(map_time_ms):
+            for key in shard.locks.silent(self._shards.map_time_ms):
                 self._drop(view, shard, key)
         self._sweep(view)
 
@@ -535,7 +581,7 @@ class Participants:
         for number in numbers:
             shard = self._shards.serving.get(number)
             if shard is None:
-                return self._wrong_group(number)
+                return self._placement.refusal(number)
             shards[number] = shard
         return shards
 
@@ -579,10 +625,10 @@ class Participants:
         conflicts: list[bytes] = []
         for number, reads, writes in parts:
             shard = self._shards.serving[number]
-            locks, now = shard.locks, self._map_time_ms
+            locks, now = shard.locks, self._shards.map_time_ms
             for key, version in reads:
                 held = locks.of_read(key, txid) or locks.of_explicit(key, now, txid)
-                found = self._expiry.version(view, shard, key)
+                found = self._keyspace.version(view, shard, key)
                 if found & EXPIRED_MARK:  # a prepared transaction may have read the value before it expired
                     held = held or locks.of_prepared(key, txid)
                 if held is not None or not is_as_read(version, found):
@@ -597,9 +643,9 @@ class Participants:
         writes, 0 for an abort.
         """
         locks, revision = shard.locks, 0
-        self.releases += 1
+        self._releases += 1
         if writes is not None:
-            revision = self._write(view, shard, writes)
+            revision = self._keyspace.commit(view, shard, [(key, item_from_wire(wire)) for key, wire in writes])
         prepared = locks.unprepare(txid)
         if prepared is not None:
             view.delete(prepared_key(shard, txid))
@@ -607,31 +653,12 @@ class Participants:
             for key in sorted(locks.held[txid]):
                 self._drop(view, shard, key)
         by_votes = writes is not None and prepared is not None and len(prepared.shards) > 0
-        outcome = Outcome(writes is not None, revision, self._map_time_ms, by_votes)
+        outcome = Outcome(writes is not None, revision, self._shards.map_time_ms, by_votes)
         view.put(outcome_key(shard, txid), pack_outcome(outcome))
         return revision
 
-    def _write(self, view: Overlay, shard: Shard, writes: list[list[Any]]) -> int:
-        """Store all writes at one new revision, and return it. If nothing changes, return the present revision."""
-        changes = [
-            (key, value) for key, value in writes if value is not None or view.get(shard.value_prefix + key) is not None
-        ]
-        if not changes:
-            return shard.revision
-        shard.revision += 1
-        self._shards.counted(shard)
-        for key, value in changes:
-            if value is None:
-                view.delete(shard.value_prefix + key)
-                shard.deleted(key)
-            elif type(value) is list:
-                self._expiry.put(view, shard, key, *value)
-            else:
-                view.put(shard.value_prefix + key, VALUE_HEADER.pack(0, shard.revision) + value)
-        return shard.revision
-
     def _drop(self, view: Overlay, shard: Shard, key: bytes) -> None:
-        self.releases += 1
+        self._releases += 1
         self._explicit -= 1
         shard.locks.drop(key)
         view.delete(explicit_key(shard, key))

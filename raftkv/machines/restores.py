@@ -29,7 +29,7 @@ from raftkv.machines.commands import (
 from raftkv.machines.drains import holds_data
 from raftkv.machines.losses import revision_after
 from raftkv.machines.results import OK, UNAVAILABLE, Result, bad_request
-from raftkv.machines.rows import RESTORE_KEY, expiry_key, pack_value, prefix_end
+from raftkv.machines.rows import RESTORE_KEY
 from raftkv.machines.sessions import SESSION_LIFETIME_MS
 from raftkv.machines.shard_states import ShardEvent
 from raftkv.machines.slots import shard_of
@@ -37,6 +37,7 @@ from raftkv.protocol.limits import ID_BYTES, KEY_BYTES_MAX, NUMBER_MAX, VALUE_BY
 from raftkv.protocol.restores import NO_RESTORE, Restore
 
 if TYPE_CHECKING:
+    from raftkv.machines.keyspace import Keyspace
     from raftkv.machines.shards import Shards
     from raftkv.storage.engine import Overlay, StorageEngine
 
@@ -116,8 +117,9 @@ class Refill:
     `closed_for` is the number of the restore for which they are closed, or 0 if they are open.
     """
 
-    def __init__(self, shards: Shards) -> None:
+    def __init__(self, shards: Shards, keyspace: Keyspace) -> None:
         self._shards = shards
+        self._keyspace = keyspace
         self.load(None)
 
     def load(self, engine: StorageEngine | None) -> None:
@@ -161,11 +163,7 @@ class Refill:
             return bad_request("a key is not of this group")
         version = revision_after(self._floor_ms)
         for position, (key, value, left_ms) in enumerate(pairs):
-            shard = here[numbers[position]]
-            expires_ms = min(shard.clock_ms + left_ms, NUMBER_MAX) if left_ms else 0
-            view.put(shard.value_prefix + key, pack_value(version, value, expires_ms))
-            if expires_ms:
-                view.put(expiry_key(shard.expiry_prefix, expires_ms, key), b"")
+            self._keyspace.fill(view, here[numbers[position]], key, value, left_ms, version)
         return [OK, len(pairs)]
 
     def open(self, view: Overlay, restore: int, is_complete: bool) -> Result:
@@ -174,12 +172,10 @@ class Refill:
             return [OK, self.closed_for]
         for shard in list(self._shards.here.values()):
             if is_complete:
-                # Absent keys get a version of their own, which no restored key has.
-                shard.count_from(max(shard.revision, revision_after(self._floor_ms)) + 1)
+                self._keyspace.complete_restore(shard, revision_after(self._floor_ms))
                 shard.stamp_floor_ms = max(shard.stamp_floor_ms, self._floor_ms)
             else:
-                for prefix in (shard.value_prefix, shard.expiry_prefix):
-                    view.delete_range(prefix, prefix_end(prefix))
+                self._keyspace.cancel_restore(view, shard)
             self._shards.change(view, shard, ShardEvent.OPENED)
         self.closed_for, self._over = 0, restore
         self._keep(view)

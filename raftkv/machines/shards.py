@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any, Final
-from zlib import crc32
 
 import msgpack
 
@@ -52,9 +51,6 @@ if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
 
 META_KEY_BYTES = len(meta_key(0))
-DELETES_KNOWN: Final = 1_024
-"""A shard's keys are divided into so many buckets by their hash. For each bucket a replica remembers when one of its
-keys was deleted last."""
 PAST_CONFIGS_KEPT: Final = 16
 """How many earlier configurations are kept in memory, decoded: when many shards move, the last few are needed again and
 again."""
@@ -63,16 +59,16 @@ again."""
 class Shard:
     """One shard that the group has, in whatever state; `locks` has the locks of transactions in it.
 
-    The commands of an entry change `revision` and `last_delete_revision` here. The meta row with both is written once,
-    at the end of the entry.
+    `Keyspace` advances `revision` and `last_delete_revision` in memory. The meta row with both is written once, at the
+    end of the entry.
 
-    `_deletes` has for each bucket of keys the revision at which one of them was deleted last, or a later one. Only
-    answers to reads depend on it, so it isn't stored: after a start or a move it is `last_delete_revision` for all.
+    `delete_traces` belongs to `Keyspace`, too: for each bucket of keys, the revision of its last delete or a later one.
+    Only reads depend on it, so it isn't stored. None, as after a start or a move, means `last_delete_revision` for all.
     """
 
     __slots__ = (
-        "_deletes",
         "clock_ms",
+        "delete_traces",
         "expiry_prefix",
         "incarnation",
         "last_delete_revision",
@@ -103,23 +99,7 @@ class Shard:
         self.session_prefix = self.prefix + KIND_SESSION
         self.expiry_prefix = self.prefix + KIND_EXPIRY
         self.locks = ShardLocks(level)
-        self._deletes: list[int] | None = None
-
-    def deleted(self, key: bytes) -> None:
-        """Note that the key is deleted at the present revision."""
-        if self._deletes is None:
-            self._deletes = [self.last_delete_revision] * DELETES_KNOWN
-        self._deletes[crc32(key) % DELETES_KNOWN] = self.last_delete_revision = self.revision
-
-    def count_from(self, revision: int) -> None:
-        """Go on from `revision`, at which any key may have been deleted."""
-        self.revision = self.last_delete_revision = revision
-        self._deletes = None
-
-    def delete_trace(self, key: bytes) -> int:
-        """Return a number that changes when the key is deleted. It may also change when another key is deleted."""
-        deletes = self._deletes
-        return self.last_delete_revision if deletes is None else deletes[crc32(key) % DELETES_KNOWN]
+        self.delete_traces: list[int] | None = None
 
     def meta_row(self) -> bytes:
         return pack_meta(
@@ -149,6 +129,7 @@ class Shards:
     - `time_ms` is the group's replicated time: the stamp of the last entry applied. Each shard has a *clock*, which
       moves with the shard and stands still while it is frozen. So keys that expire keep their remaining time when they
       move.
+    - `map_time_ms` is cluster time, by which sessions, locks and outcomes of transactions expire.
     - `due` has (time by the shard's clock, key) for each shard that is served here and has keys that expire: the key to
       be looked at next.
     - `absent_mark` marks the versions of absent keys as soon as any key can expire in this group. Releases that don't
@@ -167,6 +148,7 @@ class Shards:
         self.addresses = Addresses()
         self.changes = 0
         self.level = 0
+        self.map_time_ms = 0
         self.load(None)
 
     def load(self, engine: StorageEngine | None) -> None:
@@ -223,6 +205,18 @@ class Shards:
     def count(self) -> int:
         """The cluster's number of shards; 0 before the first configuration."""
         return len(self.owners)
+
+    def state(self, number: int) -> ShardState:
+        shard = self.here.get(number)
+        return ShardState.ABSENT if shard is None else shard.state
+
+    def states(self) -> list[tuple[int, ShardState]]:
+        """Return (shard, state) of every shard that isn't absent, ascending."""
+        return [(number, shard.state) for number, shard in sorted(self.here.items())]
+
+    def prefixes(self) -> list[bytes]:
+        """Return the prefixes of all engine keys that belong to the shards that are here."""
+        return [prefix for shard in self.here.values() for prefix in (shard.prefix, shard.meta_key)]
 
     def owner(self, number: int) -> OwnerHistory:
         """Return the last two owners of a shard; `NO_OWNER` if there is no shard with this number."""
@@ -383,10 +377,6 @@ class Shards:
         """Remove these shards with their data, as far as they are here, since a configuration has given them up."""
         for shard in [shard for number, shard in self.here.items() if number in numbers]:
             self.leave(view, shard, ShardEvent.GIVEN_UP)
-
-    def absent_version(self, shard: Shard) -> int:
-        """Return the version of a key that has no row: the revision of the shard's last delete, with `absent_mark`."""
-        return shard.last_delete_revision | self.absent_mark
 
     def clock_ms(self, shard: Shard) -> int:
         """Return the time on the clock of a shard that is served here, in ms. Its keys expire by this clock.

@@ -76,7 +76,7 @@ def refuse_txn_shape(command: list[Any], shards: int, level: int) -> Result | No
     if number == TXN_RESOLVE:
         return None if _are_gid_and_term(first, last) else bad_request("no coordinator and term")
     if number == TXN_SWEEP:
-        good = _is_number(first) and (last == [] or are_shards(last))
+        good = is_number(first) and (last == [] or are_shards(last))
         return None if good else bad_request("no safe point and array of shards")
     if not is_txid(first):
         return bad_request("the transaction id is not 16 bytes that begin with a time")
@@ -107,7 +107,7 @@ def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
     keys_left, bytes_left = TXN_KEYS_MAX, TXN_BYTES_MAX
     for shard, reads, writes in parts:
         read = _as_dict(reads)
-        if read is None or not all(_is_number(version) for version in read.values()):
+        if read is None or not all(is_number(version) for version in read.values()):
             return bad_request("the reads are not an array of [key, version], each key once")
         written = _as_dict(writes)
         if written is None or not all(_is_write(item) for item in written.values()):
@@ -191,7 +191,7 @@ def _is_write(item: Any) -> bool:
     return item is None or type(item) is bytes
 
 
-def _is_number(value: Any) -> bool:
+def is_number(value: Any) -> bool:
     return type(value) is int and 0 <= value <= NUMBER_MAX
 
 

@@ -28,7 +28,7 @@ class BackupOp(IntEnum):
     PREPARE = 3
     """To any replica: copy the state of that halt when it comes. Answer, once little is left to flush: []."""
     DESCRIBE = 4
-    """To that replica. Answer: [] while the copy is being made, and then [its shards as `KvMachine.held_shards` says,
+    """To that replica. Answer: [] while the copy is being made, and then [its shards as `Placement.held_shards` says,
     the store's id, size of the copy's stream, [[name, size, crc32] of each file]]."""
     READ = 5
     """To that replica. Arguments: offset, length. Answer: [bytes of the copy's stream]. The stream is that of a

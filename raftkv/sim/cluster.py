@@ -430,8 +430,9 @@ class Cluster:
             if shards.config_num != machine.config_num:
                 return f"{group.name} is at configuration {shards.config_num} of {machine.config_num}"
             owned = machine.config(-1).shards_of(group.gid)
-            if shards.shard_states() != [(shard, ShardState.SERVING) for shard in owned] or shards.releases():
-                return f"{group.name} owns {owned}, has {shards.shard_states()}, owes {shards.releases()}"
+            states, releases = shards.shards.states(), shards.imports.pending_releases()
+            if states != [(shard, ShardState.SERVING) for shard in owned] or releases:
+                return f"{group.name} owns {owned}, has {states}, owes {releases}"
         return self.locks_left()
 
     def locks_left(self) -> str | None:
@@ -469,7 +470,7 @@ class Cluster:
         for group in self.serving_groups:
             process = group.processes[0]
             assert process.daemon is not None and process.daemon._store is not None
-            prefixes = tuple(shards_of(process).prefixes())
+            prefixes = tuple(shards_of(process).shards.prefixes())
             for key, _ in process.daemon._store.engine.scan(b"m", b"t"):
                 if not key.startswith(prefixes):
                     return f"{process.host} still has {key!r}"

@@ -211,10 +211,10 @@ class ShardInvariants:
         self._applied[gid] = applied
         machine = replica.machine
         assert isinstance(machine, KvMachine)
-        states = machine.shard_states()
+        states = machine.shards.states()
         self._check_revisions(gid, machine)
         self._check_held(gid, machine, frozenset(shard for shard, state in states if state in HELD))
-        self._began[gid] = machine.config_num, machine._shards.began
+        self._began[gid] = machine.config_num, machine.shards.began
         serving = frozenset(shard for shard, state in states if state is ShardState.SERVING)
         if serving == self._serving.get(gid):
             return
@@ -234,7 +234,7 @@ class ShardInvariants:
 
         Only a shard that begins anew, and empty, may have a lower one. Its incarnation has attempt 0.
         """
-        for number, shard in machine._shards.serving.items():
+        for number, shard in machine.shards.serving.items():
             revision, incarnation = self._revisions.get(number, (0, shard.incarnation))
             self._revisions[number] = (shard.revision, shard.incarnation)
             if shard.revision < revision and (shard.incarnation.attempt or shard.incarnation == incarnation):
@@ -250,6 +250,6 @@ class ShardInvariants:
         before = self._held.get(gid, held)
         self._held[gid] = held
         for shard in sorted(before - held):
-            given_up = machine._shards.owner(shard).before == NO_GROUP
+            given_up = machine.shards.owner(shard).before == NO_GROUP
             if not given_up and not any(shard in others for others in self._held.values()):
                 violated("NoShardIsLost", f"group {gid} lets go of shard {shard}, and nobody has it")

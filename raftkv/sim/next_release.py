@@ -42,7 +42,7 @@ class NextKvMachine(KvMachine):
         super().__init__(gid)
         self.table = _COMMANDS
         self.set_level(0)
-        self._writes[PUT_COUNTED] = self._put_counted
+        self.writes.handlers[PUT_COUNTED] = self._put_counted
 
     def _refuse_shape(self, command: Command) -> Result | None:
         if type(command) is list and command and command[0] == PUT_COUNTED:
@@ -51,9 +51,9 @@ class NextKvMachine(KvMachine):
         return super()._refuse_shape(command)
 
     def _put_counted(self, view: Overlay, shard: Shard, command: Command) -> Result:
-        result = self._put(view, shard, command)
+        result = self.writes.handlers[PUT](view, shard, command)
         if result[0] == OK:
-            row_key = shard.value_prefix[:_KIND_AT] + _KIND_COUNT + command[KEY]
+            row_key = shard.prefix + _KIND_COUNT + command[KEY]
             row = view.get(row_key)
             view.put(row_key, pack_u64(1 if row is None else unpack_u64(row) + 1))
         return result

@@ -16,8 +16,8 @@ from raftkv.backup.requests import BackupClient
 from raftkv.backup.restoring import BATCH_BYTES, GAP_MS, NOT_EMPTY, Restoring
 from raftkv.backup.throttle import Throttle
 from raftkv.client.kv import RaftKV
-from raftkv.machines.kv_reads import Pair
 from raftkv.machines.losses import revision_after
+from raftkv.machines.records import Pair
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import BACKUP_LEVEL
 from raftkv.sim.probes import Probes

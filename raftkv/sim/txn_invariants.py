@@ -48,7 +48,7 @@ class EndInvariant:
                 self._ended[txid] = self._open[txid]
             self._open = {txid: record.shards for txid, record in machine.open.items()}
         else:
-            for txid, _, shard, _ in machine.in_doubt():
+            for txid, _, shard, _ in machine.participants.in_doubt():
                 if shard in self._ended.get(txid, ()):
                     violated("EndOnlyAfterAll", f"transaction {txid.hex()} has ended, and is prepared in shard {shard}")
 
@@ -56,7 +56,7 @@ class EndInvariant:
 def locks_left(groups: Iterable[KvMachine], coordinator: Coordinator | None) -> str | None:
     """Name a lock that a transaction still holds, or a transaction that hasn't ended; None if there is neither."""
     for machine in groups:
-        held = machine.held_locks(1)
+        held = machine.participants.held_locks(1)
         if held:
             txid, shard, kind, keys, since_ms = held[0]
             return f"shard {shard}: {kind} lock of transaction {txid.hex()} on {keys}, since {since_ms} ms of map time"
@@ -94,7 +94,7 @@ def _recorded(
             if record.state in (TxnState.COMMITTED, TxnState.ABORTED):
                 yield txid, record.state is TxnState.COMMITTED, "the coordinators"
     for group, engine in groups:
-        for prefix in group.prefixes():
+        for prefix in group.shards.prefixes():
             start = prefix + KIND_OUTCOME
             for key, row in engine.scan(start, prefix_end(start)):
                 if len(key) != len(start) + ID_BYTES:

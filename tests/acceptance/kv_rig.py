@@ -375,7 +375,8 @@ class Rig(BaseRig[DaemonProcess]):
         assert process.daemon is not None and process.daemon._store is not None
         machine = process.daemon._role.machine
         assert isinstance(machine, KvMachine)
-        value, version = machine.get(process.daemon._store.engine, shard_of(key, machine.shard_count), key)
+        found = machine.reads.get(process.daemon._store.engine, shard_of(key, machine.shard_count), key)
+        value, version = found.value, found.version
         return None if value is None else Value(value, version)
 
     def wait_equal(self, within_s: float = 10.0) -> float:

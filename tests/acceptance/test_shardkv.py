@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.machines.imports import Imports
 from raftkv.machines.kv import APPEND, KvMachine
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
@@ -450,12 +451,12 @@ def test_the_old_owner_deletes_only_after_the_new_one_has_it(seed: int) -> None:
         rig.put_keys(rig.admin, 10)
         released: list[Any] = []
         patch = pytest.MonkeyPatch()
-        patch.setattr(KvMachine, "releases", lambda self: released)
+        patch.setattr(Imports, "pending_releases", lambda self: released)
         try:
             rig.join_gids(2)
-            rig.wait_until(lambda: len(rig.machine(2).shard_states()) == 5, "imports")
+            rig.wait_until(lambda: len(rig.machine(2).shards.states()) == 5, "imports")
             rig.sleep(1.0)
-            states = dict(rig.machine(1).shard_states())
+            states = dict(rig.machine(1).shards.states())
             assert sorted(states.values()) == [ShardState.SERVING] * 5 + [ShardState.EXPORTING] * 5
             rig.round(rig.admin)
         finally:

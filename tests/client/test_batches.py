@@ -21,7 +21,7 @@ class ScannedCluster(TxnCluster):
     def read(self, gid, body):
         _, _, op, shard, *rest = body
         if op == ReadOp.SCAN:
-            return list(self.machines[gid].machine.scan(self.machines[gid].engine, shard, *rest))
+            return list(self.machines[gid].machine.reads.scan(self.machines[gid].engine, shard, *rest))
         return [] if op == ReadOp.PAGES else super().read(gid, body)
 
 

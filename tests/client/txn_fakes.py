@@ -28,7 +28,7 @@ from raftkv.protocol.messages import ReadOp
 from raftkv.protocol.txn_messages import CoordinateOp, State, decode_coordinate_body
 from raftkv.storage.engine import Overlay
 from tests.client.fakes import Asked, FakeCluster, FakeServer, with_cluster
-from tests.machines.support import Replica, config_command, map_time_command
+from tests.machines.support import Replica, config_command, map_time_command, read_key
 
 COORDINATORS = 9
 SHARDS = 4
@@ -107,18 +107,18 @@ class TxnCluster(FakeCluster):
         replica = self.machines[gid]
         _, _, op, shard, *rest = body
         if op == ReadOp.GET:
-            return list(replica.machine.get(replica.engine, shard, rest[0]))
+            return list(read_key(replica.machine, replica.engine, shard, rest[0]))
         if op == ReadOp.CHECK:
-            return [replica.machine.get(replica.engine, shard, key)[1] for key in rest[0]]
+            return replica.machine.reads.versions(replica.engine, shard, rest[0])
         if op == ReadOp.QUEUE:
             return self._grant(replica, rest[1])
         assert op == ReadOp.OUTCOME
         if not replica.machine.serves(shard):
-            raise replica.machine.wrong_group(shard)
+            raise replica.machine.placement.wrong_group(shard)
         machine: Any = replica.machine
-        outcome = machine._participants.outcome(replica.engine, machine._shards.serving[shard], rest[0])
+        outcome = machine.participants.outcome(replica.engine, machine.shards.serving[shard], rest[0])
         if outcome is None:
-            return [State.BEGUN, 0] if machine.holds_locks(shard, rest[0]) else None
+            return [State.BEGUN, 0] if machine.participants.holds_locks(shard, rest[0]) else None
         return [State.COMMITTED if outcome.committed else State.ABORTED, outcome.revision]
 
     def _grant(self, replica: Replica[KvMachine], keys: list[bytes]) -> list[Any]:
@@ -128,7 +128,7 @@ class TxnCluster(FakeCluster):
         found = []
         with contextlib.suppress(errors.Locked, errors.WrongGroup):
             for key in keys:
-                found.append(list(replica.machine.get(replica.engine, shard_of(key, self.shards), key)))
+                found.append(list(read_key(replica.machine, replica.engine, shard_of(key, self.shards), key)))
         return found
 
     def _result(self, result: list[Any]) -> list[Any]:
@@ -142,7 +142,7 @@ class TxnCluster(FakeCluster):
         shard = shard_of(key, self.shards)
         replica = self.machines[self.holder(shard)]
         machine: Any = replica.machine
-        row = replica.engine.get(machine._shards.serving[shard].value_prefix + key)
+        row = replica.engine.get(machine.shards.serving[shard].value_prefix + key)
         return None if row is None else row[9:]
 
     def holder(self, shard: int) -> int:
@@ -150,7 +150,10 @@ class TxnCluster(FakeCluster):
 
     def locks(self) -> int:
         """Keys that are held by explicit locks, and prepared transactions."""
-        return sum(r.machine.explicit_locks + len(r.machine.in_doubt()) for r in self.machines.values())
+        return sum(
+            r.machine.participants.explicit_locks + len(r.machine.participants.in_doubt())
+            for r in self.machines.values()
+        )
 
     def move(self, shard: int, target: int, *, quietly: bool = False) -> None:
         """A shard goes to another group with all its rows; `quietly`: the controllers don't say so yet."""
@@ -164,20 +167,20 @@ class TxnCluster(FakeCluster):
         old, new = self.machines[source], self.machines[target]
         old_machine: Any = old.machine
         new_machine: Any = new.machine
-        held = old_machine._shards.here[shard]
+        held = old_machine.shards.here[shard]
         meta = unpack_meta(held.meta_row())._replace(incarnation=Incarnation(after.num, 1), state=ShardState.IMPORTING)
         prefix = shard_prefix(shard, meta.incarnation)
         rows = [(key[len(held.prefix) :], row) for key, row in old.engine.rows.items() if key.startswith(held.prefix)]
         view = Overlay(new.engine)
-        arrived = new_machine._shards.arrive(view, shard, ShardEvent.IMPORT_STARTED, meta)
+        arrived = new_machine.shards.arrive(view, shard, ShardEvent.IMPORT_STARTED, meta)
         for suffix, row in rows:
             view.put(prefix + suffix, row)
-        new_machine._shards.change(view, arrived, ShardEvent.INSTALLED)
-        new_machine._participants.arrived(view, arrived)
+        new_machine.shards.change(view, arrived, ShardEvent.INSTALLED)
+        new_machine.participants.arrived(view, arrived)
         new.engine.write(view.changes, view.range_deletes)
         view = Overlay(old.engine)
-        old_machine._shards.change(view, held, ShardEvent.FROZEN)
-        old_machine._shards.leave(view, held, ShardEvent.RELEASED)
+        old_machine.shards.change(view, held, ShardEvent.FROZEN)
+        old_machine.shards.leave(view, held, ShardEvent.RELEASED)
         old.engine.write(view.changes, view.range_deletes)
 
     # ---- coordinators

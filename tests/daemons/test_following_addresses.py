@@ -88,7 +88,7 @@ def test_a_group_and_a_client_go_on_when_all_controllers_have_moved() -> None:
         clerk.do(clerk.put(b"k", b"1"))
 
         def is_remembered(moved: str) -> bool:
-            return all(moved in shards_of(server).addresses.controllers for server in rig.servers)
+            return all(moved in shards_of(server).shards.addresses.controllers for server in rig.servers)
 
         for process in rig.cluster.groups[0].processes:
             moved = move(rig, process)
@@ -327,6 +327,6 @@ def test_a_group_that_was_down_while_all_controllers_moved_hears_from_them() -> 
         rig.leader(rig.cluster.serving_groups[0])
         moved = {process.options.address for process in controllers.processes}
         rig.wait_until(
-            lambda: all(moved == set(shards_of(server).addresses.controllers) for server in rig.servers),
+            lambda: all(moved == set(shards_of(server).shards.addresses.controllers) for server in rig.servers),
             "word of the new controllers in the group's log",
         )

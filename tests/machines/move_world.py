@@ -206,7 +206,7 @@ class World:
     def move(self, group: Group) -> None:
         """Send one request, or propose one command, that the state of this group's moves calls for."""
         rng, machine = self.rng, group.machine
-        releases = machine.releases()
+        releases = machine.imports.pending_releases()
         if releases and rng.random() < 0.3:
             number, config_num, source_gid = rng.choice(releases)
             self.ask_log(
@@ -215,13 +215,13 @@ class World:
                 lambda result: self.propose(group, [op.IMPORT_RELEASED, number, config_num]),
             )
             return
-        shards = sorted({*machine.importing(), *machine.awaited_shards()})
+        shards = sorted({*machine.imports.progress, *machine.placement.awaited_shards()})
         if not shards:
             return
         number = rng.choice(shards)
-        under_way = machine.import_of(number)
+        under_way = machine.imports.import_of(number)
         if under_way is None:
-            if machine.state(number) is ShardState.ABSENT:
+            if machine.shards.state(number) is ShardState.ABSENT:
                 self.begin(group, number)
             return
         incarnation, progress = under_way
@@ -250,8 +250,8 @@ class World:
         self.messages.append(deliver)
 
     def begin(self, group: Group, number: int) -> None:
-        config_num = group.machine.owned_since(number)
-        candidates = list(group.machine.past_owners(group.engine, number))
+        config_num = group.machine.shards.owner(number).since
+        candidates = list(group.machine.shards.past_owners(group.engine, number))
         source = self.rng.choice(candidates)
         attempt = self.rng.choice((1, 1, 2, 3))
 
@@ -272,7 +272,7 @@ class World:
     def asked(self, group: Group, import_id: list[int], result: list[Any]) -> None:
         self.seen[f"ask answered {result[0]}"] += 1
         if result[0] == NOT_HOLDER:
-            under_way = group.machine.import_of(import_id[0])
+            under_way = group.machine.imports.import_of(import_id[0])
             bound = under_way is not None and [import_id[0], *under_way[0], under_way[1].list_id] == import_id
             assert not bound, "an ask goes to whoever gave the list, and that group keeps the shard until the release"
         if result[0] in (SUPERSEDED, LIST_LOST):
@@ -288,7 +288,7 @@ class World:
         cursor: bytes,
     ) -> None:
         try:
-            rows, after = source.machine.pull(source.engine, import_id[0], claim, cursor)
+            rows, after = source.machine.exports.pull(source.engine, import_id[0], claim, cursor)
         except ListLost:
             self.lost(group, import_id)
             return
@@ -306,7 +306,9 @@ class World:
         asked: bool,
     ) -> None:
         try:
-            (rows, after), final = source.machine.changed_rows(source.engine, import_id[0], claim, since, cursor)
+            (rows, after), final = source.machine.exports.changed_rows(
+                source.engine, import_id[0], claim, since, cursor
+            )
         except ListLost:
             if not asked:  # after IMPORT_ASK only the answer to EXPORT_ASK may end the import
                 self.lost(group, import_id)
@@ -338,8 +340,9 @@ class World:
         latest = self.configs[-1]
         return not any(group.proposed for group in self.groups.values()) and all(
             group.machine.config_num == latest.num
-            and not group.machine.releases()
-            and group.machine.shard_states() == [(number, ShardState.SERVING) for number in latest.shards_of(group.gid)]
+            and not group.machine.imports.pending_releases()
+            and group.machine.shards.states()
+            == [(number, ShardState.SERVING) for number in latest.shards_of(group.gid)]
             for group in self.groups.values()
         )
 
@@ -350,14 +353,14 @@ class World:
             self.calm_step()
             if not self.messages and self.is_settled():
                 return
-        raise AssertionError(f"not settled: {[group.machine.shard_states() for group in self.groups.values()]}")
+        raise AssertionError(f"not settled: {[group.machine.shards.states() for group in self.groups.values()]}")
 
     def check_rows(self) -> None:
         """Check that every shard's rows are at its owner, and that no other group has a row of it."""
         left = {gid: {key for key in group.engine.rows if key[:1] in b"sm"} for gid, group in self.groups.items()}
         for number in range(SHARDS):
             group = self.groups[self.configs[-1].owner(number)]
-            incarnation = group.machine._shards.here[number].incarnation
+            incarnation = group.machine.shards.here[number].incarnation
             mine, its = rows_of(group, number, incarnation), rows_of(self.oracle, number, Incarnation(1, 0))
             if self.expiries:
                 mine, its = ({k: v for k, v in rows.items() if k[:1] != b"c"} for rows in (mine, its))
@@ -378,7 +381,7 @@ def rows_of(replica: Replica[KvMachine], number: int, incarnation: Incarnation) 
 
 
 def _counters(replica: Replica[KvMachine], number: int) -> tuple[object, ...]:
-    return unpack_meta(replica.machine._shards.here[number].meta_row())[2:]
+    return unpack_meta(replica.machine.shards.here[number].meta_row())[2:]
 
 
 def run_world(seed: int, steps: int = 600, *, expiries: bool = False) -> World:

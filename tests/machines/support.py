@@ -158,6 +158,18 @@ def kv_replica(gid: int = 1, *, config: ShardMap | None = None, **options: Any) 
     return replica
 
 
+def read_key(machine: KvMachine, engine: Any, shard: int, key: bytes) -> tuple[Any, ...]:
+    """Return (value or None, version), followed by the remaining time and the expiry if the value expires."""
+    found = machine.reads.get(engine, shard, key)
+    assert machine.reads.value(engine, shard, key) == found.value
+    return (None, found.version) if found.value is None else tuple(found.to_wire())
+
+
+def outcome_in(replica: Replica[KvMachine], shard: int, txid: bytes) -> Any:
+    """Return a transaction's outcome in a shard, or None. Raise WrongGroup unless the shard is served."""
+    return replica.machine.participants.outcome(replica.engine, replica.machine.placement.served(shard), txid)
+
+
 class Controllers(Replica[ShardMapMachine]):
     """A replica of the controllers, with one client."""
 

@@ -30,14 +30,14 @@ def test_groups_that_have_moved_are_known_also_after_a_restart() -> None:
     again = KvMachine(1)
     again.load(replica.engine)
     for machine in (replica.machine, again):
-        assert machine.addresses.controllers == ("c:1", "c:2")
+        assert machine.shards.addresses.controllers == ("c:1", "c:2")
         assert machine.groups == {1: tuple(addresses_of(1)), 2: ("b:1",)}
-        assert [machine.addresses_of(replica.engine, gid) for gid in (1, 2, 3, 4)] == [
+        assert [machine.shards.addresses_of(replica.engine, gid) for gid in (1, 2, 3, 4)] == [
             tuple(addresses_of(1)), ("b:1",), ("b:3",), (),
         ]  # fmt: skip
     assert replica.run_one([LOCATED, ["c:1"], []]) == [OK]
     assert replica.machine.groups[2] == tuple(addresses_of(2)), "it is back where it joined"
-    assert replica.machine.addresses_of(replica.engine, 3) == tuple(addresses_of(3))
+    assert replica.machine.shards.addresses_of(replica.engine, 3) == tuple(addresses_of(3))
 
 
 def test_coordinators_remember_the_controllers() -> None:

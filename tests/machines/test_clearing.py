@@ -72,9 +72,9 @@ def test_with_too_many_held_keys_nothing_goes(group: Filled, monkeypatch: pytest
 
 
 def test_transactions_and_watchers_notice(group: Filled) -> None:
-    trace = group.machine.absent_trace(SHARD, KEYS[0], 0)
+    trace = group.machine.shards.serving[SHARD].last_delete_revision
     group.clear()
-    assert group.machine.absent_trace(SHARD, KEYS[0], 0) != trace
+    assert group.machine.reads.get(group.engine, SHARD, KEYS[0]).trace != trace
     assert group.run_one([TXN_COMMIT, TXID, [[SHARD, [[KEYS[0], 1]], [[KEYS[1], b"w"]]]]])[0] == errors.Conflict.code
 
 
@@ -82,7 +82,7 @@ def test_the_next_owner_hears_of_each_key_or_copies_again(group: Filled) -> None
     _, list_id = group.open_list(2, 2)
     group.clear()
     if clearing.FEW_KEYS_MAX:
-        (rows, _), _ = group.machine.changed_rows(group.engine, SHARD, (2, 2, 1, list_id), list_id, b"")
+        (rows, _), _ = group.machine.exports.changed_rows(group.engine, SHARD, (2, 2, 1, list_id), list_id, b"")
         assert {suffix for suffix, row in rows if row is None} == {b"k" + key for key in KEYS}
     else:
         assert group.ask(2, 2, list_id) == [LIST_LOST, 1]

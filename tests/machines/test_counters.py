@@ -25,7 +25,7 @@ from raftkv.machines.txn_commands import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.levels import INCR_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from tests.machines.support import Client, DictEngine
+from tests.machines.support import Client, DictEngine, read_key
 from tests.machines.test_moves import KEYS, SHARD, Group
 
 KEY, OTHER = KEYS[:2]
@@ -45,7 +45,7 @@ class Counters(Group):
         return self.run_one(self.client.command(op, *args))
 
     def get(self, key: bytes = KEY) -> tuple[Any, ...]:
-        return self.machine.get(self.engine, SHARD, key)
+        return read_key(self.machine, self.engine, SHARD, key)
 
 
 @pytest.fixture
@@ -116,7 +116,7 @@ def test_the_key_keeps_its_expiry(group: Counters) -> None:
     group.tick(99)
     assert group.write(INCR, KEY, 1) == [0, 42, 2]
     assert group.get() == (b"42", 2, 1, 5_100)
-    assert group.machine.expiry.next_due() == 5_100
+    assert group.machine.keyspace.expiry.next_due() == 5_100
     group.tick(1)
     assert group.get()[0] is None
 
@@ -197,14 +197,14 @@ def test_a_retry_gets_the_recorded_reply_after_a_shard_move(group: Counters, dur
     earlier = None if during_the_copy else answered(group)
     (_, list_id) = group.open_list(2, 2)
     claim = (2, 2, 1, list_id)
-    rows, _ = group.machine.pull(group.engine, SHARD, claim, b"")
+    rows, _ = group.machine.exports.pull(group.engine, SHARD, claim, b"")
     target.start(2)
     target.chunk(2, 0, rows, None, list_id)
     target.bind(2)
     commands, replies = earlier or answered(group)
     assert group.ask(2, 2, list_id) == [0]
     assert group.run_one(commands[0])[0] == WRONG_GROUP
-    (changed, _), final = group.machine.changed_rows(group.engine, SHARD, claim, list_id, b"")
+    (changed, _), final = group.machine.exports.changed_rows(group.engine, SHARD, claim, list_id, b"")
     assert final is not None
     assert target.install(2, 2, changed, *final) == [0, True]
     check_retries(target, commands, replies)

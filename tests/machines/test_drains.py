@@ -101,9 +101,9 @@ def test_a_drained_group_serves_nothing_until_the_drain_is_lifted() -> None:
     assert group.run_one(client.command(DELETE, KEY))[:2] == [0, True]
     assert drain(group, 1) == drain(group, 1) == [0, 1]
     for _ in range(2):
-        assert group.machine.drain_num == 1
-        assert {state for _, state in group.machine.shard_states()} == {ShardState.DRAINED}
-        assert group.machine.awaited_shards() == []
+        assert group.machine.drain.num == 1
+        assert {state for _, state in group.machine.shards.states()} == {ShardState.DRAINED}
+        assert group.machine.placement.awaited_shards() == []
         assert group.run_one(client.command(PUT, KEY, b"2", None)) == [WRONG_GROUP, 1, -1]
         group.machine.load(group.engine)
     assert lift(group, 2) == [0, 1], "of another drain"
@@ -124,7 +124,7 @@ def test_the_group_and_the_drain_are_of_one_configuration() -> None:
     assert drain(group, 1, config_num=2)[0] == UNAVAILABLE
     assert drain(group, 1) == [0, 1]
     assert group.run_one(config_command(one_group(num=2))) == [0, 2]
-    assert group.machine.drain_num == 0
+    assert group.machine.drain.num == 0
     assert group.machine.serves(3)
     assert drain(group, 1) == [DRAIN_OVER]
 
@@ -238,14 +238,14 @@ class World:
             self.group.run_one(config_command(config))
             if config.given_up_ms:
                 self.live.clear()
-        if 0 < self.group.machine.drain_num <= over:
-            self.lifts.append(self.group.machine.drain_num)
+        if 0 < self.group.machine.drain.num <= over:
+            self.lifts.append(self.group.machine.drain.num)
 
     def lift(self) -> None:
         if self.lifts:
-            before = self.group.machine.drain_num
+            before = self.group.machine.drain.num
             lift(self.group, self.rng.choice(self.lifts[-3:]))
-            self.lifted += self.group.machine.drain_num != before
+            self.lifted += self.group.machine.drain.num != before
 
     def change_map(self) -> None:
         if self.rng.random() < 0.3:
@@ -282,8 +282,8 @@ def test_the_world_notices_a_lift_that_is_taken_from_an_older_answer(monkeypatch
 
     def take_and_lift(self: World) -> None:
         take(self)
-        if self.group.machine.drain_num:
-            self.lifts.append(self.group.machine.drain_num)
+        if self.group.machine.drain.num:
+            self.lifts.append(self.group.machine.drain.num)
 
     monkeypatch.setattr(World, "take", take_and_lift)
     with pytest.raises(AssertionError, match=r"acknowledged, and lost|left with data"):

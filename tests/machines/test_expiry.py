@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines import kv_reads, moves
+from raftkv.machines import keyspace, moves
 from raftkv.machines.expiry import HELD_MS, PURGE
 from raftkv.machines.kv import APPEND, CAS, DELETE, EXPIRE_IF, PUT, PUT_EXPIRING, KvMachine
 from raftkv.machines.locks import LOCK_MS
@@ -24,7 +24,7 @@ from raftkv.machines.txn_commands import (
 )
 from raftkv.protocol import errors
 from raftkv.protocol.limits import NUMBER_MAX
-from tests.machines.support import Client, kv_replica
+from tests.machines.support import Client, kv_replica, read_key
 from tests.machines.support import Replica as AnyReplica
 from tests.machines.test_moves import KEYS, SHARD, Group
 
@@ -51,7 +51,7 @@ class Kv:
         return self.run(PUT_EXPIRING, key, value, if_version, ttl_ms, 0)
 
     def get(self, key: bytes = KEY) -> tuple[Any, ...]:
-        return self.replica.machine.get(self.replica.engine, SHARD, key)
+        return read_key(self.replica.machine, self.replica.engine, SHARD, key)
 
     def looks(self) -> int:
         """How many rows say when to look at a key."""
@@ -63,12 +63,12 @@ class Kv:
         return int(looked)
 
     def scan(self) -> list[bytes]:
-        page, more = self.replica.machine.scan(self.replica.engine, SHARD, b"", None, 100, 10**6)
+        page, more = self.replica.machine.reads.scan(self.replica.engine, SHARD, b"", None, 100, 10**6)
         assert not more
         return [key for key, *_ in page]
 
     def due(self) -> int | None:
-        return self.replica.machine.expiry.next_due()
+        return self.replica.machine.keyspace.expiry.next_due()
 
 
 def test_a_key_is_there_until_its_time_and_not_a_millisecond_longer() -> None:
@@ -83,7 +83,7 @@ def test_a_key_is_there_until_its_time_and_not_a_millisecond_longer() -> None:
     kv.replica.tick(1)
     assert kv.get() == (None, 1 | EXPIRED_MARK)
     assert kv.scan() == [OTHER]
-    assert kv.replica.machine.check(kv.replica.engine, SHARD, [KEY, OTHER]) == [1 | EXPIRED_MARK, 2]
+    assert kv.replica.machine.reads.versions(kv.replica.engine, SHARD, [KEY, OTHER]) == [1 | EXPIRED_MARK, 2]
     assert kv.purge() == 1
     assert kv.get() == (None, 3 | ABSENT_MARK), "a purge is a delete"
     assert kv.looks() == 0
@@ -158,7 +158,7 @@ def test_a_key_whose_expiry_is_put_off_has_one_row_for_it() -> None:
         kv.put(KEY, b"v", 100)
         kv.replica.tick(10)
         assert kv.looks() == 1
-        if kv.replica.machine.expiry.due_shards(kv.replica.stamp_ms):
+        if kv.replica.machine.keyspace.expiry.due_shards(kv.replica.stamp_ms):
             assert kv.purge() == 1
     kv.put(KEY, b"v", 5)
     assert kv.due() == kv.replica.stamp_ms + 5, "sooner than before"
@@ -226,7 +226,7 @@ def test_a_time_without_end() -> None:
 
 
 def test_a_page_ends_behind_so_many_expired_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kv_reads, "EXPIRED_MAX", 3)
+    monkeypatch.setattr(keyspace, "EXPIRED_MAX", 3)
     kv = Kv()
     keys = sorted(KEYS[:8])
     kv.run(PUT, keys[0], b"v", None)
@@ -236,7 +236,7 @@ def test_a_page_ends_behind_so_many_expired_keys(monkeypatch: pytest.MonkeyPatch
     kv.replica.tick(10)
 
     def page(after_key: bytes | None) -> tuple[list[list[Any]], bool | bytes]:
-        return kv.replica.machine.scan(kv.replica.engine, SHARD, b"", after_key, 100, 10**6)
+        return kv.replica.machine.reads.scan(kv.replica.engine, SHARD, b"", after_key, 100, 10**6)
 
     first = ([[keys[0], b"v", 1]], keys[3])
     assert page(None) == first
@@ -377,7 +377,7 @@ def moved(source: Group, stamp_ms: int) -> Group:
     target.stamp_ms = stamp_ms
     (_, list_id) = source.open_list(2, 2)
     claim = (2, 2, 1, list_id)
-    rows, cursor = source.machine.pull(source.engine, SHARD, claim, b"")
+    rows, cursor = source.machine.exports.pull(source.engine, SHARD, claim, b"")
     assert cursor is None
     target.start(2)
     target.chunk(2, 0, rows, None, list_id)
@@ -385,11 +385,11 @@ def moved(source: Group, stamp_ms: int) -> Group:
     source.tick(15)
     assert source.ask(2, 2, list_id) == [0]
     source.tick(10_000)  # the shard's clock stands still
-    (changed, _), final = source.machine.changed_rows(source.engine, SHARD, claim, list_id, b"")
+    (changed, _), final = source.machine.exports.changed_rows(source.engine, SHARD, claim, list_id, b"")
     assert final is not None
-    seen = target.machine.expiry.changes
-    assert target.install(2, 2, changed, *final, source.machine.frozen_clock_ms(SHARD)) == [0, True]
-    assert target.machine.expiry.changes != seen, "whoever plans the next look has to hear of it"
+    seen = target.machine.keyspace.expiry.changes
+    assert target.install(2, 2, changed, *final, source.machine.exports.clock_ms(SHARD)) == [0, True]
+    assert target.machine.keyspace.expiry.changes != seen, "whoever plans the next look has to hear of it"
     return target
 
 
@@ -401,15 +401,15 @@ def test_the_remaining_time_moves_with_the_shard(stamp_ms: int) -> None:
     kv.put(OTHER, b"w", 10)
     target = moved(source, stamp_ms)
     there = Kv(target) if stamp_ms else None
-    assert target.machine.get(target.engine, SHARD, KEY) == (b"v", 1, 85, 5_100)
-    assert target.machine.get(target.engine, SHARD, OTHER) == (None, 2 | EXPIRED_MARK)
-    assert target.machine.expiry.next_due() == stamp_ms - 5
+    assert read_key(target.machine, target.engine, SHARD, KEY) == (b"v", 1, 85, 5_100)
+    assert read_key(target.machine, target.engine, SHARD, OTHER) == (None, 2 | EXPIRED_MARK)
+    assert target.machine.keyspace.expiry.next_due() == stamp_ms - 5
     target.machine = KvMachine(2)
     target.machine.load(target.engine)
     target.tick(84)
-    assert target.machine.get(target.engine, SHARD, KEY) == (b"v", 1, 1, 5_100)
+    assert read_key(target.machine, target.engine, SHARD, KEY) == (b"v", 1, 1, 5_100)
     target.tick(1)
-    assert target.machine.get(target.engine, SHARD, KEY)[0] is None
+    assert read_key(target.machine, target.engine, SHARD, KEY)[0] is None
     if there is not None:
         assert there.purge() == 2
 

@@ -10,13 +10,13 @@ import pytest
 from raftkv.machines.kv import (
     APPEND,
     CAS,
-    CAS_CURRENT_BYTES_MAX,
     CONFIG,
     DELETE,
     MAP_TIME,
     PUT,
     KvMachine,
 )
+from raftkv.machines.kv_writes import CAS_CURRENT_BYTES_MAX
 from raftkv.machines.machine import Machine, decode_command, join_commands
 from raftkv.machines.rows import meta_key, pack_meta, unpack_meta
 from raftkv.machines.shard_map import ShardMap
@@ -26,13 +26,13 @@ from raftkv.protocol import errors
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.storage.engine import Overlay
-from tests.machines.support import ADDRESSES, Client, Replica, config_command, kv_replica, one_group
+from tests.machines.support import ADDRESSES, Client, Replica, config_command, kv_replica, one_group, read_key
 
 SHARDS = 10
 
 
 def get(replica: Replica[KvMachine], key: bytes) -> tuple[bytes | None, int]:
-    return replica.machine.get(replica.engine, shard_of(key, SHARDS), key)
+    return read_key(replica.machine, replica.engine, shard_of(key, SHARDS), key)
 
 
 def same_shard_keys(count: int, shard: int = 3) -> list[bytes]:
@@ -172,7 +172,7 @@ def test_binary_keys_and_values() -> None:
 
 
 def scan(replica: Replica[KvMachine], *args: Any, shard: int = 3) -> tuple[list[list[Any]], bool | bytes]:
-    return replica.machine.scan(replica.engine, shard, *args)
+    return replica.machine.reads.scan(replica.engine, shard, *args)
 
 
 def test_scan_pages() -> None:
@@ -220,7 +220,7 @@ def test_before_any_configuration_nothing_is_served() -> None:
     replica = Replica(KvMachine(1))
     assert replica.run_one(Client(1).command(PUT, b"k", b"v", None)) == [2, 0, -1]
     with pytest.raises(errors.WrongGroup) as caught:
-        replica.machine.get(replica.engine, 0, b"k")
+        read_key(replica.machine, replica.engine, 0, b"k")
     assert (caught.value.config_num, caught.value.holder_gid) == (0, -1)
     assert replica.machine.config is None
     assert replica.machine.shard_count == 0
@@ -230,7 +230,7 @@ def test_shards_of_other_groups_are_refused_with_the_holder() -> None:
     replica = kv_replica(1, config=two_groups(1, "1111122222"))
     client = Client(1)
     assert [replica.machine.serves(shard) for shard in range(10)] == [True] * 5 + [False] * 5
-    assert replica.machine.shard_states() == [(shard, ShardState.SERVING) for shard in range(5)]
+    assert replica.machine.shards.states() == [(shard, ShardState.SERVING) for shard in range(5)]
     for number in range(40):
         key = b"%d" % number
         shard = shard_of(key, SHARDS)
@@ -246,7 +246,7 @@ def test_shards_of_other_groups_are_refused_with_the_holder() -> None:
             assert got.value.fields == scanned.value.fields == [1, 2]
     assert replica.run_one(client.command(PUT, b"k", b"v", None, shard=-1))[0] == 8
     with pytest.raises(errors.WrongGroup):
-        replica.machine.get(replica.engine, 99, b"k")
+        read_key(replica.machine, replica.engine, 99, b"k")
 
 
 def test_a_key_of_another_shard_is_refused_before_the_log_and_in_it() -> None:
@@ -309,10 +309,10 @@ def test_the_first_assignment_happens_at_the_first_owner() -> None:
     for config in configs:
         for replica in (first, second):
             assert replica.run_one(config_command(config)) == [0, config.num]
-    assert [shard for shard, _ in first.machine.shard_states()] == list(range(10))
-    assert second.machine.shard_states() == []
-    assert second.machine.awaited_shards() == list(range(10))
-    assert first.machine.awaited_shards() == []
+    assert [shard for shard, _ in first.machine.shards.states()] == list(range(10))
+    assert second.machine.shards.states() == []
+    assert second.machine.placement.awaited_shards() == list(range(10))
+    assert first.machine.placement.awaited_shards() == []
     key = b"k"
     assert first.run_one(Client(1).command(PUT, key, b"v", None)) == [0, 1]
     assert second.run_one(Client(1).command(PUT, key, b"v", None)) == [2, 3, 1]
@@ -325,8 +325,8 @@ def test_a_shard_without_owner_still_has_a_history() -> None:
     replica = Replica(KvMachine(2))
     for config in (one_group(1), gone, back):
         assert replica.run_one(config_command(config))[0] == 0
-    assert replica.machine.shard_states() == []
-    assert replica.machine.holder(0) == 1
+    assert replica.machine.shards.states() == []
+    assert replica.machine.placement.holder(0) == 1
 
 
 # ---- the system's commands, decoding
@@ -382,9 +382,9 @@ def test_the_trace_of_an_absent_key_tells_whether_it_was_there_meanwhile() -> No
     watched, other = same_shard_keys(2)
 
     def trace() -> int:
-        value, version = get(replica, watched)
-        assert value is None
-        return replica.machine.absent_trace(shard_of(watched, SHARDS), watched, version)
+        found = replica.machine.reads.get(replica.engine, shard_of(watched, SHARDS), watched)
+        assert found.value is None
+        return found.trace
 
     before = trace()
     replica.run(client.command(PUT, other, b"a", None), client.command(DELETE, other), client.command(DELETE, watched))

@@ -182,9 +182,9 @@ def handlers() -> Iterator[tuple[CommandSpec, int, Callable[..., Any]]]:
     """Each command, how many fields its header has, and the handler."""
     groups, controllers, coordinators = KvMachine(1), ShardMapMachine(), CoordinatorMachine()
     tables = (
-        (GROUP_COMMANDS, 5, groups._writes),
+        (GROUP_COMMANDS, 5, groups.writes.handlers),
         (GROUP_COMMANDS, 0, groups._system),
-        (GROUP_COMMANDS, 0, {SET: groups._set}),
+        (GROUP_COMMANDS, 0, {SET: groups.writes.execute_set}),
         (CONTROLLER_COMMANDS, 0, controllers._system),
         (CONTROLLER_COMMANDS, 5, controllers._others),
         (CONTROLLER_COMMANDS, 5, controllers._changes),

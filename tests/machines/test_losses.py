@@ -14,7 +14,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol import errors
 from raftkv.protocol.losses import Loss, Losses
-from tests.machines.support import Client, Controllers, check_config, config_command
+from tests.machines.support import Client, Controllers, check_config, config_command, read_key
 from tests.machines.test_moves import KEYS, SHARD, Group, owned_by
 
 LOST_MS = 5_000
@@ -43,7 +43,7 @@ class Upgraded(Group):
         return self.machine.gid
 
     def past_owners(self) -> list[int]:
-        return list(self.machine.past_owners(self.engine, SHARD))
+        return list(self.machine.shards.past_owners(self.engine, SHARD))
 
 
 class UpgradedControllers(Controllers):
@@ -123,8 +123,8 @@ def test_a_lost_shard_begins_again_empty_and_refuses_what_was_sent_before() -> N
     group, client, key = Upgraded(1, 2), Client(1), KEYS[0]
     assert group.run_one(lossy(owned_by(2, 1), [2], [SHARD])) == [0, 2]
     for _ in range(2):
-        assert group.machine.serves(SHARD) and group.machine.awaited_shards() == []
-        assert group.machine.get(group.engine, SHARD, key) == (None, revision_after(LOST_MS))
+        assert group.machine.serves(SHARD) and group.machine.placement.awaited_shards() == []
+        assert read_key(group.machine, group.engine, SHARD, key) == (None, revision_after(LOST_MS))
         assert group.past_owners() == [], "nobody has anything of it that counts"
         group.reload()
     assert group.run_one(client.command(PUT, key, b"late", None, stamp_ms=LOST_MS - 1))[0] == errors.Expired.code
@@ -149,8 +149,8 @@ def test_an_import_from_a_lost_group_ends() -> None:
     assert group.chunk(2, 0, [[b"k" + KEYS[0], bytes(9) + b"half"]], None) == [0, True]
     assert group.bind(2) == [0, True]
     assert group.run_one(lossy(owned_by(3, 1), [2], [SHARD])) == [0, 3]
-    assert group.machine.importing() == [] and group.machine.serves(SHARD)
-    assert group.machine.get(group.engine, SHARD, KEYS[0])[0] is None
+    assert group.machine.imports.progress == {} and group.machine.serves(SHARD)
+    assert read_key(group.machine, group.engine, SHARD, KEYS[0])[0] is None
     assert group.install(2, 1, [], 0, 0, 0, 0) == [0, False]
 
 
@@ -159,7 +159,7 @@ def frozen_for_2() -> tuple[Upgraded, Client]:
     assert group.run_one(client.command(PUT, KEYS[0], b"kept", None)) == [0, 1]
     _, list_id = group.open_list(2, 2)
     assert group.ask(2, 2, list_id) == [0]
-    assert group.machine.held_shards()[SHARD] == [SHARD, ShardState.EXPORTING, 2, 2]
+    assert group.machine.placement.held_shards()[SHARD] == [SHARD, ShardState.EXPORTING, 2, 2]
     return group, client
 
 
@@ -169,14 +169,14 @@ def test_a_shard_that_was_frozen_for_a_lost_group_is_served_again() -> None:
     assert group.run_one(lossy(owned_by(3, 3), [2], [], [[SHARD, 1]])) == [0, 3]
     for _ in range(2):
         assert group.is_in(ShardState.SERVING)
-        assert group.machine.get(group.engine, SHARD, KEYS[0]) == (b"kept", 1)
+        assert read_key(group.machine, group.engine, SHARD, KEYS[0]) == (b"kept", 1)
         group.reload()
     _, version = group.run_one(client.command(PUT, KEYS[0], b"on", None))
     assert version > revision_after(LOST_MS), "the lost group may have given out higher ones"
     assert group.open_list(3, 3)[0] == 0, "its next owner gets it from here"
     importer = Upgraded(3, 1, 2)
     importer.run_one(lossy(owned_by(3, 3), [2], [], [[SHARD, 1]]))
-    assert importer.past_owners()[-1] == 1 and importer.machine.awaited_shards() == [SHARD]
+    assert importer.past_owners()[-1] == 1 and importer.machine.placement.awaited_shards() == [SHARD]
 
 
 def test_what_a_lost_group_has_handed_on_is_deleted_where_it_came_from() -> None:
@@ -192,17 +192,17 @@ def test_releases_to_a_lost_group_end() -> None:
     group.chunk(2, 0, [], None)
     group.bind(2)
     assert group.install(2, 2, [], 0, 0, 0, 0) == [0, True]
-    assert group.machine.releases() == [(SHARD, 2, 2)]
+    assert group.machine.imports.pending_releases() == [(SHARD, 2, 2)]
     assert group.run_one(lossy(owned_by(3, 1), [2], [])) == [0, 3]
-    assert group.machine.releases() == [] and group.machine.serves(SHARD)
+    assert group.machine.imports.pending_releases() == [] and group.machine.serves(SHARD)
 
 
 def test_a_lost_group_that_comes_back_has_nothing_and_may_join_again() -> None:
     group = Upgraded(2, 2)
     assert group.run_one(lossy(owned_by(2, 1), [2], [SHARD])) == [0, 2]
-    assert group.machine.shard_states() == [] and group.rows_of_shard() == []
+    assert group.machine.shards.states() == [] and group.rows_of_shard() == []
     group.take(3, 2)
-    assert group.machine.awaited_shards() == [SHARD] and group.past_owners() == [1]
+    assert group.machine.placement.awaited_shards() == [SHARD] and group.past_owners() == [1]
 
 
 def test_a_group_that_is_founded_anew_serves_nothing_of_its_namesake() -> None:
@@ -215,12 +215,12 @@ def test_a_group_that_is_founded_anew_serves_nothing_of_its_namesake() -> None:
         assert loss is not None and loss.gids == [2]
         assert group.run_one([CONFIG_LOST, owned_by(num, owner).encode(), *loss]) == [0, num]
         for _ in range(2):
-            assert group.machine.shard_states() == [] and group.machine.awaited_shards() == []
-            assert not group.machine.owns(SHARD) and group.start(num)[1] is False
+            assert group.machine.shards.states() == [] and group.machine.placement.awaited_shards() == []
+            assert SHARD not in group.machine.shards.ours and group.start(num)[1] is False
             group.reload()
     assert Losses(None, {2: 3}).for_group(2, 4) is None and Losses(None, {2: 3}).for_group(1, 2) is None
     assert group.run_one(config_command(owned_by(4, 2))) == [0, 4]
-    assert group.machine.awaited_shards() == [SHARD], "it gets what it owns from others"
+    assert group.machine.placement.awaited_shards() == [SHARD], "it gets what it owns from others"
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from raftkv.machines.kv import APPEND, APPEND_IF, CAS, DELETE, EXPIRE_IF, PUT, K
 from raftkv.machines.sessions import Session
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.levels import PRESENT
-from tests.machines.support import Client, Replica, kv_replica
+from tests.machines.support import Client, Replica, kv_replica, read_key
 
 SHARDS = 10
 KEYS = [b"%d" % number for number in range(12)] + [b"{1}x", b"{1}y"]
@@ -100,13 +100,13 @@ def random_command(rng: random.Random, client: Client, known: tuple[bytes | None
 def check_reads(replica: Replica[KvMachine], model: Model) -> None:
     for key in KEYS:
         shard = shard_of(key, SHARDS)
-        assert replica.machine.get(replica.engine, shard, key) == model.get(key)
+        assert read_key(replica.machine, replica.engine, shard, key) == model.get(key)
     for shard in range(SHARDS):
         pairs: list[list[Any]] = []
         after: bytes | None = None
         more: bool | bytes = True
         while more:
-            page, more = replica.machine.scan(replica.engine, shard, b"", after, 2, 10**6)
+            page, more = replica.machine.reads.scan(replica.engine, shard, b"", after, 2, 10**6)
             pairs += page
             after = page[-1][0] if page else None
         expected = sorted([key, *pair] for key, pair in model.values.items() if shard_of(key, SHARDS) == shard)

@@ -7,7 +7,6 @@ from collections import Counter
 import pytest
 
 from raftkv.machines import exports
-from raftkv.machines.kv import KvMachine
 from tests.machines.move_world import run_world
 from tests.seeds import some
 
@@ -80,13 +79,13 @@ def test_a_list_that_forgets_deletes_is_noticed(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_sessions_that_stay_behind_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    pull = KvMachine.pull
+    pull = exports.Exports.pull
 
-    def without_sessions(self: KvMachine, *args: object) -> object:
+    def without_sessions(self: exports.Exports, *args: object) -> object:
         rows, cursor = pull(self, *args)  # type: ignore[arg-type]
         return [row for row in rows if row[0][:1] != b"c"], cursor  # type: ignore[index]
 
-    monkeypatch.setattr(KvMachine, "pull", without_sessions)
+    monkeypatch.setattr(exports.Exports, "pull", without_sessions)
     assert violated(monkeypatch)
 
 

@@ -10,6 +10,7 @@ from raftkv.machines import exports
 from raftkv.machines import moves as op
 from raftkv.machines.kv import APPEND, DELETE, PUT, KvMachine
 from raftkv.machines.moves import shape_problem
+from raftkv.machines.records import Found
 from raftkv.machines.rows import unpack_meta
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
@@ -40,7 +41,7 @@ class Group(Replica[KvMachine]):
         assert self.run_one(config_command(owned_by(num, owner))) == [0, num]
 
     def is_in(self, state: ShardState) -> bool:
-        return self.machine.state(SHARD) is state
+        return self.machine.shards.state(SHARD) is state
 
     def open_list(self, to_gid: int, num: int, attempt: int = 1) -> list[Any]:
         return self.run_one([op.EXPORT_LIST, SHARD, to_gid, num, attempt])
@@ -125,7 +126,7 @@ def test_the_ask_freezes_and_may_be_repeated() -> None:
     assert group.ask(4, 3, list_id) == [NOT_HOLDER, 2]
     assert group.open_list(4, 3) == [NOT_HOLDER, 2]
     with pytest.raises(errors.WrongGroup) as refused:
-        group.machine.get(group.engine, SHARD, KEYS[0])
+        group.machine.reads.get(group.engine, SHARD, KEYS[0])
     assert refused.value.holder_gid == 2
     group.machine.load(group.engine)
     assert group.ask(2, 2, list_id) == [0]
@@ -163,7 +164,7 @@ def test_a_shard_that_came_back_is_not_hit_by_an_old_release() -> None:
     group.ask(2, 2, list_id)
     group.release(2, 2)
     group.take(3, 1)
-    assert group.machine.awaited_shards() == [SHARD]
+    assert group.machine.placement.awaited_shards() == [SHARD]
     group.start(3, source=2)
     group.chunk(3, 0, [[b"kx", bytes(9)]], None)
     group.bind(3)
@@ -177,7 +178,7 @@ def test_a_shard_that_came_back_is_not_hit_by_an_old_release() -> None:
 
 
 def changes_of(group: Group, list_id: int, since: int) -> list[Any]:
-    (rows, cursor), _ = group.machine.changed_rows(group.engine, SHARD, (2, 2, 1, list_id), since, b"")
+    (rows, cursor), _ = group.machine.exports.changed_rows(group.engine, SHARD, (2, 2, 1, list_id), since, b"")
     assert cursor is None
     return rows
 
@@ -216,7 +217,7 @@ def test_pages_of_a_pull(monkeypatch: pytest.MonkeyPatch) -> None:
     group.run_one(client.command(PUT, KEYS[0], b"w", None))
     pages, cursor = [], b""
     while True:
-        rows, after = group.machine.pull(group.engine, SHARD, (2, 2, 1, list_id), cursor)
+        rows, after = group.machine.exports.pull(group.engine, SHARD, (2, 2, 1, list_id), cursor)
         pages.append([suffix for suffix, _ in rows])
         if after is None:
             break
@@ -235,7 +236,7 @@ def test_pages_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
         group.run_one(client.command(PUT, key, b"v", None))
     since, cursor, pages = group.index - 1, b"", []
     while True:
-        (rows, after), _ = group.machine.changed_rows(group.engine, SHARD, (2, 2, 1, list_id), since, cursor)
+        (rows, after), _ = group.machine.exports.changed_rows(group.engine, SHARD, (2, 2, 1, list_id), since, cursor)
         pages.append([suffix for suffix, _ in rows])
         if after is None:
             break
@@ -249,21 +250,21 @@ def test_the_counters_come_with_a_frozen_shard_only() -> None:
     group.run(client.command(PUT, KEYS[0], b"v", None), client.command(DELETE, KEYS[0]))
     (_, list_id) = group.open_list(2, 2)
     claim = (2, 2, 1, list_id)
-    assert group.machine.changed_rows(group.engine, SHARD, claim, list_id, b"") == (([], None), None)
+    assert group.machine.exports.changed_rows(group.engine, SHARD, claim, list_id, b"") == (([], None), None)
     group.ask(2, 2, list_id)
-    assert group.machine.changed_rows(group.engine, SHARD, claim, list_id, b"") == (([], None), [2, 2, 0, 500])
+    assert group.machine.exports.changed_rows(group.engine, SHARD, claim, list_id, b"") == (([], None), [2, 2, 0, 500])
 
 
 def test_without_the_list_nothing_is_read() -> None:
     group = Group(1, 1, 2)
     with pytest.raises(errors.ListLost):
-        group.machine.pull(group.engine, SHARD, (2, 2, 1, 1), b"")
+        group.machine.exports.pull(group.engine, SHARD, (2, 2, 1, 1), b"")
     (_, list_id) = group.open_list(2, 2)
     for claim in ((2, 2, 2, list_id), (2, 2, 1, list_id + 1), (3, 2, 1, list_id), (2, 1, 1, list_id)):
         with pytest.raises(errors.ListLost):
-            group.machine.pull(group.engine, SHARD, claim, b"")
+            group.machine.exports.pull(group.engine, SHARD, claim, b"")
         with pytest.raises(errors.ListLost):
-            group.machine.changed_rows(group.engine, SHARD, claim, 0, b"")
+            group.machine.exports.changed_rows(group.engine, SHARD, claim, 0, b"")
 
 
 # ---- the exporter: lists that go
@@ -275,10 +276,10 @@ def test_a_list_that_is_too_long_goes(monkeypatch: pytest.MonkeyPatch) -> None:
     (_, list_id) = group.open_list(2, 2)
     for _ in range(20):
         group.run_one(client.command(APPEND, KEYS[0], b"v"))
-    assert group.machine._exports.lists, "a key counts once"
+    assert group.machine.exports.lists, "a key counts once"
     for key in KEYS[1:4]:
         group.run_one(client.command(PUT, key, b"v", None))
-    assert not group.machine._exports.lists
+    assert not group.machine.exports.lists
     assert not [key for key in group.rows_of_shard() if key[15:16] == b"d"]
     assert group.ask(2, 2, list_id) == [LIST_LOST, 1]
     assert group.open_list(2, 2, attempt=2) == [0, group.index]
@@ -300,9 +301,9 @@ def test_a_list_that_nobody_asks_for_goes() -> None:
     group.run_one(map_time_command(400_000))
     group.open_list(2, 2)
     group.run_one(map_time_command(900_000))
-    assert group.machine._exports.lists
+    assert group.machine.exports.lists
     group.run_one(map_time_command(1_000_001))
-    assert not group.machine._exports.lists
+    assert not group.machine.exports.lists
 
 
 # ---- the importer
@@ -315,7 +316,7 @@ def test_only_the_owner_imports_and_by_the_configuration_that_made_it_one() -> N
     assert group.start(2) == [0, True]
     assert group.start(2, attempt=2) == [0, False], "there is one under way"
     assert group.is_in(ShardState.IMPORTING)
-    assert group.machine.holder(SHARD) == 1
+    assert group.machine.placement.holder(SHARD) == 1
     assert Group(3, 1, 2).start(2) == [0, False]
     assert Group(1, 1, 2).start(2) == [0, False]
 
@@ -326,12 +327,12 @@ def test_chunks_are_taken_in_order_and_once() -> None:
     assert group.chunk(2, 1, [], None) == [0, False]
     assert group.chunk(2, 0, [[b"ka", b"1" * 9]], b"ka", index=80) == [0, True]
     assert group.chunk(2, 0, [[b"ka", b"2" * 9]], b"ka") == [0, False]
-    imported = group.machine.import_of(SHARD)
+    imported = group.machine.imports.import_of(SHARD)
     assert imported is not None
     assert imported[1] == (1, 70, False, 0, 1, 70, 80, 11, b"ka")
     assert group.chunk(2, 1, [[b"kb", b"3" * 9]], None, index=90) == [0, True]
     group.machine.load(group.engine)
-    imported = group.machine.import_of(SHARD)
+    imported = group.machine.imports.import_of(SHARD)
     assert imported is not None
     assert imported[1] == (1, 70, False, 1, 2, 80, 0, 22, b""), "changes count from the pass's first page"
     assert group.run_one([op.IMPORT_CHUNK, SHARD, 2, 1, 71, 2, [], None, 9]) == [0, False], "another list"
@@ -368,9 +369,9 @@ def test_an_import_that_has_asked_is_bound() -> None:
     assert group.install(2, 3, [[b"ka", None], [b"kc", b"3" * 9]], 9, 8, 7, 600) == [0, True]
     assert group.is_in(ShardState.SERVING)
     assert group.machine.map_time_ms == 600
-    prefix = group.machine._shards.here[SHARD].prefix
+    prefix = group.machine.shards.here[SHARD].prefix
     assert sorted(key[15:] for key in group.engine.rows if key.startswith(prefix)) == [b"kb", b"kc"]
-    assert unpack_meta(group.machine._shards.here[SHARD].meta_row())[2:] == (9, 8, 7, 0)
+    assert unpack_meta(group.machine.shards.here[SHARD].meta_row())[2:] == (9, 8, 7, 0)
     assert group.install(2, 3, [], 1, 0, 0, 0) == [0, False]
 
 
@@ -381,10 +382,10 @@ def test_the_release_is_owed_until_it_is_acknowledged() -> None:
     group.bind(2)
     group.install(2, 2, [], 1, 0, 0, 0)
     group.machine.load(group.engine)
-    assert group.machine.releases() == [(SHARD, 2, 1)]
+    assert group.machine.imports.pending_releases() == [(SHARD, 2, 1)]
     assert group.run_one([op.IMPORT_RELEASED, SHARD, 3]) == [0, False]
     assert group.run_one([op.IMPORT_RELEASED, SHARD, 2]) == [0, True]
-    assert group.machine.releases() == []
+    assert group.machine.imports.pending_releases() == []
     assert group.run_one([op.IMPORT_RELEASED, SHARD, 2]) == [0, False]
     assert sorted(key for key in group.rows_of_shard()) == [b"m\x00\x03"]
 
@@ -406,15 +407,15 @@ def test_a_drop_hits_its_own_attempt_only() -> None:
 
 def test_past_owners_and_addresses() -> None:
     group = Group(2, 1, 3, 1, 2, 4, 2)
-    assert list(group.machine.past_owners(group.engine, SHARD)) == [4, 1, 3]
-    assert group.machine.owned_since(SHARD) == 6
-    assert group.machine.awaited_shards() == [SHARD]
-    assert group.machine.addresses_of(group.engine, 4) == tuple(ADDRESSES)
+    assert list(group.machine.shards.past_owners(group.engine, SHARD)) == [4, 1, 3]
+    assert group.machine.shards.owner(SHARD).since == 6
+    assert group.machine.placement.awaited_shards() == [SHARD]
+    assert group.machine.shards.addresses_of(group.engine, 4) == tuple(ADDRESSES)
     gone = ShardMap(7, (2,) * 10, {2: ("new:1",)})
     assert group.run_one(config_command(gone)) == [0, 7]
-    assert group.machine.addresses_of(group.engine, 4) == tuple(ADDRESSES), "where it was"
-    assert group.machine.addresses_of(group.engine, 2) == ("new:1",)
-    assert group.machine.addresses_of(group.engine, 9) == ()
+    assert group.machine.shards.addresses_of(group.engine, 4) == tuple(ADDRESSES), "where it was"
+    assert group.machine.shards.addresses_of(group.engine, 2) == ("new:1",)
+    assert group.machine.shards.addresses_of(group.engine, 9) == ()
 
 
 def test_configurations_are_not_decoded_again_for_each_shard(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -428,8 +429,8 @@ def test_configurations_are_not_decoded_again_for_each_shard(monkeypatch: pytest
 
     monkeypatch.setattr(ShardMap, "decode", noted)
     for _ in range(10):
-        assert list(group.machine.past_owners(group.engine, SHARD)) == [4, 1, 3]
-        assert group.machine.addresses_of(group.engine, 9) == ()
+        assert list(group.machine.shards.past_owners(group.engine, SHARD)) == [4, 1, 3]
+        assert group.machine.shards.addresses_of(group.engine, 9) == ()
     assert len(decoded) < 7
 
 
@@ -450,13 +451,13 @@ def test_giving_up_all_shards_leaves_nothing_and_the_next_owner_begins_empty() -
     group, client, key = Group(1, 1), Client(1), KEYS[0]
     assert group.run_one(client.command(PUT, key, b"v", None)) == [0, 1]
     assert group.run_one(given_up(2, 5_000)) == [0, 2]
-    assert group.machine.shard_states() == [] and group.rows_of_shard() == []
+    assert group.machine.shards.states() == [] and group.rows_of_shard() == []
     assert group.run_one(client.command(PUT, key, b"w", None))[0] == errors.WrongGroup.code
     group.take(3, 1)
     again = KvMachine(1)
     again.load(group.engine)
     for machine in (group.machine, again):
-        assert machine.get(group.engine, SHARD, key) == (None, 0)
+        assert machine.reads.get(group.engine, SHARD, key) == Found(None, 0)
     assert group.run_one(client.command(PUT, key, b"late", None, stamp_ms=4_999))[0] == errors.Expired.code
     assert group.run_one(client.command(PUT, key, b"new", None, stamp_ms=5_000)) == [0, 1]
 
@@ -469,10 +470,10 @@ def test_giving_up_ends_imports_exports_and_releases() -> None:
     arrived.chunk(2, 0, [], None)
     arrived.bind(2)
     assert arrived.install(2, 2, [], 0, 0, 0, 0) == [0, True]
-    assert arrived.machine.releases() != []
+    assert arrived.machine.imports.pending_releases() != []
     for group in (source, target, arrived):
         assert group.run_one(given_up(3, 7)) == [0, 3]
-        assert group.machine.shard_states() == [] and group.rows_of_shard() == []
-        assert group.machine.importing() == [] and group.machine.releases() == []
+        assert group.machine.shards.states() == [] and group.rows_of_shard() == []
+        assert group.machine.imports.progress == {} and group.machine.imports.pending_releases() == []
     assert source.release(2, 2) == [0, False]
     assert target.chunk(2, 0, [], None) == [0, False]

@@ -10,6 +10,7 @@ from raftkv.machines import participants, sweeps, txn_commands
 from raftkv.machines.kv import PUT, KvMachine
 from raftkv.machines.locks import LOCK_MS, Outcome
 from raftkv.machines.participants import COMMITTED, NO, NOT_HERE, OUTCOME_LIFETIME_MS, YES
+from raftkv.machines.results import raise_if_refused
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import (
@@ -22,7 +23,7 @@ from raftkv.machines.txn_commands import (
     make_txid,
 )
 from raftkv.protocol.errors import Busy, Locked, WrongGroup
-from tests.machines.support import Client, Replica, addresses_of, kv_replica, map_time_command
+from tests.machines.support import Client, Replica, addresses_of, kv_replica, map_time_command, outcome_in, read_key
 
 NOW_MS = 10_000_000
 SHARDS = 10
@@ -55,7 +56,7 @@ def prepare(txid: bytes, *parts: list[Any], term: int = 1, gid: int = 7) -> list
 
 
 def value(replica: Replica[KvMachine], key: bytes) -> tuple[bytes | None, int]:
-    return replica.machine.get(replica.engine, shard_of(key, SHARDS), key)
+    return read_key(replica.machine, replica.engine, shard_of(key, SHARDS), key)
 
 
 def test_the_keys_are_of_different_shards() -> None:
@@ -92,7 +93,7 @@ def test_what_a_coordinator_has_prepared_only_that_one_ends() -> None:
     replica = group()
     replica.run_one(prepare(A, part(ONE, b"a")))
     assert replica.run_one([TXN_COMMIT, A, [part(ONE, b"a")]])[0] == BAD
-    assert replica.machine.in_doubt() == [(A, 7, S1, NOW_MS)]
+    assert replica.machine.participants.in_doubt() == [(A, 7, S1, NOW_MS)]
 
 
 # ---- votes
@@ -111,15 +112,15 @@ def test_a_yes_locks_and_hides() -> None:
         assert replica.run_one(client.command(PUT, key, b"v", None, stamp_ms=NOW_MS)) == [LOCKED, A]
         assert replica.run_one(prepare(B, part(key, b"b"))) == [CONFLICT, [key]]
     assert replica.run_one(prepare(B, part(TWO, version=0, write=False))) == [OK, YES], "readers go together"
-    assert replica.machine.writer_blocked_by(S1, ONE) == A
-    assert replica.machine.is_prepared(S1, A) and not replica.machine.is_prepared(S1, B)
+    assert replica.machine.participants.writer_blocked_by(S1, ONE) == A
+    assert replica.machine.participants.is_prepared(S1, A) and not replica.machine.participants.is_prepared(S1, B)
 
 
 def test_a_no_takes_no_lock() -> None:
     replica = group()
     replica.run_one(prepare(A, part(ONE, b"a")))
     assert replica.run_one(prepare(B, part(ONE, b"b"), part(TWO, b"b"))) == [CONFLICT, [ONE]]
-    assert [txid for txid, *_ in replica.machine.in_doubt()] == [A]
+    assert [txid for txid, *_ in replica.machine.participants.in_doubt()] == [A]
 
 
 def test_a_prepare_again_is_a_yes_only_with_the_same_content() -> None:
@@ -136,15 +137,15 @@ def test_a_prepare_again_is_a_yes_only_with_the_same_content() -> None:
 def test_the_decision_and_what_it_leaves() -> None:
     replica = group()
     replica.run_one(prepare(A, part(ONE, b"a"), part(TWO, b"a")))
-    unlocks = replica.machine.unlocks
+    unlocks = replica.machine.participants.unlocks
     assert replica.run_one([TXN_DECIDE, A, True, [S1]]) == [OK, [[S1, YES, 1]]]
-    assert replica.machine.unlocks != unlocks
+    assert replica.machine.participants.unlocks != unlocks
     assert value(replica, ONE) == (b"a", 1)
     assert replica.run_one([TXN_DECIDE, A, False, [S1]]) == [OK, [[S1, YES, 1]]], "what is recorded stays"
     assert replica.run_one([TXN_DECIDE, A, True, [S2]]) == [OK, [[S2, YES, 1]]]
-    assert replica.machine.outcome(replica.engine, S2, A) == Outcome(True, 1, NOW_MS)
+    assert outcome_in(replica, S2, A) == Outcome(True, 1, NOW_MS)
     assert replica.run_one(prepare(A, part(ONE, b"a"))) == [OK, COMMITTED]
-    assert replica.machine.in_doubt() == []
+    assert replica.machine.participants.in_doubt() == []
 
 
 def test_an_abort_is_a_tombstone_even_before_the_prepare() -> None:
@@ -170,9 +171,9 @@ def test_a_shard_that_is_elsewhere_acknowledges_nothing() -> None:
     ):
         assert replica.run_one(command) == [WRONG_GROUP, 1, 2]
     with pytest.raises(WrongGroup):
-        replica.machine.outcome(replica.engine, S2, B)
+        outcome_in(replica, S2, B)
     with pytest.raises(WrongGroup):
-        replica.machine.check(replica.engine, S2, [TWO])
+        replica.machine.reads.versions(replica.engine, S2, [TWO])
 
 
 def test_resolve_shows_what_earlier_terms_have_prepared_and_keeps_them_out() -> None:
@@ -218,7 +219,7 @@ def test_outcomes_go_an_hour_after_they_were_made(monkeypatch: pytest.MonkeyPatc
 
     def left() -> int:
         shards = [shard_of(key, SHARDS) for key in keys]
-        found = [replica.machine.outcome(replica.engine, shard, txid_of(n, 5_000)) for n, shard in enumerate(shards)]
+        found = [outcome_in(replica, shard, txid_of(n, 5_000)) for n, shard in enumerate(shards)]
         return sum(outcome is not None for outcome in found)
 
     replica.run_one(map_time_command(NOW_MS + OUTCOME_LIFETIME_MS))
@@ -240,12 +241,12 @@ def test_outcomes_go_an_hour_after_they_were_made(monkeypatch: pytest.MonkeyPatc
 def test_an_explicit_lock_keeps_writers_out_and_lets_readers_pass() -> None:
     replica = group()
     assert replica.run_one([TXN_LOCK, A, A, S1, [ONE]]) == [OK, [0]]
-    assert replica.machine.explicit_locks == 1
+    assert replica.machine.participants.explicit_locks == 1
     assert value(replica, ONE) == (None, 0)
     assert replica.run_one(Client(1).command(PUT, ONE, b"v", None, stamp_ms=NOW_MS)) == [LOCKED, A]
     assert replica.run_one(prepare(B, part(ONE, b"b"))) == [CONFLICT, [ONE]]
     assert replica.run_one([TXN_COMMIT, A, [part(ONE, b"a", 0)]]) == [OK, [[S1, 1]]]
-    assert replica.machine.explicit_locks == 0
+    assert replica.machine.participants.explicit_locks == 0
 
 
 def test_the_older_one_wounds_unless_the_younger_is_prepared() -> None:
@@ -268,10 +269,10 @@ def test_a_lock_ends_after_its_clients_last_sign_of_life() -> None:
     replica.run_one(map_time_command(NOW_MS + 5_000))
     assert replica.run_one([TXN_BEAT, A, [S1]]) == [OK, NOW_MS + 5_000 + LOCK_MS]
     replica.run_one(map_time_command(NOW_MS + 5_000 + LOCK_MS))
-    assert replica.machine.explicit_locks == 1
-    unlocks = replica.machine.unlocks
+    assert replica.machine.participants.explicit_locks == 1
+    unlocks = replica.machine.participants.unlocks
     replica.run_one(map_time_command(NOW_MS + 5_001 + LOCK_MS))
-    assert replica.machine.explicit_locks == 0 and replica.machine.unlocks != unlocks
+    assert replica.machine.participants.explicit_locks == 0 and replica.machine.participants.unlocks != unlocks
     assert replica.run_one([TXN_BEAT, A, [S1]])[0] == ABORTED
 
 
@@ -296,10 +297,10 @@ def test_a_sign_of_life_costs_one_row_from_level_1_on() -> None:
     replica.machine.load(replica.engine)
     replica.machine.set_level(1)
     replica.run_one(map_time_command(NOW_MS + 3_000 + LOCK_MS))
-    assert replica.machine.explicit_locks == len(keys)
-    assert replica.machine.writer_blocked_by(S1, keys[-1]) == A
+    assert replica.machine.participants.explicit_locks == len(keys)
+    assert replica.machine.participants.writer_blocked_by(S1, keys[-1]) == A
     replica.run_one(map_time_command(NOW_MS + 3_001 + LOCK_MS))
-    assert replica.machine.explicit_locks == 0
+    assert replica.machine.participants.explicit_locks == 0
 
 
 def test_a_group_holds_so_many_locks_from_level_1_on(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -313,7 +314,7 @@ def test_a_group_holds_so_many_locks_from_level_1_on(monkeypatch: pytest.MonkeyP
     assert refusal[0] == BUSY and "4 locks" in refusal[1]
     assert replica.run_one([TXN_LOCK, A, A, S1, keys[:3]])[0] == OK, "held already"
     with pytest.raises(Busy):
-        replica.machine.check_locks(S1, keys[3:4])
+        raise_if_refused(replica.machine.participants.refuse_locks(S1, keys[3:4]))
     replica.run_one([TXN_DECIDE, B, False, [S2]])
     assert replica.run_one([TXN_LOCK, A, A, S1, keys[:4]])[0] == OK
 
@@ -333,18 +334,20 @@ def test_all_of_it_is_there_again_after_a_restart() -> None:
     replica = group()
     replica.run_one(prepare(A, part(ONE, b"a", 0), part(TWO, version=0, write=False)))
     replica.run_one([TXN_LOCK, B, B, shard_of(b"x", SHARDS), [b"x"]])
-    before = replica.machine.in_doubt(), replica.machine.explicit_locks
+    before = replica.machine.participants.in_doubt(), replica.machine.participants.explicit_locks
     replica.machine = KvMachine(1)
     replica.machine.load(replica.engine)
-    assert (replica.machine.in_doubt(), replica.machine.explicit_locks) == before
-    assert replica.machine.writer_blocked_by(S2, TWO) == A
+    assert (replica.machine.participants.in_doubt(), replica.machine.participants.explicit_locks) == before
+    assert replica.machine.participants.writer_blocked_by(S2, TWO) == A
 
 
 def test_check_gives_versions_of_one_state_or_says_who_is_in_the_way() -> None:
     replica = group()
     replica.run_one([TXN_COMMIT, A, [part(ONE, b"a")]])
     replica.run_one([TXN_COMMIT, B, [part(ONE, None)]])
-    assert replica.machine.check(replica.engine, S1, [ONE]) == [2], "an absent key's version is the last delete's"
+    assert replica.machine.reads.versions(replica.engine, S1, [ONE]) == [2], (
+        "an absent key's version is the last delete's"
+    )
     replica.run_one(prepare(C, part(ONE, b"c")))
     with pytest.raises(Locked):
-        replica.machine.check(replica.engine, S1, [ONE])
+        replica.machine.reads.versions(replica.engine, S1, [ONE])

@@ -16,7 +16,7 @@ from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import make_txid
 from raftkv.protocol.errors import WrongGroup
 from tests.machines.streams import spoil
-from tests.machines.support import Client, Controllers, Replica, config_command, kv_replica, one_group
+from tests.machines.support import Client, Controllers, Replica, config_command, kv_replica, one_group, read_key
 
 FLOOR_MS = 1 << 31
 VERSION = 1 << 41
@@ -37,14 +37,14 @@ def group(*commands: list[Any], config: ShardMap | None = None) -> Replica[KvMac
 
 
 def get(replica: Replica[KvMachine], key: bytes) -> tuple[Any, ...]:
-    return replica.machine.get(replica.engine, shard_of(key, 10), key)
+    return read_key(replica.machine, replica.engine, shard_of(key, 10), key)
 
 
 def test_nothing_is_served_before_the_opening() -> None:
     replica = group(CLOSE, FILL, CLOSE, FILL)
     assert replica.run_one(Client(1).command(op.PUT, b"k", b"v", None))[0] == WRONG_GROUP
     assert replica.run_one(config_command(one_group(num=2)))[0] == UNAVAILABLE
-    assert replica.machine.awaited_shards() == []
+    assert replica.machine.placement.awaited_shards() == []
     with pytest.raises(WrongGroup):
         get(replica, b"stays")
     replica.run(OPEN)
@@ -65,7 +65,7 @@ def test_the_time_of_the_restore_costs_keys_nothing() -> None:
 def test_what_is_older_than_the_restore_has_expired() -> None:
     replica = group(CLOSE, FILL, OPEN)
     assert replica.run_one(Client(1, stamp_ms=FLOOR_MS - 1).command(op.PUT, b"k", b"v", None))[0] == EXPIRED
-    assert replica.machine.is_expired(0, make_txid(FLOOR_MS - 1, bytes(8)))
+    assert replica.machine.participants.is_expired(replica.machine.shards.serving[0], make_txid(FLOOR_MS - 1, bytes(8)))
     _, version = replica.run_one(Client(2, stamp_ms=FLOOR_MS).command(op.PUT, b"k", b"v", None))
     assert VERSION < version < revision_after(FLOOR_MS + 1)
 
@@ -80,7 +80,7 @@ def test_late_messages_do_nothing() -> None:
 def test_a_cancelled_restore_leaves_nothing() -> None:
     replica = group(CLOSE, FILL, [op.RESTORE_OPEN, 1, False])
     assert not [key for key in replica.engine.rows if key.startswith(b"s")]
-    assert replica.machine.expiry.next_due() is None
+    assert replica.machine.keyspace.expiry.next_due() is None
     assert replica.run_one(CLOSE)[0] == BAD_REQUEST
     assert replica.run_one(Client(1).command(op.PUT, b"k", b"v", None)) == [OK, 1]
 

@@ -8,7 +8,8 @@ import msgpack
 import pytest
 
 from raftkv.machines import sessions
-from raftkv.machines.kv import APPEND, CAS, CAS_CURRENT_BYTES_MAX, DELETE, MAP_TIME, PUT, KvMachine
+from raftkv.machines.kv import APPEND, CAS, DELETE, MAP_TIME, PUT, KvMachine
+from raftkv.machines.kv_writes import CAS_CURRENT_BYTES_MAX
 from raftkv.machines.rows import (
     KIND_SESSION,
     SWEEP_CURSOR_KEY,
@@ -26,7 +27,7 @@ from raftkv.machines.sessions import (
 )
 from raftkv.machines.slots import shard_of
 from raftkv.storage.engine import Overlay
-from tests.machines.support import Client, DictEngine, Replica, kv_replica, map_time_command
+from tests.machines.support import Client, DictEngine, Replica, kv_replica, map_time_command, read_key
 
 HOUR_MS = 3_600_000
 KEY = b"k"
@@ -37,7 +38,7 @@ TOO_OLD = [9, "first sent longer ago than a session lives"]
 
 
 def value_of(replica: Replica[KvMachine], key: bytes = KEY) -> bytes | None:
-    value: bytes | None = replica.machine.get(replica.engine, shard_of(key, 10), key)[0]
+    value: bytes | None = read_key(replica.machine, replica.engine, shard_of(key, 10), key)[0]
     return value
 
 
@@ -189,8 +190,8 @@ def test_engine_bytes_per_client() -> None:
                 client.command(CAS, KEY, b"no", b"", seq=2**40 + number, first_unacked=2**40 + number),
             )
         for _ in range(3):
-            replica.machine.get(replica.engine, SHARD, KEY)
-            replica.machine.scan(replica.engine, SHARD, b"", None, 10, 1000)
+            read_key(replica.machine, replica.engine, SHARD, KEY)
+            replica.machine.reads.scan(replica.engine, SHARD, b"", None, 10, 1000)
     rows = session_rows(replica)
     assert len(rows) == clients + 1
     sizes = [len(key) + len(row) for key, row in rows.items()]
@@ -232,7 +233,7 @@ def test_memory_per_client() -> None:
         replica.run(Client(number).command(PUT, KEY, b"v" * 1000, None))
     after, _ = tracemalloc.get_traced_memory()
     for _ in range(clients):
-        replica.machine.get(replica.engine, SHARD, KEY)
+        read_key(replica.machine, replica.engine, SHARD, KEY)
     read, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert (after - before) / clients <= 300

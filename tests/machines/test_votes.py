@@ -24,7 +24,7 @@ from raftkv.machines.txn_commands import (
 from raftkv.protocol.errors import Locked
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.raft.entry import EntryKind
-from tests.machines.support import Replica, addresses_of, kv_replica, map_time_command
+from tests.machines.support import Replica, addresses_of, kv_replica, map_time_command, outcome_in
 from tests.machines.test_participants import NOW_MS, ONE, S1, S2, SHARDS, TWO, A, B, part, prepare, value
 
 Group = Replica[KvMachine]
@@ -70,12 +70,12 @@ def restart(group: Group) -> None:
 def test_a_yes_locks_the_keys_until_the_commit(group: Group) -> None:
     assert group.run(vote(FIRST), vote(FIRST)) == [[OK, YES]] * 2
     restart(group)
-    assert group.machine.voters(S1, A) == VOTERS
+    assert group.machine.participants.voters(S1, A) == VOTERS
     with pytest.raises(Locked):
         value(group, ONE)
     assert states(group, [TXN_DECIDE, A, True, [S1]]) == [YES]
     assert value(group, ONE) == (b"a", 1)
-    assert group.machine.outcome(group.engine, S1, A) == Outcome(True, 1, NOW_MS, by_votes=True)
+    assert outcome_in(group, S1, A) == Outcome(True, 1, NOW_MS, by_votes=True)
     assert group.run_one(vote(FIRST)) == [OK, COMMITTED]
     assert states(group, probe(S1)) == states(group, [TXN_ABORT, A, [S1]]) == [YES]
 
@@ -120,7 +120,7 @@ def test_a_prepare_from_before_the_upgrade_is_no_vote(group: Group) -> None:
     group.run(prepare(A, FIRST), prepare(A, SECOND))
     assert group.run_one(vote(FIRST, term=2))[0] == ABORTED
     assert states(group, probe(S2, term=2)) == [NO]
-    assert group.machine.in_doubt() == []
+    assert group.machine.participants.in_doubt() == []
 
 
 # ---- probes, seals and aborts
@@ -186,7 +186,7 @@ def test_a_floor_is_the_oldest_vote_or_the_horizon(group: Group) -> None:
 
 def test_a_commit_by_votes_is_kept_until_the_safe_point_has_passed_it(group: Group) -> None:
     group.run(vote(FIRST), [TXN_DECIDE, A, True, [S1]], [TXN_COMMIT, B, [SECOND]], map_time_command(LATER_MS))
-    assert group.machine.outcome(group.engine, S2, B) is None
+    assert outcome_in(group, S2, B) is None
     group.run_one([TXN_SWEEP, NOW_MS, []])
     assert states(group, probe(S1)) == [YES]
     group.run_one([TXN_SWEEP, NOW_MS + 1, []])

@@ -24,7 +24,7 @@ from raftkv.machines.shard_states import ShardEvent, ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.raft.entry import EntryKind
 from raftkv.storage.engine import Overlay
-from tests.machines.support import Replica, addresses_of, config_command, map_time_command
+from tests.machines.support import Replica, addresses_of, config_command, map_time_command, read_key
 
 SHARDS = 4
 GIDS = (1, 2)
@@ -108,17 +108,18 @@ class Groups:
     def read(self, key: bytes) -> tuple[list[bytes], int]:
         """Return a key's list and its version. Raise Locked or WrongGroup."""
         group = self.of(shard_of(key, SHARDS))
-        value, version = group.machine.get(group.engine, shard_of(key, SHARDS), key)
+        value, version = read_key(group.machine, group.engine, shard_of(key, SHARDS), key)
         return [] if value is None else msgpack.unpackb(value), version
 
     def prepared(self) -> Iterator[tuple[bytes, Prepared]]:
         """Yield what each shard has prepared, with its txid. Frozen shards are included."""
         for shard in range(SHARDS):
-            yield from self.of(shard).machine._shards.here[shard].locks.prepared.items()
+            yield from self.of(shard).machine.shards.here[shard].locks.prepared.items()
 
     def has_committed(self, txid: bytes) -> bool:
         """Whether any shard has an outcome that says so."""
-        outcomes = (self.of(n).machine.outcome_at_rest(self.of(n).engine, n, txid) for n in range(SHARDS))
+        machines = {number: self.of(number).machine for number in range(SHARDS)}
+        outcomes = (m.participants.outcome(self.of(n).engine, m.shards.here[n], txid) for n, m in machines.items())
         return any(outcome is not None and outcome.committed for outcome in outcomes)
 
     def restart(self, gid: int) -> None:
@@ -148,7 +149,7 @@ class Groups:
             self.frozen.add(number)
             old = self.of(number)
             view = Overlay(old.engine)
-            old.machine._shards.change(view, old.machine._shards.here[number], ShardEvent.FROZEN)
+            old.machine.shards.change(view, old.machine.shards.here[number], ShardEvent.FROZEN)
             old.engine.write(view.changes, view.range_deletes)
 
     def install(self) -> None:
@@ -161,17 +162,17 @@ class Groups:
         self._configure()
         new = self.of(number)
         new.run_one(map_time_command(old.machine.map_time_ms))
-        shards: Any = old.machine._shards
+        shards: Any = old.machine.shards
         shard = shards.here[number]
         meta = unpack_meta(shard.meta_row())._replace(incarnation=Incarnation(self._num, 1), state=ShardState.IMPORTING)
         prefix = shard_prefix(number, meta.incarnation)
         view = Overlay(new.engine)
-        arrived = new.machine._shards.arrive(view, number, ShardEvent.IMPORT_STARTED, meta)
+        arrived = new.machine.shards.arrive(view, number, ShardEvent.IMPORT_STARTED, meta)
         for key, row in old.engine.rows.items():
             if key.startswith(shard.prefix):
                 view.put(prefix + key[len(shard.prefix) :], row)
-        new.machine._shards.change(view, arrived, ShardEvent.INSTALLED)
-        new.machine._participants.arrived(view, arrived)
+        new.machine.shards.change(view, arrived, ShardEvent.INSTALLED)
+        new.machine.participants.arrived(view, arrived)
         new.engine.write(view.changes, view.range_deletes)
         view = Overlay(old.engine)
         shards.leave(view, shard, ShardEvent.RELEASED)

@@ -28,7 +28,7 @@ from raftkv.machines.txn_commands import (
     txid_ms,
 )
 from raftkv.protocol.levels import VOTES_LEVEL
-from tests.machines.support import DictEngine, Replica
+from tests.machines.support import DictEngine, Replica, outcome_in
 from tests.machines.transaction_groups import COORDINATORS, GIDS, SHARDS, Groups, Network
 
 States = Mapping[int, int]
@@ -142,8 +142,10 @@ class OutcomeReads(StateRequests):
         def state(shard: int) -> int:
             if not machine.serves(shard):
                 return NOT_HERE
-            outcome = machine.outcome(group.engine, shard, txid)
-            return VOTED if machine.is_prepared(shard, txid) else YES if outcome and outcome.committed else NO
+            outcome = outcome_in(group, shard, txid)
+            return (
+                VOTED if machine.participants.is_prepared(shard, txid) else YES if outcome and outcome.committed else NO
+            )
 
         return [OK, [[shard, state(shard), 0] for shard in shards]]
 

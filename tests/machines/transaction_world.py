@@ -236,13 +236,13 @@ class World:
 
     def ask_in_doubt(self) -> None:
         gid = self.rng.choice(GIDS)
-        doubts = self.groups.by_gid[gid].machine.in_doubt()
+        doubts = self.groups.by_gid[gid].machine.participants.in_doubt()
         if doubts:
             txid, _, shard, _ = self.rng.choice(doubts)
             self.ask_about(self._any_leader(), txid, shard)
 
     def ask_about(self, leader: Leader, txid: bytes, shard: int) -> None:
-        voters = self.groups.of(shard).machine.voters(shard, txid)
+        voters = self.groups.of(shard).machine.participants.voters(shard, txid)
         self.send(partial(leader.recover, txid, voters) if voters else partial(leader.doubt, txid, [shard]))
 
     # ---- clients
@@ -390,7 +390,7 @@ class World:
                 if txn.sent:
                     self.send(partial(self.leader.resolve, txn.txid, txn.shards()))
             for group in self.groups.by_gid.values():
-                for txid, _, shard, _ in group.machine.in_doubt():
+                for txid, _, shard, _ in group.machine.participants.in_doubt():
                     self.ask_about(self.leader, txid, shard)
             if not (self.network.messages or self.leader.voted or self.coordinators.machine.open):
                 return
@@ -399,7 +399,9 @@ class World:
     def check(self) -> None:
         self.map_time_ms += 60_000
         self._set_time(list(GIDS))
-        assert not any(group.machine.explicit_locks for group in self.groups.by_gid.values()), "a lock is left"
+        assert not any(group.machine.participants.explicit_locks for group in self.groups.by_gid.values()), (
+            "a lock is left"
+        )
         lists = {key: self.groups.read(key)[0] for key in KEYS}
         for txn in self.all.values():
             present = {txn.txid in lists[key] for key in txn.writes}

@@ -242,7 +242,7 @@ def ownership_not_checked_at_apply(patch: pytest.MonkeyPatch) -> None:
     """A group executes what is in its log, whoever owns the shard; and nothing is refused before it is logged."""
 
     def execute(self: KvMachine, view: Any, command: Any) -> Any:
-        shards = self._shards
+        shards = self.shards
         if command[1] not in shards.here:
             meta = ShardMeta(ShardState.SERVING, Incarnation(self.config_num, 0), 0, 0, 0)
             shards.arrive(view, command[1], ShardEvent.FIRST_ASSIGNED, meta)

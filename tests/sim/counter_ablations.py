@@ -11,6 +11,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.machines.commands import INCR
 from raftkv.machines.header import SHARD
 from raftkv.machines.kv import KvMachine
+from raftkv.machines.kv_writes import Writes
 from raftkv.machines.results import Result
 from raftkv.protocol.errors import OutcomeUnknown
 from raftkv.sim.scenario import load
@@ -35,7 +36,7 @@ def retry_applied_again(patch: pytest.MonkeyPatch) -> None:
     def answer_without_session(self: KvMachine, view: Any, command: Any) -> Result:
         shard = self._serving.get(command[SHARD])
         if command[0] == INCR and shard is not None:
-            return self._write(view, shard, command)
+            return self.writes.execute(view, shard, command)
         return answer(self, view, command)
 
     patch.setattr(KvMachine, "_answer", answer_without_session)
@@ -43,12 +44,12 @@ def retry_applied_again(patch: pytest.MonkeyPatch) -> None:
 
 def locks_ignored(patch: pytest.MonkeyPatch) -> None:
     """INCR changes a key that a prepared transaction is about to overwrite."""
-    write = KvMachine._write
+    write = Writes.execute
 
-    def write_despite_locks(self: KvMachine, view: Any, shard: Any, command: Any) -> Result:
+    def write_despite_locks(self: Writes, view: Any, shard: Any, command: Any) -> Result:
         return self._incr(view, shard, command) if command[0] == INCR else write(self, view, shard, command)
 
-    patch.setattr(KvMachine, "_write", write_despite_locks)
+    patch.setattr(Writes, "execute", write_despite_locks)
 
 
 def fallback_after_unknown_outcome(patch: pytest.MonkeyPatch) -> None:

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines.expiry import Expiry
 from raftkv.machines.imports import Imports
+from raftkv.machines.keyspace import Keyspace
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import expiry_key, split_expiry_key
 from raftkv.sim.scenario import load
@@ -28,7 +28,7 @@ def clock_not_moved(patch: pytest.MonkeyPatch) -> None:
 def purged_by_the_first_expiry(patch: pytest.MonkeyPatch) -> None:
     """A purge removes what it is to look at, whatever was written since."""
 
-    def purge(self: Expiry, view: Any, number: int, rows_max: int) -> Result:
+    def purge(self: Keyspace, view: Any, number: int, rows_max: int) -> Result:
         shard = self._shards.serving.get(number)
         if shard is None or number not in self._shards.due:
             return [OK, 0]
@@ -43,10 +43,10 @@ def purged_by_the_first_expiry(patch: pytest.MonkeyPatch) -> None:
         later = next(view.scan(end, shard.expiry_prefix + b"\xff" * 9), None)
         if later is not None:
             self._shards.due[number] = split_expiry_key(later[0])
-        self._looks += 1
+        self.expiry._changes += 1
         return [OK, len(due)]
 
-    patch.setattr(Expiry, "purge", purge)
+    patch.setattr(Keyspace, "purge", purge)
 
 
 EXPIRY_ABLATIONS = {

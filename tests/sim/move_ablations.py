@@ -15,6 +15,7 @@ from raftkv.machines import moves as op
 from raftkv.machines.exports import Exports
 from raftkv.machines.imports import Imports, _write
 from raftkv.machines.kv import MAP_TIME, KvMachine
+from raftkv.machines.kv_reads import Reads
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import KIND_SESSION, export_key, meta_key, prefix_end
 from raftkv.machines.shard_states import ShardEvent, ShardState, next_state
@@ -100,59 +101,59 @@ def touched_keys_not_noted(patch: pytest.MonkeyPatch) -> None:
 def old_owner_serves_on(patch: pytest.MonkeyPatch) -> None:
     """Until it is released the source reads and writes a shard that it has frozen: before the log, and at apply."""
     served_while_frozen(patch)
-    execute, scan = KvMachine._answer, KvMachine.scan
+    execute, scan = KvMachine._answer, Reads.scan
 
     def execute_any(self: KvMachine, view: Any, command: Any) -> Result:
-        with _served(self, command[1], ShardState.EXPORTING):
+        with _served(self.shards, command[1], ShardState.EXPORTING):
             return execute(self, view, command)
 
-    def scan_any(self: KvMachine, engine: Any, shard: int, *args: Any) -> Any:
-        with _served(self, shard, ShardState.EXPORTING):
+    def scan_any(self: Reads, engine: Any, shard: int, *args: Any) -> Any:
+        with _served(self._shards, shard, ShardState.EXPORTING):
             return scan(self, engine, shard, *args)
 
     patch.setattr(KvMachine, "_answer", execute_any)
-    patch.setattr(KvMachine, "scan", scan_any)
+    patch.setattr(Reads, "scan", scan_any)
 
 
 def served_while_frozen(patch: pytest.MonkeyPatch) -> None:
     """The source answers reads until it is released; writes are still refused at apply."""
-    serves, get = KvMachine.serves, KvMachine.get
+    serves = KvMachine.serves
 
     def serves_frozen(self: KvMachine, shard: int) -> bool:
-        with _served(self, shard, ShardState.EXPORTING):
+        with _served(self.shards, shard, ShardState.EXPORTING):
             return serves(self, shard)
 
-    def get_of_any(self: KvMachine, engine: Any, shard: int, *args: Any) -> Any:
-        with _served(self, shard, ShardState.EXPORTING):
-            return get(self, engine, shard, *args)
-
     patch.setattr(KvMachine, "serves", serves_frozen)
-    patch.setattr(KvMachine, "get", get_of_any)
+    _read_in_state(patch, ShardState.EXPORTING)
 
 
 def read_while_imported(patch: pytest.MonkeyPatch) -> None:
     """The new owner answers reads from what it has copied so far."""
-    get = KvMachine.get
+    _read_in_state(patch, ShardState.IMPORTING)
 
-    def get_of_any(self: KvMachine, engine: Any, shard: int, *args: Any) -> Any:
-        with _served(self, shard, ShardState.IMPORTING):
-            return get(self, engine, shard, *args)
 
-    patch.setattr(KvMachine, "get", get_of_any)
+def _read_in_state(patch: pytest.MonkeyPatch, state: ShardState) -> None:
+    readable = Reads._readable
+
+    def readable_in_state(self: Reads, number: int, *args: Any) -> Shard:
+        with _served(self._shards, number, state):
+            return readable(self, number, *args)
+
+    patch.setattr(Reads, "_readable", readable_in_state)
 
 
 @contextmanager
-def _served(machine: KvMachine, number: int, state: ShardState) -> Iterator[None]:
+def _served(shards: Shards, number: int, state: ShardState) -> Iterator[None]:
     """Meanwhile the shard counts as served, if it is here in that state."""
-    shard = machine._shards.here.get(number)
+    shard = shards.here.get(number)
     if shard is None or shard.state is not state:
         yield
         return
-    machine._serving[number] = shard
+    shards.serving[number] = shard
     try:
         yield
     finally:
-        del machine._serving[number]
+        del shards.serving[number]
 
 
 def installed_without_a_freeze(patch: pytest.MonkeyPatch) -> None:
@@ -198,7 +199,7 @@ def install_not_idempotent(patch: pytest.MonkeyPatch) -> None:
             return result
         _write(view, shard, rows)
         shard.revision, shard.last_delete_revision, shard.stamp_floor_ms = revision, last_delete, floor_ms
-        self._shards.counted(shard)
+        self.shards.counted(shard)
         _forget_cached_sessions(self)
         return [OK, True]
 
@@ -214,7 +215,7 @@ def release_before_the_install_is_durable(patch: pytest.MonkeyPatch) -> None:
             await propose(self, *command)
             return
         number, config_num = command[1], command[2]
-        under_way = self._machine.import_of(number)
+        under_way = self._machine.imports.import_of(number)
         assert under_way is not None
         body = ShardBody(ShardOp.RELEASE, number, self._gid, config_num)
         releasing = asyncio.get_running_loop().create_task(self._ask(under_way[1].source_gid, body))

@@ -209,7 +209,7 @@ class DaemonCollector(Collector):
 
 def _shardkv(role: ShardKvRole) -> dict[str, Any]:
     machine = role.machine
-    states = [state for _, state in machine.shard_states()]
+    states = [state for _, state in machine.shards.states()]
     moves = role.moves.status()
     return {
         "raftkv_config_num": machine.config_num,
@@ -224,11 +224,11 @@ def _shardkv(role: ShardKvRole) -> dict[str, Any]:
         "raftkv_migration_age_seconds": max((move["age_s"] for move in moves), default=0),
         "raftkv_migration_bytes_total": role.moves.copied_bytes,
         "raftkv_migration_duration_seconds": role.moves.durations_s,
-        "raftkv_txn_open": len({txid for txid, *_ in machine.in_doubt()}),
+        "raftkv_txn_open": len({each.txid for each in machine.participants.in_doubt()}),
         "raftkv_txn_commits_total": {
             ("one_group", outcome): role.commits[outcome] for outcome in ("committed", "aborted", "failed")
         },
-        "raftkv_locks_held": machine.explicit_locks,
+        "raftkv_locks_held": machine.participants.explicit_locks,
         "raftkv_lock_waiters": role.waiting_for_locks,
     }
 

@@ -58,7 +58,7 @@ class AdvisoryLocks:
         self._loop = asyncio.get_running_loop()
         self._waiters: dict[bytes, Waiter] = {}
         self._positions = 0
-        self._seen = machine.unlocks
+        self._seen = machine.participants.unlocks
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -112,8 +112,8 @@ class AdvisoryLocks:
 
     def applied(self) -> None:
         """Grant the requests whose logged locks are gone. Call this whenever entries have been applied."""
-        if self._blocked and self._machine.unlocks != self._seen:
-            self._seen = self._machine.unlocks
+        if self._blocked and self._machine.participants.unlocks != self._seen:
+            self._seen = self._machine.participants.unlocks
             self._try_blocked()
 
     def decided(self, txid: bytes) -> None:
@@ -160,7 +160,7 @@ class AdvisoryLocks:
         shards = self._machine.shard_count or 1
         for key in waiter.keys:
             shard = shard_of(key, shards)
-            holder = self._machine.writer_blocked_by(shard, key)
+            holder = self._machine.participants.writer_blocked_by(shard, key)
             if holder is not None and self._decisions.handed_over(shard, key) is None:
                 return holder
         return None

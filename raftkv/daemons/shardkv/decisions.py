@@ -14,6 +14,7 @@ from collections.abc import Callable
 
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command
+from raftkv.machines.records import Found
 from raftkv.machines.txn_commands import TXN_DECIDE
 
 DELAY_S = 0.01
@@ -59,10 +60,10 @@ class Decisions:
         if txid in self._held_txids:
             self.flush()
 
-    def handed_over(self, shard: int, key: bytes) -> tuple[bytes, int] | None:
+    def handed_over(self, shard: int, key: bytes) -> Found | None:
         """Return the value and the version that a commit is about to give the key; None if they aren't known."""
         commits = self._commits.get(shard)
         if not commits:
             return None
-        found = self._machine.prepared_write(shard, key, commits[0])
+        found = self._machine.participants.prepared_write(shard, key, commits[0])
         return None if found is None or self._writes_pending() else found

@@ -73,14 +73,14 @@ class InDoubtTransactions:
         while True:
             await asyncio.sleep(LOOK_S * (0.75 + self._rng.random() / 2))
             now = loop.time()
-            prepared = self._machine.in_doubt()
-            since = {(txid, shard): since.get((txid, shard), now) for txid, _, shard, _ in prepared}
+            prepared = self._machine.participants.in_doubt()
+            since = {(each.txid, each.shard): since.get((each.txid, each.shard), now) for each in prepared}
             in_doubt: dict[int, dict[bytes, list[int]]] = {}
             voters: dict[bytes, list[int]] = {}
             for txid, coordinators, shard, _ in prepared:
                 if now - since[txid, shard] >= IN_DOUBT_AFTER_S:
                     in_doubt.setdefault(coordinators, {}).setdefault(txid, []).append(shard)
-                    voters[txid] = self._machine.voters(shard, txid)
+                    voters[txid] = self._machine.participants.voters(shard, txid)
             for coordinators, txns in in_doubt.items():
                 try:
                     await self._settle(coordinators, dict(list(txns.items())[:ASKED_MAX]), voters)
@@ -93,7 +93,7 @@ class InDoubtTransactions:
         `txns` has the transactions' shards, by txid. If that group was given up as lost, any other one decides by what
         the shards know.
 
-        `named` has each transaction's `KvMachine.voters`, as of when it was found in doubt. A vote that has ended since
+        `named` has each transaction's voters as of when it was found in doubt. A vote that has ended since then
         must not be taken for a PREPARE: the coordinators have no record of it, and would log an abort.
         """
         registered = self._polls.coordinators

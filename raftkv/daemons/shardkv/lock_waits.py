@@ -43,7 +43,7 @@ class LockWaits:
         self._loop = asyncio.get_running_loop()
         self._queues: dict[Hashable, dict[WaitingRequest, None]] = {}
         self._count = 0
-        self._seen = machine.unlocks
+        self._seen = machine.participants.unlocks
 
     def __len__(self) -> int:
         return self._count
@@ -74,7 +74,7 @@ class LockWaits:
 
     def applied(self) -> None:
         """Let the requests go on whose lock is gone. Call this whenever entries have been applied."""
-        unlocks = self._machine.unlocks
+        unlocks = self._machine.participants.unlocks
         if unlocks == self._seen:
             return
         self._seen = unlocks

@@ -168,16 +168,16 @@ class Moves:
     def applied(self) -> None:
         """Begin the moves and releases that the applied state calls for and that aren't under way."""
         machine = self._machine
-        if not self._running or machine.changes == self._seen:
+        if not self._running or machine.shards.changes == self._seen:
             return
-        self._seen = machine.changes
+        self._seen = machine.shards.changes
         now = self._loop.time()
-        to_come = {*machine.importing(), *machine.awaited_shards()}
+        to_come = {*machine.imports.progress, *machine.placement.awaited_shards()}
         for shard in sorted(to_come.difference(self._moves)):
             if self._is_wanted(shard):
                 move = Move(now)
                 self._moves[shard] = move, self._tasks.start(self._run(shard, move), f"import shard {shard}")
-        for shard, config_num, gid in machine.releases():
+        for shard, config_num, gid in machine.imports.pending_releases():
             if (shard, config_num) not in self._releases:
                 move = Move(now)
                 task = self._tasks.start(self._release(shard, config_num, gid, move), f"release shard {shard}")
@@ -192,24 +192,24 @@ class Moves:
         found = []
         now = self._loop.time()
         going_on = {
-            self._machine.holder(shard)
+            self._machine.placement.holder(shard)
             for shard, (move, _) in self._moves.items()
             if not move.is_queued and move.waits_for is None
         }
         for shard, (move, _) in sorted(self._moves.items()):
-            source_gid = self._machine.holder(shard)
+            source_gid = self._machine.placement.holder(shard)
             # While it waits its turn, its last error is outdated if other moves from the same group go on.
             waits_for = None if move.is_queued and source_gid in going_on else move.waits_for
-            under_way = self._machine.import_of(shard)
+            under_way = self._machine.imports.import_of(shard)
             progress = None if under_way is None else under_way[1]
-            config_num = self._machine.owned_since(shard) if under_way is None else under_way[0].config_num
+            config_num = self._machine.shards.owner(shard).since if under_way is None else under_way[0].config_num
             found.append(
                 {
                     "shard": shard,
                     "from": source_gid,
                     "to": self._gid,
                     "config_num": config_num,
-                    "state": self._machine.state(shard).name.lower(),
+                    "state": self._machine.shards.state(shard).name.lower(),
                     "phase": _phase(progress),
                     "bytes": 0 if progress is None else progress.size_bytes,
                     "age_s": round(now - move.began_s, 3),
@@ -221,10 +221,10 @@ class Moves:
             found.append(
                 {
                     "shard": shard,
-                    "from": self._machine.release_source(shard, config_num),
+                    "from": self._machine.imports.releases.get((shard, config_num), -1),
                     "to": self._gid,
                     "config_num": config_num,
-                    "state": self._machine.state(shard).name.lower(),
+                    "state": self._machine.shards.state(shard).name.lower(),
                     "phase": "release",
                     "bytes": 0,
                     "age_s": round(now - move.began_s, 3),
@@ -249,14 +249,14 @@ class Moves:
         A shard that this group is still giving away can only come back once it has arrived at the other group.
         """
         machine = self._machine
-        if machine.import_of(shard) is not None:
+        if machine.imports.import_of(shard) is not None:
             return True
-        return machine.owns(shard) and machine.state(shard) is ShardState.ABSENT
+        return shard in machine.shards.ours and machine.shards.state(shard) is ShardState.ABSENT
 
     async def _run(self, shard: int, move: Move) -> None:
         """Take the steps of one move until the shard has arrived, or isn't wanted any more."""
         while self._is_wanted(shard):
-            turns = self._turns.setdefault(self._machine.holder(shard), asyncio.Semaphore(MOVES_AT_ONCE))
+            turns = self._turns.setdefault(self._machine.placement.holder(shard), asyncio.Semaphore(MOVES_AT_ONCE))
             move.is_queued = turns.locked()
             async with turns:
                 move.is_queued = False
@@ -277,7 +277,7 @@ class Moves:
 
         Each step changes the applied state or the number of the next attempt, or raises an error.
         """
-        under_way = self._machine.import_of(shard)
+        under_way = self._machine.imports.import_of(shard)
         if under_way is None:
             await self._begin(shard, move)
             return
@@ -296,8 +296,8 @@ class Moves:
         have got the shard, and then an earlier owner still holds it, and says so.
         """
         machine = self._machine
-        config_num = machine.owned_since(shard)
-        owners = machine.past_owners(self._engine(), shard)
+        config_num = machine.shards.owner(shard).since
+        owners = machine.shards.past_owners(self._engine(), shard)
         silence: Unavailable | None = None
         while (gid := next(owners, None)) is not None:
             body = ShardBody(ShardOp.LIST, shard, self._gid, config_num, move.attempt)
@@ -438,7 +438,7 @@ class Moves:
     # ---- inside
 
     async def _ask(self, gid: int, body: ShardBody) -> Any:
-        addresses = self._machine.addresses_of(self._engine(), gid)
+        addresses = self._machine.shards.addresses_of(self._engine(), gid)
         return await self._calls.ask(gid, addresses, Verb.SHARD, encode_shard_body(body))
 
     def _engine(self) -> StorageEngine:

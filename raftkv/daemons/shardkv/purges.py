@@ -36,7 +36,7 @@ class Purges:
     """
 
     def __init__(self, machine: KvMachine) -> None:
-        self._expiry = machine.expiry
+        self._expiry = machine.keyspace.expiry
         self._loop = asyncio.get_running_loop()
         self.replica: Replica | None = None
         self._timer: asyncio.TimerHandle | None = None

@@ -27,10 +27,10 @@ from raftkv.daemons.shardkv.transactions import Transactions
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines import moves as op
 from raftkv.machines.commands import CLEAR, GROUP_COMMANDS, RESTORE_CLOSE, RESTORE_FILL, STOP_SERVING
-from raftkv.machines.expiry import Found
 from raftkv.machines.header import KEY, SHARD
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command, decode_command
+from raftkv.machines.records import Found
 from raftkv.machines.restores import refuse_backup_fields
 from raftkv.machines.results import LOCKED, raise_if_refused
 from raftkv.machines.shard_states import ShardState
@@ -133,19 +133,21 @@ class ShardKvRole:
     def status(self) -> dict[str, Any]:
         machine = self.machine
         now_ms = max(self._follower.time_now_ms(), machine.map_time_ms)
+        in_doubt = machine.participants.in_doubt()
+        coordinated = {(each.txid, each.coordinator) for each in in_doubt}
         return {
             "config_num": machine.config_num,
             "map_time_ms": machine.map_time_ms,
-            "shards": [[shard, state.name.lower()] for shard, state in machine.shard_states()],
+            "shards": [[shard, state.name.lower()] for shard, state in machine.shards.states()],
             "level_waits_for": self._follower.level_waits_for,
             "migrations": self._moves.status(),
-            "prepared": len(self.machine.in_doubt()),
-            "in_doubt": sorted(Counter(gid for _, gid in {each[:2] for each in self.machine.in_doubt()}).items()),
+            "prepared": len(in_doubt),
+            "in_doubt": sorted(Counter(gid for _, gid in coordinated).items()),
             "locks": [
                 {"txid": txid, "shard": shard, "kind": kind, "keys": keys, "age_ms": max(0, now_ms - since_ms)}
-                for txid, shard, kind, keys, since_ms in machine.held_locks(LOCKS_SHOWN_MAX)
+                for txid, shard, kind, keys, since_ms in machine.participants.held_locks(LOCKS_SHOWN_MAX)
             ],
-            "explicit_locks": self.machine.explicit_locks,
+            "explicit_locks": self.machine.participants.explicit_locks,
             "waiting_for_locks": self.waiting_for_locks,
         }
 
@@ -171,53 +173,10 @@ class ShardKvRole:
         return max(self._follower.map_time_ms, self.machine.map_time_ms)
 
     def look_up(self, shard: int, key: bytes, may_be_stale: bool = False) -> Found:
-        """Look a key up as `KvMachine.get` does, with two differences.
-
-        If the value expires, its remaining time is that of now, and not of the last entry applied. If the key is
-        absent, the third item is its `KvMachine.absent_trace`. Raise WrongGroup or Locked.
-        """
-        found = self.machine.get(self._store.engine, shard, key, may_be_stale)
-        if found[0] is None:
-            return None, found[1], self.machine.absent_trace(shard, key, found[1])
-        if len(found) == 2:
-            return found
-        value, version, left_ms, expires_ms = found
-        return value, version, max(1, left_ms - self._ready().applier.idle_ms), expires_ms
-
-    def _get(self, shard: int, key: bytes, flags: int) -> Any:
-        """Return the answer to a GET. A key that transactions queue for is marked if `flags` ask for that."""
-        if flags & TELL_CONTENDED and key in self._advisory.queues:
-            return [True, self.look_up(shard, key, True)]
-        if flags & UNCONFIRMED:
-            return self._transactions.decisions.handed_over(shard, key) or self.look_up(shard, key)
-        return self.look_up(shard, key)
-
-    def _look_up_all(self, keys: Sequence[bytes], flags: int) -> Iterator[Any]:
-        """Look the keys up in order, up to one that is locked or not served here.
-
-        Raise WrongGroup if the first key isn't served here.
-        """
-        shards = self.machine.shard_count or 1
-        for number, key in enumerate(keys):
-            try:
-                found = self._get(shard_of(key, shards), key, flags)
-            except Locked:
-                return
-            except WrongGroup:
-                if number:
-                    return
-                raise
-            yield found
-
-    def _values_of(self, keys: Sequence[bytes], flags: int) -> list[Any]:
-        """Return what the keys hold, until the reply is full."""
-        found: list[Any] = []
-        bytes_left = SCAN_BYTES_MAX
-        for one in self._look_up_all(keys, flags):
-            found.append(one)
-            bytes_left -= len((one[1] if one[0] is True else one)[0] or b"")
-            if bytes_left < 0:
-                break
+        """Read a key as `Reads.get` does, but with its remaining time as of now. Raise WrongGroup or Locked."""
+        found = self.machine.reads.get(self._store.engine, shard, key, may_be_stale)
+        if found.ttl_ms:
+            found.ttl_ms = max(1, found.ttl_ms - self._ready().applier.idle_ms)
         return found
 
     def is_waited_for(self, shard: int, key: bytes) -> bool:
@@ -293,11 +252,11 @@ class ShardKvRole:
                 self._ready().submit(raw, command, self._written, (client, request_id, raw, command, deadline_s))
 
         def give_up() -> None:
-            now_by = self.machine.writer_blocked_by(shard, key) or holder
+            now_by = self.machine.participants.writer_blocked_by(shard, key) or holder
             client.refuse(request_id, Locked(now_by or b""))
 
         deadline_s = deadline_s or self._waits.deadline_s()
-        is_blocked = partial(self.machine.writer_blocked_by, shard, key)
+        is_blocked = partial(self.machine.participants.writer_blocked_by, shard, key)
         self._waits.wait((shard, key), deadline_s, lambda: is_blocked() is not None, go_on, give_up)
 
     def _read(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
@@ -355,7 +314,7 @@ class ShardKvRole:
             replica.read(self._page, (client, request_id, request))
             return
         if request.op == ShardOp.LIST:
-            self.machine.check_export(request.shard, request.to_gid, request.config_num)
+            raise_if_refused(self.machine.exports.refusal(request.shard, request.to_gid, request.config_num))
         command = _EXPORT_COMMANDS[request.op](request)
         replica.submit(msgpack.packb(command), command, client.deliver, request_id)
 
@@ -368,7 +327,7 @@ class ShardKvRole:
         level = self._store.level.number
         if request.op == ShardOp.RELEASE:
             return
-        if request.op == ShardOp.ASK and self.machine.state(request.shard) is not ShardState.EXPORTING:
+        if request.op == ShardOp.ASK and self.machine.shards.state(request.shard) is not ShardState.EXPORTING:
             level = max(level, self._follower.next_level)
         if client.level < level:
             raise Unavailable(
@@ -394,11 +353,11 @@ class ShardKvRole:
         self._ready().submit(raw, command, client.deliver, request_id)
 
     def _elsewhere(self, shard: int) -> RaftKVError:
-        return self._explained(self.machine.wrong_group(shard))
+        return self._explained(self.machine.placement.wrong_group(shard))
 
     def _explained(self, refusal: WrongGroup) -> RaftKVError:
         """Return what a client is told of a shard that isn't served here. During a restore nobody else serves it."""
-        return Busy(CLOSED) if self.machine.restore_num else refusal
+        return Busy(CLOSED) if self.machine.refill.closed_for else refusal
 
     def _page(self, token: tuple[ClientConnection, int, ShardBody], error: RaftKVError | None) -> None:
         client, request_id, _ = token
@@ -416,21 +375,56 @@ class ShardKvRole:
             replica.check_readable()
             self._check_level(client, request)
             if request.op == ShardOp.PULL:
-                (rows, cursor), final = machine.pull(engine, request.shard, claim, request.cursor), None
+                (rows, cursor), final = machine.exports.pull(engine, request.shard, claim, request.cursor), None
             else:
-                (rows, cursor), final = machine.changed_rows(
+                (rows, cursor), final = machine.exports.changed_rows(
                     engine, request.shard, claim, request.since, request.cursor
                 )
         except RaftKVError as refusal:
             client.refuse(request_id, refusal)
         else:
-            clock_ms = 0 if final is None else machine.frozen_clock_ms(request.shard)
+            clock_ms = 0 if final is None else machine.exports.clock_ms(request.shard)
             client.reply(request_id, [replica.applied_index, rows, cursor, final, clock_ms])
 
     def _ready(self) -> Replica:
         if self._replica is None:
             raise Unavailable("this replica isn't a member of its group yet")
         return self._replica
+
+    def _get(self, shard: int, key: bytes, flags: int) -> tuple[Found, bool]:
+        """Read a key for a GET. Also return whether to tell the client that transactions queue for the key."""
+        if flags & TELL_CONTENDED and key in self._advisory.queues:
+            return self.look_up(shard, key, True), True
+        found = self._transactions.decisions.handed_over(shard, key) if flags & UNCONFIRMED else None
+        return self.look_up(shard, key) if found is None else found, False
+
+    def _get_all(self, keys: Sequence[bytes], flags: int) -> Iterator[tuple[Found, bool]]:
+        """Read the keys in order, up to one that is locked or not served here.
+
+        Raise WrongGroup if the first key isn't served here.
+        """
+        shards = self.machine.shard_count or 1
+        for number, key in enumerate(keys):
+            try:
+                result = self._get(shard_of(key, shards), key, flags)
+            except Locked:
+                return
+            except WrongGroup:
+                if number:
+                    return
+                raise
+            yield result
+
+    def _values_of(self, keys: Sequence[bytes], flags: int) -> list[Any]:
+        """Return the answers to GETs of the keys, until the reply is full."""
+        answers: list[Any] = []
+        bytes_left = SCAN_BYTES_MAX
+        for found, is_contended in self._get_all(keys, flags):
+            answers.append(_get_answer(found, is_contended))
+            bytes_left -= len(found.value or b"")
+            if bytes_left < 0:
+                break
+        return answers
 
     def _readable(self, reading: Reading, error: RaftKVError | None) -> None:
         client = reading[0]
@@ -445,11 +439,12 @@ class ShardKvRole:
         try:
             self._ready().check_readable()
             if type(request) is GetBody:
-                answer = self._get(request.shard, request.key, request.flags)
+                found, is_contended = self._get(request.shard, request.key, request.flags)
+                answer: Any = _get_answer(found, is_contended)
             elif type(request) is GetsBody:
                 answer = self._values_of(request.keys, request.flags)
             elif type(request) is ExistsBody:
-                answer = [value is not None for value, *_ in self._look_up_all(request.keys, 0)]
+                answer = [each.value is not None for each, _ in self._get_all(request.keys, 0)]
             else:
                 answer = _LOOKUPS[type(request)](self.machine, self._store.engine, request)
         except Locked as refusal:
@@ -466,14 +461,18 @@ class ShardKvRole:
         client, request_id, request, deadline_s = reading
         deadline_s = deadline_s or self._waits.deadline_s()
         again = (client, request_id, request, deadline_s)
-        is_blocked = partial(self.machine.is_prepared, request.shard, refusal.txn)
+        is_blocked = partial(self.machine.participants.is_prepared, request.shard, refusal.txn)
         go_on = partial(client.when_writable, self._answer_read, again)
         give_up = partial(client.refuse, request_id, refusal)
         self._waits.wait((request.shard, refusal.txn, "read"), deadline_s, is_blocked, go_on, give_up)
 
 
+def _get_answer(found: Found, is_contended: bool) -> list[Any]:
+    return [True, found.to_wire()] if is_contended else found.to_wire()
+
+
 def _scan(machine: KvMachine, engine: StorageEngine, request: ScanBody) -> Any:
-    page, more = machine.scan(
+    page, more = machine.reads.scan(
         engine,
         request.shard,
         request.prefix,
@@ -494,12 +493,12 @@ def _pages(machine: KvMachine, engine: StorageEngine, request: PagesBody) -> Any
     A shard is left out if this group doesn't serve it, or if a prepared transaction has locked one of the page's keys.
     """
     if not machine.serves(request.shard):
-        raise machine.wrong_group(request.shard)
+        raise machine.placement.wrong_group(request.shard)
     pages: list[list[Any]] = []
     bytes_left = request.max_bytes
     for shard in request.shards:
         try:
-            page, more = machine.scan(
+            page, more = machine.reads.scan(
                 engine, shard, request.prefix, request.after_key, request.max_pairs, min(request.max_bytes, bytes_left)
             )
         except (Locked, WrongGroup):
@@ -516,22 +515,24 @@ def _outcome(machine: KvMachine, engine: StorageEngine, request: OutcomeBody) ->
 
     Return None if nothing is known of it. Raise Locked while the shard has voted yes, and the votes may be the commit.
     """
-    outcome = machine.outcome(engine, request.shard, request.txid)
-    if machine.voters(request.shard, request.txid):
-        raise Locked(request.txid)
-    if outcome is None and machine.holds_locks(request.shard, request.txid):
-        return [int(State.BEGUN), 0, machine.prepared_by(request.shard, request.txid)]
+    participants, shard, txid = machine.participants, machine.placement.served(request.shard), request.txid
+    outcome = participants.outcome(engine, shard, txid)
+    if participants.voters(request.shard, txid):
+        raise Locked(txid)
+    if outcome is None and participants.holds_locks(request.shard, txid):
+        prepared = shard.locks.prepared.get(txid)
+        return [int(State.BEGUN), 0, 0 if prepared is None else prepared.coordinator]
     if outcome is None:
-        return [int(State.EXPIRED), 0] if machine.is_expired(request.shard, request.txid) else None
+        return [int(State.EXPIRED), 0] if participants.is_expired(shard, txid) else None
     return [int(State.COMMITTED if outcome.committed else State.ABORTED), outcome.revision]
 
 
 def _check(machine: KvMachine, engine: StorageEngine, request: CheckBody) -> Any:
-    return machine.check(engine, request.shard, request.keys)
+    return machine.reads.versions(engine, request.shard, request.keys)
 
 
 def _shards(machine: KvMachine, engine: StorageEngine, request: ShardsBody) -> Any:
-    return [machine.config_num, machine.held_shards()]
+    return [machine.config_num, machine.placement.held_shards()]
 
 
 _LOOKUPS: dict[type, Callable[[KvMachine, StorageEngine, Any], Any]] = {

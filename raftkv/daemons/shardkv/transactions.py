@@ -135,7 +135,7 @@ class Transactions:
         if number in (TXN_LOCK, TXN_BEAT):  # both hold locks for some time from now, not from the last map time logged
             self._log_map_time()
         if number == TXN_LOCK:
-            machine.check_locks(command[3], command[4])
+            raise_if_refused(machine.participants.refuse_locks(command[3], command[4]))
             self._lock(request)
         elif number == TXN_COMMIT:
             self._commit(request)
@@ -205,12 +205,12 @@ class Transactions:
         """
         if request.client.closed:
             return
-        holder = self._machine.commit_blocked_by(request.command)
+        holder = self._machine.participants.commit_blocked_by(request.command)
         if holder is None:
             self._submit(request)
             return
         request.deadline_s = request.deadline_s or self.waits.deadline_s()
-        is_blocked = partial(self._machine.is_prepared, *holder)
+        is_blocked = partial(self._machine.participants.is_prepared, *holder)
         again, submit = partial(self._commit, request), partial(self._submit, request)
         self.waits.wait((*holder, "commit"), request.deadline_s, is_blocked, again, submit)
 
@@ -229,7 +229,7 @@ class Transactions:
             return
         shard, holder = request.command[3], result[1]
         request.deadline_s = request.deadline_s or self.waits.deadline_s()
-        is_blocked = partial(self._machine.holds_locks, shard, holder)
+        is_blocked = partial(self._machine.participants.holds_locks, shard, holder)
         give_up = partial(request.client.refuse, request.request_id, Locked(holder))
         self.waits.wait((shard, holder), request.deadline_s, is_blocked, partial(self._lock, request), give_up)
 

@@ -189,7 +189,7 @@ def late_release(nemesis: Nemesis) -> Undo | None:
             machine = daemon.replica.machine
             assert isinstance(machine, KvMachine)
             hello = named_client(daemon.options, daemon._store)()
-            for shard, config_num, source in machine.releases():
+            for shard, config_num, source in machine.imports.pending_releases():
                 if (shard, config_num, group.gid) not in seen:
                     seen.add((shard, config_num, group.gid))
                     body = ShardBody(ShardOp.RELEASE, shard, group.gid, config_num)

@@ -113,8 +113,8 @@ class TxnRig(Rig):
         left = []
         for group in self.cluster.serving_groups:
             for process in group.processes:
-                if self.is_up(process) and shards_of(process).in_doubt():
-                    left.append(f"{process.host} has {len(shards_of(process).in_doubt())} prepared")
+                if self.is_up(process) and shards_of(process).participants.in_doubt():
+                    left.append(f"{process.host} has {len(shards_of(process).participants.in_doubt())} prepared")
         for process in self.coordinators.processes:
             if self.is_up(process) and self.coordinator_machine(process).open:
                 left.append(f"{process.host} has {len(self.coordinator_machine(process).open)} open")

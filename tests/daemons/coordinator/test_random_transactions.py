@@ -197,7 +197,7 @@ def run(seed: int, level: int) -> Counter[str]:
 
 
 def explicit_locks(rig: TxnRig) -> int:
-    return sum(shards_of(rig.leader(group)).explicit_locks for group in rig.cluster.serving_groups)
+    return sum(shards_of(rig.leader(group)).participants.explicit_locks for group in rig.cluster.serving_groups)
 
 
 def check(rig: TxnRig, clients: list[ListClient], keys: list[bytes]) -> None:

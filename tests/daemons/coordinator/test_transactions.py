@@ -592,7 +592,7 @@ def test_an_explicit_lock_ends_some_seconds_after_its_client() -> None:
         assert LOCK_MS - 2_000 < 1_000 * (rig.now - began) < LOCK_MS + 6_000
         assert isinstance(error_of(client.txn(gid, [TXN_BEAT, txid, [shard]]), client), Aborted)
         leader = rig.leader(rig.group_of_shard(shard))
-        assert shards_of(leader).explicit_locks == 0
+        assert shards_of(leader).participants.explicit_locks == 0
 
 
 @pytest.mark.long

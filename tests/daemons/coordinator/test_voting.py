@@ -61,7 +61,7 @@ def kill(group: Group) -> None:
 
 
 def locks_at(rig: TxnRig, group: Group) -> int:
-    return len(shards_of(rig.leader(group)).in_doubt())
+    return len(shards_of(rig.leader(group)).participants.in_doubt())
 
 
 # ---- rounds of consensus
@@ -349,7 +349,9 @@ def test_shards_move_between_vote_and_decision(step: str, leader_dies: bool) -> 
         for shard, group in swaps:
             client.do(client.clerk.controllers.move(shard, group.gid))
         rig.wait_until(
-            lambda: all(shards_of(rig.leader(group)).is_prepared(shard, txid) for shard, group in swaps), "move", 2.0
+            lambda: all(shards_of(rig.leader(group)).participants.is_prepared(shard, txid) for shard, group in swaps),
+            "move",
+            2.0,
         )
         if leader_dies:
             rig.leader(rig.coordinators).kill()
@@ -446,7 +448,7 @@ def short_lifetime(monkeypatch: pytest.MonkeyPatch) -> None:
 def outcomes_at(rig: TxnRig, group: Group) -> list[bytes]:
     """Return the txids of the group's outcome rows."""
     leader = rig.leader(group)
-    prefixes = {prefix + KIND_OUTCOME for prefix in shards_of(leader).prefixes()}
+    prefixes = {prefix + KIND_OUTCOME for prefix in shards_of(leader).shards.prefixes()}
     return [key[-ID_BYTES:] for key in rig.rows(leader) if key[:-ID_BYTES] in prefixes]
 
 
@@ -480,7 +482,8 @@ def test_an_outcome_stays_while_a_group_that_holds_a_vote_is_down() -> None:
         rig.sleep(1.0)
         rig.leader(rig.coordinators).kill()  # now the outcome at `healthy` is the only evidence of the commit
         rig.sleep(8.0)
-        assert shards_of(rig.leader(healthy)).is_expired(shard_of(keys[0], rig.shards), txid)
+        machine = shards_of(rig.leader(healthy))
+        assert machine.participants.is_expired(machine.shards.serving[shard_of(keys[0], rig.shards)], txid)
         assert txid in outcomes_at(rig, healthy)
         rig.start_dead()
         assert client.do(client.values(keys)) == [b"new"] * 2

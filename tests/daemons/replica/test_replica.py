@@ -11,6 +11,7 @@ import pytest
 from raftkv.daemons.replica import reads, writes
 from raftkv.daemons.replica.writes import array_header
 from raftkv.machines.machine import decode_commands
+from raftkv.machines.records import Found
 from raftkv.protocol.errors import Busy, NotLeader, OutcomeUnknown, ShuttingDown
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.messages import AppendEntries, AppendReply, VoteReply
@@ -125,7 +126,7 @@ def test_another_leaders_entry_at_the_same_index_is_not_taken_for_ours() -> None
         rig.replica.step(AppendEntries(term + 1, 2, index, prev_term, (other,), index + 1, 1))
         await rig.until(lambda: rig.replica.applied_index == index + 1)
         assert [type(result) for _, result in rig.answers] == [OutcomeUnknown]
-        assert rig.replica.machine.get(rig.store.engine, 0, b"k") == (None, 0)  # type: ignore[attr-defined]
+        assert rig.replica.machine.reads.get(rig.store.engine, 0, b"k") == Found(None, 0)  # type: ignore[attr-defined]
 
     run_virtual(scenario())
 
@@ -313,7 +314,7 @@ def test_the_log_is_compacted_behind_a_flush_and_a_restart_goes_on() -> None:
         again.replica.wake()
         await again.until(lambda: again.replica.applied_index == raft.last_index and raft.role == "leader")
         for seq in range(1, 101):
-            value, _ = again.replica.machine.get(again.store.engine, 0, b"k%d" % seq)  # type: ignore[attr-defined]
+            value = again.replica.machine.reads.value(again.store.engine, 0, b"k%d" % seq)  # type: ignore[attr-defined]
             assert value == b"x" * 200
         again.put(100)
         await again.until(lambda: len(again.answers) == 1)

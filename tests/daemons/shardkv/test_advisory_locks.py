@@ -11,6 +11,7 @@ import pytest
 
 from raftkv.daemons.shardkv import advisory_locks
 from raftkv.daemons.shardkv.advisory_locks import BLOCKED_S_MAX, CHECK_S, HOLD_S_MAX, AdvisoryLocks
+from raftkv.machines.records import Found
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
 from tests.virtual import run_virtual
 
@@ -49,6 +50,7 @@ class Leader:
     shard_count = 4
 
     def __init__(self) -> None:
+        self.participants = self
         self.unlocks = 0
         self.logged: dict[bytes, bytes] = {}
         self.hurried: list[bytes] = []
@@ -66,8 +68,8 @@ class Leader:
         client.ask()
         return client
 
-    def handed_over(self, shard: int, key: bytes) -> tuple[bytes, int] | None:
-        return (b"value", 1) if key in self.committed else None
+    def handed_over(self, shard: int, key: bytes) -> Found | None:
+        return Found(b"value", 1) if key in self.committed else None
 
 
 def with_leader(test: Callable[[Leader], Awaitable[None]]) -> Callable[[], None]:

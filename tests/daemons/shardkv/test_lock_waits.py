@@ -27,7 +27,7 @@ def test_everybody_is_told_at_the_end_of_its_time(monkeypatch: pytest.MonkeyPatc
     went_on: list[int] = []
 
     async def run() -> None:
-        machine: Any = SimpleNamespace(unlocks=0)
+        machine: Any = SimpleNamespace(participants=SimpleNamespace(unlocks=0))
         waits = LockWaits(machine, lambda: None)
         for number in range(200):
             waits.wait(
@@ -40,7 +40,7 @@ def test_everybody_is_told_at_the_end_of_its_time(monkeypatch: pytest.MonkeyPatc
             await asyncio.sleep(0.0013)
         await asyncio.sleep(0.2)
         assert len(waits) == 0
-        machine.unlocks += 1
+        machine.participants.unlocks += 1
         waits.applied()
 
     with asyncio.Runner(loop_factory=early_loop) as runner:

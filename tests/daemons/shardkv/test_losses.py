@@ -57,8 +57,8 @@ class LossRig(Rig):
     def moving(self, *gids: int) -> list[list[int]]:
         """Rows of shards that these groups don't simply serve."""
         machines = [shards_of(rig_leader) for rig_leader in (self.leader(self.group_of(gid)) for gid in gids)]
-        rows = [row for machine in machines for row in machine.held_shards() if row[1] != ShardState.SERVING]
-        return rows + [[shard] for machine in machines for shard in machine.awaited_shards()]
+        rows = [row for machine in machines for row in machine.placement.held_shards() if row[1] != ShardState.SERVING]
+        return rows + [[shard] for machine in machines for shard in machine.placement.awaited_shards()]
 
     def owned_by(self, gid: int) -> tuple[int, ...]:
         return tuple(self.admin.do(self.admin.controllers.query()).shards_of(gid))
@@ -84,7 +84,7 @@ def test_what_a_lost_group_held_begins_again_empty_and_the_rest_stays() -> None:
         rig.found_anew(2)
         addresses = list(rig.group_of(2).addresses.values())
         rig.admin.do(rig.admin.controllers.join({2: addresses}))
-        rig.wait_until(lambda: len(shards_of(rig.leader(rig.group_of(2))).shard_states()) == 3, "it has its share")
+        rig.wait_until(lambda: len(shards_of(rig.leader(rig.group_of(2))).shards.states()) == 3, "it has its share")
         assert rig.values() == [b"new"] * SHARDS, "it gets its shards from those who have them"
 
 
@@ -118,7 +118,7 @@ def test_a_shard_that_was_frozen_for_it_is_served_again() -> None:
         mine = rig.owned_by(1)[0]
         source = rig.leader(rig.group_of(1))
         rig.admin.do(rig.admin.controllers.move(mine, 2))
-        while shards_of(source).state(mine) is not ShardState.EXPORTING:
+        while shards_of(source).shards.state(mine) is not ShardState.EXPORTING:
             assert shards_of(source).serves(mine)
             rig.scheduler.run_until(rig.now + 0.0001)
         rig.lose(2)

@@ -35,10 +35,10 @@ def test_a_key_goes_though_nobody_writes() -> None:
         began_s = loop.time()
         expiring(rig, 1, b"k", 100)
         await rig.until(lambda: rig.answers)
-        assert machine.get(rig.store.engine, 0, b"k")[0] == b"v"
-        await rig.until(lambda: machine.get(rig.store.engine, 0, b"k")[0] is None)
+        assert machine.reads.get(rig.store.engine, 0, b"k").value == b"v"
+        await rig.until(lambda: machine.reads.get(rig.store.engine, 0, b"k").value is None)
         assert 0.1 <= loop.time() - began_s < 0.1 + purges.GAP_S
-        await rig.until(lambda: machine.expiry.next_due() is None)
+        await rig.until(lambda: machine.keyspace.expiry.next_due() is None)
         last = rig.replica.raft.last_index
         await asyncio.sleep(0.1)
         assert rig.replica.raft.last_index == last, "nothing expires any more, and nothing is logged"
@@ -53,7 +53,7 @@ def test_a_thousand_keys_share_a_few_entries() -> None:
             expiring(rig, seq, b"%d" % seq, 20 + seq % 50)
         await rig.until(lambda: len(rig.answers) == 1_000)
         last = rig.replica.raft.last_index
-        await rig.until(lambda: machine.expiry.next_due() is None)
+        await rig.until(lambda: machine.keyspace.expiry.next_due() is None)
         assert rig.replica.raft.last_index - last <= 12
         assert not any(key[15:16] in (b"k", b"e") for key, _ in rig.store.engine.scan(b"s", b"t"))
 

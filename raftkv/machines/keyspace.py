@@ -1,0 +1,308 @@
+"""The keys and values of a group's shards: the only module that decodes, writes or deletes a value row.
+
+The exception is a whole shard, whose rows `imports.py` copies and `Shards.leave` drops without interpreting them.
+`tests/machines/test_keyspace.py` enforces this.
+
+There is one method for each kind of change, and each maintains the shard's revision, its delete traces and the expiry
+index. Callers check beforehand that the shard is served and that no lock forbids the change.
+
+A key's version is the revision of its last write. An absent key has the shard's last-delete revision. An expired key
+that isn't purged yet has its own version with a mark, so a transaction that has read the value detects the expiry.
+
+The keys of a prepared transaction must stay as they were at its vote. So an expired key that it holds isn't purged, and
+a read of that key is refused as `Locked` until the transaction ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
+from zlib import crc32
+
+from raftkv.machines.clearing import few_rows, ranges_to_clear
+from raftkv.machines.expiry import HELD_MS, ExpiryIndex
+from raftkv.machines.records import Found, Item, Pair
+from raftkv.machines.results import OK, Result
+from raftkv.machines.rows import (
+    VALUE_HEADER,
+    VALUE_HEADER_BYTES,
+    expiry_key,
+    expiry_of,
+    pack_value,
+    prefix_end,
+    unpack_value,
+)
+from raftkv.machines.txn_commands import EXPIRED_MARK
+from raftkv.protocol import errors
+from raftkv.protocol.limits import NUMBER_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX
+
+if TYPE_CHECKING:
+    from raftkv.machines.shards import Shard, Shards
+    from raftkv.storage.engine import Overlay, StorageEngine
+
+TRACE_BUCKETS: Final = 1_024
+"""A shard's keys are hashed into so many buckets. For each, a replica remembers the revision of its last delete."""
+EXPIRED_MAX: Final = 1_000
+"""A page ends after skipping so many expired keys. That takes 2 ms: a skipped key costs as much as a returned one."""
+_ABSENT: Final = Found(None, 0)
+
+
+class Keyspace:
+    """Reads and changes the keys in the shards of one group. `expiry` knows when the next PURGE is due."""
+
+    def __init__(self, shards: Shards) -> None:
+        self._shards = shards
+        self.expiry = ExpiryIndex(shards)
+
+    # ---- reads for clients
+
+    def read(self, engine: StorageEngine, shard: Shard, key: bytes) -> Found:
+        """Read a key. Its remaining time is that at the last entry applied.
+
+        Raise Locked if the key has expired while a prepared transaction holds it.
+        """
+        row = engine.get(shard.value_prefix + key)
+        if row is None:
+            traces = shard.delete_traces
+            trace = shard.last_delete_revision if traces is None else traces[crc32(key) % TRACE_BUCKETS]
+            return Found(None, self._absent_version(shard), 0, 0, trace)
+        if row[0]:
+            return self._read_expiring(shard, key, row)
+        return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[1:VALUE_HEADER_BYTES]))  # `unpack_value`, inlined
+
+    def value(self, engine: StorageEngine, shard: Shard, key: bytes) -> bytes | None:
+        """Return `read(...).value`, without the cost of the record."""
+        row = engine.get(shard.value_prefix + key)
+        if row is None:
+            return None
+        return self._read_expiring(shard, key, row).value if row[0] else row[VALUE_HEADER_BYTES:]
+
+    def page(
+        self,
+        engine: StorageEngine,
+        shard: Shard,
+        prefix: bytes,
+        after_key: bytes | None,
+        max_pairs: int,
+        max_bytes: int,
+    ) -> tuple[list[list[Any]], bool | bytes]:
+        """Return a page of the keys that begin with `prefix` and follow `after_key`, and whether there are more.
+
+        The page is in wire form: for each key, ascending, the key followed by `Found.to_wire`. If True comes with it,
+        the next page begins after its last key. If a key comes instead, the next page begins after that key: a page
+        ends after skipping many expired keys, even if it is empty.
+
+        `max_pairs` and `max_bytes`, which counts keys and values, are capped at the protocol's limits. The first pair
+        is returned whatever its size, or the scan would never get past it. Raise Locked as `read` does.
+        """
+        base = shard.value_prefix
+        pairs_left = max(1, min(max_pairs, SCAN_PAIRS_MAX))
+        bytes_left = min(max_bytes, SCAN_BYTES_MAX)
+        expired_left = EXPIRED_MAX
+        start, end = base + prefix, prefix_end(base + prefix)
+        if after_key is not None:
+            start = max(start, base + after_key + b"\x00")
+        page: list[list[Any]] = []
+        if start >= end:
+            return page, False
+        for row_key, row in engine.scan(start, end):
+            key = row_key[len(base) :]
+            value, *rest = self._read_expiring(shard, key, row).to_wire() if row[0] else unpack_value(row)
+            if value is None:
+                expired_left -= 1
+                if expired_left:
+                    continue
+                return page, key
+            bytes_left -= len(key) + len(value)
+            if page and (pairs_left == 0 or bytes_left < 0):
+                return page, True
+            page.append([key, value, *rest])
+            pairs_left -= 1
+        return page, False
+
+    def pairs(self, engine: StorageEngine, shard: Shard, start: bytes, clock_ms: int) -> Iterator[Pair]:
+        """Yield the pairs from key `start` on that haven't expired at `clock_ms`, ascending. Locks are ignored."""
+        base = shard.value_prefix
+        for row_key, row in engine.scan(base + start, prefix_end(base)):
+            expires_ms = expiry_of(row)
+            if not 0 < expires_ms <= clock_ms:
+                yield Pair(row_key[len(base) :], unpack_value(row)[0], expires_ms and expires_ms - clock_ms)
+
+    def _read_expiring(self, shard: Shard, key: bytes, row: bytes) -> Found:
+        value, version = unpack_value(row)
+        expires_ms = expiry_of(row)
+        ttl_ms = expires_ms - self._shards.clock_ms(shard)
+        if ttl_ms > 0:
+            return Found(value, version, ttl_ms, expires_ms)
+        readers = shard.locks.readers.get(key)
+        if readers:
+            raise errors.Locked(min(readers))
+        return Found(None, version | EXPIRED_MARK, 0, 0, version | EXPIRED_MARK)
+
+    # ---- reads for commands, which check locks themselves
+
+    def live(self, view: Overlay, shard: Shard, key: bytes) -> Found:
+        """Read a key for a write outside transactions. To these, an absent or expired key has version 0."""
+        row = view.get(shard.value_prefix + key)
+        if row is None or (row[0] and self._has_expired(shard, row)):
+            return _ABSENT
+        if row[0]:
+            return self._read_expiring(shard, key, row)
+        return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[1:VALUE_HEADER_BYTES]))
+
+    def version(self, view: Overlay, shard: Shard, key: bytes) -> int:
+        """Return the key's version, by which a transaction detects whether the key has changed since it was read."""
+        row = view.get(shard.value_prefix + key)
+        if row is None:
+            return self._absent_version(shard)
+        version = unpack_value(row)[1]
+        return version | EXPIRED_MARK if row[0] and self._has_expired(shard, row) else version
+
+    def _has_expired(self, shard: Shard, expiring_row: bytes) -> bool:
+        return expiry_of(expiring_row) <= self._shards.clock_ms(shard)
+
+    def _absent_version(self, shard: Shard) -> int:
+        return shard.last_delete_revision | self._shards.absent_mark
+
+    # ---- changes
+
+    def put(self, view: Overlay, shard: Shard, key: bytes, value: bytes, ttl_ms: int, expires_ms: int) -> int:
+        """Store a value at the shard's next revision, and return that. The two times are those of an `Item`."""
+        self._next_revision(shard)
+        self._store(view, shard, key, value, ttl_ms, expires_ms)
+        return shard.revision
+
+    def set_ttl(self, view: Overlay, shard: Shard, key: bytes, value: bytes, ttl_ms: int) -> int:
+        """Let a key expire after `ttl_ms`, or never if that is 0, and return its new version.
+
+        `value` is the key's current value, which the caller has read.
+        """
+        self._next_revision(shard)
+        self._store(view, shard, key, value, ttl_ms, 0)
+        return shard.revision
+
+    def delete(self, view: Overlay, shard: Shard, key: bytes) -> bool:
+        """Delete a key at the shard's next revision. Return False, and change nothing, if it is absent or expired."""
+        row = view.get(shard.value_prefix + key)
+        if row is None or (row[0] and self._has_expired(shard, row)):
+            return False
+        self._next_revision(shard)
+        self._remove(view, shard, key)
+        return True
+
+    def commit(self, view: Overlay, shard: Shard, writes: list[tuple[bytes, Item | None]]) -> int:
+        """Apply a transaction's writes at one new revision, and return it; the current one if nothing changes."""
+        changes = [
+            (key, item) for key, item in writes if item is not None or view.get(shard.value_prefix + key) is not None
+        ]
+        if changes:
+            self._next_revision(shard)
+        for key, item in changes:
+            if item is None:
+                self._remove(view, shard, key)
+            else:
+                self._store(view, shard, key, item.value, item.ttl_ms, item.expires_ms)
+        return shard.revision
+
+    def purge(self, view: Overlay, number: int, rows_max: int) -> Result:
+        """Execute PURGE: check up to `rows_max` due keys of shard `number`, and delete the expired at one revision.
+
+        Return [0, how many keys were checked].
+        """
+        shard = self._shards.serving.get(number)
+        if shard is None:
+            return [OK, 0]
+        clock_ms, before = self._shards.clock_ms(shard), shard.revision
+        checks = self.expiry.take_due(view, shard, rows_max)
+        for index_key, key in checks:
+            view.delete(index_key)
+            row = view.get(shard.value_prefix + key)
+            expires_ms = 0 if row is None else expiry_of(row)
+            if expires_ms > clock_ms:
+                self.expiry.schedule(view, shard, expires_ms, key)
+            elif expires_ms and shard.locks.of_prepared(key, b"") is not None:
+                self.expiry.schedule(view, shard, clock_ms + HELD_MS, key)
+            elif expires_ms:
+                if shard.revision == before:
+                    self._next_revision(shard)
+                self._remove(view, shard, key)
+        return [OK, len(checks)]
+
+    def clear(self, view: Overlay, shard: Shard, prefix: bytes, spared: bytes, held: list[bytes]) -> bool:
+        """Delete the keys that begin with `prefix` at one revision, except `held` and those with prefix `spared`.
+
+        Return True if there were so many that ranges were deleted, without enumerating the keys.
+        """
+        ranges = ranges_to_clear(shard.value_prefix, prefix, spared, held)
+        row_keys = few_rows(view, ranges)
+        if row_keys is None:
+            for start, end in ranges:
+                view.delete_range(start, end)
+            self._next_revision(shard)
+            _reset_traces(shard)
+            return True
+        if row_keys:
+            self._next_revision(shard)
+        for row_key in row_keys:
+            self._remove(view, shard, row_key[len(shard.value_prefix) :])
+        return False
+
+    def _next_revision(self, shard: Shard) -> None:
+        shard.revision += 1
+        self._shards.counted(shard)
+
+    def _store(self, view: Overlay, shard: Shard, key: bytes, value: bytes, ttl_ms: int, expires_ms: int) -> None:
+        """Write a value row at the shard's current revision."""
+        row_key = shard.value_prefix + key
+        if not ttl_ms and not expires_ms:
+            view.put(row_key, VALUE_HEADER.pack(0, shard.revision) + value)  # `pack_value`, inlined
+            return
+        clock_ms = self._shards.clock_ms(shard)
+        if ttl_ms:
+            expires_ms = min(clock_ms + ttl_ms, NUMBER_MAX)
+        before = view.get(row_key)
+        # A live value that expires no later than the new one already has a check that comes in time.
+        if before is None or not clock_ms < expiry_of(before) <= expires_ms:
+            self.expiry.schedule(view, shard, expires_ms, key)
+        view.put(row_key, pack_value(shard.revision, value, expires_ms))
+
+    def _remove(self, view: Overlay, shard: Shard, key: bytes) -> None:
+        """Delete a value row at the shard's current revision."""
+        view.delete(shard.value_prefix + key)
+        if shard.delete_traces is None:
+            shard.delete_traces = [shard.last_delete_revision] * TRACE_BUCKETS
+        shard.delete_traces[crc32(key) % TRACE_BUCKETS] = shard.last_delete_revision = shard.revision
+
+    # ---- changes of a shard that isn't served; `Shards.change` writes its meta row and loads its expiry index later
+
+    def fill(self, view: Overlay, shard: Shard, key: bytes, value: bytes, ttl_ms: int, version: int) -> None:
+        """Store a pair of a backup in a shard that is closed for a restore, and whose clock has stopped."""
+        expires_ms = min(shard.clock_ms + ttl_ms, NUMBER_MAX) if ttl_ms else 0
+        view.put(shard.value_prefix + key, pack_value(version, value, expires_ms))
+        if expires_ms:
+            view.put(expiry_key(shard.expiry_prefix, expires_ms, key), b"")
+
+    def complete_restore(self, shard: Shard, version: int) -> None:
+        """Continue above `version`, that of the restored keys. Absent keys get a version that no restored key has."""
+        shard.revision = max(shard.revision, version) + 1
+        _reset_traces(shard)
+
+    def cancel_restore(self, view: Overlay, shard: Shard) -> None:
+        """Delete all that `fill` has stored."""
+        for prefix in (shard.value_prefix, shard.expiry_prefix):
+            view.delete_range(prefix, prefix_end(prefix))
+
+    def resume_after_loss(self, shard: Shard, revision: int) -> None:
+        """Continue above `revision`, so that no version is reused that a lost group may have assigned."""
+        shard.revision = max(shard.revision, revision)
+
+
+def has_keys(view: Overlay, shard: Shard) -> bool:
+    """Whether the shard has any value row, even an expired one."""
+    return next(view.scan(shard.value_prefix, prefix_end(shard.value_prefix)), None) is not None
+
+
+def _reset_traces(shard: Shard) -> None:
+    """Note that any key may have been deleted at the shard's current revision."""
+    shard.last_delete_revision = shard.revision
+    shard.delete_traces = None
