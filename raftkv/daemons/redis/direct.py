@@ -21,9 +21,8 @@ import msgpack
 
 from raftkv.client.patience import Waiting
 from raftkv.daemons.redis.replies import Refusal, waited_enough
-from raftkv.daemons.redis.view import NOT_KEPT, REPLY_BYTES_MAX, Edit, Item, View, state_of
+from raftkv.daemons.redis.view import NOT_KEPT, REPLY_BYTES_MAX, Edit, Found, Item, View, state_of
 from raftkv.machines.commands import DELETE_IF
-from raftkv.machines.expiry import Found
 from raftkv.machines.header import CLIENT_ID
 from raftkv.machines.kv import APPEND_IF, DELETE, EXPIRE_IF, PUT, PUT_EXPIRING, SET
 from raftkv.machines.results import CONFLICT, OK, VERSION_MISMATCH
@@ -121,7 +120,7 @@ class Direct:
                 raise Unavailable("this group has no leader: what it serves isn't known")
             await asyncio.sleep(PAUSE_FOR_LEADER_S)
         serving = leaving = 0
-        for shard, state in self._machine.shard_states():
+        for shard, state in self._machine.shards.states():
             serving |= (state == ShardState.SERVING) << shard
             leaving |= (state == ShardState.EXPORTING) << shard
         return serving, leaving
@@ -164,7 +163,7 @@ class Direct:
     def value(self, key: bytes) -> bytes | None:
         """Return the key's value in the applied state. Raise WrongGroup or Locked."""
         machine = self._machine
-        value: bytes | None = machine.get(self._store.engine, shard_of(key, machine.shard_count or 1), key)[0]
+        value: bytes | None = machine.reads.value(self._store.engine, shard_of(key, machine.shard_count or 1), key)
         return value
 
     def load(self, keys: Sequence[bytes]) -> dict[bytes, Found]:
@@ -184,7 +183,7 @@ class Direct:
         size_bytes = 0
         while at < end and size_bytes <= LOAD_BYTES:
             key = keys[at]
-            found[key] = one = self._role.look_up(shard_of(key, shards), key)
+            found[key] = one = tuple(self._role.look_up(shard_of(key, shards), key).to_wire())
             if one[0] is not None:
                 size_bytes += len(one[0])
             at += 1

@@ -8,8 +8,7 @@ from raftkv.client.kv import RaftKV, Value
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.transactions import Transaction
 from raftkv.daemons.redis.replies import Refusal
-from raftkv.daemons.redis.view import Edit, Item, State
-from raftkv.machines.expiry import Found
+from raftkv.daemons.redis.view import Edit, Found, Item, State
 from raftkv.protocol.errors import BadRequest
 
 READS_AT_ONCE = 16

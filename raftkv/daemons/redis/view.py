@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from raftkv.daemons.redis.databases import split
 from raftkv.daemons.redis.replies import Refusal
-from raftkv.machines.expiry import Found
 from raftkv.machines.txn_commands import value_of
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
@@ -27,6 +26,8 @@ NOT_KEPT = bytes(bytearray(b"a value that nobody has kept"))
 
 It is recognised by identity: a client may store a value that is equal to it. The bytearray makes a new object of it.
 """
+
+Found = tuple[Any, ...]
 
 Term = tuple[int, int]
 """When a value expires, in ms: (its remaining time at the moment of the write, 0) or (0, its expiry by the shard's

@@ -30,8 +30,7 @@ class FakeRole:
         self.waited_for: set[bytes] = set()
 
     def look_up(self, shard: int, key: bytes) -> Any:
-        found = self.machine.get(self.store.engine, shard, key)
-        return found if found[0] is not None else (*found, self.machine.absent_trace(shard, key, found[1]))
+        return self.machine.reads.get(self.store.engine, shard, key)
 
     def is_waited_for(self, shard: int, key: bytes) -> bool:
         return key in self.waited_for

@@ -19,8 +19,7 @@ from raftkv.daemons.redis.replies import OK, PONG, Encoded, Refusal, encode
 from raftkv.daemons.redis.scripts.messages import Ask, Batch, Claim, Done, Effect, Job, Read, Step
 from raftkv.daemons.redis.subcommands import is_known
 from raftkv.daemons.redis.table import Kind, Spec, find, spec_of
-from raftkv.daemons.redis.view import REPLY_BYTES_MAX, View, check_key, too_much
-from raftkv.machines.expiry import Found
+from raftkv.daemons.redis.view import REPLY_BYTES_MAX, Found, View, check_key, too_much
 from raftkv.machines.slots import slot_of
 from raftkv.machines.txn_commands import value_of
 from raftkv.protocol.limits import TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX

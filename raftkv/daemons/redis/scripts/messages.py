@@ -11,8 +11,7 @@ from io import BufferedIOBase
 from typing import Any, NamedTuple
 
 from raftkv.daemons.redis.parser import Request
-from raftkv.daemons.redis.view import Edit, Item
-from raftkv.machines.expiry import Found
+from raftkv.daemons.redis.view import Edit, Found, Item
 
 LENGTH_BYTES = 4
 

@@ -24,9 +24,8 @@ from raftkv.daemons.redis.replies import NO_ARRAY, Refusal, waited_enough
 from raftkv.daemons.redis.scripts.lanes import Lane, Lanes, Order
 from raftkv.daemons.redis.scripts.messages import Ask, Batch, Began, Claim, Done, Failed, Logged, Read
 from raftkv.daemons.redis.scripts.pool import Pool, Worker
-from raftkv.daemons.redis.view import State, state_of
+from raftkv.daemons.redis.view import Found, State, state_of
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.expiry import Found
 from raftkv.protocol.errors import Aborted, Busy, Conflict, RaftKVError, VersionMismatch
 
 log = logging.getLogger(__name__)
