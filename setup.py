@@ -35,10 +35,13 @@ MODULES = (
     "daemons/shardkv/decisions", "daemons/shardkv/transactions",
     "daemons/coordinator/broadcasts", "daemons/coordinator/locations", "daemons/coordinator/open_transactions",
     "daemons/coordinator/voting",
-    "daemons/redis/connection", "daemons/redis/direct", "daemons/redis/expiry", "daemons/redis/lanes",
-    "daemons/redis/pauses",
-    "daemons/redis/parser", "daemons/redis/reads", "daemons/redis/routing", "daemons/redis/strings",
-    "daemons/redis/table", "daemons/redis/view", "daemons/redis/writes",
+    "daemons/redis/admission", "daemons/redis/connection", "daemons/redis/pipeline", "daemons/redis/table",
+    "daemons/redis/commands/expiry", "daemons/redis/commands/strings",
+    "daemons/redis/execution/command", "daemons/redis/execution/executor", "daemons/redis/execution/jobs",
+    "daemons/redis/execution/local", "daemons/redis/execution/queues", "daemons/redis/execution/router",
+    "daemons/redis/execution/view",
+    "daemons/redis/session/multi", "daemons/redis/session/pauses", "daemons/redis/session/state",
+    "daemons/redis/wire/parser",
     "sim/disk", "sim/next_release", "sim/process",
 )  # fmt: skip
 """Includes every module that subclasses a compiled class, because an interpreted class can't."""

@@ -25,11 +25,6 @@ KNOW_EACH_OTHER = {
         "daemons.replica.catch_up", "daemons.replica.compaction", "daemons.replica.replica",
         "daemons.replica.halts", "daemons.replica.snapshots",
     ),
-    "a Redis connection is divided into parts that act on it": (
-        "daemons.redis.connection", "daemons.redis.control", "daemons.redis.listener", "daemons.redis.multi",
-        "daemons.redis.reads", "daemons.redis.routing", "daemons.redis.writes", "daemons.redis.clients",
-        "daemons.redis.info", "daemons.redis.pubsub", "daemons.redis.scripts.commands",
-    ),
     "a simulated loop has its network's sockets, and they call back on the loop": ("sim.loop", "sim.network"),
     "the nemesis picks faults from the table, and each acts on the nemesis": (
         "sim.nemesis.nemesis", "sim.nemesis.table",

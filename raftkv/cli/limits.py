@@ -103,46 +103,60 @@ _DAEMON = (
     Limit("daemons.replica.reads.PENDING_READS_MAX", "reads that wait", "*busy:* too many reads wait"),
 )
 _REDIS = (
-    Limit("daemons.redis.parser.ARGUMENTS_MAX", "words of a command", "invalid multibulk length"),
-    Limit("daemons.redis.parser.REQUEST_BYTES_MAX", "bytes of a command", "the request has more than"),
-    Limit("daemons.redis.view.REPLY_BYTES_MAX", "bytes of values in a reply", "the reply would have more than"),
+    Limit("daemons.redis.wire.parser.ARGUMENTS_MAX", "words of a command", "invalid multibulk length"),
+    Limit("daemons.redis.wire.parser.REQUEST_BYTES_MAX", "bytes of a command", "the request has more than"),
     Limit(
-        "daemons.redis.remote.LOADED_BYTES_MAX",
+        "daemons.redis.execution.view.REPLY_BYTES_MAX", "bytes of values in a reply", "the reply would have more than"
+    ),
+    Limit(
+        "daemons.redis.execution.remote.LOADED_BYTES_MAX",
         "bytes of values that a command looks at, if their keys are at several nodes; EXISTS and DEL look at them, too",
         "the command would read more than",
     ),
-    Limit("daemons.redis.globs.PATTERN_BYTES_MAX", "bytes of a pattern", "the pattern is longer than"),
+    Limit("daemons.redis.wire.globs.PATTERN_BYTES_MAX", "bytes of a pattern", "the pattern is longer than"),
     Limit(
-        "daemons.redis.globs.WILD_BYTES_MAX",
+        "daemons.redis.wire.globs.WILD_BYTES_MAX",
         "characters between two stars of a pattern with ? or [",
         "characters between two stars",
     ),
-    Limit("daemons.redis.scanning.KEYS_MAX", "keys that KEYS and DBSIZE go through", "keys to go through: use SCAN"),
-    Limit("daemons.redis.multi.QUEUED_MAX", "commands in a MULTI", "a MULTI holds at most"),
-    Limit("daemons.redis.multi.QUEUED_WORDS_MAX", "words in a MULTI", "a MULTI holds at most"),
-    Limit("daemons.redis.multi.QUEUED_BYTES_MAX", "bytes in a MULTI", "a MULTI holds at most"),
-    Limit("daemons.redis.multi.WATCHED_MAX", "keys that a connection watches", "keys can be watched"),
-    Limit("daemons.redis.scripts.sources.SOURCE_BYTES_MAX", "bytes of a script", "the script is longer than"),
     Limit(
-        "daemons.redis.scripts.sources.LOADED_BYTES_MAX", "bytes of all loaded scripts", "the loaded scripts would take"
+        "daemons.redis.execution.scanning.KEYS_MAX",
+        "keys that KEYS and DBSIZE go through",
+        "keys to go through: use SCAN",
+    ),
+    Limit("daemons.redis.session.multi.QUEUED_MAX", "commands in a MULTI", "a MULTI holds at most"),
+    Limit("daemons.redis.session.multi.QUEUED_ARGUMENTS_MAX", "words in a MULTI", "a MULTI holds at most"),
+    Limit("daemons.redis.session.multi.QUEUED_BYTES_MAX", "bytes in a MULTI", "a MULTI holds at most"),
+    Limit("daemons.redis.session.multi.WATCHED_MAX", "keys that a connection watches", "keys can be watched"),
+    Limit("daemons.redis.scripting.sources.SOURCE_BYTES_MAX", "bytes of a script", "the script is longer than"),
+    Limit(
+        "daemons.redis.scripting.sources.LOADED_BYTES_MAX",
+        "bytes of all loaded scripts",
+        "the loaded scripts would take",
     ),
     Limit(
-        "daemons.redis.scripts.messages.CPU_S_MAX",
+        "daemons.redis.scripting.messages.CPU_S_MAX",
         "seconds of processor time of a script",
         "it has computed for more than",
     ),
-    Limit("daemons.redis.scripts.messages.MEMORY_BYTES_MAX", "memory of a script", "it needs more than"),
-    Limit("daemons.redis.scripts.runner.READ_BYTES_MAX", "bytes that a script reads", "the script reads more than"),
+    Limit("daemons.redis.scripting.messages.MEMORY_BYTES_MAX", "memory of a script", "it needs more than"),
+    Limit("daemons.redis.scripting.runner.READ_BYTES_MAX", "bytes that a script reads", "the script reads more than"),
     Limit(
-        "daemons.redis.scripts.pool.WORKERS_MAX",
+        "daemons.redis.scripting.pool.WORKERS_MAX",
         "scripts that run at one node at once",
         "all processes for scripts are in use",
     ),
-    Limit("daemons.redis.lcs.CELLS_MAX", "the product of the lengths in LCS", "the strings are too long for LCS"),
-    Limit("daemons.redis.pubsub.CHANNEL_BYTES_MAX", "bytes of a channel's name", "the channel's name is longer than"),
-    Limit("daemons.redis.pubsub.MESSAGE_BYTES_MAX", "bytes of a message", "the message is longer than"),
     Limit(
-        "daemons.redis.subscriptions.PATTERNS_MAX",
+        "daemons.redis.commands.lcs.CELLS_MAX", "the product of the lengths in LCS", "the strings are too long for LCS"
+    ),
+    Limit(
+        "daemons.redis.commands.pubsub.CHANNEL_BYTES_MAX",
+        "bytes of a channel's name",
+        "the channel's name is longer than",
+    ),
+    Limit("daemons.redis.commands.pubsub.MESSAGE_BYTES_MAX", "bytes of a message", "the message is longer than"),
+    Limit(
+        "daemons.redis.pubsub.subscriptions.PATTERNS_MAX",
         "patterns subscribed to at one node",
         "the clients of one node may listen to",
     ),

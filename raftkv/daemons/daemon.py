@@ -54,7 +54,7 @@ from raftkv.storage.store import Store
 
 if TYPE_CHECKING:
     from raftkv.daemons.redis.listener import RedisListener
-    from raftkv.daemons.redis.scripts.pool import Launch
+    from raftkv.daemons.redis.scripting.pool import Launch
 
 log = logging.getLogger(__name__)
 
@@ -614,7 +614,7 @@ class Daemon:
     def _gateway(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         if self._redis is None:
             raise BadRequest(f"{self.options.name} serves no Redis clients")
-        client.reply(request_id, self._redis.bus.handle(body))
+        client.reply(request_id, self._redis.gateway.bus.handle(body))
 
     # ---- what must never happen
 

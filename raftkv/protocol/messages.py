@@ -46,7 +46,7 @@ Bodies by verb (each decoder here gives exactly these, or raises Malformed):
     MEMBERS   changes of a group's members: `member_messages`
     BACKUP    halts and copies of a group: `backup_messages`
     RESTORE   [command]                                            → the command's result array
-    GATEWAY   between the Redis gateways: `daemons/redis/bus.py`
+    GATEWAY   between the Redis gateways: `daemons/redis/pubsub/bus.py`
 
 The first groups in the answer to CONFIG are those of coordinators, and the level is the controllers'. `ConfigReply`
 describes the rest, `losses` and `restores` its last items. Earlier releases leave all of these out.

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons.redis.strings import parse_int
+from raftkv.daemons.redis.commands.strings import parse_int
 from raftkv.machines.commands import (
     DELETE,
     INCR,

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.redis import remote
-from raftkv.daemons.redis.direct import Direct
-from raftkv.daemons.redis.scripts.runner import Runner
-from raftkv.daemons.redis.subscriptions import Subscriptions
+from raftkv.daemons.redis.execution.local import Direct
+from raftkv.daemons.redis.pubsub.subscriptions import Subscriptions
+from raftkv.daemons.redis.scripting.runner import Runner
 from raftkv.machines.kv import SET
 from raftkv.sim.scenario import load
 from tests.sim.ablations import NOT_LINEARIZABLE, Ablation

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.client.tasks import gather_ordered
-from raftkv.daemons.redis.replies import Refusal
+from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import SLOTS
 from raftkv.protocol.addresses import parse_address

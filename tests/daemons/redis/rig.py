@@ -7,10 +7,10 @@ import random
 from typing import Any
 
 from raftkv.daemons.redis.connection import RedisConnection
-from raftkv.daemons.redis.direct import Direct
-from raftkv.daemons.redis.lanes import Lanes
-from raftkv.daemons.redis.pauses import Pause
-from raftkv.daemons.redis.replies import Refusal
+from raftkv.daemons.redis.execution.local import Direct
+from raftkv.daemons.redis.execution.queues import Lanes
+from raftkv.daemons.redis.session.pauses import Pause
+from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.holdings import Holdings

@@ -8,17 +8,17 @@ from typing import Any
 
 import hiredis
 import pytest
+from raftkv.daemons.redis.scripts.lanes import Order
 
 from raftkv.client.patience import Patience
 from raftkv.daemons.redis import remote
-from raftkv.daemons.redis.forward import TIMEOUT_S, Forward
-from raftkv.daemons.redis.replies import NO_ARRAY
-from raftkv.daemons.redis.scripts.lanes import Order
-from raftkv.daemons.redis.scripts.messages import Job, Step
-from raftkv.daemons.redis.scripts.pool import Pool
-from raftkv.daemons.redis.scripts.runner import Runner
-from raftkv.daemons.redis.scripts.sources import sha_of
-from raftkv.daemons.redis.view import State, View
+from raftkv.daemons.redis.execution.remote import TIMEOUT_S, Forward
+from raftkv.daemons.redis.execution.view import State, View
+from raftkv.daemons.redis.scripting.messages import Job, Step
+from raftkv.daemons.redis.scripting.pool import Pool
+from raftkv.daemons.redis.scripting.runner import Runner
+from raftkv.daemons.redis.scripting.sources import sha_of
+from raftkv.daemons.redis.wire.replies import NO_ARRAY
 from raftkv.daemons.tasks import Tasks
 from raftkv.sim.workers import launch_worker
 from tests.client.contention import ContentionRig, increment

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.redis import expiry, strings
-from raftkv.daemons.redis.replies import Refusal
+from raftkv.daemons.redis.execution.view import View
 from raftkv.daemons.redis.table import Kind, find
-from raftkv.daemons.redis.view import View
+from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.protocol.limits import NUMBER_MAX
 
 NOW_MS = 1_700_000_000_400

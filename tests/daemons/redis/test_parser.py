@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.daemons.redis import parser as module
-from raftkv.daemons.redis.parser import BULK_BYTES_MAX, Parser, Request, parse_int, split_words
+from raftkv.daemons.redis.wire.parser import BULK_BYTES_MAX, Parser, Request, parse_int, split_words
 from tests.system.resp import packed
 
 WORDS = st.lists(st.binary(max_size=40) | st.sampled_from([b"", b"\r\n*2000000000\r\n", b"-1", b"*", b"$"]), min_size=1)

@@ -17,13 +17,13 @@ from hypothesis import strategies as st
 from raftkv.client.patience import Patience, Waiting
 from raftkv.daemons.redis import scanning, strings
 from raftkv.daemons.redis import view as views
-from raftkv.daemons.redis.forward import Forward
-from raftkv.daemons.redis.globs import Glob
-from raftkv.daemons.redis.lanes import BATCH_MAX, Lanes
-from raftkv.daemons.redis.replies import NO_ARRAY, OK, Refusal, Status, encode, refusal_of
-from raftkv.daemons.redis.scanning import Scanner
+from raftkv.daemons.redis.execution.queues import BATCH_MAX, Lanes
+from raftkv.daemons.redis.execution.remote import Forward
+from raftkv.daemons.redis.execution.scanning import Scanner
+from raftkv.daemons.redis.execution.view import View
 from raftkv.daemons.redis.table import SPECS, Kind, find, unknown
-from raftkv.daemons.redis.view import View
+from raftkv.daemons.redis.wire.globs import Glob
+from raftkv.daemons.redis.wire.replies import NO_ARRAY, OK, Refusal, Status, encode, refusal_of
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Busy, NotLeader, RaftKVError, ShuttingDown
@@ -251,7 +251,9 @@ async def one_refusal() -> None:
 
 
 def test_a_key_that_very_many_wait_for_may_be_refused_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.daemons.redis.lanes.BATCH_MAX", 4)  # the number of batches matters, not their size
+    monkeypatch.setattr(
+        "raftkv.daemons.redis.execution.queues.BATCH_MAX", 4
+    )  # the number of batches matters, not their size
     run_virtual(all_refused(4))
 
 

@@ -7,10 +7,10 @@ import subprocess
 
 import pytest
 
-from raftkv.daemons.redis.replies import Refusal
-from raftkv.daemons.redis.scripts.messages import Batch, Done, Failed, framed, read_message
-from raftkv.daemons.redis.scripts.pool import Pool, ProcessWorker, Worker, spawn
-from raftkv.daemons.redis.scripts.sources import SOURCE_BYTES_MAX, Sources, sha_of
+from raftkv.daemons.redis.scripting.messages import Batch, Done, Failed, framed, read_message
+from raftkv.daemons.redis.scripting.pool import Pool, ProcessWorker, Worker, spawn
+from raftkv.daemons.redis.scripting.sources import SOURCE_BYTES_MAX, Sources, sha_of
+from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import Busy
 
@@ -70,6 +70,6 @@ def test_a_script_may_be_retried_if_its_worker_was_killed_from_outside(
         end = await worker.receive()
         worker.kill()
         assert isinstance(end, Failed)
-        assert end.is_by_chance == is_retryable
+        assert end.is_transient == is_retryable
 
     asyncio.run(run())

@@ -6,8 +6,8 @@ import hashlib
 from collections.abc import Callable
 from typing import Any
 
-from raftkv.daemons.redis.lua.interpreter import Interpreter
-from raftkv.daemons.redis.replies import PONG, SYNTAX, Refusal
+from raftkv.daemons.redis.wire.replies import PONG, SYNTAX, Refusal
+from raftkv.daemons.redis.worker.lua.interpreter import Interpreter
 
 
 def empty_redis(words: list[bytes]) -> Any:

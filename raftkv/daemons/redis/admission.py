@@ -1,0 +1,80 @@
+"""The one point that every command passes before it is executed: from a pipeline, into a MULTI, or from a script.
+
+`admit` has no effects. A pipeline looks ahead with it, and admits a command again if it didn't join the run.
+"""
+
+from __future__ import annotations
+
+from raftkv.daemons.redis.commands.keys import check_target_database
+from raftkv.daemons.redis.commands.pubsub import check_for_subscriber
+from raftkv.daemons.redis.execution.command import Command, Kind, Spec, has_arity, wrong_arity
+from raftkv.daemons.redis.execution.view import check_key
+from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.table import HELP, find
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.redis.wire.replies import SHOWN_BYTES, Refusal, shown
+
+
+def admit(session: Session, request: Request) -> Command:
+    """Return the command, in the session's database. Raise Refusal if it is malformed, or not allowed there."""
+    spec = _spec_for_script(session, request) if session.is_script else _spec_for_client(session, request)
+    if spec.subcommands is not None and len(request) > 1:
+        spec = _check_subcommand(spec, spec.subcommands, request)
+    if spec.find_keys is not None:
+        check_target_database(request, session.databases_obstacle())
+    database = session.multi.database if session.multi.is_open else session.database
+    command = Command(spec, request, database, session.reads_followers and not spec.may_write)
+    if spec.uses_view:
+        for key in command.keys:
+            check_key(key)
+    return command
+
+
+def _spec_for_client(session: Session, request: Request) -> Spec:
+    spec = find(request[0])
+    if spec is None:
+        raise _unknown(request)
+    if not has_arity(request, spec.arity):
+        raise wrong_arity(spec.name)
+    if session.refused_database is not None and (spec.kind <= Kind.SCAN or spec.name == "watch"):
+        raise Refusal(
+            f"ERR SELECT {session.refused_database} was refused, so this connection has no database until another "
+            "SELECT chooses one"
+        )
+    if session.subscriber is not None and not session.resp3:
+        check_for_subscriber(spec.name)
+    return spec
+
+
+def _spec_for_script(session: Session, request: Request) -> Spec:
+    spec = find(request[0])
+    name = shown(request[1]).lower() if spec is not None and spec.subcommands and request[1:] else "help"
+    if spec is None or (name != "help" and name not in (spec.subcommands or ())):
+        raise Refusal("ERR Unknown Redis command called from script")
+    if not has_arity(request, spec.arity):
+        raise Refusal("ERR Wrong number of args calling Redis command from script")
+    if "noscript" in spec.flags:
+        raise Refusal("ERR This Redis command is not allowed from script")
+    if session.is_read_only_script and spec.may_write:
+        raise Refusal("ERR Write commands are not allowed from read-only scripts.")
+    return spec
+
+
+def _check_subcommand(spec: Spec, arities: dict[str, int], request: Request) -> Spec:
+    """Return the row that executes the subcommand, or raise Refusal."""
+    name = shown(request[1]).lower()
+    arity = 2 if name == "help" else arities.get(name)
+    if arity is None:
+        raise Refusal(f"ERR unknown subcommand '{shown(request[1])}'. Try {spec.name.upper()} HELP.")
+    if not has_arity(request, arity):
+        raise wrong_arity(f"{spec.name}|{name}")
+    return HELP[spec.name] if name == "help" else spec
+
+
+def _unknown(request: Request) -> Refusal:
+    arguments = ""
+    for arg in request[1:]:
+        if len(arguments) >= SHOWN_BYTES:
+            break
+        arguments += f"'{shown(arg[: SHOWN_BYTES - len(arguments)])}' "
+    return Refusal(f"ERR unknown command '{shown(request[0])}', with args beginning with: {arguments}")

@@ -1,0 +1,189 @@
+"""CLIENT: what a connection says of itself, and how an operator lists, closes and pauses connections.
+
+Outside of cluster mode all nodes stand for one server, so KILL and PAUSE act on all of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from raftkv.daemons.redis.pubsub.subscriptions import Topic
+from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.wire.parser import Request, parse_int
+from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, Status, shown
+
+if TYPE_CHECKING:
+    from raftkv.daemons.redis.gateway import Gateway
+
+NAME_BYTES_MAX = 128
+"""How many bytes the name may have that a client gives itself."""
+PAUSE_MS_MAX = 365 * 24 * 3_600_000
+
+_SILENCE: Final = {b"ON": 0, b"OFF": -1, b"SKIP": 2}
+"""How many replies each form of CLIENT REPLY suppresses, its own included; -1 means all from now on. The client doesn't
+expect them: it would take them for the replies to other commands."""
+
+
+def client(gateway: Gateway, session: Session, args: Request) -> Any:
+    option = args[2].upper() if len(args) > 2 else b""
+    match args[1].upper():
+        case b"ID":
+            return session.id
+        case b"GETNAME":
+            return session.name or None
+        case b"SETNAME":
+            session.name = checked_name(args[2], "Client names")
+        case b"SETINFO":
+            if option not in (b"LIB-NAME", b"LIB-VER"):
+                raise Refusal(f"ERR Unrecognized option '{shown(args[2])}'")
+            session.library[option] = checked_name(args[3], shown(option).lower())
+        case b"INFO":
+            return _described(gateway, session)
+        case b"LIST":
+            return b"".join(_described(gateway, each) for each in filter(_listed(args[2:]), gateway.sessions))
+        case b"NO-EVICT" | b"NO-TOUCH" if option in (b"ON", b"OFF"):
+            pass
+        case b"REPLY" if option in _SILENCE:
+            if option != b"SKIP" or session.silent_for >= 0:
+                session.silent_for = _SILENCE[option]
+        case b"UNBLOCK":
+            return 0
+        case b"KILL":
+            return _kill(gateway, session, args[2:])
+        case b"PAUSE" | b"UNPAUSE":
+            return _pause(gateway, args)
+        case _:
+            raise Refusal(SYNTAX)
+    return OK
+
+
+def checked_name(name: bytes, what: str) -> bytes:
+    if len(name) > NAME_BYTES_MAX or any(not 33 <= byte <= 126 for byte in name):
+        raise Refusal(f"ERR {what} cannot contain spaces, newlines or special characters.")
+    return name
+
+
+def answer_here(gateway: Gateway, args: Request) -> int:
+    """Do this node's part of a KILL, PAUSE or UNPAUSE. The filters of a KILL follow the id of the client who asks."""
+    match args[1].upper(), args[2:]:
+        case b"KILL", [asker, *filters]:
+            return _kill_here(gateway, parse_int(asker), filters)
+        case b"UNPAUSE", []:
+            gateway.pause.end()
+        case b"PAUSE", [duration, *kinds] if len(kinds) < 2:
+            kind = kinds[0].upper() if kinds else b"ALL"
+            if kind not in (b"ALL", b"WRITE"):
+                raise Refusal("ERR CLIENT PAUSE mode must be WRITE or ALL")
+            duration_ms = parse_int(duration)
+            if duration_ms is None or duration_ms > PAUSE_MS_MAX:
+                raise Refusal("ERR timeout is not an integer or out of range")
+            if duration_ms < 0:
+                raise Refusal("ERR timeout is negative")
+            gateway.pause.begin(duration_ms / 1000, holds_all=kind == b"ALL")
+        case _:
+            raise Refusal(SYNTAX)
+    return 0
+
+
+async def _pause(gateway: Gateway, args: Request) -> Status:
+    if not gateway.is_cluster:
+        gateway.check_level(args)
+    _, silent = await gateway.broadcast(args)
+    _check_all_answered(silent)
+    return OK
+
+
+def _check_all_answered(silent: list[str]) -> None:
+    if silent:
+        raise Refusal(f"ERR done, except at the nodes that don't answer: {', '.join(silent)}")
+
+
+async def _kill(gateway: Gateway, session: Session, filters: Request) -> Any:
+    is_old_form = len(filters) == 1
+    if is_old_form:
+        filters = [b"ADDR", filters[0], b"SKIPME", b"no"]
+    counts, silent = await gateway.broadcast([b"client", b"kill", b"%d" % session.id, *filters])
+    _check_all_answered(silent)
+    if is_old_form and not any(counts):
+        raise Refusal("ERR No such client")
+    return OK if is_old_form else sum(counts)
+
+
+def _kill_here(gateway: Gateway, asker: int | None, filters: Request) -> int:
+    if len(filters) % 2:
+        raise Refusal(SYNTAX)
+    given = {b"SKIPME": b"yes"} | {name.upper(): word for name, word in zip(filters[::2], filters[1::2], strict=True)}
+    tests = [_test_for(name, word, asker) for name, word in given.items()]
+    found = [each for each in gateway.sessions if each.client is not None and all(test(each) for test in tests)]
+    for session in found:
+        if session.id == asker:
+            session.close_after_reply = True
+        else:
+            session.close()
+    return len(found)
+
+
+def _test_for(name: bytes, word: bytes, asker: int | None = None) -> Callable[[Session], bool]:
+    """Return a function that says whether a connection passes one filter."""
+    match name, word.lower():
+        case b"ID", _:
+            if (number := parse_int(word) or 0) < 1:
+                raise Refusal("ERR client-id should be greater than 0")
+            return lambda session: session.id == number
+        case b"ADDR", _:
+            return lambda session: session.peername.encode() == word
+        case b"LADDR", _:
+            return lambda session: session.sockname.encode() == word
+        case b"TYPE", kind:
+            if kind not in (b"normal", b"pubsub", b"master", b"replica", b"slave"):
+                raise Refusal(f"ERR Unknown client type '{shown(word)}'")
+            return lambda session: kind == (b"pubsub" if session.subscriber else b"normal")
+        case b"USER", _:
+            if word != b"default":
+                raise Refusal(f"ERR No such user '{shown(word)}'")
+            return lambda session: True
+        case b"SKIPME", b"yes" | b"no" as skips:
+            return lambda session: skips == b"no" or session.id != asker
+    raise Refusal(SYNTAX)
+
+
+def _listed(filters: Request) -> Callable[[Session], bool]:
+    if not filters:
+        return lambda session: True
+    if filters[0].upper() == b"TYPE" and len(filters) == 2:
+        return _test_for(b"TYPE", filters[1])
+    if filters[0].upper() != b"ID" or len(filters) < 2:
+        raise Refusal(SYNTAX)
+    ids = set(map(parse_int, filters[1:]))
+    if None in ids:
+        raise Refusal("ERR Invalid client ID")
+    return lambda session: session.id in ids
+
+
+def _described(gateway: Gateway, session: Session) -> bytes:
+    """Return a connection's line in the reply to CLIENT LIST."""
+    multi, subscriber, now_s = session.multi, session.subscriber, gateway.now_s()
+    counts = {topic: len(subscriber.names[topic]) if subscriber else 0 for topic in Topic}
+    fields = {
+        "id": session.id,
+        "addr": session.peername,
+        "name": session.name.decode(),
+        "db": session.database,
+        "multi": len(multi.queued) if multi.is_open else -1,
+        "watch": len(multi.watched),
+        "resp": 3 if session.resp3 else 2,
+        "lib-name": session.library.get(b"LIB-NAME", b"").decode(),
+        "lib-ver": session.library.get(b"LIB-VER", b"").decode(),
+        "laddr": session.sockname,
+        "age": int(now_s - session.opened_s),
+        "idle": int(now_s - session.active_s),
+        "flags": "P" if subscriber else "x" if multi.is_open else "N",
+        "sub": counts[Topic.CHANNEL],
+        "psub": counts[Topic.PATTERN],
+        "ssub": counts[Topic.SHARDED],
+        "omem": 0 if session.client is None else session.client.unsent_bytes,
+        "cmd": session.last_command,
+        "user": "default",
+    }
+    return " ".join(f"{name}={value}" for name, value in fields.items()).encode() + b"\n"

@@ -1,0 +1,67 @@
+"""INCRBYFLOAT, with the results of Redis on x86, where 0.1 + 0.2 is 0.3.
+
+Redis adds in C's `long double`, which has 64 binary digits there, and prints 17 decimals. Python's float has 53, so
+fractions are rounded here as that type would round them.
+"""
+
+from __future__ import annotations
+
+import re
+from decimal import Decimal
+from fractions import Fraction
+
+from raftkv.daemons.redis.execution.view import View
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.redis.wire.replies import Refusal
+
+_DIGITS = 64
+_EXPONENTS = range(-16_445, 16_384)
+"""The powers of two that a long double can reach."""
+_DECIMALS = 17
+_TEXT_BYTES_MAX = 5 * 1024 - 1
+
+_DECIMAL = re.compile(rb"[-+]?(\d+(\.\d*)?|\.\d+)(e[-+]?0*\d{1,4})?", re.IGNORECASE)
+_HEXADECIMAL = re.compile(rb"([-+]?)0x(?=\.?[\da-f])([\da-f]*)(?:\.([\da-f]*))?(?:p([-+]?\d{1,5}))?", re.IGNORECASE)
+_INFINITE = re.compile(rb"[-+]?inf(inity)?", re.IGNORECASE)
+
+_NOT_A_FLOAT = "ERR value is not a valid float"
+
+
+def incrbyfloat(view: View, args: Request) -> bytes:
+    value = view.get(args[1])
+    before, step = _parse(b"0" if value is None else value), _parse(args[2])
+    if before is None or step is None or _exponent(total := _rounded(before + step)) >= _EXPONENTS.stop:
+        raise Refusal("ERR increment would produce NaN or Infinity")
+    sign, digits, _ = Decimal(round(total * 10**_DECIMALS)).as_tuple()
+    text = f"{Decimal((sign, digits, -_DECIMALS)):f}".rstrip("0").rstrip(".").encode()
+    view.put(args[1], text, view.expiry(args[1]))
+    return text
+
+
+def _parse(text: bytes) -> Fraction | None:
+    """Return the long double that is nearest to `text`; None for infinity. Raise Refusal if it is no such number."""
+    if len(text) > _TEXT_BYTES_MAX:
+        raise Refusal(_NOT_A_FLOAT)
+    if _INFINITE.fullmatch(text):
+        return None
+    if _DECIMAL.fullmatch(text):
+        number = Fraction(Decimal(text.decode()))
+    elif found := _HEXADECIMAL.fullmatch(text):
+        sign, whole, part, power = found.groups(b"")
+        number = int(sign + whole + part, 16) * Fraction(2) ** (int(power or 0) - 4 * len(part))
+    else:
+        raise Refusal(_NOT_A_FLOAT)
+    if _exponent(number) not in _EXPONENTS:
+        raise Refusal(_NOT_A_FLOAT)
+    return _rounded(number)
+
+
+def _exponent(number: Fraction) -> int:
+    """Return the power of two for which the number's first binary digit stands."""
+    power = number.numerator.bit_length() - number.denominator.bit_length()
+    return power - 1 if abs(number) < Fraction(2) ** power else power
+
+
+def _rounded(number: Fraction) -> Fraction:
+    last_digit = Fraction(2) ** (_exponent(number) + 1 - _DIGITS)
+    return round(number / last_digit) * last_digit

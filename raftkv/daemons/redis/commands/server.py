@@ -1,0 +1,160 @@
+"""INFO, CONFIG and CLUSTER: a node's state, under the names that Redis tools read."""
+
+from __future__ import annotations
+
+import os
+import struct
+from typing import TYPE_CHECKING, Any, Final
+
+from raftkv import __version__
+from raftkv.daemons.garbage import resident_bytes
+from raftkv.daemons.redis.execution.databases import DATABASES
+from raftkv.daemons.redis.pubsub.subscriptions import Topic
+from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.wire.globs import Glob
+from raftkv.daemons.redis.wire.parser import BULK_BYTES_MAX, Request, parse_int
+from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, shown
+from raftkv.machines.slots import slot_of
+from raftkv.protocol.addresses import parse_address
+from raftkv.protocol.limits import CONNECTIONS_MAX
+
+if TYPE_CHECKING:
+    from raftkv.daemons.redis.gateway import Gateway
+
+LIKE_REDIS: Final = "7.0.15"
+"""The release of Redis whose commands and texts this gateway follows. Clients ask for it to see what they may use."""
+NO_CLUSTER: Final = "ERR This instance has cluster support disabled"
+
+
+async def info(gateway: Gateway, session: Session, args: Request) -> bytes:
+    wanted = {shown(arg).lower() for arg in args[1:]}
+    wants_all = not wanted or not wanted.isdisjoint(("default", "all", "everything"))
+    if wants_all or "keyspace" in wanted:
+        await gateway.census.freshen()
+    return "\r\n".join(
+        f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in values.items())
+        for title, values in _sections(gateway).items()
+        if wants_all or title.lower() in wanted
+    ).encode()
+
+
+def _sections(gateway: Gateway) -> dict[str, dict[str, Any]]:
+    system, times, memory_bytes = os.uname(), os.times(), resident_bytes()
+    uptime_s, replica = gateway.now_s() - gateway.started_s, gateway.role.replica
+    subscribed = gateway.bus.subscriptions.of
+    return {
+        "Server": {
+            "redis_version": LIKE_REDIS,
+            "redis_mode": "cluster" if gateway.is_cluster else "standalone",
+            "raftkv_version": __version__,
+            "os": f"{system.sysname} {system.release} {system.machine}",
+            "arch_bits": 8 * struct.calcsize("P"),
+            "process_id": gateway.pid,
+            "run_id": f"{gateway.boot:040x}",
+            "tcp_port": parse_address(gateway.options.redis_listen or "")[1],
+            "uptime_in_seconds": int(uptime_s),
+            "uptime_in_days": int(uptime_s // 86_400),
+        },
+        "Clients": {
+            "connected_clients": len(gateway.sessions),
+            "maxclients": gateway.connections_max,
+            "blocked_clients": len(gateway.pause.waiting),
+        },
+        "Memory": {
+            "used_memory": memory_bytes,
+            "used_memory_human": f"{memory_bytes / 2**20:.2f}M",
+            "used_memory_rss": memory_bytes,
+            "number_of_cached_scripts": len(gateway.sources),
+            "maxmemory": 0,
+            "maxmemory_policy": "noeviction",
+        },
+        "Persistence": {
+            "loading": 0,
+            "rdb_bgsave_in_progress": 0,
+            "aof_enabled": 1,
+            "aof_rewrite_in_progress": 0,
+            "aof_last_write_status": "ok",
+        },
+        "Stats": {
+            "total_connections_received": gateway.connections_received,
+            "total_commands_processed": gateway.commands_processed,
+            "rejected_connections": gateway.connections_rejected,
+            "evicted_keys": 0,
+            "pubsub_channels": len(subscribed[Topic.CHANNEL]),
+            "pubsub_patterns": len(subscribed[Topic.PATTERN]),
+            "pubsubshard_channels": len(subscribed[Topic.SHARDED]),
+            "raftkv_keyspace_age_in_seconds": gateway.census.age_s,
+        },
+        "Replication": {
+            "role": "master" if gateway.acts_as_master else "slave",
+            "connected_slaves": 0,
+            "raftkv_state": "unformed" if replica is None else str(replica.raft.role),
+        },
+        "CPU": {"used_cpu_sys": f"{times.system:.6f}", "used_cpu_user": f"{times.user:.6f}"},
+        "Cluster": {"cluster_enabled": int(gateway.is_cluster)},
+        "Keyspace": {f"db{number}": tally for number, tally in sorted(gateway.census.tallies.items())},
+    }
+
+
+def config(gateway: Gateway, session: Session, args: Request) -> Any:
+    match args[1].upper():
+        case b"GET":
+            wanted = [Glob(pattern.lower()) for pattern in args[2:]]
+            return {name: value for name, value in _settings(gateway).items() if any(g.matches(name) for g in wanted)}
+        case b"SET":
+            _set(gateway, args[2:])
+        case b"RESETSTAT":
+            gateway.connections_received = gateway.commands_processed = gateway.connections_rejected = 0
+    return OK
+
+
+def _settings(gateway: Gateway) -> dict[bytes, bytes]:
+    return {
+        b"save": b"",
+        b"appendonly": b"yes",
+        b"appendfsync": b"always",
+        b"databases": b"%d" % (1 if gateway.databases_obstacle() else DATABASES),
+        b"maxclients": b"%d" % gateway.connections_max,
+        b"maxmemory": b"0",
+        b"maxmemory-policy": b"noeviction",
+        b"notify-keyspace-events": b"",
+        b"timeout": b"0",
+        b"proto-max-bulk-len": b"%d" % BULK_BYTES_MAX,
+        b"cluster-enabled": b"yes" if gateway.is_cluster else b"no",
+    }
+
+
+def _set(gateway: Gateway, words: Request) -> None:
+    """Take all of these settings, or raise Refusal. Only `maxclients` can be changed: the others may be confirmed."""
+    if len(words) % 2:
+        raise Refusal(SYNTAX)
+    settings, connections_max = _settings(gateway), gateway.connections_max
+    for name, value in zip(map(bytes.lower, words[::2]), words[1::2], strict=True):
+        failed = f"ERR CONFIG SET failed (possibly related to argument '{shown(name)}')"
+        if name not in settings:
+            raise Refusal(f"ERR Unknown option or number of arguments for CONFIG SET - '{shown(name)}'")
+        if name == b"maxclients":
+            connections_max = parse_int(value) or 0
+            if not 1 <= connections_max <= CONNECTIONS_MAX:
+                raise Refusal(f"{failed} - argument must be between 1 and {CONNECTIONS_MAX} inclusive")
+        elif value.lower() != settings[name]:
+            raise Refusal(f"{failed} - in RaftKV it is always '{shown(settings[name])}'")
+    gateway.connections_max = connections_max
+
+
+def cluster(gateway: Gateway, session: Session, args: Request) -> Any:
+    nodes = gateway.nodes
+    if nodes is None:
+        raise Refusal(NO_CLUSTER)
+    match args[1].upper():
+        case b"SLOTS":
+            return nodes.slots()
+        case b"SHARDS":
+            return nodes.shards()
+        case b"NODES":
+            return nodes.lines()
+        case b"INFO":
+            return nodes.info()
+        case b"MYID":
+            return nodes.me().id.encode()
+    return slot_of(args[2])

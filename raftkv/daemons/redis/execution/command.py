@@ -1,0 +1,153 @@
+"""`Spec` is a row of the command table. `Command` is a request that has been admitted, with its keys located."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import IntEnum
+from typing import Any, Final, final
+
+from raftkv.daemons.redis.execution.databases import PREFIXES
+from raftkv.daemons.redis.execution.view import View, Write
+from raftkv.daemons.redis.wire.parser import Request, parse_int
+from raftkv.daemons.redis.wire.replies import Refusal
+
+COSTLY_MAX: Final = 32
+"""How many costly commands of one connection run in one event-loop iteration."""
+
+
+class Kind(IntEnum):
+    """How a command is executed. Its function is `run(view, args)` unless stated otherwise."""
+
+    READ = 0
+    """Only reads keys."""
+    WRITE = 1
+    """Writes keys without reading them: a blind write."""
+    UPDATE = 2
+    """Reads one key and writes it, such as INCR."""
+    TRANSACTION = 3
+    """Reads and writes several keys, such as MSETNX."""
+    SLOW = 4
+    """May compute for long, such as LCS, so it runs in a worker process."""
+    SCRIPT = 5
+    """Runs a script in a worker process, and has no function. Its third argument is the number of keys."""
+    SCAN = 6
+    """Goes through all shards: `await run(gateway, database, args)`."""
+    SESSION = 7
+    """Needs at most the session, so a worker can execute it, too: `run(session, args)`."""
+    NODE = 8
+    """Needs this node, but no keys: `run(gateway, session, args)`, which may return an awaitable."""
+    MULTI = 9
+    """Begins, prepares or ends a transaction. Its function is like that of NODE."""
+
+
+@final
+class Spec:
+    """One Redis command. `arity` counts its name, too; -n means at least n. The flags are those of Redis.
+
+    `keys` is (first, last, step) among the arguments, as in the reply to COMMAND; a negative `last` counts from the
+    end. `find_keys(args)` replaces it for a command that may name another database. `blind(args)` returns the command's
+    effect if these arguments make it a blind write of one key. `subcommands` has the arity of each subcommand but HELP.
+    A command `is_costly` if a few bytes of it may take milliseconds, or make a large value.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        arity: int,
+        kind: Kind,
+        flags: str,
+        run: Callable[..., Any] | None,
+        keys: tuple[int, int, int] = (0, 0, 0),
+        *,
+        find_keys: Callable[[Request], Request] | None = None,
+        blind: Callable[[Request], Write | None] | None = None,
+        subcommands: dict[str, int] | None = None,
+        is_costly: bool = False,
+    ) -> None:
+        self.name = name
+        self.arity = arity
+        self.kind = kind
+        self.flags = tuple(flags.split())
+        self.run: Any = run
+        self.first, self.last, self.step = keys
+        self.find_keys = find_keys
+        self.blind = blind
+        self.subcommands = subcommands
+        self.is_costly = is_costly
+        self.may_write = "write" in self.flags or "may_replicate" in self.flags
+        self.is_get = name == "get"
+        self.uses_view = kind <= Kind.SLOW
+        self.is_plain = kind <= Kind.TRANSACTION
+        """Whether the command is about keys only, and runs in the daemon's event loop."""
+        self.has_one_key = self.is_plain and self.first == self.last and find_keys is None
+
+    def keys(self, args: Request) -> Request:
+        if self.has_one_key:
+            return [args[self.first]]
+        return args[self.key_positions(args)] if self.find_keys is None else self.find_keys(args)
+
+    def key_positions(self, args: Request) -> slice:
+        """Return where the keys are. Sharded channels aren't keys, although COMMAND names their positions."""
+        if self.kind is Kind.SCRIPT:
+            count = parse_int(args[2]) or 0
+            return slice(3, 3 + count if 0 < count <= len(args) - 3 else 3)
+        if not self.first or self.kind is Kind.NODE:
+            return slice(0, 0)
+        return slice(self.first, (self.last if self.last >= 0 else len(args) + self.last) + 1, self.step)
+
+
+@final
+class Command:
+    """A `request` as the client sent it. In `args` and `keys` each key has the prefix of its `database`."""
+
+    __slots__ = ("args", "database", "follower_ok", "keys", "kind", "request", "shard", "spec", "write")
+
+    def __init__(self, spec: Spec, request: Request, database: int, follower_ok: bool) -> None:
+        args = request
+        if database:
+            args, positions = list(request), spec.key_positions(request)
+            args[positions] = [PREFIXES[database] + key for key in request[positions]]
+        self.spec = spec
+        self.request = request
+        self.database = database
+        self.args = args
+        self.keys = spec.keys(args)
+        self.write = None if spec.blind is None else spec.blind(args)
+        self.kind = spec.kind if self.write is None else Kind.WRITE
+        self.follower_ok = follower_ok
+        """Whether a follower may execute the command in cluster mode: it only reads, and follows a READONLY."""
+        self.shard = -1
+        """The shard of the last key, once the router has found that this group serves all keys."""
+
+    @property
+    def reads(self) -> Request:
+        """The keys that `run` needs in its view. DEL needs its key, for the reply."""
+        is_blind = self.kind is Kind.WRITE and (self.write is None or self.write.item is not None)
+        return [] if is_blind else self.keys
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(len(arg) for arg in self.request)
+
+    @property
+    def loads_script(self) -> bool:
+        return self.spec.name == "script" and self.request[1].upper() == b"LOAD"
+
+    @property
+    def needs_worker(self) -> bool:
+        return self.kind is Kind.SCRIPT or self.kind is Kind.SLOW or self.loads_script
+
+    def run(self, view: View) -> Any:
+        """Execute the command on a view of its keys. Return its reply, which may be a Refusal."""
+        try:
+            return self.spec.run(view, self.args)
+        except Refusal as refusal:
+            return refusal.with_traceback(None)
+
+
+def has_arity(args: Request, arity: int) -> bool:
+    return len(args) == arity if arity > 0 else len(args) >= -arity
+
+
+def wrong_arity(name: str) -> Refusal:
+    return Refusal(f"ERR wrong number of arguments for '{name}' command")

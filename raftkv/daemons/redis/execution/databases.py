@@ -1,0 +1,46 @@
+"""Redis' databases. Database 0 is the store itself, and a key of another one is an ordinary key behind a prefix.
+
+A command's keys get their prefix once, before it is carried out, so nothing behind that knows of databases. The prefix
+has no braces: keys are spread over the shards by their whole names, or by their own {tags}.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.daemons.redis.wire.parser import parse_int
+from raftkv.daemons.redis.wire.replies import NOT_AN_INT, Refusal
+from raftkv.protocol.levels import DATABASES_PREFIX
+
+DATABASES: Final = 16
+PREFIXES: Final = (b"", *(b"%b%d:" % (DATABASES_PREFIX, number) for number in range(1, DATABASES)))
+"""What stands before the keys of each database."""
+_NUMBERS: Final = {prefix: number for number, prefix in enumerate(PREFIXES)}
+
+
+def number_of(word: bytes) -> int:
+    """Return the database that a word of a command names. Raise Refusal if there is no such database."""
+    number = parse_int(word)
+    if number is None:
+        raise Refusal(NOT_AN_INT)
+    if not 0 <= number < DATABASES:
+        raise Refusal("ERR DB index is out of range")
+    return number
+
+
+def selected(word: bytes, obstacle: str | None) -> int:
+    """Return the database that a SELECT chooses, or raise Refusal. `obstacle` says why only database 0 can be used."""
+    if obstacle is not None and parse_int(word):
+        raise Refusal(f"ERR SELECT is not allowed {obstacle}")
+    return number_of(word)
+
+
+def split(key: bytes) -> tuple[int, bytes]:
+    """Return the database of one of the store's keys, and the key's name there."""
+    number = _NUMBERS.get(key[: key.find(b":") + 1], 0)
+    return number, key[len(PREFIXES[number]) :]
+
+
+def moved_to(number: int, key: bytes) -> bytes:
+    """Return the store's key that has the same name as `key`, but in database `number`."""
+    return PREFIXES[number] + split(key)[1]

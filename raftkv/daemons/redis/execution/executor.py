@@ -1,0 +1,139 @@
+"""The one executor: queues jobs, attempts each batch on a store, and decides what follows an error.
+
+A store loads the batch's keys, runs it, and commits on condition that no loaded key has changed.
+
+    conflict                        retried after a short pause; after OPTIMISTIC_S with the SDK's locks
+    local error without effect      forwarded to the remote store; in cluster mode a command is redirected instead
+    caused by the batch's size      each job is retried alone
+    any other                       delivered. A write whose outcome is unknown is never sent again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from typing import Any, final
+
+from raftkv.daemons.redis.execution.jobs import NEVER, CommandJob, Job, WorkerJob
+from raftkv.daemons.redis.execution.local import LocalStore
+from raftkv.daemons.redis.execution.queues import Batch, KeyQueue, enqueue
+from raftkv.daemons.redis.execution.remote import RemoteStore
+from raftkv.daemons.redis.wire.errors import can_forward, timed_out
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.redis.wire.replies import Refusal
+from raftkv.machines.slots import slot_of
+from raftkv.protocol.errors import Aborted, Conflict, RaftKVError, TooLarge
+
+RETRY_PAUSE_S = 0.004
+"""The longest pause after a conflict. It is short because the whole queue waits meanwhile."""
+OPTIMISTIC_S = 0.5
+"""For how long a job may lose conflicts before it takes locks. Those would outlive this daemon by seconds."""
+
+
+@final
+class Executor:
+    """Executes all sessions' jobs. In cluster mode `redirect(slot)` returns MOVED, if the slot's node is known."""
+
+    def __init__(
+        self,
+        local: LocalStore,
+        remote: RemoteStore,
+        redirect: Callable[[int], Refusal | None] | None,
+        rng: random.Random,
+    ) -> None:
+        self.local = local
+        self.remote = remote
+        self.redirect = redirect
+        self._rng = rng
+        self._loop = asyncio.get_running_loop()
+        self._queues: dict[Any, KeyQueue] = {}
+        self._worker_queues: dict[Any, KeyQueue] = {}
+        """These are separate, so that an endless script doesn't delay commands on its keys."""
+        self._on_done = self._done  # bound once, not for each batch
+
+    def submit(self, jobs: list[Job]) -> None:
+        """Execute jobs in order, in one queue. A job on the local store may be delivered before this returns."""
+        queue = enqueue(self._worker_queues if isinstance(jobs[0], WorkerJob) else self._queues, jobs)
+        if queue is not None:
+            self._attempt(queue, queue.take())
+
+    def check_slot(self, keys: Request, follower_ok: bool = False) -> None:
+        """In cluster mode, raise CROSSSLOT if the keys have several slots, or MOVED if another node serves them."""
+        if self.redirect is None or not keys:
+            return
+        slot = slot_of(keys[0])
+        if len(keys) > 1 and any(slot_of(key) != slot for key in keys):
+            raise Refusal("CROSSSLOT Keys in request don't hash to the same slot")
+        if (follower_ok or self.local.leads) and self.local.shard_here(keys[0]) >= 0:
+            return
+        moved = self.redirect(slot)
+        if moved is not None:
+            raise moved
+
+    def _attempt(self, queue: KeyQueue, jobs: list[Job]) -> None:
+        batch = Batch(queue, jobs, self._on_done)
+        first = batch.first
+        if first.first_conflict_s < NEVER and self._loop.time() > first.first_conflict_s + OPTIMISTIC_S:
+            batch.is_optimistic = first.is_local = False
+        if first.is_local:
+            self.local.attempt(batch)
+        else:
+            self.remote.attempt(batch)
+
+    def _done(self, batch: Batch, error: Exception | None) -> None:
+        pause_s = 0.0
+        if error is not None:
+            batch.results.clear()
+            if batch.is_optimistic and isinstance(error, (Conflict, Aborted)):
+                batch.first.first_conflict_s = min(batch.first.first_conflict_s, self._loop.time())
+                pause_s = RETRY_PAUSE_S * self._rng.random()
+            else:
+                self._handle(batch, error)
+        queue, results = batch.queue, batch.results
+        if len(results) < len(batch.jobs):
+            queue.waiting = [job for job in batch.jobs if job not in results] + queue.waiting
+        queue.release_unused()
+        if queue.is_merging and queue.waiting:
+            self.submit(queue.waiting)
+        elif pause_s:
+            self._loop.call_later(pause_s, self._resume, queue)
+        elif queue.waiting:
+            self._loop.call_soon(self._resume, queue)  # a direct call would recurse if batches fail immediately
+        for job, result in results.items():
+            job.deliver(job.token, result)
+
+    def _handle(self, batch: Batch, error: Exception) -> None:
+        """Make `error` the result of the batch's jobs, or prepare them for an attempt that may avoid it."""
+        is_forwarded = batch.first.is_local and can_forward(error)
+        is_split = len(batch.jobs) > 1 and _may_be_due_to_one_job(batch, error)
+        for job in batch.jobs:
+            if is_forwarded:
+                job.is_local = False
+                try:
+                    if isinstance(job, CommandJob):
+                        self.check_slot(job.keys, job.command.follower_ok)
+                except Refusal as moved:
+                    batch.results[job] = moved.with_traceback(None)
+            elif is_split:
+                job.runs_alone = True
+            else:
+                batch.results[job] = error
+
+    def _resume(self, queue: KeyQueue) -> None:
+        """Attempt the queue's next batch, unless some of its jobs have timed out: those are answered first."""
+        jobs, now_s = queue.take(), self._loop.time()
+        late = [job for job in jobs if now_s >= job.timeout.deadline_s]
+        if late:
+            batch = Batch(queue, jobs, self._on_done)
+            batch.results = {job: timed_out() for job in late}
+            self._done(batch, None)
+        else:
+            self._attempt(queue, jobs)
+
+
+def _may_be_due_to_one_job(batch: Batch, error: Exception) -> bool:
+    """Whether the error had no effect, and may be caused by one job or by their sum. A worker's jobs differ in keys."""
+    if not isinstance(error, RaftKVError):
+        return True
+    return error.definite and (isinstance(error, TooLarge) or isinstance(batch.first, WorkerJob))

@@ -1,0 +1,142 @@
+"""A job is work that takes effect atomically: a command, part of a pipeline, an EXEC, or a script."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftkv.client.patience import Patience
+from raftkv.daemons.redis.execution.command import Command
+from raftkv.daemons.redis.execution.view import State, View, state_of
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.replica.waiting import Deliver
+from raftkv.machines.records import Found
+from raftkv.protocol.limits import KEY_BYTES_MAX
+
+PIPELINE_BYTES_MAX = 4 * 1024 * 1024
+"""How many bytes of values a `PipelineJob` may return and write. Its last command may exceed this."""
+NEVER: Final = float("inf")
+
+_NONE: Final[list[Any]] = []
+_UNWATCHED: Final[dict[bytes, State]] = {}
+
+
+class Job:
+    """Work on `keys`. It ends with `deliver(token, result)`: what `run` has returned, a Refusal or a RaftKVError."""
+
+    def __init__(self, keys: Request, may_write: bool, timeout: Patience, deliver: Deliver, token: Any) -> None:
+        self.keys = keys
+        self.may_write = may_write
+        self.timeout = timeout
+        self.deliver = deliver
+        self.token = token
+        self.reads = keys
+        """The keys that have to be loaded before `run`."""
+        self.prefetch: Request = _NONE
+        """Further keys to load, as many as fit into one reply from each group."""
+        self.watched = _UNWATCHED
+        """The result is NO_ARRAY unless these keys still have these states."""
+        self.queue_keys: list[Any] = _NONE
+        """The job waits for, and is batched with, the jobs that share one of these."""
+        self.weight = 1
+        """How much of a batch the job takes, in simple commands."""
+        self.is_local = False
+        """Whether the next attempt is on the local store."""
+        self.runs_alone = False
+        self.first_conflict_s = NEVER
+
+    def run(self, view: View) -> Any:
+        """Execute the job. Each attempt calls this with a new view, so it must have no other effect."""
+        raise NotImplementedError
+
+    def watch_has_failed(self, found: dict[bytes, Found]) -> bool:
+        return bool(self.watched) and any(state_of(found[key]) != state for key, state in self.watched.items())
+
+    def watched_absent(self) -> Request:
+        return [key for key, (exists, _) in self.watched.items() if not exists] if self.watched else _NONE
+
+    def queue_by_keys(self) -> None:
+        """Queue with the jobs on exactly the same keys. A partial overlap would make the job depend on other groups."""
+        if self.may_write and self.reads and not self.watched:
+            self.queue_keys = self.keys if len(self.keys) == 1 else [frozenset(self.keys)]
+
+
+class CommandJob(Job):
+    """One command."""
+
+    def __init__(self, command: Command, is_local: bool, timeout: Patience, deliver: Deliver, token: Any) -> None:
+        keys = command.keys if len(command.keys) == 1 else list(dict.fromkeys(command.keys))
+        super().__init__(keys, command.spec.may_write, timeout, deliver, token)
+        self.command = command
+        self.is_local = is_local
+        if not command.reads:
+            self.reads = _NONE
+        self.queue_by_keys()
+
+    def run(self, view: View) -> Any:
+        return self.command.run(view)
+
+
+class PipelineJob(Job):
+    """Pipelined commands that are forwarded as one transaction, which keeps their order.
+
+    The result is a list with the replies of as many as fit into a transaction: at least one.
+    """
+
+    def __init__(self, commands: list[Command], timeout: Patience, deliver: Deliver) -> None:
+        super().__init__(_NONE, any(command.spec.may_write for command in commands), timeout, deliver, None)
+        self.commands = commands
+        self.reads = commands[0].reads
+        self.prefetch = [key for command in commands[1:] for key in command.reads]
+
+    def run(self, view: View) -> Any:
+        replies: list[Any] = []
+        size_bytes = 0
+        for command in self.commands:
+            if size_bytes > PIPELINE_BYTES_MAX or any(key not in view.loaded for key in command.reads):
+                break
+            view.sent_bytes = 0
+            replies.append(command.run(view))
+            size_bytes += view.sent_bytes + sum(view.written_bytes(key) for key in command.keys)
+        return replies
+
+
+class WatchJob(Job):
+    """Finds the `State` of each key. Its view has no values if it comes from the remote store."""
+
+    def run(self, view: View) -> Any:
+        return {key: state_of(found) for key, found in view.loaded.items()}
+
+
+class ExecJob(Job):
+    """The commands of a MULTI. In the resulting list a command without keys stands in place of its reply."""
+
+    def __init__(self, commands: list[Command], watched: dict[bytes, State], timeout: Patience, deliver: Deliver):
+        keys = list(dict.fromkeys([*watched, *(key for command in commands for key in command.keys)]))
+        may_write = any(command.spec.may_write and command.spec.uses_view for command in commands)
+        super().__init__(keys, may_write, timeout, deliver, None)
+        self.commands = commands
+        self.watched = watched
+        self.weight = sum(32 if command.spec.is_costly else len(command.args) for command in commands)
+        self.queue_by_keys()
+
+    def run(self, view: View) -> Any:
+        return [command.run(view) if command.spec.uses_view else command for command in self.commands]
+
+
+class WorkerJob(Job):
+    """Commands that a worker process runs. `payload` is for the function that has it do so.
+
+    The job queues with all that share one of its declared keys, since scripts often share only a few.
+    """
+
+    def __init__(
+        self, payload: Any, commands: list[Command], watched: dict[bytes, State], timeout: Patience, deliver: Deliver
+    ) -> None:
+        super().__init__(list(watched), True, timeout, deliver, None)
+        self.payload = payload
+        self.watched = watched
+        self.runs_alone = bool(watched)
+        self.prefetch = self.queue_keys = [key for each in commands for key in each.keys if len(key) <= KEY_BYTES_MAX]
+        self.weight = max(8, sum(command.size_bytes for command in commands) // 1_024)
+        self.has_moved = False
+        """Whether the job has changed queues. It does so at most once, since it goes to the other queue's end."""

@@ -1,0 +1,345 @@
+"""The local store: this replica, for the shards of its group. It uses callbacks, since a task would double the cost.
+
+Commands reach the replica as native requests do, through `Replica.submit` and `Replica.read`. A write is submitted
+once and never resent, so a SET needs no session. Each other write acknowledges all earlier ones, so the session never
+holds more than one reply. After a `definite` error the write had no effect; after any other its outcome is unknown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, final
+
+import msgpack
+
+from raftkv.client.patience import Waiting
+from raftkv.daemons.redis.execution.queues import Batch
+from raftkv.daemons.redis.execution.view import NOT_KEPT, REPLY_BYTES_MAX, View, Write, state_of
+from raftkv.daemons.redis.wire.errors import timed_out
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.machines.commands import APPEND_IF, DELETE, DELETE_IF, EXPIRE_IF, PUT, PUT_EXPIRING, SET
+from raftkv.machines.header import CLIENT_ID
+from raftkv.machines.records import Found, item_to_wire
+from raftkv.machines.results import OK, VERSION_MISMATCH
+from raftkv.machines.shard_states import ShardState
+from raftkv.machines.slots import shard_of
+from raftkv.machines.txn_commands import TXN_COMMIT, make_txid, refuse_txn_shape
+from raftkv.protocol.errors import Busy, Conflict, NotLeader, RaftKVError, Unavailable, from_result
+from raftkv.protocol.limits import ID_BYTES, KEY_BYTES_MAX
+
+if TYPE_CHECKING:
+    from raftkv.daemons.replica.replica import Replica
+    from raftkv.daemons.replica.waiting import Deliver
+    from raftkv.daemons.shardkv.role import ShardKvRole
+    from raftkv.daemons.tasks import Tasks
+    from raftkv.storage.store import Store
+
+LEADER_POLL_S: Final = 0.05
+STALL_POLL_S: Final = 0.5
+STALLED_MS: Final = 3_000
+"""After the log has accepted no command for this long, those that wait for it are refused. Together with STALL_POLL_S
+this is less than a command's timeout."""
+
+LOAD_STEP: Final = 1_024
+LOAD_BYTES: Final = 4 * 1024 * 1024
+"""A large load reads at most LOAD_STEP keys, or about LOAD_BYTES, in one event-loop iteration."""
+LOADS_MAX: Final = 4
+"""How often a large load restarts because a key was written. After that it is done in one iteration, if it is small."""
+
+_SESSION_COMMANDS: Final = frozenset((PUT, PUT_EXPIRING, DELETE, DELETE_IF, APPEND_IF, EXPIRE_IF))
+
+
+class TooMuchToLoad(Exception):
+    """The keys can't be loaded in one event-loop iteration."""
+
+
+@final
+class LocalStore:
+    """Reads and writes keys on this replica. `rng` generates the client ID and the transaction IDs."""
+
+    def __init__(self, role: ShardKvRole, store: Store, rng: random.Random, tasks: Tasks) -> None:
+        self.loaded_bytes = 0
+        """The size of the values that the last `load` has read."""
+        self._role = role
+        self._store = store
+        self._rng = rng
+        self._tasks = tasks
+        self._machine = role.machine
+        self._now_s = asyncio.get_running_loop().time
+        self._pack = msgpack.Packer(autoreset=True).pack
+        self._client_id = rng.getrandbits(8 * ID_BYTES).to_bytes(ID_BYTES, "big")
+        self._seq = 0
+        self._on_committed = self._committed  # bound once, not for each batch
+
+    # ---- what is served here
+
+    @property
+    def leads(self) -> bool:
+        replica = self._role.replica
+        return replica is not None and replica.is_leader
+
+    def shard_here(self, key: bytes) -> int:
+        """Return the key's shard if this group serves it, else -1. A key that is too long has -1, too."""
+        shards = self._machine.shard_count
+        if not shards or len(key) > KEY_BYTES_MAX:
+            return -1
+        shard = shard_of(key, shards)
+        return shard if self._machine.serves(shard) else -1
+
+    def leads_all(self, keys: Request) -> bool:
+        return self.leads and all(self.shard_here(key) >= 0 for key in keys)
+
+    def has_lock_waiters(self, shard: int, key: bytes) -> bool:
+        """Whether writes of the key wait for a transaction's lock. A further write must not overtake them."""
+        return self._role.is_waited_for(shard, key)
+
+    async def shards(self, timeout_s: float) -> tuple[int, int]:
+        """Return bitmaps of the shards that this group serves, and of those that it is handing over.
+
+        Raise Unavailable if the group has no leader within `timeout_s`.
+        """
+        deadline_s = self._now_s() + timeout_s
+        while await self._until_readable() is not None:
+            if self._now_s() >= deadline_s:
+                raise Unavailable("this group has no leader: what it serves isn't known")
+            await asyncio.sleep(LEADER_POLL_S)
+        serving = leaving = 0
+        for shard, state in self._machine.shards.states():
+            serving |= (state == ShardState.SERVING) << shard
+            leaving |= (state == ShardState.EXPORTING) << shard
+        return serving, leaving
+
+    # ---- batches
+
+    def attempt(self, batch: Batch) -> None:
+        """Load, run and commit a batch.
+
+        A conditional write proves that its loads were current, so it needs no read barrier. A batch that turns out to
+        change nothing has no such proof, and runs again after a barrier.
+        """
+        if batch.first.may_write:
+            self._load_and_run(batch, False)
+        else:
+            self.when_readable(self._after_barrier, batch)
+
+    def _after_barrier(self, batch: Batch, error: RaftKVError | None) -> None:
+        if error is None:
+            self._load_and_run(batch, True)
+        else:
+            batch.done(batch, error)
+
+    def _load_and_run(self, batch: Batch, is_current: bool) -> None:
+        job = batch.first
+        try:
+            replica = self.check_readable()
+            if job.may_write and not replica.is_leader:
+                raise replica.not_leader()
+            if not job.may_write and len(job.keys) > LOAD_STEP:
+                raise TooMuchToLoad
+            found = self.load(job.keys)
+        except TooMuchToLoad:
+            self._tasks.start(self._run_large(batch, is_current), "redis-read")
+        except RaftKVError as error:
+            batch.done(batch, error.with_traceback(None))
+        else:
+            self._run(batch, found, is_current)
+
+    async def _run_large(self, batch: Batch, is_current: bool) -> None:
+        try:
+            failure = None if is_current else await self._until_readable()
+            if failure is not None:
+                raise failure
+            found = await self.load_in_steps(batch.first.keys, batch.timeout)
+            self.check_readable()
+        except RaftKVError as error:
+            batch.done(batch, error.with_traceback(None))
+        else:
+            self._run(batch, found, True)
+
+    def _run(self, batch: Batch, found: dict[bytes, Found], is_current: bool) -> None:
+        if self.commit(batch.run(found, self._now_s()), self._on_committed, batch):
+            return
+        if is_current:
+            batch.done(batch, None)
+        else:
+            self.when_readable(self._after_barrier, batch)
+
+    def _committed(self, batch: Batch, result: Any) -> None:
+        is_stale = type(result) is list and result[0] == VERSION_MISMATCH
+        batch.done(batch, Conflict(batch.first.keys) if is_stale else error_in(result))
+
+    # ---- reads
+
+    def when_readable(self, deliver: Deliver, token: Any) -> None:
+        """The read barrier: call `deliver(token, None)` once reads are linearizable, or `deliver(token, error)`."""
+        replica = self._role.replica
+        if replica is None:
+            deliver(token, NotLeader(None))
+        else:
+            replica.read(deliver, token, follower_ok=not replica.is_leader)
+
+    async def _until_readable(self) -> RaftKVError | None:
+        passed: asyncio.Future[RaftKVError | None] = asyncio.get_running_loop().create_future()
+        self.when_readable(set_result, passed)
+        return await passed
+
+    def check_readable(self) -> Replica:
+        """Return the replica. Raise NotLeader or Busy if its state can't be read now."""
+        replica = self._role.replica
+        if replica is None:
+            raise NotLeader(None)
+        replica.check_readable()
+        return replica
+
+    def value(self, shard: int, key: bytes) -> bytes | None:
+        """Return the key's value in the applied state. Raise WrongGroup or Locked."""
+        return self._machine.reads.value(self._store.engine, shard, key)
+
+    def load(self, keys: Request) -> dict[bytes, Found]:
+        """Read all keys from one applied state. Raise WrongGroup, Locked or TooMuchToLoad."""
+        found: dict[bytes, Found] = {}
+        if self._load_from(0, keys, len(keys), found) < len(keys):
+            raise TooMuchToLoad
+        return found
+
+    def _load_from(self, at: int, keys: Request, count: int, found: dict[bytes, Found]) -> int:
+        """Read up to `count` keys from position `at` into `found`, until LOAD_BYTES. Return the next position."""
+        shards = self._machine.shard_count or 1
+        end = min(at + count, len(keys))
+        size_bytes = 0
+        while at < end and size_bytes <= LOAD_BYTES:
+            key = keys[at]
+            found[key] = one = self._role.look_up(shard_of(key, shards), key)
+            if one.value is not None:
+                size_bytes += len(one.value)
+            at += 1
+        self.loaded_bytes = size_bytes
+        return at
+
+    async def load_in_steps(self, keys: Request, deadline: Waiting) -> dict[bytes, Found]:
+        """Like `load`, but yield to the event loop between steps. Only the first REPLY_BYTES_MAX of values are kept.
+
+        All keys are read twice. If none has changed, the result is a snapshot of the moment between the two passes.
+        """
+        for _ in range(LOADS_MAX):
+            found: dict[bytes, Found] = {}
+            kept_bytes = at = 0
+            while at < len(keys):
+                some: dict[bytes, Found] = {}
+                at = self._load_from(at, keys, LOAD_STEP, some)
+                for one in some.values():
+                    if one.value is not None:
+                        kept_bytes += len(one.value)
+                        if kept_bytes > REPLY_BYTES_MAX:
+                            one.value = NOT_KEPT
+                found.update(some)
+                await _pause(deadline)
+            at = 0
+            while at < len(keys):
+                some = {}
+                at = self._load_from(at, keys, LOAD_STEP, some)
+                if any(state_of(again) != state_of(found[key]) for key, again in some.items()):
+                    break
+                await _pause(deadline)
+            else:
+                return found
+        try:
+            return self.load(keys)
+        except TooMuchToLoad:
+            raise Busy("others write these keys all the time") from None
+
+    # ---- writes: `deliver` gets the log's result array or an error, possibly before the call returns
+
+    def commit(self, view: View, deliver: Deliver, token: Any) -> bool:
+        """Submit the view's changes, on condition that no loaded key has changed. Return False if there are none."""
+        shards = self._machine.shard_count or 1
+        write = view.single_write()
+        if write is not None and (write.item is not None or DELETE_IF not in self._machine.above):
+            self.write(shard_of(write.key, shards), write, deliver, token)
+            return True
+        changes = view.changes
+        if not changes:
+            return False
+        parts: dict[int, list[Any]] = {}
+        for key, found in view.loaded.items():
+            shard = shard_of(key, shards)
+            parts.setdefault(shard, [shard, [], []])[1].append([key, found.version])
+        for key, item in changes.items():
+            shard = shard_of(key, shards)
+            parts.setdefault(shard, [shard, [], []])[2].append([key, item_to_wire(item)])
+        txid = make_txid(self._role.map_time_ms, self._rng.getrandbits(64).to_bytes(8))
+        command = [TXN_COMMIT, txid, [parts[shard] for shard in sorted(parts)]]
+        refusal = refuse_txn_shape(command, self._machine.shard_count, self._machine.level)
+        if refusal is not None:
+            deliver(token, refusal)
+        else:
+            self._role.flush_decisions()
+            self._submit(command, partial(self._count_commit, deliver), token)
+        return True
+
+    def _count_commit(self, deliver: Deliver, token: Any, result: Any) -> None:
+        self._role.count_commit(result)
+        deliver(token, result)
+
+    def write(self, shard: int, write: Write, deliver: Deliver, token: Any) -> None:
+        """Submit the cheapest log command for `write` that the cluster version allows."""
+        key, item, version, edit, too_new = write.key, write.item, write.if_version, write.edit, self._machine.above
+        if item is not None and version is None and SET not in too_new:
+            self._submit([SET, shard, key, item.value, item.ttl_ms, item.expires_ms], deliver, token)
+            return
+        fields: list[Any]
+        if item is None:
+            op, fields = (DELETE, []) if version is None else (DELETE_IF, [version])
+        elif edit is not None and APPEND_IF not in too_new:
+            op, fields = (APPEND_IF, [edit, version]) if isinstance(edit, bytes) else (EXPIRE_IF, [version, edit])
+        elif item.ttl_ms or item.expires_ms:
+            op, fields = PUT_EXPIRING, [item.value, version, item.ttl_ms, item.expires_ms]
+        else:
+            op, fields = PUT, [item.value, version]
+        self._seq = seq = self._seq + 1
+        self._submit([op, shard, self._client_id, seq, seq, self._role.map_time_ms, key, *fields], deliver, token)
+
+    def _submit(self, command: list[Any], deliver: Deliver, token: Any) -> None:
+        replica = self._role.replica
+        if replica is None:
+            deliver(token, NotLeader(None))
+        else:
+            replica.submit(self._pack(command), command, deliver, token)
+
+    async def watch_log(self) -> None:
+        """Refuse the commands that wait for a stalled log, until cancelled.
+
+        Their clients are about to resend them, so each would apply several times when the log recovers.
+        """
+        while True:
+            await asyncio.sleep(STALL_POLL_S)
+            replica = self._role.replica
+            if replica is not None and replica.writes.stuck_ms >= STALLED_MS:
+                replica.writes.take_back(self._is_ours)
+
+    def _is_ours(self, command: list[Any]) -> bool:
+        """Whether a Redis client may have sent this. Native commits look the same, but are safely retried."""
+        op = command[0]
+        return op in (SET, TXN_COMMIT) or (op in _SESSION_COMMANDS and command[CLIENT_ID] == self._client_id)
+
+
+def error_in(result: Any) -> RaftKVError | None:
+    """Return the error in the result of a write, or None if it succeeded."""
+    if type(result) is list:
+        return None if result[0] == OK else from_result(result)
+    assert isinstance(result, RaftKVError)
+    return result
+
+
+def set_result(future: asyncio.Future[Any], result: Any) -> None:
+    if not future.done():
+        future.set_result(result)
+
+
+async def _pause(deadline: Waiting) -> None:
+    """Yield to the event loop. Raise Timeout if the client has disconnected."""
+    await asyncio.sleep(0)
+    if deadline.deadline_s == float("-inf"):
+        raise timed_out()

@@ -1,0 +1,126 @@
+"""Per-key queues. While a batch is in flight, the jobs on its keys wait; then they form the next batch.
+
+A batch has one commit, so its jobs never conflict with each other: a counter that a thousand clients increment costs
+one conditional write per round. Queues only save work. No result depends on which queue a job is in.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, final
+
+from raftkv.client.patience import JointPatience, Waiting
+from raftkv.daemons.redis.execution.jobs import Job, WorkerJob
+from raftkv.daemons.redis.execution.view import View
+from raftkv.daemons.redis.wire.errors import timed_out
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.redis.wire.replies import NO_ARRAY
+from raftkv.machines.records import Found
+
+BATCH_WEIGHT_MAX = 1_024
+"""A batch takes no further job once it has this weight, which bounds its time in the event loop."""
+SCRIPTS_MAX: Final = 128
+"""How many scripts fill a batch."""
+
+
+@final
+class KeyQueue:
+    """The jobs that are `waiting`, and the `keys` under which `index` leads further jobs here."""
+
+    __slots__ = ("index", "is_merging", "keys", "waiting")
+
+    def __init__(self, index: dict[Any, KeyQueue]) -> None:
+        self.index = index
+        self.keys: list[Any] = []
+        self.waiting: list[Job] = []
+        self.is_merging = False
+        """Whether the waiting jobs move to another queue after the batch in flight."""
+
+    def claim(self, keys: list[Any]) -> None:
+        for key in keys:
+            if key not in self.index:
+                self.index[key] = self
+                self.keys.append(key)
+
+    def release_unused(self) -> None:
+        """Release the keys that no job which stays in this queue has."""
+        kept: list[Any] = []
+        if self.waiting and not self.is_merging:
+            if len(self.keys) == 1:
+                return
+            needed = {key for job in self.waiting for key in job.queue_keys}
+            kept = [key for key in self.keys if key in needed]
+        for key in self.keys:
+            del self.index[key]
+        self.keys = []
+        self.claim(kept)
+
+    def take(self) -> list[Job]:
+        """Remove and return the jobs of the next batch."""
+        waiting = self.waiting
+        count, weight = 1, waiting[0].weight
+        while count < len(waiting) and weight < BATCH_WEIGHT_MAX:
+            if waiting[0].runs_alone or waiting[count].runs_alone:
+                break
+            weight += waiting[count].weight
+            count += 1
+        self.waiting = waiting[count:]
+        return waiting[:count]
+
+    def may_write(self, first: WorkerJob, keys: Request) -> bool:
+        """Whether the batch that begins with `first` should commit these keys, which it hasn't declared.
+
+        It shouldn't if another queue has one of them. This whole queue then merges into that one.
+        """
+        taken = [key for key in keys if self.index.get(key, self) is not self]
+        if taken and not first.has_moved:
+            first.queue_keys.insert(0, taken[0])
+            first.has_moved = self.is_merging = True
+            return False
+        self.claim(keys)
+        return True
+
+
+def enqueue(index: dict[Any, KeyQueue], jobs: list[Job]) -> KeyQueue | None:
+    """Add all jobs to one queue, in order. Return the queue if it is new, and so has to be started."""
+    queue: KeyQueue | None = None
+    for job in jobs:
+        for key in job.queue_keys:
+            queue = queue or index.get(key)
+    is_new = queue is None
+    queue = queue or KeyQueue(index)
+    for job in jobs:
+        queue.waiting.append(job)
+        queue.claim(job.queue_keys)
+    return queue if is_new else None
+
+
+@final
+class Batch:
+    """One attempt at the first jobs of a queue. Unless they run in a worker, all of them have the same keys.
+
+    The store calls `done(batch, error)`. If that is None, `results` are final, and the jobs without one run again.
+    """
+
+    __slots__ = ("done", "first", "is_optimistic", "jobs", "queue", "results", "timeout")
+
+    def __init__(self, queue: KeyQueue, jobs: list[Job], done: Callable[[Batch, Exception | None], None]) -> None:
+        self.queue = queue
+        self.jobs = jobs
+        self.first = jobs[0]
+        self.done = done
+        self.timeout: Waiting = jobs[0].timeout if len(jobs) == 1 else JointPatience([job.timeout for job in jobs])
+        self.results: dict[Job, Any] = {}
+        self.is_optimistic = True
+        """Whether a conflict ends the attempt. Otherwise the SDK queues for the keys, and retries."""
+
+    def run(self, found: dict[bytes, Found], now_s: float) -> View:
+        """Run the jobs in order on one view of the loaded keys, and return that view."""
+        view = View(found)
+        for job in self.jobs:
+            view.sent_bytes = 0
+            if job.may_write and now_s >= job.timeout.deadline_s:
+                self.results[job] = timed_out()
+            else:
+                self.results[job] = NO_ARRAY if job.watch_has_failed(found) else job.run(view)
+        return view

@@ -1,0 +1,209 @@
+"""The remote store: the SDK, which reaches any key, and waits for leaders and locks until the client's deadline.
+
+Each request is a task. It is delivered only after the method that started it has returned.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any, final
+
+from raftkv.client.kv import RaftKV, Value
+from raftkv.client.patience import Waiting, with_patience
+from raftkv.client.tasks import gather_ordered
+from raftkv.client.transactions import Transaction
+from raftkv.daemons.redis.execution.jobs import WatchJob, WorkerJob
+from raftkv.daemons.redis.execution.queues import Batch
+from raftkv.daemons.redis.execution.view import View, Write
+from raftkv.daemons.redis.wire.errors import timed_out
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.redis.wire.replies import OK, Refusal
+from raftkv.daemons.replica.waiting import Deliver
+from raftkv.daemons.tasks import Tasks
+from raftkv.machines.records import Found, Item
+from raftkv.protocol.errors import BadRequest, Busy, Conflict, RaftKVError, ShuttingDown, TooLarge, VersionMismatch
+from raftkv.protocol.limits import TXN_KEYS_MAX
+
+IN_FLIGHT_MAX = 16_384
+"""How many requests of all Redis clients may be in flight through the SDK. Further ones are refused."""
+READS_AT_ONCE = 16
+"""How many keys of one command are read concurrently."""
+LOADED_BYTES_MAX = 256 * 1024 * 1024
+"""How many bytes of values one command may read through the SDK, even if it only asks whether the keys exist."""
+DECLARED_KEYS_MAX = 1_024
+"""How many of their declared keys are prefetched for a batch of scripts."""
+
+Load = Callable[[Request], Awaitable[dict[bytes, Found]]]
+RunInWorker = Callable[[Batch, dict[bytes, Found], Load], Awaitable[View]]
+"""Like `Batch.run`, for a batch of `WorkerJob`s. It gets the keys loaded so far, and a function that loads more."""
+
+
+@final
+class RemoteStore:
+    """Reads and writes keys through `kv`."""
+
+    def __init__(self, kv: RaftKV, run_in_worker: RunInWorker, tasks: Tasks) -> None:
+        self._kv = kv
+        self._run_in_worker = run_in_worker
+        self._tasks = tasks
+        self._loop = asyncio.get_running_loop()
+        self._in_flight = 0
+        self._is_closed = False
+
+    async def close(self) -> None:
+        """Fail the requests in flight, and refuse further ones."""
+        self._is_closed = True
+        await self._kv.close()
+
+    def attempt(self, batch: Batch) -> None:
+        """Load, run and commit a batch."""
+        self.start(self._transact(batch), batch.timeout, batch.done, batch)
+
+    def start(self, work: Coroutine[Any, Any, Any], timeout: Waiting, deliver: Deliver, token: Any) -> None:
+        """Run `work` as a task. `deliver` gets what it returns, or the Refusal or RaftKVError that it raises."""
+        error: RaftKVError
+        if self._is_closed:
+            error = ShuttingDown()
+        elif self._in_flight >= IN_FLIGHT_MAX:
+            error = Busy("too many commands are on their way to other nodes")
+        elif self._loop.time() >= timeout.deadline_s:
+            error = timed_out()
+        else:
+            self._in_flight += 1
+            self._tasks.start(self._run(work, timeout, deliver, token), "redis-command")
+            return
+        work.close()
+        self._loop.call_soon(deliver, token, error)  # a direct call would recurse through a long pipeline
+
+    async def _run(self, work: Coroutine[Any, Any, Any], deadline: Waiting, deliver: Deliver, token: Any) -> None:
+        with_patience(deadline)
+        try:
+            result = await work
+        except (RaftKVError, Refusal) as error:
+            result = error.with_traceback(None)  # which would keep this frame alive
+        finally:
+            self._in_flight -= 1
+        deliver(token, result)
+
+    async def write(self, write: Write) -> Any:
+        """Write one key with the cheapest request that its group knows. Return the reply of a SET or DEL."""
+        key, item, edit, version = write.key, write.item, write.edit, write.if_version
+        if item is None:
+            return int(await self._kv.delete(key, if_version=version))
+        if edit is not None:
+            with suppress(BadRequest):  # at cluster version 0
+                if isinstance(edit, bytes):
+                    await self._kv.append(key, edit, if_version=version)
+                else:
+                    await self._kv.expire(key, edit / 1000 if edit else None, if_version=version)
+                return OK
+        await self._kv.put(key, item.value, if_version=version, ttl_s=_ttl_s(item), expires_ms=item.expires_ms or None)
+        return OK
+
+    async def _transact(self, batch: Batch) -> None:
+        job = batch.first
+        if len(job.keys) > TXN_KEYS_MAX:
+            raise TooLarge("the number of the transaction's keys", TXN_KEYS_MAX)
+        if isinstance(job, WatchJob):
+            batch.run(await self._load_states(job.keys), self._loop.time())
+            return
+        if batch.is_optimistic and isinstance(job, WorkerJob):
+            async with self._kv.transaction() as txn:
+                await self._run_in(batch, txn)
+            return
+        if batch.is_optimistic and len(job.keys) == 1 and not job.watched_absent():
+            key = job.keys[0]
+            view = batch.run({key: _found(await self._kv.get(key))} if job.reads else {}, self._loop.time())
+            if not view.written or not view.changes or await self._commit_alone(view):
+                return
+        batch.is_optimistic = False
+        await self._kv.run_transaction(partial(self._run_in, batch))
+
+    async def _run_in(self, batch: Batch, txn: Transaction) -> None:
+        """Load and run a batch in `txn`, and buffer its changes there."""
+        job = batch.first
+        batch.results.clear()
+        # A commit can't see that an absent key was written and deleted again. So the key is locked, then compared.
+        absent = job.watched_absent()
+        if absent:
+            await txn.lock(*absent)
+        prefetch = job.prefetch
+        if isinstance(job, WorkerJob):
+            prefetch = list(dict.fromkeys(key for each in batch.jobs for key in each.prefetch))[:DECLARED_KEYS_MAX]
+        found = await _load(txn, job.reads, prefetch)
+        if absent:
+            found |= await self._load_states([key for key in absent if found[key].value is None])
+        if isinstance(job, WorkerJob) and not job.watch_has_failed(found):
+            view = await self._run_in_worker(batch, found, partial(_load, txn, prefetch=[]))
+            txn.forget([key for key in txn.keys if key not in view.loaded])
+            if batch.is_optimistic and not absent and await self._commit_alone(view):
+                txn.forget(txn.keys)
+                return
+        else:
+            view = batch.run(found, self._loop.time())
+        for key, item in view.changes.items():
+            if item is None:
+                await txn.delete(key)
+            else:
+                await txn.put(key, item.value, ttl_s=_ttl_s(item), expires_ms=item.expires_ms or None)
+
+    async def _commit_alone(self, view: View) -> bool:
+        """Commit the view with a single write, which leaves no transaction record. Return False if there is none."""
+        write = view.single_write()
+        if write is None:
+            return False
+        try:
+            await self.write(write)
+        except VersionMismatch:
+            raise Conflict([write.key]) from None
+        except BadRequest:
+            if write.item is not None:
+                raise
+            return False  # cluster version 0 has no conditional delete
+        return True
+
+    async def _load_states(self, keys: Request) -> dict[bytes, Found]:
+        """Load what `state_of` needs. Unlike other reads, this tells whether an absent key has existed meanwhile."""
+        states = await gather_ordered([self._kv.trace(key) for key in keys], READS_AT_ONCE)
+        return {
+            key: Found(b"" if exists else None, number, trace=number)
+            for key, (exists, number) in zip(keys, states, strict=True)
+        }
+
+
+async def _load(txn: Transaction, keys: Request, prefetch: Request) -> dict[bytes, Found]:
+    """Read all `keys`, and part of `prefetch`. Raise Refusal if the values would take too much memory."""
+    if prefetch or len(keys) > 1:
+        await txn.read_ahead(keys + prefetch)
+    found: dict[bytes, Found] = {}
+    loaded_bytes = 0
+
+    async def load_one(key: bytes) -> None:
+        nonlocal loaded_bytes
+        found[key] = one = _found(await txn.get(key))
+        loaded_bytes += len(one.value or b"")
+        if loaded_bytes > LOADED_BYTES_MAX:
+            raise Refusal(f"ERR the command would read more than {LOADED_BYTES_MAX} bytes from several nodes")
+
+    missing = [key for key in dict.fromkeys(keys) if not txn.has_read(key)]
+    if len(missing) > 1:
+        await gather_ordered((load_one(key) for key in missing), READS_AT_ONCE)
+    for key in keys + [key for key in prefetch if txn.has_read(key)]:
+        if key not in found:
+            await load_one(key)
+    return found
+
+
+def _found(value: Value | None) -> Found:
+    if value is None:
+        return Found(None, 0)
+    if value.ttl_s is None:
+        return Found(value.value, value.version)
+    return Found(value.value, value.version, round(value.ttl_s * 1000), value.expires_ms or 0)
+
+
+def _ttl_s(item: Item) -> float | None:
+    return item.ttl_ms / 1000 if item.ttl_ms else None

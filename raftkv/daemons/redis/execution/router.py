@@ -1,0 +1,217 @@
+"""Decides where plain commands run, and executes consecutive commands of a pipeline together: as one *run*.
+
+Local reads and local blind writes need no retry loop, so they go straight to the local store. All else becomes a job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from enum import IntEnum
+from typing import Any, Final, final
+
+from raftkv.client.patience import Patience
+from raftkv.daemons.redis.execution.command import Command, Kind
+from raftkv.daemons.redis.execution.executor import Executor
+from raftkv.daemons.redis.execution.jobs import CommandJob, PipelineJob
+from raftkv.daemons.redis.execution.local import LOAD_BYTES, LOAD_STEP, TooMuchToLoad, error_in
+from raftkv.daemons.redis.execution.view import View, check_value
+from raftkv.daemons.redis.wire.errors import can_forward, refusal_of
+from raftkv.daemons.redis.wire.replies import OK, Refusal
+from raftkv.daemons.replica.waiting import Deliver
+from raftkv.protocol.errors import Busy, RaftKVError, TooLarge
+from raftkv.protocol.limits import TXN_KEYS_MAX, WRITE_HIGH_WATER_BYTES
+
+_NO_REPLIES: Final[list[Any]] = []
+
+
+class Route(IntEnum):
+    """Where a command runs, and with which of the commands behind it."""
+
+    READ = 0
+    """Here, with other such reads: one read barrier, and one applied state."""
+    WRITE = 1
+    """Here, with other blind writes: they enter the log in order."""
+    UPDATE = 2
+    """Here, with other updates: each in its key's queue, so there is no order between keys."""
+    LOCAL = 3
+    """Here, alone."""
+    FORWARD = 4
+    """Through the SDK, with any plain commands: as one transaction."""
+    REMOTE = 5
+    """Through the SDK, alone."""
+
+
+def route_of(executor: Executor, command: Command) -> Route:
+    """Return the route of a plain command. Raise Refusal if it is too large, or belongs to another node."""
+    local, keys, kind, write = executor.local, command.keys, command.kind, command.write
+    if write is not None and write.item is not None:
+        check_value(write.item.value)
+    elif len(keys) > TXN_KEYS_MAX and kind is not Kind.READ and len(set(keys)) > TXN_KEYS_MAX:
+        raise refusal_of(TooLarge("the number of the transaction's keys", TXN_KEYS_MAX))
+    for key in keys:
+        command.shard = local.shard_here(key)
+        if command.shard < 0:
+            break
+    is_here, leads, is_cluster = command.shard >= 0, local.leads, executor.redirect is not None
+    if is_cluster and not (is_here and leads and len(keys) == 1):
+        executor.check_slot(keys, command.follower_ok)
+    if is_here and kind is Kind.READ and (leads or command.follower_ok or not is_cluster):
+        return Route.READ if len(command.args) <= LOAD_STEP else Route.LOCAL
+    if not (is_here and leads):
+        return Route.REMOTE if is_cluster else Route.FORWARD
+    if kind is Kind.WRITE:
+        return Route.REMOTE if write is not None and local.has_lock_waiters(command.shard, write.key) else Route.WRITE
+    return Route.UPDATE if kind is Kind.UPDATE else Route.LOCAL
+
+
+@final
+class Runs:
+    """Executes one session's runs, one at a time.
+
+    Each ends with `deliver(None, results)`: the replies or errors of its first commands, at least one. The caller
+    starts the others again. That call may come before `start` returns.
+    """
+
+    def __init__(self, executor: Executor, timeout: Patience, deliver: Deliver) -> None:
+        self._executor = executor
+        self._local = executor.local
+        self._timeout = timeout
+        self._deliver = deliver
+        self._commands: list[Command] = []
+        self._results = _NO_REPLIES
+        self._pending = 0
+        """How many commands of the run have no result yet."""
+        self._has_refusals = False
+        self._to_forward: list[int] = []
+        """The positions of refused writes that are still to be forwarded, in reverse order."""
+        self._on_readable, self._on_written, self._on_result = self._readable, self._written, self._result  # bound once
+
+    def start(self, route: Route, commands: list[Command]) -> None:
+        self._commands = commands
+        if route is Route.READ:
+            self._local.when_readable(self._on_readable, None)
+        elif route is Route.FORWARD or route is Route.REMOTE:
+            self._forward(commands)
+        else:
+            self._expect(len(commands))
+            for position, command in enumerate(commands):
+                if route is not Route.WRITE:
+                    self._executor.submit([CommandJob(command, True, self._timeout, self._on_result, position)])
+                elif command.write is not None:
+                    self._local.write(command.shard, command.write, self._on_written, position)
+                else:
+                    view = View({})
+                    reply = command.run(view)
+                    if not self._local.commit(view, self._on_written, position):
+                        self._result(position, reply)
+
+    def _expect(self, count: int) -> None:
+        self._results = [None] * count
+        self._pending = count
+
+    def _result(self, position: int, result: Any) -> None:
+        self._results[position] = result
+        self._pending -= 1
+        if self._pending:
+            return
+        if self._has_refusals:
+            self._has_refusals = False
+            self._to_forward = self._refused_writes()
+        if self._to_forward:
+            self._pending = 1
+            self._forward_one(self._to_forward.pop())
+        else:
+            self._finish(self._results)
+
+    def _finish(self, results: list[Any]) -> None:
+        self._commands = self._results = _NO_REPLIES
+        self._deliver(None, results)
+
+    # ---- local reads
+
+    def _readable(self, _: None, error: RaftKVError | None) -> None:
+        replies: list[Any] = []
+        if isinstance(error, Busy):
+            replies.append(error)
+        elif error is None:
+            try:
+                self._read_into(replies)
+            except TooMuchToLoad:
+                if not replies:
+                    self.start(Route.LOCAL, self._commands[:1])
+                    return
+            except RaftKVError:
+                pass  # the first unanswered command is locked, or has moved
+        if replies:
+            self._finish(replies)
+        elif self._executor.redirect is None and not self._local.leads_all(self._commands[0].keys):
+            self._forward(self._commands)
+        else:
+            self._forward(self._commands[:1])
+
+    def _read_into(self, replies: list[Any]) -> None:
+        """Answer reads from the applied state, as many as fit into one event-loop iteration and the output buffer."""
+        local = self._local
+        local.check_readable()
+        loaded_bytes = reply_bytes = 0
+        for command in self._commands:
+            if command.spec.is_get:
+                value = local.value(command.shard, command.keys[0])
+                replies.append(value)
+                reply_bytes += 0 if value is None else len(value)
+            else:
+                view = View(local.load(command.keys))
+                replies.append(command.run(view))
+                loaded_bytes += local.loaded_bytes
+                reply_bytes += view.sent_bytes
+            if reply_bytes > WRITE_HIGH_WATER_BYTES or loaded_bytes > LOAD_BYTES:
+                break
+
+    # ---- local blind writes
+
+    def _written(self, position: int, result: Any) -> None:
+        error, write = error_in(result), self._commands[position].write
+        if error is not None:
+            self._has_refusals = True
+            self._result(position, error)
+        else:
+            self._result(position, int(result[1]) if write is not None and write.item is None else OK)
+
+    def _refused_writes(self) -> list[int]:
+        """Return the positions of the writes to forward, in reverse order: their shard has moved, or a key is locked.
+
+        A write keeps its error if a later one on the same key may have applied, because it would now undo that one.
+        """
+        positions: list[int] = []
+        written: set[bytes] = set()
+        for position in range(len(self._results) - 1, -1, -1):
+            keys = self._commands[position].keys
+            if not can_forward(self._results[position]):
+                written.update(keys)
+            elif written.isdisjoint(keys):
+                positions.append(position)
+        return positions
+
+    # ---- through the SDK
+
+    def _forward(self, commands: list[Command]) -> None:
+        if len(commands) > 1:
+            self._executor.submit([PipelineJob(commands, self._timeout, self._forwarded)])
+        else:
+            self._expect(1)
+            self._forward_one(0)
+
+    def _forwarded(self, _: None, result: Any) -> None:
+        self._finish(result if isinstance(result, list) else [result] * len(self._commands))
+
+    def _forward_one(self, position: int) -> None:
+        command, executor = self._commands[position], self._executor
+        try:
+            executor.check_slot(command.keys, command.follower_ok)
+        except Refusal as moved:
+            asyncio.get_running_loop().call_soon(self._on_result, position, moved.with_traceback(None))
+            return
+        if command.write is None:
+            executor.submit([CommandJob(command, False, self._timeout, self._on_result, position)])
+        else:
+            executor.remote.start(executor.remote.write(command.write), self._timeout, self._on_result, position)

@@ -1,0 +1,293 @@
+"""The commands that go through the shards, one by one: SCAN, KEYS, DBSIZE, RANDOMKEY, FLUSHDB and FLUSHALL.
+
+To a Redis client a cursor is a number. Here it stands for a place: a shard, and a key in it. This daemon remembers the
+places of the latest cursors that it gave out. A cursor that it doesn't know (any more), or that another node made, is
+refused, so that a SCAN never skips keys silently.
+
+In cluster mode each node answers for the shards of its group. Shards may move away, and others come, during a SCAN. It
+follows those that have left, wherever they are, and ends when it has been through every shard that was here at any of
+its steps. KEYS and DBSIZE answer for the shards that are here at one moment, or with TRYAGAIN.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any, NamedTuple, TypeVar
+
+from raftkv.client.kv import RaftKV
+from raftkv.client.scan import Pair
+from raftkv.client.tasks import gather_ordered
+from raftkv.daemons.redis.wire.errors import refusal_of
+from raftkv.daemons.redis.wire.globs import Glob, scan_options
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, Status
+from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.limits import KEY_BYTES_MAX, SHARDS_MAX
+
+CURSORS_MAX = 4_096
+"""How many cursors are remembered, with a key each. The oldest are forgotten first."""
+CURSOR_BITS = 63
+PAGES_MAX = 64
+"""How many pages of keys one SCAN reads, even if it finds too few keys: many shards may be empty, or full of expired
+keys."""
+KEYS_MAX = 100_000
+"""How many keys KEYS and DBSIZE go through. If there are more, the command is refused."""
+KEYS_PAGE = 2_000
+"""How many keys KEYS and DBSIZE read at a time."""
+AHEAD_MAX = 256
+"""How many shards are asked for their first pages together. A SCAN does that once it has found a shard empty, because
+others are likely to be so, too."""
+KEYS_BYTES_MAX = 16 * 1024 * 1024
+"""How many bytes of keys KEYS may answer with."""
+RANDOM_AMONG = 100
+"""Among how many keys RANDOMKEY picks one."""
+
+_TOO_MANY = f"ERR there are more than {KEYS_MAX} keys to go through: use SCAN"
+
+MOVES_TIMEOUT_S = 4.0
+"""For how long KEYS and DBSIZE try again if shards come or go while they look. They and SCAN also wait so long for a
+leader."""
+MOVES_PAUSE_S = 0.05
+"""How long KEYS and DBSIZE wait before they try again because shards have come or gone."""
+
+ShardsHere = Callable[[float], Awaitable[tuple[int, int]]]
+"""Called with a timeout in seconds. Returns (the shards that the group serves, those that it is handing over), each as
+a set, where bit n is shard n."""
+
+T = TypeVar("T")
+
+
+class Scope(NamedTuple):
+    """The keys of a database: those that begin with `prefix`, but not with `hidden`, unless that is empty."""
+
+    prefix: bytes = b""
+    hidden: bytes = b""
+
+    def start(self, name: bytes) -> bytes:
+        """Return how the store's keys begin whose names begin with `name`."""
+        return (self.prefix + name)[:KEY_BYTES_MAX]
+
+    def hides(self, key: bytes) -> bool:
+        return bool(self.hidden) and key.startswith(self.hidden)
+
+
+EVERYTHING = Scope()
+
+
+class ScanPosition(NamedTuple):
+    """How far a SCAN has come.
+
+    The SCAN goes through the shards in `wanted`, lowest first, and has been through those in `walked`. Both are sets:
+    bit n is shard n. It goes on behind the key `after` of `shard`, or with the next shard if `after` is None.
+    """
+
+    wanted: int = 0
+    walked: int = 0
+    shard: int = 0
+    after: bytes | None = None
+
+    @property
+    def left(self) -> int:
+        """The shards that the SCAN hasn't been through, as a set."""
+        return self.wanted & ~self.walked
+
+    def next_shard(self) -> int:
+        return self.shard if self.after is not None else (self.left & -self.left).bit_length() - 1
+
+    def then(self, shard: int, after: bytes | None) -> ScanPosition:
+        """Return how far the SCAN has come after a page of keys of `shard`.
+
+        `after` is the page's last key, or None if the shard has no further page.
+        """
+        return ScanPosition(self.wanted, self.walked | (after is None) << shard, shard, after)
+
+
+class Scanner:
+    """Carries out these commands for one daemon, and remembers the cursors of its SCANs.
+
+    `rng` makes random cursors, so that a cursor of another daemon is never taken for one of this daemon's. `here` tells
+    for which shards this node answers; None stands for all shards, wherever they are.
+    """
+
+    def __init__(self, kv: RaftKV, rng: random.Random, here: ShardsHere | None) -> None:
+        self._kv = kv
+        self._rng = rng
+        self._here = here
+        self._places: dict[int, ScanPosition] = {}
+        self._rounds: dict[Scope, ScanPosition | None] = {}
+        """Where the next RANDOMKEY of each database goes on."""
+
+    async def scan(self, args: Request, scope: Scope = EVERYTHING) -> list[Any]:
+        """Carry out a SCAN, and return [the next cursor, the keys found]. Raise Refusal or a RaftKVError."""
+        cursor = int(args[1]) if args[1].isdigit() and len(args[1]) <= 20 else None
+        if cursor is None:
+            raise Refusal("ERR invalid cursor")
+        pattern, count, kind = scan_options(args)
+        if cursor == 0:
+            place = ScanPosition()
+        elif cursor in self._places:
+            place = self._places.pop(cursor)
+            self._places[cursor] = place  # now it is the last to be forgotten
+        else:
+            raise Refusal("ERR the cursor isn't known here (any more): begin again with 0, and go on at the same node")
+        place, found = await self._step(scope, place, Glob(pattern), count)
+        return [b"%d" % (self._remember(place) if place.left else 0), found if kind in (None, b"string") else []]
+
+    async def random_key(self, scope: Scope) -> bytes | None:
+        """Carry out RANDOMKEY: take the next step of a scan that goes round for ever, and pick one of its keys."""
+        for place in (self._rounds.get(scope), ScanPosition()):
+            while place is not None:
+                behind, found = await self._step(scope, place, Glob(b"*"), RANDOM_AMONG)
+                place = self._rounds[scope] = behind if behind.left else None
+                if found:
+                    return self._rng.choice(found)
+        return None
+
+    async def keys(self, pattern: bytes, scope: Scope = EVERYTHING) -> list[bytes]:
+        """Carry out KEYS: return all keys that match. Raise Refusal if there are too many keys, or a RaftKVError."""
+        glob = Glob(pattern)
+
+        async def matching(shards: int) -> list[bytes]:
+            found: list[bytes] = []
+            found_bytes = 0
+            async for key in self._all(shards, scope, glob.prefix):
+                if await _matches(glob, key):
+                    found.append(key)
+                    found_bytes += len(key)
+                    if found_bytes > KEYS_BYTES_MAX:
+                        raise Refusal(_TOO_MANY)
+            return found
+
+        return await self._of_one_moment(matching)
+
+    async def count(self, scope: Scope = EVERYTHING) -> int:
+        """Carry out DBSIZE: return the number of keys. Raise Refusal if there are too many, or a RaftKVError."""
+
+        async def counted(shards: int) -> int:
+            return sum([1 async for _ in self._all(shards, scope, b"")])
+
+        return await self._of_one_moment(counted)
+
+    async def flush(self, args: Request, scope: Scope) -> Status:
+        """Carry out FLUSHDB or FLUSHALL, shard by shard. Raise Refusal or a RaftKVError."""
+        if [word.upper() for word in args[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
+            raise Refusal(SYNTAX)
+        shards = _lowest(await self.shards(), SHARDS_MAX)
+        try:
+            clearing = (self._kv.clear_shard(shard, scope.prefix, spared=scope.hidden) for shard in shards)
+            await gather_ordered(clearing, AHEAD_MAX)
+        except RaftKVError as error:
+            raise Refusal(f"ERR some shards may have been emptied, and others not ({refusal_of(error)})") from None
+        return OK
+
+    async def shards(self) -> int:
+        """Return the shards for which this node answers, as a set."""
+        return (await self._with_shards_here(ScanPosition())).wanted
+
+    async def pages(self, shards: int, scope: Scope = EVERYTHING, prefix: bytes = b"") -> AsyncIterator[list[Pair]]:
+        """Yield all keys of these shards whose names begin with `prefix`, page by page. Their values may be empty."""
+        place = ScanPosition(shards)
+        ahead: dict[int, Any] = {}
+        while place.left:
+            if not ahead and place.after is None:
+                ahead = await self._first_pages(scope, place, prefix, KEYS_PAGE)
+            place, page = await self._next_page(scope, place, prefix, KEYS_PAGE, ahead)
+            yield page
+
+    async def _step(self, scope: Scope, place: ScanPosition, glob: Glob, count: int) -> tuple[ScanPosition, Request]:
+        """Look at about `count` keys. Return where to go on, and the names that match."""
+        place = await self._with_shards_here(place)
+        found: list[bytes] = []
+        requests = 0
+        ahead: dict[int, Any] = {}
+        is_sparse = False
+        while count > 0 and place.left and requests < PAGES_MAX:
+            if is_sparse and not ahead and place.after is None:
+                ahead = await self._first_pages(scope, place, glob.prefix, count)
+                requests += 1
+            requests += place.next_shard() not in ahead
+            place, page = await self._next_page(scope, place, glob.prefix, count, ahead)
+            is_sparse = not page
+            count -= len(page)
+            found += [key for key, _ in page if await _matches(glob, key)]
+        if not place.left:  # the SCAN is over, unless another shard has come meanwhile
+            place = await self._with_shards_here(place)
+        return place, found
+
+    async def _first_pages(self, scope: Scope, place: ScanPosition, prefix: bytes, limit: int) -> dict[int, Any]:
+        shards = _lowest(place.left, AHEAD_MAX)
+        return await self._kv.scan_shards(shards, scope.start(prefix), limit=limit, keys_only=True)
+
+    async def _next_page(
+        self, scope: Scope, place: ScanPosition, prefix: bytes, limit: int, ahead: dict[int, Any]
+    ) -> tuple[ScanPosition, list[Pair]]:
+        """Return the position behind the next page, and that page. It is taken from `ahead` if it is there."""
+        shard = place.next_shard()
+        page, after = ahead.pop(shard, None) or await self._kv.scan_shard(
+            shard, scope.start(prefix), after=place.after, limit=limit, keys_only=True
+        )
+        if after is not None and scope.hides(after):
+            after = max(after, scope.hidden + b"\xff")
+        skipped = len(scope.prefix)
+        return place.then(shard, after), [(key[skipped:], value) for key, value in page if not scope.hides(key)]
+
+    async def _with_shards_here(self, place: ScanPosition) -> ScanPosition:
+        """Return `place` with the shards for which this node answers at present added to `wanted`: some may have come
+        since the last step of the SCAN."""
+        if self._here is not None:
+            serving, leaving = await self._here(MOVES_TIMEOUT_S)
+            return place._replace(wanted=place.wanted | serving | leaving)
+        return place if place.wanted else place._replace(wanted=(1 << await self._kv.shard_count()) - 1)
+
+    async def _of_one_moment(self, look: Callable[[int], Awaitable[T]]) -> T:
+        """Return what `look` finds in the shards for which this node answers, all as they are at one moment.
+
+        If shards have come or gone while `look` ran, it is called again. Raise Refusal if they keep moving.
+        """
+        if self._here is None:
+            return await look((1 << await self._kv.shard_count()) - 1)
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + MOVES_TIMEOUT_S
+        while True:
+            serving, leaving = await self._here(MOVES_TIMEOUT_S)
+            if not leaving:
+                found = await look(serving)
+                if await self._here(MOVES_TIMEOUT_S) == (serving, 0):
+                    return found
+            if loop.time() >= deadline_s:
+                raise Refusal("TRYAGAIN shards are moving to this node, or away from it")
+            await asyncio.sleep(MOVES_PAUSE_S)
+
+    async def _all(self, shards: int, scope: Scope, prefix: bytes) -> AsyncIterator[bytes]:
+        """Yield the names of `pages`. Raise Refusal if there are more than KEYS_MAX."""
+        seen = 0
+        async for page in self.pages(shards, scope, prefix):
+            seen += len(page)
+            if seen > KEYS_MAX:
+                raise Refusal(_TOO_MANY)
+            for key, _ in page:
+                yield key
+
+    def _remember(self, place: ScanPosition) -> int:
+        if len(self._places) >= CURSORS_MAX:
+            del self._places[next(iter(self._places))]
+        cursor = self._rng.getrandbits(CURSOR_BITS) | 1
+        self._places[cursor] = place
+        return cursor
+
+
+def _lowest(shards: int, count: int) -> list[int]:
+    """Return the numbers of the lowest shards in the set `shards` (bit n is shard n), at most `count` of them."""
+    found: list[int] = []
+    while shards and len(found) < count:
+        found.append((shards & -shards).bit_length() - 1)
+        shards &= shards - 1
+    return found
+
+
+async def _matches(glob: Glob, key: bytes) -> bool:
+    if glob.is_slow:
+        await asyncio.sleep(0)  # others are served meanwhile
+    return glob.matches(key)

@@ -1,0 +1,160 @@
+"""`Gateway`: what the sessions of one node share, and the call of a command's function with its part of that."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from raftkv.client.kv import RaftKV
+from raftkv.daemons.control import known_controllers
+from raftkv.daemons.group_calls import named_client
+from raftkv.daemons.redis.execution.census import Census
+from raftkv.daemons.redis.execution.command import Command, Kind
+from raftkv.daemons.redis.execution.databases import PREFIXES
+from raftkv.daemons.redis.execution.executor import Executor
+from raftkv.daemons.redis.execution.local import LocalStore
+from raftkv.daemons.redis.execution.remote import RemoteStore
+from raftkv.daemons.redis.execution.scanning import Scanner, Scope
+from raftkv.daemons.redis.nodes import Nodes
+from raftkv.daemons.redis.pubsub.bus import Bus
+from raftkv.daemons.redis.scripting.pool import Launch, Pool
+from raftkv.daemons.redis.scripting.runner import Runner
+from raftkv.daemons.redis.scripting.sources import Sources
+from raftkv.daemons.redis.session.pauses import Pause
+from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.redis.wire.replies import Refusal, shown
+from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.levels import DATABASES_PREFIX, GATEWAY_LEVEL
+from raftkv.protocol.limits import CONNECTIONS_MAX
+
+if TYPE_CHECKING:
+    from raftkv.daemons.options import DaemonOptions
+    from raftkv.daemons.shardkv.role import ShardKvRole
+    from raftkv.daemons.tasks import Tasks
+    from raftkv.storage.store import Store
+
+SDK_TIMEOUT_S = 4.0
+BROADCAST_TIMEOUT_S = 1.0
+ID_BITS = 48
+"""Session IDs begin at a random number of this size, so that they differ from those of other nodes."""
+
+_TOO_EARLY = f"before the cluster is at level {GATEWAY_LEVEL}: see `raftkv-ctl Upgrade`"
+
+
+class Gateway:
+    """The Redis state of one daemon.
+
+    The last two arguments need the command table, which depends on this class. `answer_broadcast(gateway, args)` is a
+    node's part of a `broadcast`. `answer_worker(gateway, database, args)` replies to a command that a worker can't run.
+    """
+
+    def __init__(
+        self,
+        options: DaemonOptions,
+        role: ShardKvRole,
+        store: Store,
+        tasks: Tasks,
+        rng: random.Random,
+        pid: int,
+        launch_worker: Launch,
+        answer_broadcast: Callable[[Gateway, Request], Any],
+        answer_worker: Callable[[Gateway, int, Request], Awaitable[Any]],
+    ) -> None:
+        self.options = options
+        self.role = role
+        self.tasks = tasks
+        self.pid = pid
+        self._store = store
+        self._answer_broadcast = answer_broadcast
+        self.now_s = asyncio.get_running_loop().time
+        self.started_s = self.now_s()
+        self.boot = self._last_id = rng.getrandbits(ID_BITS)
+        self.nodes = Nodes(options, role, rng) if options.redis_mode == "cluster" else None
+        """None outside of cluster mode, where commands are forwarded instead of redirected."""
+        self.is_cluster = self.nodes is not None
+        local = LocalStore(role, store, rng, tasks)
+        kv = RaftKV(known_controllers(options, store), timeout_s=SDK_TIMEOUT_S, ssl=options.client_ssl, rng=rng)
+        self.pool = Pool(launch_worker, tasks)
+        serves = (lambda key: local.shard_here(key) >= 0) if self.is_cluster else None
+        self.runner = Runner(self.pool, self.databases_obstacle, serves, partial(answer_worker, self))
+        redirect = None if self.nodes is None else self.nodes.redirection
+        self.executor = Executor(local, RemoteStore(kv, self.runner.run, tasks), redirect, rng)
+        self.scanner = Scanner(kv, rng, local.shards if self.is_cluster else None)
+        self.census = Census(self.scanner, tasks)
+        self.bus = Bus(options, self.boot, named_client(options, store), self._groups, self._answer_node, tasks)
+        self.sources = Sources()
+        self.pause = Pause()
+        self.sessions: dict[Session, None] = {}
+        self.connections_max = CONNECTIONS_MAX
+        self.connections_received = self.connections_rejected = self.commands_processed = 0
+
+    def next_id(self) -> int:
+        self._last_id += 1
+        return self._last_id
+
+    def call(self, session: Session, command: Command) -> Any:
+        """Execute a command that has no view. Return its reply, which may be a Refusal or an awaitable."""
+        try:
+            if command.kind is Kind.SESSION:
+                return command.spec.run(session, command.args)
+            return command.spec.run(self, command.database if command.kind is Kind.SCAN else session, command.args)
+        except Refusal as refusal:
+            return refusal.with_traceback(None)
+
+    def unsubscribe_all(self, session: Session) -> None:
+        subscriber, session.subscriber = session.subscriber, None
+        if subscriber is not None:
+            self.bus.subscriptions.remove_all(subscriber)
+
+    @property
+    def acts_as_master(self) -> bool:
+        """Whether clients are told that this node is a master. Outside of cluster mode every node accepts writes."""
+        return not self.is_cluster or self.executor.local.leads
+
+    # ---- the cluster version
+
+    @property
+    def is_upgraded(self) -> bool:
+        return self._store.level.number >= GATEWAY_LEVEL
+
+    def databases_obstacle(self) -> str | None:
+        return "in cluster mode" if self.is_cluster else None if self.is_upgraded else _TOO_EARLY
+
+    def scope(self, database: int | None) -> Scope:
+        """Return the keys of a database, or with None those of all."""
+        if database is None:
+            return Scope()
+        return Scope(PREFIXES[database], DATABASES_PREFIX if self.is_upgraded and not database else b"")
+
+    def check_level(self, args: Request) -> None:
+        """Raise Refusal while some daemons may be of a release that doesn't know this command."""
+        if not self.is_upgraded:
+            raise Refusal(f"ERR {shown(args[0]).upper()} is not allowed {_TOO_EARLY}")
+
+    def _groups(self) -> dict[int, tuple[str, ...]]:
+        return self.role.machine.groups if self.is_upgraded else {}
+
+    # ---- commands for all nodes
+
+    def broadcast(
+        self, args: Request, timeout_s: float = BROADCAST_TIMEOUT_S
+    ) -> Awaitable[tuple[list[Any], list[str]]]:
+        """Have each node do its part of a command. Return their answers, and the addresses of those that gave none.
+
+        This node does its part immediately, or raises Refusal. In cluster mode it is the only one: clients visit each.
+        """
+        return self._ask_others(self._answer_broadcast(self, args), args, timeout_s)
+
+    async def _ask_others(self, own: Any, args: Request, timeout_s: float) -> tuple[list[Any], list[str]]:
+        answers, silent = ([], []) if self.is_cluster else await self.bus.ask(args, timeout_s)
+        return [own, *answers], silent
+
+    def _answer_node(self, args: Request) -> Any:
+        try:
+            return self._answer_broadcast(self, args)
+        except Refusal as refusal:
+            raise BadRequest(ascii(str(refusal))) from None

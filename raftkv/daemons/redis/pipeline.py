@@ -1,0 +1,221 @@
+"""One client's commands: admits them, starts them in order, and encodes their replies in that order. No socket here.
+
+Consecutive commands with the same route form a run, and the next run begins when that one has ended.
+
+Clients time out after a few seconds and resend their command. So that it doesn't apply twice, a command that has not
+entered a log by its deadline never does. Neither does one whose client has disconnected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable
+from inspect import isawaitable
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, final
+
+from raftkv.daemons.redis.admission import admit
+from raftkv.daemons.redis.commands import pubsub, scripts, transactions
+from raftkv.daemons.redis.execution.command import COSTLY_MAX, Command, Kind
+from raftkv.daemons.redis.execution.local import LOAD_STEP
+from raftkv.daemons.redis.execution.queues import SCRIPTS_MAX
+from raftkv.daemons.redis.execution.router import Route, Runs, route_of
+from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.wire.errors import DISCONNECT, refusal_of, resolve
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.redis.wire.replies import OK, OK_BYTES, Encoded, Refusal, encode
+from raftkv.protocol.errors import RaftKVError
+
+if TYPE_CHECKING:
+    from raftkv.daemons.redis.gateway import Gateway
+
+log = logging.getLogger(__name__)
+
+TIMEOUT_S: Final = 4.0
+"""How long a run may take to enter a log: less than the 5 s after which clients resend it."""
+HALF_CLOSED_TIMEOUT_S: Final = 0.5
+"""The same for a client that has closed its sending side. Most of those have gone, but some, like `nc`, still read."""
+RUN_MAX: Final = 1_024
+RUN_ARGUMENTS_MAX: Final = 4 * RUN_MAX
+RUN_BYTES_MAX: Final = 4 * 1024 * 1024
+"""The limits of a run. Its first command may exceed them."""
+HTTP_LINES: Final = (b"post", b"host:")
+"""A web page can make a browser send an HTTP request to any port, with Redis commands in its body. So a line that
+begins like this closes the connection."""
+
+
+@final
+class Pipeline:
+    """The owner appends requests to `queue`, calls `step` unless `is_busy`, and takes the replies from `output`.
+
+    `wake()` tells it that the pipeline is no longer busy.
+    """
+
+    def __init__(self, gateway: Gateway, session: Session, wake: Callable[[], None]) -> None:
+        self.queue: deque[Request] = deque()
+        """The requests that have no reply yet, including those in flight."""
+        self.output: list[bytes] = []
+        self.output_bytes = 0
+        self.is_busy = False
+        self.is_half_closed = False
+        self._gateway = gateway
+        self._session = session
+        self._wake = wake
+        self._executor = gateway.executor
+        self._pause = gateway.pause
+        self._now_s: Callable[[], float] = gateway.now_s
+        self._runs = Runs(gateway.executor, session.timeout, self._finish)
+
+    def step(self) -> None:
+        """Answer the first request of the queue, or start a run with it."""
+        session, request = self._session, self.queue[0]
+        session.active_s = self._now_s()
+        try:
+            command = admit(session, request)
+            session.last_command = command.spec.name
+            session.timeout.deadline_s = session.active_s + (
+                HALF_CLOSED_TIMEOUT_S if self.is_half_closed else TIMEOUT_S
+            )
+            if self._is_paused(command):
+                self.is_busy = True
+                self._pause.waiting[session.id] = self._resume
+            elif session.multi.is_open and command.spec.name not in transactions.NEVER_QUEUED:
+                self._finish(None, [transactions.enqueue(self._gateway, session, command)])
+            elif command.spec.is_plain:
+                route = route_of(self._executor, command)
+                self.is_busy = True
+                self._runs.start(route, self._gather(command, route))
+            else:
+                self._start_other(command)
+        except Refusal as refusal:
+            if request[0].lower() in HTTP_LINES:
+                log.warning("%s sent the head of an HTTP request to the Redis port: closed", session.peername)
+                session.close()
+            else:
+                self._finish(None, [transactions.note_refusal(session, request, refusal)])
+
+    def half_close(self) -> bool:
+        """Note that the client sends no more. Return whether it still has replies to get."""
+        self.is_half_closed = True
+        if self.is_busy:
+            self._session.timeout.deadline_s -= TIMEOUT_S - HALF_CLOSED_TIMEOUT_S
+        return bool(self.queue) and self._session.id not in self._pause.waiting
+
+    def _gather(self, first: Command, route: Route | None) -> list[Command]:
+        """Return the run that begins with `first`. Without a route it has only commands of the same name."""
+        run = [first]
+        if len(self.queue) == 1 or route is Route.LOCAL or route is Route.REMOTE:
+            return run
+        arguments, size_bytes = len(first.args), first.size_bytes
+        arguments_max = LOAD_STEP if route is Route.READ else RUN_ARGUMENTS_MAX
+        for request in islice(self.queue, 1, SCRIPTS_MAX if first.kind is Kind.SCRIPT else RUN_MAX):
+            try:
+                command = admit(self._session, request)
+                if route is None:
+                    joins = command.spec is first.spec
+                else:
+                    joins = command.spec.is_plain and (
+                        route_of(self._executor, command) is route or route is Route.FORWARD
+                    )
+            except Refusal:
+                break
+            arguments += len(request)
+            size_bytes += command.size_bytes
+            is_full = arguments > arguments_max or size_bytes > RUN_BYTES_MAX
+            if not joins or is_full or (command.spec.is_costly and len(run) >= COSTLY_MAX) or self._is_paused(command):
+                break
+            run.append(command)
+        return run
+
+    def _start_other(self, command: Command) -> None:
+        gateway, session = self._gateway, self._session
+        if command.needs_worker:
+            commands = self._gather(command, None) if command.kind is Kind.SCRIPT else [command]
+            self._await_all(scripts.start(gateway, session, commands))
+        elif command.spec.name in pubsub.PUBLISHING:
+            self._await_all([gateway.call(session, each) for each in self._gather(command, None)])
+        elif command.kind is Kind.SCAN:
+            if not command.spec.may_write:
+                session.timeout.deadline_s = float("inf")  # each page has a timeout of its own
+            self.is_busy = True
+            self._executor.remote.start(gateway.call(session, command), session.timeout, self._finish_one, None)
+        else:
+            reply = gateway.call(session, command)
+            if session.silent_for and command.spec.name in pubsub.SUBSCRIBING and isinstance(reply, Encoded):
+                session.push(bytes(reply))  # CLIENT REPLY doesn't suppress confirmations
+            self._finish_one(None, reply)
+
+    def _is_paused(self, command: Command) -> bool:
+        if not self._pause.holds_writes:
+            return False
+        if self._pause.holds_all:
+            return command.spec.name not in ("client", "hello")  # so that an operator can end the pause
+        queued = self._session.multi.queued if command.spec.name == "exec" else [command]
+        return any(each.spec.may_write for each in queued)
+
+    def _resume(self) -> None:
+        if self.is_half_closed:  # the client has timed out, and may have resent the command
+            self._session.close()
+        self._finish(None, [])
+
+    # ---- replies
+
+    def _finish(self, _: None, results: list[Any]) -> None:
+        """Answer the first requests of the queue with these replies or errors, and continue with the next."""
+        self.is_busy = False
+        if self._session.client is not None:
+            self._gateway.commands_processed += len(results)
+            for result in results:
+                self._answer(result)
+            self._wake()
+
+    def _finish_one(self, _: None, reply: Any) -> None:
+        if isinstance(reply, asyncio.Future):  # a callback is cheaper than a task
+            self.is_busy = True
+            reply.add_done_callback(self._finish_future)
+        elif isawaitable(reply):
+            self._await_all([reply])
+        else:
+            self._finish(None, [reply])
+
+    def _finish_future(self, reply: asyncio.Future[Any]) -> None:
+        self._finish_one(None, reply.result())
+
+    def _await_all(self, replies: list[Any]) -> None:
+        self.is_busy = True
+        self._gateway.tasks.start(self._answer_in_order(replies), "redis-replies")
+
+    async def _answer_in_order(self, replies: list[Any]) -> None:
+        session = self._session
+        for pending in replies[:-1]:
+            reply = await resolve(pending)
+            session.push(b"")  # so that the reply is flushed before the run ends
+            self._gateway.commands_processed += 1
+            self._answer(reply)
+            if session.client is not None and not self.is_half_closed:  # each reply restarts the client's timeout
+                session.timeout.deadline_s = self._now_s() + TIMEOUT_S
+        self._finish(None, [await resolve(replies[-1])])
+
+    def _answer(self, result: Any) -> None:
+        session = self._session
+        if result is DISCONNECT:
+            session.close()
+        if session.client is None:
+            return
+        self.queue.popleft()
+        if session.silent_for:
+            session.silent_for -= session.silent_for > 0
+        elif result is OK:
+            self.send(OK_BYTES)
+        elif type(result) is bytes:
+            self.send(b"$%d\r\n%b\r\n" % (len(result), result))
+        elif type(result) is int:
+            self.send(b":%d\r\n" % result)
+        else:
+            self.send(encode(refusal_of(result) if isinstance(result, RaftKVError) else result, session.resp3))
+
+    def send(self, data: bytes) -> None:
+        self.output.append(data)
+        self.output_bytes += len(data)

@@ -1,0 +1,300 @@
+"""Carries published messages from this node to all other nodes, and questions that all have to answer.
+
+No node knows who listens elsewhere: that knowledge would come too late for somebody who has just subscribed. A node
+numbers its messages, and sends each once. Without messages it sends a beat. `senders.py` is the receiving end.
+
+The bodies of a GATEWAY request, where `boot` is a random number for the sender's process:
+
+    [address, boot, MESSAGES, before, age_ms, [[topic, channel, message] …], is_last] → [address, boot, [receivers …]]
+    [address, boot, QUESTION, [word …]]                                               → the answer
+
+`before` is the number of the message that precedes these, and `age_ms` says how long ago that one was published.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from raftkv.client.tasks import gather_ordered
+from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.redis.pubsub.senders import Senders
+from raftkv.daemons.redis.pubsub.subscriptions import Subscriptions, Topic
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.tasks import Tasks
+from raftkv.protocol.channel import Channel
+from raftkv.protocol.errors import BadRequest, ConnectFailed, Malformed, RaftKVError
+from raftkv.protocol.messages import Hello, Verb
+
+MESSAGES: Final = 1
+QUESTION: Final = 2
+
+WAIT_S = 0.1
+"""How long a publisher waits for the other nodes. A node that takes longer isn't waited for until it has answered."""
+ANSWER_TIMEOUT_S = 3.0
+"""How long a node may take before the messages for it are dropped."""
+BEAT_S = 1.0
+BEAT_S_PER_NODE = 0.1
+"""How often a node sends a beat: once in BEAT_S, or in this time times the number of nodes if that is longer."""
+SILENT_BEATS = 5
+"""A node that misses so many beats counts as cut off."""
+LOOK_S = 0.25
+QUEUE_BYTES_MAX = 32 * 1024 * 1024
+"""How many bytes of messages may wait for one node. With more they are dropped."""
+BATCH_BYTES = 256 * 1024
+MESSAGE_COST_BYTES = 512
+"""What a message that waits counts for, besides its bytes."""
+
+
+class Place(NamedTuple):
+    """The number of one of this node's messages, and when it was published, in loop time."""
+
+    number: int
+    published_s: float
+
+
+class Post:
+    """A message on its way. `done` gets the number of its receivers when no node is `awaited` any more."""
+
+    def __init__(self, topic: Topic, channel: bytes, message: bytes, behind: Place, receivers: int) -> None:
+        self.fields = [int(topic), channel, message]
+        self.size_bytes = len(channel) + len(message) + MESSAGE_COST_BYTES
+        self.behind = behind
+        self.receivers = receivers
+        self.awaited: set[str] = set()
+        loop = asyncio.get_running_loop()
+        self.done: asyncio.Future[int] = loop.create_future()
+        self._timer = loop.call_later(WAIT_S, self.end_wait)
+
+    def answered(self, address: str, receivers: int) -> None:
+        self.receivers += receivers
+        self.awaited.discard(address)
+        if not self.awaited:
+            self.end_wait()
+
+    def end_wait(self) -> None:
+        self._timer.cancel()
+        if not self.done.done():
+            self.done.set_result(self.receivers)
+
+
+class Link:
+    """The way to one other node, and the messages that wait for it, whose numbers have no gap."""
+
+    def __init__(self, address: str) -> None:
+        self.address = address
+        self.channel: Channel | None = None
+        self.is_down = False
+        """Whether the last attempt failed. Messages are dropped meanwhile."""
+        self.is_vacant = False
+        """Whether it failed because no gateway runs there, so that no client can be there either."""
+        self.asked_s = float("inf")
+        """Since when an answer is awaited."""
+        self.wake = asyncio.Event()
+        self.queue: deque[Post] = deque()
+        self._queue_bytes = 0
+
+    def add(self, post: Post) -> None:
+        if self._queue_bytes > QUEUE_BYTES_MAX:
+            self.drop()
+        self.queue.append(post)
+        self._queue_bytes += post.size_bytes
+        self.wake.set()
+
+    def take(self) -> list[Post]:
+        """Return the messages for the next request."""
+        posts: list[Post] = []
+        rest_bytes = self._queue_bytes - BATCH_BYTES
+        while self.queue and self._queue_bytes > rest_bytes:
+            posts.append(self.queue.popleft())
+            self._queue_bytes -= posts[-1].size_bytes
+        return posts
+
+    def drop(self) -> None:
+        while self.queue:
+            self.queue.popleft().answered(self.address, 0)
+        self._queue_bytes = 0
+
+
+class Bus:
+    """This node's links to the others.
+
+    `groups()` returns the addresses of all nodes by group, and `answer(words)` this node's answer to a question.
+    """
+
+    def __init__(
+        self,
+        options: DaemonOptions,
+        boot: int,
+        hello: Callable[[], Hello],
+        groups: Callable[[], Mapping[int, tuple[str, ...]]],
+        answer: Callable[[Request], Any],
+        tasks: Tasks,
+    ) -> None:
+        self._options = options
+        self._boot = boot
+        self._hello = hello
+        self._groups = groups
+        self._answer = answer
+        self._tasks = tasks
+        self._loop = asyncio.get_running_loop()
+        self.subscriptions = Subscriptions()
+        self._senders = Senders(self.subscriptions)
+        self._known: Mapping[int, tuple[str, ...]] = {}
+        self._links: dict[Link, asyncio.Task[None]] = {}
+        self._latest = Place(0, self._loop.time())
+        self._is_ending = False
+
+    @property
+    def is_member(self) -> bool:
+        """Whether this node's group is in the shard map. If not, nobody sends messages here."""
+        return self._options.gid in self._groups()
+
+    def publish(self, topic: Topic, channel: bytes, message: bytes) -> asyncio.Future[int]:
+        """Send a message to all nodes. The result is the number of its receivers at those that answer in time."""
+        self._follow_map()
+        now_s = self._loop.time()
+        post = Post(topic, channel, message, self._latest, self.subscriptions.deliver(topic, channel, message))
+        self._latest = Place(self._latest.number + 1, now_s)
+        for link in self._links:
+            if not link.is_down:
+                link.add(post)
+                if now_s < link.asked_s + WAIT_S:
+                    post.awaited.add(link.address)
+        if not post.awaited:
+            post.end_wait()
+        return post.done
+
+    async def ask(self, words: Request, timeout_s: float) -> tuple[list[Any], list[str]]:
+        """Put a question to the other nodes. Return their answers, and the addresses of those that gave none."""
+        answers: list[Any] = []
+        silent: list[str] = []
+
+        async def ask_one(link: Link) -> None:
+            if link.channel is not None and self._loop.time() < link.asked_s + timeout_s:
+                with suppress(RaftKVError):
+                    answers.append(await self._request(link.channel, [QUESTION, words], timeout_s))
+                    return
+            silent.append(link.address)
+
+        await gather_ordered([ask_one(link) for link in self._links if not link.is_vacant], len(self._links))
+        return answers, silent
+
+    def handle(self, body: list[Any]) -> Any:
+        """Return the answer to another node's request. Raise Malformed or BadRequest."""
+        match body:
+            case [_, self._boot, *_]:
+                raise BadRequest("this node has reached itself, by another name")
+            case [str(address), int(boot), op, int(before), int(age_ms), list(messages), bool(is_last), *_] if (
+                op == MESSAGES
+            ):
+                if not self._senders.is_heard(address, boot):
+                    self._try_again()
+                posts = [_message(fields) for fields in messages]
+                receivers = self._senders.take(address, boot, before, age_ms / 1000, posts, is_last)
+                return [self._options.address, self._boot, receivers]
+            case [_, _, op, list(words), *_] if op == QUESTION and all(type(word) is bytes for word in words):
+                return self._answer(words)
+        raise Malformed("not the body of a GATEWAY request")
+
+    async def watch(self) -> None:
+        """Keep a link to each node of the map, and notice nodes that have fallen silent, until cancelled."""
+        while True:
+            self._follow_map()
+            self._senders.look_for_silence(SILENT_BEATS * self._beat_s)
+            await asyncio.sleep(LOOK_S)
+
+    async def end(self) -> None:
+        """Tell the other nodes that no more messages will come, so that their subscribers may stay."""
+        self._is_ending = True
+        self._follow_map()
+        for link in self._links:
+            link.wake.set()
+        if sending := [task for link, task in self._links.items() if not link.is_down]:
+            await asyncio.wait(sending, timeout=LOOK_S)
+
+    # ---- inside
+
+    @property
+    def _beat_s(self) -> float:
+        return max(BEAT_S, BEAT_S_PER_NODE * len(self._links))
+
+    def _follow_map(self) -> None:
+        groups = self._groups()
+        if groups == self._known:
+            return
+        self._known = dict(groups)
+        wanted = {address for addresses in groups.values() for address in addresses} - {self._options.address}
+        for link in [link for link in self._links if link.address not in wanted]:
+            self._links.pop(link).cancel()
+            self._senders.left(link.address)
+        for address in sorted(wanted - {link.address for link in self._links}):
+            link = Link(address)
+            self._links[link] = self._tasks.start(self._keep(link), "redis-link")
+        if not self.is_member:
+            self.subscriptions.close("their node's group has left the cluster")
+
+    def _try_again(self) -> None:
+        """Use the links that are down again, at once: some node has started, or is back."""
+        for link in self._links:
+            if link.is_down:
+                link.is_down = link.is_vacant = False
+                link.wake.set()
+
+    async def _keep(self, link: Link) -> None:
+        """Send a link's messages and beats, one request at a time, so that they arrive in order."""
+        try:
+            while True:
+                link.wake.clear()
+                is_last = self._is_ending and not link.queue
+                await self._send(link, is_last)
+                if is_last:
+                    return
+                if not link.queue and not self._is_ending:
+                    beat = self._loop.call_later(self._beat_s, link.wake.set)
+                    await link.wake.wait()
+                    beat.cancel()
+        finally:
+            if link.channel is not None:
+                link.channel.abort()
+
+    async def _send(self, link: Link, is_last: bool) -> None:
+        posts: list[Post] = []
+        link.asked_s = self._loop.time()
+        try:
+            if link.channel is None or link.channel.closed:
+                link.channel = await Channel.open(link.address, self._hello(), ssl=self._options.client_ssl)
+                link.is_down = False
+            posts = link.take()
+            before = posts[0].behind if posts else self._latest
+            age_ms = int((self._loop.time() - before.published_s) * 1000)
+            body = [MESSAGES, before.number, age_ms, [post.fields for post in posts], is_last]
+            address, boot, receivers, *_ = await self._request(link.channel, body, ANSWER_TIMEOUT_S)
+        except RaftKVError as error:
+            link.is_down = True
+            link.is_vacant = isinstance(error, BadRequest) or (isinstance(error, ConnectFailed) and error.is_refused)
+            if not link.is_vacant:
+                self._senders.out_of_reach(link.address)
+            link.drop()
+            receivers = [0] * len(posts)
+            if link.channel is not None and not isinstance(error, BadRequest):
+                link.channel.abort()
+        else:
+            link.is_down = link.is_vacant = False
+            self._senders.expect(address, boot)
+        link.asked_s = float("inf")
+        for post, count in zip(posts, receivers, strict=True):
+            post.answered(link.address, count)
+
+    async def _request(self, channel: Channel, body: list[Any], timeout_s: float) -> Any:
+        return await channel.request(Verb.GATEWAY, [self._options.address, self._boot, *body], timeout_s=timeout_s)
+
+
+def _message(fields: Any) -> tuple[Topic, bytes, bytes]:
+    match fields:
+        case [Topic.CHANNEL | Topic.SHARDED as topic, bytes(channel), bytes(message)]:
+            return Topic(topic), channel, message
+    raise Malformed("not a published message")

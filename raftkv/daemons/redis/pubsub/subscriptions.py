@@ -1,0 +1,128 @@
+"""Who listens to which channels at this node, and hands messages to them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Iterator
+from enum import IntEnum
+from typing import Protocol
+
+from raftkv.daemons.redis.wire.globs import Glob
+from raftkv.daemons.redis.wire.replies import Push, Refusal, encode
+
+log = logging.getLogger(__name__)
+
+PATTERNS_MAX = 1_000
+"""How many different patterns the clients of one node may listen to: each message is compared with all of them."""
+NAME_COST_BYTES = 400
+"""How much memory a subscription takes besides its name."""
+
+
+class Topic(IntEnum):
+    """What a name stands for. Sharded channels differ from others only in that they are named apart."""
+
+    CHANNEL = 0
+    SHARDED = 1
+    PATTERN = 2
+
+
+class Recipient(Protocol):
+    """The session of a subscriber."""
+
+    resp3: bool
+
+    def push(self, message: bytes) -> None:
+        """Write an encoded message to the client."""
+
+    def close(self) -> None: ...
+
+
+class Subscriber:
+    """The subscriptions of one connection, which has had some since `since_s`, in loop time."""
+
+    def __init__(self, session: Recipient) -> None:
+        self.session = session
+        self.since_s = asyncio.get_running_loop().time()
+        self.names: dict[Topic, dict[bytes, None]] = {topic: {} for topic in Topic}
+        self.held_bytes = 0
+
+    def count(self, topic: Topic) -> int:
+        """Return the number of subscriptions with which Redis confirms a change to one of this kind."""
+        if topic is Topic.SHARDED:
+            return len(self.names[topic])
+        return len(self.names[Topic.CHANNEL]) + len(self.names[Topic.PATTERN])
+
+
+class Subscriptions:
+    """All subscriptions at this node. `of` has the subscribers of each name."""
+
+    def __init__(self) -> None:
+        self.of: dict[Topic, dict[bytes, dict[Subscriber, None]]] = {topic: {} for topic in Topic}
+        self._globs: dict[bytes, Glob] = {}
+
+    def add(self, subscriber: Subscriber, topic: Topic, names: Collection[bytes]) -> list[int]:
+        """Subscribe to all names, and return the subscriber's `count` after each. Or raise Refusal, and do nothing."""
+        if topic is Topic.PATTERN:
+            new = [name for name in dict.fromkeys(names) if name not in self._globs]
+            if len(self._globs) + len(new) > PATTERNS_MAX:
+                raise Refusal(f"ERR the clients of one node may listen to {PATTERNS_MAX} patterns at most")
+            self._globs |= {name: Glob(name) for name in new}
+        counts = []
+        for name in names:
+            if name not in subscriber.names[topic]:
+                subscriber.names[topic][name] = None
+                subscriber.held_bytes += len(name) + NAME_COST_BYTES
+                self.of[topic].setdefault(name, {})[subscriber] = None
+            counts.append(subscriber.count(topic))
+        return counts
+
+    def remove(self, subscriber: Subscriber, topic: Topic, name: bytes) -> None:
+        if name not in subscriber.names[topic]:
+            return
+        del subscriber.names[topic][name], self.of[topic][name][subscriber]
+        subscriber.held_bytes -= len(name) + NAME_COST_BYTES
+        if not self.of[topic][name]:
+            del self.of[topic][name]
+            if topic is Topic.PATTERN:
+                del self._globs[name]
+
+    def remove_all(self, subscriber: Subscriber) -> None:
+        for topic, names in subscriber.names.items():
+            for name in list(names):
+                self.remove(subscriber, topic, name)
+
+    def deliver(self, topic: Topic, channel: bytes, message: bytes) -> int:
+        """Hand a message to all who listen, and return how many they are. It is encoded once for each protocol."""
+        receivers = 0
+        for head, subscribers in list(self._audiences(topic, channel)):
+            encoded: dict[bool, bytes] = {}
+            for subscriber in list(subscribers):
+                resp3 = subscriber.session.resp3
+                if resp3 not in encoded:
+                    encoded[resp3] = encode(Push([*head, channel, message]), resp3)
+                subscriber.session.push(encoded[resp3])
+                receivers += 1
+        return receivers
+
+    def receivers(self, topic: Topic, channel: bytes) -> int:
+        """Return how many would get a message."""
+        return sum(len(subscribers) for _, subscribers in self._audiences(topic, channel))
+
+    def close(self, reason: str, before_s: float = float("inf")) -> None:
+        """Close the connections that have listened since `before_s` or longer: they may have missed a message."""
+        everybody = {each: None for names in self.of.values() for subscribers in names.values() for each in subscribers}
+        affected = [subscriber for subscriber in everybody if subscriber.since_s <= before_s]
+        for subscriber in affected:
+            self.remove_all(subscriber)
+            subscriber.session.close()
+        if affected:
+            log.warning("closed the connections of %d Redis subscribers: %s", len(affected), reason)
+
+    def _audiences(self, topic: Topic, channel: bytes) -> Iterator[tuple[list[bytes], Collection[Subscriber]]]:
+        """Yield the words that go before a message's channel, and those who get it in this form."""
+        yield [b"message" if topic is Topic.CHANNEL else b"smessage"], self.of[topic].get(channel, ())
+        if topic is Topic.CHANNEL:
+            for pattern, glob in self._globs.items():
+                if channel.find(glob.infix) >= 0 and glob.matches(channel):
+                    yield [b"pmessage", pattern], self.of[Topic.PATTERN][pattern]

@@ -1,0 +1,113 @@
+"""The protocol between a daemon and its worker. Each message is a length-prefixed pickle.
+
+The daemon sends an `Assignment`. The worker may send any number of `Began` and `Logged`, and of `Read`, `Claim` and
+`Ask`, for whose answers it waits. It ends with `Done` or `Failed`.
+"""
+
+from __future__ import annotations
+
+import pickle
+from io import BufferedIOBase
+from typing import Any, NamedTuple
+
+from raftkv.daemons.redis.execution.view import Edit
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.machines.records import Found, Item
+
+LENGTH_BYTES = 4
+
+CPU_S_MAX = 2
+"""How much processor time one job may take. Its client waits for twice as long."""
+MEMORY_BYTES_MAX = 128 * 1024 * 1024
+"""How much memory a script's values may take."""
+
+
+class Step(NamedTuple):
+    """A command, whose keys have no prefix yet, and its database. If it names a script, `source` is the text."""
+
+    database: int
+    args: Request
+    sha: bytes = b""
+    source: bytes = b""
+
+
+class Program(NamedTuple):
+    """What one client has asked for: a single command, or those of an EXEC."""
+
+    steps: list[Step]
+    resp3: bool
+
+
+class Assignment(NamedTuple):
+    """Jobs that run one after the other, as one transaction, and the keys that were read ahead for them."""
+
+    jobs: list[Program]
+    found: dict[bytes, Found]
+    databases_obstacle: str | None
+    is_cluster: bool
+
+
+class Began(NamedTuple):
+    """The job at this position runs from now on. The first one isn't announced."""
+
+    position: int
+
+
+class Logged(NamedTuple):
+    """A script has called `redis.log`."""
+
+    level: int
+    text: bytes
+
+
+class Read(NamedTuple):
+    """Asks for more keys. The answer has them as `Assignment.found` does, or is None if the batch is to be given up."""
+
+    keys: Request
+
+
+class Claim(NamedTuple):
+    """Asks, in cluster mode, whether this node serves all of these keys."""
+
+    keys: Request
+
+
+class Ask(NamedTuple):
+    """Asks for the reply to a command that only the daemon can carry out, such as KEYS."""
+
+    database: int
+    args: Request
+
+
+class Effect(NamedTuple):
+    """The reply to a step, and the PUBLISH commands that are to be carried out after the commit."""
+
+    reply: Any
+    publishes: list[Request]
+
+
+class Done(NamedTuple):
+    """The first jobs of the batch have run, one for each item of `effects`. They have looked at the keys in `read`."""
+
+    effects: list[list[Effect]]
+    read: Request
+    changes: dict[bytes, Item | None]
+    edits: dict[bytes, Edit]
+
+
+class Failed(NamedTuple):
+    """The running job was ended, and nothing of the batch counts. The worker can't be used again."""
+
+    reason: str
+    is_transient: bool = False
+    """Whether the same job may well succeed another time."""
+
+
+def framed(message: Any) -> bytes:
+    body = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
+    return len(body).to_bytes(LENGTH_BYTES) + body
+
+
+def read_message(stream: BufferedIOBase) -> Any:
+    """Wait for the next message, and return it. Raise EOFError if the other end has gone."""
+    return pickle.loads(stream.read(int.from_bytes(stream.read(LENGTH_BYTES))))

@@ -1,0 +1,184 @@
+"""The worker processes of a daemon. There is none until a job needs one, and there are more only while jobs wait."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pickle
+import signal
+import socket
+import subprocess
+import sys
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol
+
+from raftkv.daemons.redis.scripting.messages import CPU_S_MAX, LENGTH_BYTES, Failed, framed
+from raftkv.daemons.tasks import Tasks
+from raftkv.protocol.errors import Busy
+
+WORKERS_MAX = 8
+"""How many scripts run at one node at the same time. Further ones wait."""
+GROW_S = 0.05
+"""Another worker is started when a job has waited for so long."""
+IDLE_S = 60.0
+"""Once in this time one worker is ended, if several have nothing to do."""
+POLL_S = 0.005
+EXTERNAL_SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+"""Signals from an operator, a supervisor or the OOM killer. The script is not at fault, so its client may retry."""
+
+
+class Worker(Protocol):
+    """The daemon's end of a worker. The simulator has its own kind, for which no virtual time passes."""
+
+    @property
+    def is_alive(self) -> bool: ...
+
+    def send(self, message: Any) -> None: ...
+
+    async def receive(self) -> Any:
+        """Return the worker's next message; `Failed` if its process has ended."""
+
+    def kill(self) -> None: ...
+
+
+Launch = Callable[[], Awaitable[Worker]]
+"""Starts a worker, and returns it when it is ready. Raises OSError if that isn't possible."""
+
+
+def spawn() -> tuple[subprocess.Popen[bytes], socket.socket]:
+    """Start a worker's process with the modules of this one. Return it, and the socket that leads to it."""
+    ours, theirs = socket.socketpair()
+    with theirs:
+        process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "raftkv.daemons.redis.worker.process"],
+            stdin=theirs.fileno(),
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
+            process_group=0,  # a Ctrl-C is for the daemon, which lets running scripts end
+        )
+    return process, ours
+
+
+class ProcessWorker:
+    """A worker with which the event loop talks while it serves others."""
+
+    def __init__(
+        self, process: subprocess.Popen[bytes], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self._process = process
+        self._reader = reader
+        self._writer = writer
+
+    @classmethod
+    async def launch(cls) -> Worker:
+        process, ours = spawn()
+        worker = cls(process, *await asyncio.open_unix_connection(sock=ours))
+        if isinstance(greeting := await worker.receive(), Failed):
+            worker.kill()
+            raise OSError(greeting.reason + ("" if greeting.is_transient else "; is the package lupa installed?"))
+        return worker
+
+    @property
+    def is_alive(self) -> bool:
+        return not self._writer.is_closing() and not self._reader.at_eof()
+
+    def send(self, message: Any) -> None:
+        if self.is_alive:
+            self._writer.write(framed(message))
+
+    async def receive(self) -> Any:
+        try:
+            length = int.from_bytes(await self._reader.readexactly(LENGTH_BYTES))
+            return pickle.loads(await self._reader.readexactly(length))
+        except (EOFError, OSError):
+            while (status := self._process.poll()) is None:  # noqa: ASYNC110 - rare, and short
+                await asyncio.sleep(POLL_S)
+            if status == -signal.SIGPROF:
+                return Failed(f"it has computed for more than {CPU_S_MAX:g} s")
+            return Failed(f"its process ended with status {status}", is_transient=-status in EXTERNAL_SIGNALS)
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._writer.close()
+        self._reap()
+
+    def _reap(self) -> None:
+        if self._process.poll() is None:
+            asyncio.get_running_loop().call_later(POLL_S, self._reap)
+
+
+class Pool:
+    """Lends workers, in the order in which they are asked for."""
+
+    def __init__(self, launch: Launch, tasks: Tasks) -> None:
+        self._launch = launch
+        self._tasks = tasks
+        self._workers: list[Worker] = []
+        self._idle: list[Worker] = []
+        self._waiting: deque[asyncio.Future[Worker]] = deque()
+        self._is_growing = False
+
+    async def borrow(self) -> Worker:
+        """Return a worker, which has to be given back whatever becomes of it. Raise Busy if none can be started."""
+        while self._idle:
+            if (worker := self._idle.pop()).is_alive:
+                return worker
+            self.give_back(worker)
+        turn: asyncio.Future[Worker] = asyncio.get_running_loop().create_future()
+        self._waiting.append(turn)
+        if not self._is_growing:
+            self._is_growing = True
+            self._tasks.start(self._grow(), "redis-workers")
+        try:
+            return await turn
+        except asyncio.CancelledError:
+            if turn.done() and not turn.cancelled() and turn.exception() is None:
+                self.give_back(turn.result())
+            raise
+
+    def give_back(self, worker: Worker) -> None:
+        if not worker.is_alive:
+            self._end(worker)
+        elif (turn := self._first_waiting()) is not None:
+            turn.set_result(worker)
+        else:
+            self._idle.append(worker)
+
+    async def watch(self) -> None:
+        """End workers that aren't needed, until cancelled. Then end all."""
+        try:
+            while True:
+                await asyncio.sleep(IDLE_S)
+                if len(self._idle) > 1:
+                    self._end(self._idle.pop(0))
+        finally:
+            for worker in self._workers:
+                worker.kill()
+
+    def _end(self, worker: Worker) -> None:
+        worker.kill()
+        self._workers.remove(worker)
+
+    def _first_waiting(self) -> asyncio.Future[Worker] | None:
+        while self._waiting and self._waiting[0].done():
+            self._waiting.popleft()
+        return self._waiting[0] if self._waiting else None
+
+    async def _grow(self) -> None:
+        while self._first_waiting() is not None:
+            last = self._waiting[-1]
+            if self._workers:
+                await asyncio.sleep(GROW_S)
+                if last.done() or len(self._workers) >= WORKERS_MAX:
+                    continue
+            try:
+                worker = await self._launch()
+            except OSError as error:
+                while not self._workers and (turn := self._first_waiting()) is not None:
+                    turn.set_exception(Busy(f"no process for scripts can be started: {error}"))
+            else:
+                self._workers.append(worker)
+                self.give_back(worker)
+        self._is_growing = False

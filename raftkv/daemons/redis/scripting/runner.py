@@ -1,0 +1,172 @@
+"""Runs a batch in a worker and serves its reads. The remote store then commits the view that it returns.
+
+No client sees a result before the commit has validated the run's reads. That includes a run that only reads, fails or
+is killed: it may have done so only because it saw half of another transaction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Final, cast
+
+from raftkv.daemons.redis.execution.jobs import WorkerJob
+from raftkv.daemons.redis.execution.queues import Batch
+from raftkv.daemons.redis.execution.remote import Load
+from raftkv.daemons.redis.execution.view import View
+from raftkv.daemons.redis.scripting.messages import Ask, Assignment, Began, Claim, Done, Failed, Logged, Read
+from raftkv.daemons.redis.scripting.pool import Pool, Worker
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.redis.wire.replies import Refusal
+from raftkv.machines.records import Found
+from raftkv.protocol.errors import Busy
+
+log = logging.getLogger(__name__)
+
+READ_BYTES_MAX = 64 * 1024 * 1024
+"""How many bytes of values a script may read."""
+STALL_S = 0.2
+"""How long a worker waits for a key. Then it is freed for others, and the batch restarts when the key has arrived."""
+BUSY_S = 0.1
+"""SCRIPT KILL applies to the jobs that have run for this long."""
+
+_LOG_LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
+
+
+@dataclass(slots=True, eq=False)
+class Run:
+    """A batch in a worker: which job is running, since when, and all that has been read for the batch."""
+
+    worker: Worker
+    job: WorkerJob
+    since_s: float
+    found: dict[bytes, Found]
+    read_bytes: int = 0
+    is_killed: bool = False
+    stalled_at: Read | None = None
+
+    def count_read(self, found: dict[bytes, Found]) -> None:
+        self.read_bytes += sum(len(one.value or b"") for one in found.values())
+        if self.read_bytes > READ_BYTES_MAX:
+            raise Refusal(f"ERR the script reads more than {READ_BYTES_MAX} bytes; nothing of it was written")
+
+
+class Runner:
+    """Runs the worker jobs of one daemon.
+
+    In cluster mode `serves(key)` says whether a script may use a key that it hasn't declared. `answer(database, args)`
+    replies to a command that a worker can't execute.
+    """
+
+    def __init__(
+        self,
+        pool: Pool,
+        databases_obstacle: Callable[[], str | None],
+        serves: Callable[[bytes], bool] | None,
+        answer: Callable[[int, Request], Awaitable[Any]],
+    ) -> None:
+        self._pool = pool
+        self._databases_obstacle = databases_obstacle
+        self._serves = serves
+        self._answer = answer
+        self._loop = asyncio.get_running_loop()
+        self._runs: list[Run] = []
+
+    def kill(self) -> int:
+        """Kill the jobs that have run for a while, and return their number. A job that is committing is spared."""
+        busy = [run for run in self._runs if self._loop.time() >= run.since_s + BUSY_S and not run.is_killed]
+        for run in busy:
+            run.is_killed = True
+            run.worker.kill()
+        return len(busy)
+
+    async def run(self, batch: Batch, loaded: dict[bytes, Found], load: Load) -> View:
+        """Run the batch, set its results, and return what it has read and written. An empty view abandons the run."""
+        jobs = cast(list[WorkerJob], batch.jobs)
+        declared = {key for job in jobs for key in job.prefetch}
+        watched = {key: loaded[key] for key in batch.first.watched}
+        found = {key: one for key, one in loaded.items() if key in declared}
+        end: Done | Failed | Read = Read([])
+        while isinstance(end, Read):
+            found |= await load(end.keys)
+            began_s = self._loop.time()
+            jobs = [job for job in jobs if began_s < job.timeout.deadline_s]
+            if not jobs:
+                return View({})
+            last, end = await self._run_once(jobs, found, load)
+        if isinstance(end, Failed):
+            text = f"Script killed, and nothing of it was written: {end.reason}"
+            # A transient failure reveals nothing that was read, and there may be no time left to validate the reads.
+            batch.results[last] = Busy(text) if end.is_transient else Refusal(f"ERR {text}")
+            return View({} if end.is_transient else watched | found)
+        now_s = self._loop.time()
+        if now_s > began_s + BUSY_S and any(now_s >= job.timeout.deadline_s for job in jobs):
+            return View({})  # that client may have resent its command
+        if not batch.queue.may_write(jobs[0], [key for key in end.changes if key not in declared]):
+            return View({})
+        batch.results.update(zip(jobs, end.effects, strict=False))
+        view = View(watched | {key: found[key] for key in end.read})
+        view.written, view.edits = end.changes, end.edits
+        return view
+
+    async def _run_once(
+        self, jobs: list[WorkerJob], found: dict[bytes, Found], load: Load
+    ) -> tuple[WorkerJob, Done | Failed | Read]:
+        """Have a worker run the jobs, and add what it reads to `found`. Return the last job, and how the run ended.
+
+        That is a `Read` if the run was abandoned because these keys are slow to arrive.
+        """
+        deadlines_s = [job.timeout.deadline_s for job in jobs]
+        try:
+            async with asyncio.timeout_at(max(deadlines_s)):
+                worker = await self._pool.borrow()
+        except TimeoutError:
+            raise Busy("all processes for scripts are in use") from None
+        run = Run(worker, jobs[0], self._loop.time(), found)
+        self._runs.append(run)
+        end: Done | Failed = Failed("it has taken longer than its client waits", is_transient=True)
+        try:
+            run.count_read(found)
+            programs = [job.payload for job in jobs]
+            worker.send(Assignment(programs, found, self._databases_obstacle(), self._serves is not None))
+            async with asyncio.timeout_at(deadlines_s[0]) as timeout:
+                while not isinstance(message := await worker.receive(), (Done, Failed)):
+                    if isinstance(message, Began):
+                        run.job, run.since_s = jobs[message.position], self._loop.time()
+                        timeout.reschedule(deadlines_s[message.position])
+                    else:
+                        await self._serve(run, message, load)
+                end = message
+        except TimeoutError:
+            pass
+        finally:
+            self._runs.remove(run)
+            if isinstance(end, Failed):
+                worker.kill()
+            self._pool.give_back(worker)
+        return run.job, Failed("somebody has sent SCRIPT KILL") if run.is_killed else run.stalled_at or end
+
+    async def _serve(self, run: Run, message: Logged | Read | Claim | Ask, load: Load) -> None:
+        match message:
+            case Logged(level, text):
+                log.log(_LOG_LEVELS[level], "a Redis script says %r", text.decode(errors="replace"))
+            case Read(keys):
+                try:
+                    async with asyncio.timeout(STALL_S):
+                        more = await load(keys)
+                except TimeoutError:
+                    run.stalled_at = message
+                    run.worker.send(None)
+                    return
+                run.found |= more
+                run.count_read(more)
+                run.worker.send(more)
+            case Claim(keys):
+                run.worker.send(self._serves is None or all(map(self._serves, keys)))
+            case Ask(database, args):
+                try:
+                    run.worker.send(await self._answer(database, args))
+                except Refusal as refusal:
+                    run.worker.send(refusal)

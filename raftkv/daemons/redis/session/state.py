@@ -1,0 +1,83 @@
+"""`Session`: all that a client has set for itself. Commands see this, and never the socket."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol, final
+
+from raftkv.client.patience import Patience
+from raftkv.daemons.redis.pubsub.subscriptions import Subscriber
+from raftkv.daemons.redis.session.multi import Multi
+
+
+class Client(Protocol):
+    """What a command may ask of the session's connection."""
+
+    @property
+    def unsent_bytes(self) -> int: ...
+
+    def push(self, message: bytes) -> None:
+        """Send encoded bytes soon, behind the replies that are complete."""
+
+    def account_memory(self) -> None:
+        """Report that the session's `held_bytes` have changed."""
+
+    def close(self) -> None: ...
+
+
+@final
+class Session:
+    """The state of one client. A script has a session of its own, without a `client`.
+
+    `databases_obstacle()` says why only database 0 can be used, as the end of a sentence; None if all can.
+    """
+
+    def __init__(self, number: int, databases_obstacle: Callable[[], str | None], client: Client | None = None) -> None:
+        self.id = number
+        self.databases_obstacle = databases_obstacle
+        self.client = client
+        """None once the connection is closed, too."""
+        self.peername = self.sockname = ""
+        self.name = b""
+        self.library: dict[bytes, bytes] = {}
+        self.resp3 = False
+        self.reads_followers = False
+        """Whether the client has sent READONLY."""
+        self.database = 0
+        self.refused_database: str | None = None
+        """The argument of the last SELECT, if it was refused. A client that continues believes that it uses that
+        database, so its commands on keys are refused, too."""
+        self.multi = Multi()
+        self.subscriber: Subscriber | None = None
+        self.silent_for = 0
+        """How many further replies CLIENT REPLY suppresses; all if it is negative."""
+        self.close_after_reply = False
+        self.timeout = Patience(0.0)
+        """The deadline of the commands in flight. After it they are neither sent nor retried."""
+        self.opened_s = self.active_s = 0.0
+        self.last_command = "NULL"
+        self.is_script = False
+        self.is_read_only_script = False
+        self.script_time: list[bytes] = []
+        """The reply to a script's first TIME: its clock stands still."""
+
+    @property
+    def held_bytes(self) -> int:
+        return self.multi.held_bytes + (0 if self.subscriber is None else self.subscriber.held_bytes)
+
+    def account_memory(self) -> None:
+        if self.client is not None:
+            self.client.account_memory()
+
+    def push(self, message: bytes) -> None:
+        if self.client is not None:
+            self.client.push(message)
+
+    def close(self) -> None:
+        if self.client is not None:
+            self.client.close()
+
+    def end_transaction(self) -> None:
+        """Drop the queued commands and the watched keys."""
+        self.multi = Multi()
+        self.account_memory()

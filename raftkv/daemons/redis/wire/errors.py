@@ -1,0 +1,66 @@
+"""The error policy: which of the store's errors are forwarded, and what a Redis client is told about the others."""
+
+from __future__ import annotations
+
+import re
+from inspect import isawaitable
+from typing import Any, Final
+
+from raftkv.daemons.redis.wire.replies import Refusal
+from raftkv.protocol import errors
+from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.levels import DATABASES_PREFIX
+
+DISCONNECT: Final = object()
+"""Stands in for a reply: the connection is closed when it is this reply's turn."""
+
+_DATABASE_PREFIX: Final = re.compile(re.escape(DATABASES_PREFIX.decode(errors="backslashreplace")) + r"\d+:")
+
+
+def can_forward(result: Any) -> bool:
+    """Whether `result` is an error that had no effect, and that another node or a later retry may avoid."""
+    return isinstance(result, RaftKVError) and result.definite and not isinstance(result, errors.Busy | errors.TooLarge)
+
+
+def timed_out() -> RaftKVError:
+    """Return the error for a command that missed its deadline before it was sent to a log. It is never sent."""
+    return errors.Timeout("the command has waited too long for its turn")
+
+
+def refusal_of(error: RaftKVError) -> Refusal:
+    """Return the error reply with the closest Redis error code, so that clients handle it as they would with Redis."""
+    text = _DATABASE_PREFIX.sub("", str(error))
+    if not error.definite:
+        return Refusal(
+            f"ERR outcome unknown: it may have been done, or may still be; read before a second try ({text})"
+        )
+    if isinstance(error, errors.Busy):
+        return Refusal(f"BUSY {text}")
+    if isinstance(error, errors.Locked | errors.Conflict | errors.Aborted):
+        return Refusal(f"TRYAGAIN {text}")
+    if isinstance(error, errors.Unavailable | errors.NotLeader | errors.WrongGroup | errors.Expired):
+        return Refusal(f"CLUSTERDOWN {text}")
+    return Refusal(f"ERR {text}")
+
+
+def reply_to_script(error: RaftKVError) -> Any:
+    """Return what the client of a script is told instead of `refusal_of(error)`.
+
+    Programs take any error for the script's own: django-redis then increments by GET and SET, and loses counts. So the
+    cluster's failures look like those of a Redis that is loading, or has gone away.
+    """
+    if not error.definite:
+        return DISCONNECT
+    if isinstance(error, errors.TooLarge):
+        return refusal_of(error)
+    return Refusal(f"LOADING nothing was done, try again ({refusal_of(error)})")
+
+
+async def resolve(reply: Any) -> Any:
+    """Await a reply if necessary, and return it. An error, raised or returned, becomes a Refusal."""
+    try:
+        while isawaitable(reply):
+            reply = await reply
+    except (Refusal, RaftKVError) as error:
+        reply = error.with_traceback(None)
+    return refusal_of(reply) if isinstance(reply, RaftKVError) else reply

@@ -1,0 +1,92 @@
+"""Encodes replies and errors, in RESP2 and RESP3.
+
+A reply is a Python value: bytes (a bulk string), Status (a simple string), int, None (nil), a list, NO_ARRAY (the nil
+of EXEC), a Refusal, or bytes that are Encoded already. A dict is a map, and a Push is news that nobody has asked for;
+in RESP2 both are flat arrays.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+
+class Status(bytes):
+    """A simple string: one line without data, such as OK."""
+
+
+class Encoded(bytes):
+    """A reply, or several, as they are written to the client."""
+
+
+class Push(list[Any]):
+    """What a subscriber is told: a message, or a change of his subscriptions."""
+
+
+class Refusal(Exception):
+    """An error reply; its text begins with the error's code in capitals."""
+
+
+NO_ARRAY: Final = object()
+"""The reply of an EXEC that did nothing, because a watched key has changed."""
+
+OK: Final = Status(b"OK")
+PONG: Final = Status(b"PONG")
+QUEUED: Final = Status(b"QUEUED")
+
+SYNTAX: Final = "ERR syntax error"
+NOT_AN_INT: Final = "ERR value is not an integer or out of range"
+
+SHOWN_BYTES: Final = 128
+"""How many bytes of a client's words an error shows."""
+
+OK_BYTES: Final = b"+OK\r\n"
+NIL_BYTES: Final = {False: b"$-1\r\n", True: b"_\r\n"}
+"""The bytes of nil, by whether the client speaks RESP3."""
+
+
+def encode(value: Any, resp3: bool) -> bytes:
+    pieces: list[bytes] = []
+    _encode(value, resp3, pieces.append)
+    return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+
+def _encode(value: Any, resp3: bool, put: Any) -> None:
+    if type(value) is bytes:
+        put(b"$%d\r\n%b\r\n" % (len(value), value))
+    elif value is None:
+        put(NIL_BYTES[resp3])
+    elif type(value) is int:
+        put(b":%d\r\n" % value)
+    elif type(value) is Status:
+        put(b"+%b\r\n" % bytes(value))
+    elif type(value) is Encoded:
+        put(bytes(value))
+    elif isinstance(value, (list, tuple)):
+        put((b">%d\r\n" if resp3 and type(value) is Push else b"*%d\r\n") % len(value))
+        for item in value:
+            _encode(item, resp3, put)
+    elif type(value) is dict:
+        put(b"%%%d\r\n" % len(value) if resp3 else b"*%d\r\n" % (2 * len(value)))
+        for key, item in value.items():
+            _encode(key, resp3, put)
+            _encode(item, resp3, put)
+    elif isinstance(value, Refusal):
+        put(error_line(str(value)))
+    elif value is NO_ARRAY:
+        put(b"_\r\n" if resp3 else b"*-1\r\n")
+    else:
+        raise TypeError(f"{value!r} is no reply")
+
+
+def error_line(text: str) -> bytes:
+    """The bytes of an error reply. Line ends within the text become blanks, because one would end the reply."""
+    line = text.encode("utf-8", "surrogateescape").translate(_ONE_LINE)
+    return b"-%b\r\n" % line
+
+
+_ONE_LINE = bytes(32 if byte in b"\r\n\0" else byte for byte in range(256))
+
+
+def shown(word: bytes) -> str:
+    """Return a client's word, or its beginning, for the text of an error."""
+    return word[:SHOWN_BYTES].decode("utf-8", "surrogateescape")

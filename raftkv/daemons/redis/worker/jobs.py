@@ -1,0 +1,195 @@
+"""Executes a batch in a worker: the commands of its jobs, and those that their scripts call.
+
+All run on one `View`, which fetches a key from the daemon when a command first reads it. Nothing here has an effect:
+the daemon commits the view's changes, and publishes the messages afterwards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from raftkv.daemons.redis.admission import admit
+from raftkv.daemons.redis.commands.pubsub import PUBLISHING
+from raftkv.daemons.redis.execution import databases
+from raftkv.daemons.redis.execution.command import Command, Kind
+from raftkv.daemons.redis.execution.view import REPLY_BYTES_MAX, View, reply_too_large
+from raftkv.daemons.redis.scripting.messages import Ask, Assignment, Claim, Done, Effect, Program, Read, Step
+from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.wire.globs import Glob, scan_options
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.redis.wire.replies import Encoded, Refusal, encode
+from raftkv.daemons.redis.worker.lua.interpreter import Interpreter
+from raftkv.machines.records import Found
+from raftkv.machines.slots import slot_of
+from raftkv.protocol.limits import TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
+
+MESSAGE_COST_BYTES = 2_048
+"""How much of a transaction's room a message takes besides its bytes: all are sent in one turn of the daemon's loop."""
+LISTED_AHEAD = 32
+"""A script that reads one of the keys that it has listed is likely to read the next ones, so this many are fetched."""
+
+
+class Abandoned(Exception):
+    """The daemon wants the run to end without a result."""
+
+
+class ReadSet(dict[bytes, Found]):
+    """The keys that commands have looked at. Only these are conditions of the commit."""
+
+    def __init__(self, found: dict[bytes, Found], ask: Callable[[Read], dict[bytes, Found] | None]) -> None:
+        super().__init__()
+        self._found = found
+        self._ask = ask
+        self._listed: Request = []
+        self._positions: dict[bytes, int] = {}
+
+    def note_listed(self, keys: Request) -> None:
+        self._listed, self._positions = keys, {key: position for position, key in enumerate(keys)}
+
+    def fetch(self, keys: Request) -> None:
+        """Have these keys at hand, with one question to the daemon."""
+        if missing := [key for key in keys if key not in self._found]:
+            if (more := self._ask(Read(missing))) is None:
+                raise Abandoned
+            self._found |= more
+
+    def __missing__(self, key: bytes) -> Found:
+        if key not in self._found:
+            at = self._positions.get(key)
+            self.fetch([key] if at is None else self._listed[at : at + LISTED_AHEAD])
+        self[key] = self._found[key]
+        return self[key]
+
+
+class Execution:
+    """One run of a batch. `ask(message)` returns the daemon's answer."""
+
+    def __init__(self, batch: Assignment, interpreter: Interpreter, ask: Callable[[Any], Any]) -> None:
+        self._batch = batch
+        self._interpreter = interpreter
+        self._ask = ask
+        self._read_set = ReadSet(batch.found, ask)
+        self._view = View(self._read_set)
+        self._effects: list[list[Effect]] = []
+        self._published_bytes = 0
+        self._receivers: dict[tuple[str, bytes], int] = {}
+        self.reply_bytes = 0
+        # What belongs to the step that is running:
+        self._session = Session(0, lambda: batch.databases_obstacle)
+        self._slots: set[int] = set()
+        self._publishes: list[Request] = []
+
+    def run(self, job: Program) -> None:
+        effects = []
+        end_bytes = self.reply_bytes + REPLY_BYTES_MAX
+        for step in job.steps:
+            self._publishes = []
+            try:
+                reply = Encoded(self._reply_to(step, job.resp3))
+                self.reply_bytes += len(reply)
+                effects.append(Effect(reply if self.reply_bytes <= end_bytes else reply_too_large(), self._publishes))
+            except Refusal as refusal:
+                effects.append(Effect(refusal.with_traceback(None), []))
+        self._effects.append(effects)
+
+    def fullness(self) -> float:
+        """Return how much of a transaction's room the jobs have taken so far, where 1 is all of it."""
+        written = self._view.written
+        size_bytes = self._published_bytes + sum(len(key) + self._view.written_bytes(key) for key in written)
+        return max(size_bytes / TXN_BYTES_MAX, len(written) / TXN_KEYS_MAX, len(self._read_set) / TXN_KEYS_MAX)
+
+    def done(self) -> Done:
+        return Done(self._effects, list(self._read_set), self._view.changes, self._view.edits)
+
+    def _reply_to(self, step: Step, resp3: bool) -> bytes:
+        session = self._session
+        session.database, session.is_script, session.refused_database, session.script_time = (
+            step.database,
+            False,
+            None,
+            [],
+        )
+        command = admit(session, step.args)
+        keys = command.spec.keys(step.args)
+        self._slots = set(map(slot_of, keys[:1]))
+        if not step.sha:
+            return encode(self._execute(command), resp3)
+        flags = self._interpreter.compile(step.sha, step.source)
+        if command.loads_script:
+            return encode(step.sha, resp3)
+        is_read_only = "readonly" in command.spec.flags
+        if is_read_only and step.source.startswith(b"#!") and b"no-writes" not in flags:
+            raise Refusal("ERR Can not execute a script with write flag using *_ro command.")
+        if self._batch.is_cluster and b"no-cluster" in flags:
+            raise Refusal("ERR Can not run script on cluster, 'no-cluster' flag is set.")
+        session.is_script, session.is_read_only_script = True, is_read_only or b"no-writes" in flags
+        return self._interpreter.run(step.sha, step.source, keys, step.args[3 + len(keys) :], self._call, resp3)
+
+    def _call(self, args: Request) -> Any:
+        """Execute a script's `redis.call`."""
+        return self._execute(admit(self._session, args))
+
+    def _execute(self, command: Command) -> Any:
+        spec, args, keys = command.spec, command.args, command.keys
+        if spec.kind is Kind.SESSION:
+            return spec.run(self._session, args)
+        if spec.kind is Kind.SCAN:
+            return self._scan(spec.name, args)
+        if not spec.uses_view:
+            return self._publish(spec.name, args) if spec.name in PUBLISHING else self._of_daemon(args)
+        if self._batch.is_cluster and not self._slots.issuperset(map(slot_of, keys)):
+            if not self._ask(Claim(keys)):
+                raise Refusal("ERR Script attempted to access a non local key in a cluster node")
+            self._slots.update(map(slot_of, keys))
+        if len(keys) > 1:
+            self._read_set.fetch([key for key in command.reads if key not in self._view.written])
+        self._view.sent_bytes = 0
+        return spec.run(self._view, args)
+
+    def _publish(self, name: str, args: Request) -> Any:
+        """Keep a message for after the commit, and return how many receivers it would have now."""
+        if (name, args[1]) not in self._receivers or len(args[2]) > VALUE_BYTES_MAX:  # which may be too long
+            self._receivers[name, args[1]] = self._of_daemon(args)
+        self._publishes.append(args)
+        self._published_bytes += sum(map(len, args)) + MESSAGE_COST_BYTES
+        return self._receivers[name, args[1]]
+
+    def _of_daemon(self, args: Request) -> Any:
+        reply = self._ask(Ask(self._session.database, args))
+        if isinstance(reply, Refusal):
+            raise reply
+        return reply
+
+    def _scan(self, name: str, args: Request) -> Any:
+        """Return the reply to KEYS, SCAN, DBSIZE or RANDOMKEY, with what the batch has written so far."""
+        reply = self._of_daemon(args)
+        view = self._view
+        written = {key: bare for key in view.written if (bare := self._name_of(key)) is not None}
+        exists = {bare: view.has(key) for key, bare in written.items()}
+        if name == "keys":
+            self._read_set.note_listed([databases.PREFIXES[self._session.database] + each for each in reply])
+            return _amended(reply, exists, Glob(args[1]))
+        if name == "scan":
+            cursor, names = reply
+            pattern, _, kind = scan_options(args)
+            if cursor != b"0" or kind not in (None, b"string"):  # written keys come with the last page
+                return [cursor, [name for name in names if exists.get(name, True)]]
+            return [cursor, _amended(names, exists, Glob(pattern))]
+        if name == "dbsize":
+            self._read_set.fetch(list(written))
+            return reply + sum(view.has(key) - (self._read_set[key].value is not None) for key in written)
+        if reply is not None and exists.get(reply, True):
+            return reply
+        return next(iter(self._scan("keys", [b"keys", b"*"])), None)
+
+    def _name_of(self, key: bytes) -> bytes | None:
+        """Return the name of one of the store's keys in the present database; None if it belongs to another one."""
+        database, name = databases.split(key)
+        return name if database == self._session.database else None
+
+
+def _amended(stored: Request, exists: dict[bytes, bool], glob: Glob) -> Request:
+    """Return the `stored` names without those that were deleted since, and with the written ones that match."""
+    written = [name for name, is_there in exists.items() if is_there and glob.matches(name)]
+    return [name for name in stored if name not in exists] + written
