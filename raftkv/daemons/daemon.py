@@ -29,7 +29,7 @@ from raftkv.daemons.relay import Relay
 from raftkv.daemons.replica.backups import Backups
 from raftkv.daemons.replica.lag_probe import LagProbe
 from raftkv.daemons.replica.members import Members
-from raftkv.daemons.replica.peers import Peers
+from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.replica.readiness import Check, readiness
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.service import ClientConnection, Service
@@ -227,7 +227,7 @@ class Daemon:
         From their answers a replica that has lost data learns that it must be replaced. Its process then ends before it
         says that it is ready.
         """
-        await self._until(lambda: self._peers.all_tried, INTRODUCTION_S_MAX)
+        await self._until(lambda: self._peers.outbound.all_tried, INTRODUCTION_S_MAX)
 
     async def _listen_to_redis(self, store: Store) -> None:
         from raftkv.daemons.redis.listener import RedisListener
@@ -280,7 +280,7 @@ class Daemon:
         until one of them is back, or until an operator gives the group up.
         """
         options = self.options
-        while not self._joining and self.replica is None and not self._peers.missing():
+        while not self._joining and self.replica is None and not self._peers.bootstrap.missing():
             first = self._first
             assert first is not None
             try:
@@ -295,7 +295,7 @@ class Daemon:
                 return
             place = options.place(options.replica)
             group = place.rpartition("/")[0]
-            self._peers.wait(
+            self._peers.bootstrap.wait_for_admission(
                 f"the group was founded with other data directories, and all of --peers have empty ones: mount the "
                 f"right ones. If replicas with its data live elsewhere, `raftkv-ctl replace {place} {options.address}` "
                 f"lets this one in; if all are lost, `raftkv-ctl leave {group} --lost` gives up what was in them"
@@ -333,9 +333,9 @@ class Daemon:
             raft=raft,
             store=store,
             machine=self._role.machine,
-            send=self._peers.send,
-            address_of=self._peers.address_of,
-            lagging=self._peers.lagging,
+            send=self._peers.transport.send,
+            address_of=self._peers.directory.address_of,
+            lagging=self._peers.versions.lagging,
             tasks=self._tasks,
             fatal=self._fatal,
             snapshot_bytes=options.snapshot_bytes,
@@ -345,8 +345,8 @@ class Daemon:
         )
         replica.on_role = self._role_changed
         replica.on_applied = self._role.applied
-        replica.on_regressed = self._peers.regressed
-        replica.known_by_all = self._peers.known_by_all
+        replica.on_regressed = self._peers.inbound.regressed
+        replica.known_by_all = self._peers.versions.known_by_all
         self.replica = replica
         self._members.replica = self._relay.replica = self._backups.replica = replica
         self._peers.attach(replica)
@@ -398,13 +398,13 @@ class Daemon:
             await asyncio.sleep(WAITING_NOTICE_S)
             if self._formed.done():
                 return
-            if self._peers.admission is not None:
+            if self._peers.bootstrap.admission is not None:
                 continue  # the log has said so
-            if not self._peers.may_form:
+            if not self._peers.bootstrap.may_form:
                 where = ", ".join(self.options.controllers)
                 log.warning("%s: waiting for a controller at %s", self.options.name, where)
             else:
-                where = ", ".join(f"{peer} at {self.options.peers[peer]}" for peer in self._peers.missing())
+                where = ", ".join(f"{peer} at {self.options.peers[peer]}" for peer in self._peers.bootstrap.missing())
                 log.warning("%s: a new group starts with all its replicas; waiting for %s", self.options.name, where)
 
     # ---- end
@@ -430,7 +430,7 @@ class Daemon:
         if self._server is not None:
             self._role.stop()
             self._service.close()
-            self._peers.close()
+            self._peers.transport.close()
             self._relay.close()
             if self._redis is not None:
                 await self._redis.close()
@@ -452,7 +452,7 @@ class Daemon:
             log.warning("%s: leadership not handed over: %s", self.options.name, error)
             return
         # Where all are told to stop at once, the others may be gone before one of them could take over.
-        await self._until(lambda: not (replica.is_leader and self._peers.majority_up), HANDOVER_TIMEOUT_S)
+        await self._until(lambda: not (replica.is_leader and self._peers.outbound.majority_up), HANDOVER_TIMEOUT_S)
 
     async def _until(self, condition: Callable[[], bool], timeout_s: float) -> None:
         deadline_s = self._loop.time() + timeout_s
@@ -488,7 +488,7 @@ class Daemon:
             "store_id": identity.store_id.hex(),
             "members": self._addresses_by_place(),
             "foreign": self._service.foreign(),
-            "doubles": list(self._peers.claims.doubles(self._loop.time()).values()),
+            "doubles": list(self._peers.inbound.claims.doubles(self._loop.time()).values()),
             "not_ready": [[name, problem] for name, problem in self.readiness() if problem is not None],
             **self._role.status(),
         }
@@ -500,12 +500,12 @@ class Daemon:
                 "state": "unformed",
                 "term": 0,
                 "leader": None,
-                "waits_for": list(self._peers.missing()),
-                "admission": self._peers.admission,
+                "waits_for": list(self._peers.bootstrap.missing()),
+                "admission": self._peers.bootstrap.admission,
             }
         raft = self.replica.raft
         now_ms = self.replica.now_ms()
-        place_of = self._peers.place_of
+        place_of = self._peers.directory.replica_id_of
         peers: dict[str, Any] = {}
         if raft.role == "leader":
             behind_ms = raft.peers_behind_ms()
@@ -517,7 +517,7 @@ class Daemon:
                     "state": state,
                     "last_heard_ms_ago": max(0, now_ms - last_heard_ms),
                     "behind_ms": behind_ms[peer],
-                    "addr": self._peers.address_of(peer),
+                    "addr": self._peers.directory.address_of(peer),
                 }
         return {
             **report,
@@ -541,10 +541,12 @@ class Daemon:
             return [Check("started", "it is stopping" if self._stopping else "the data directory is being opened")]
         role = self._role
         config_num = role.machine.config_num if isinstance(role, ShardKvRole) else None
-        waits_for = ", ".join(f"{peer} at {self.options.peers[peer]}" for peer in self._peers.missing())
+        waits_for = ", ".join(f"{peer} at {self.options.peers[peer]}" for peer in self._peers.bootstrap.missing())
         return [
             *certificate_checks(self.options.certificate_expiry),
-            *readiness(self.replica, waits_for, self._loop.time(), config_num, self._peers.admission, self._lag_probe),
+            *readiness(
+                self.replica, waits_for, self._loop.time(), config_num, self._peers.bootstrap.admission, self._lag_probe
+            ),
         ]
 
     def _newest_last(self, members: list[int]) -> list[int]:
@@ -558,7 +560,7 @@ class Daemon:
             return {str(peer): address for peer, address in sorted(self.options.peers.items())}
         membership = self.replica.raft.membership
         found = {
-            membership.place_of(member): self._peers.address_of(member)
+            membership.place_of(member): self._peers.directory.address_of(member)
             for member in self._newest_last(list(membership.members))
         }
         return {str(place): found[place] for place in sorted(found)}
@@ -574,13 +576,15 @@ class Daemon:
                 {
                     "place": membership.place_of(member),
                     "number": member,
-                    "address": self._peers.address_of(member),
+                    "address": self._peers.directory.address_of(member),
                     "votes": member in membership.voters,
                 }
                 for member in membership.members
             ],
             "plan": None if plan is None else {**plan._asdict(), "waits_for": raft.plan_waits_for},
-            "waiting": [{"place": each.place, "address": each.address} for each in self._peers.waiting()],
+            "waiting": [
+                {"place": each.replica_id, "address": each.address} for each in self._peers.join_requests.pending()
+            ],
         }
 
     @property
@@ -607,7 +611,7 @@ class Daemon:
         if self.replica is None:
             raise Unavailable("the group is not formed yet")
         voters = self.replica.raft.membership.voters
-        voter = next((voter for voter in voters if self._peers.place_of(voter) == target), target)
+        voter = next((voter for voter in voters if self._peers.directory.replica_id_of(voter) == target), target)
         self.replica.transfer(None if target < 0 else voter)
         client.reply(request_id, [])
 

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from raftkv.daemons.replica.peers import Peers
+from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.protocol.connection import Connection
 from raftkv.protocol.errors import BadRequest, BadVersion, Busy, Malformed, RaftKVError, WrongCluster, WrongPeer
 from raftkv.protocol.levels import too_old
@@ -187,25 +187,25 @@ class Service:
             self._admit_client(connection, hello)
 
     def _admit_peer(self, connection: Connection, hello: Hello) -> None:
-        peers = self._peers
+        transport = self._peers.transport
 
         def admitted(peer: int) -> None:
             connection.trust()
 
             def on_frame(_: Connection, frame: list[Any]) -> None:
-                peers.on_frame(peer, frame)
+                transport.on_frame(peer, frame)
 
             def on_lost(_: Connection, error: Exception | None) -> None:
-                peers.inbound_lost(peer, connection)
+                transport.inbound_lost(peer, connection)
                 self._log_loss(connection, error)
 
             connection.on_frame = on_frame
             connection.on_lost = on_lost
 
-        peers.admit(connection, hello, admitted)
+        self._peers.inbound.admit(connection, hello, admitted)
 
     def _admit_client(self, connection: Connection, hello: Hello) -> None:
-        mine = self._peers.hello()
+        mine = self._peers.hello.for_client()
         if hello.version != PROTOCOL_VERSION:
             raise BadVersion(PROTOCOL_VERSION, hello.version)
         if mine.cluster_id and hello.cluster_id and mine.cluster_id != hello.cluster_id:
@@ -213,7 +213,7 @@ class Service:
                 self._foreign = hello, self._loop.time()
             raise WrongCluster(mine.cluster_id, hello.cluster_id)
         if hello.role != "client" and hello.highest < mine.level:
-            raise WrongPeer(too_old(str(hello), hello.release, self._peers.level))
+            raise WrongPeer(too_old(str(hello), hello.release, self._peers.versions.current))
         if hello.role == "controller" and hello.address:
             self.on_controller(hello.address)
         if hello.role == "client" and (reason := connection.shortage(is_client=True)) is not None:

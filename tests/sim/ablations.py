@@ -16,7 +16,8 @@ import pytest
 
 from raftkv.daemons.replica import snapshots
 from raftkv.daemons.replica.formation import Formation
-from raftkv.daemons.replica.peers import Peers
+from raftkv.daemons.replica.peers.hello import OwnHello
+from raftkv.daemons.replica.peers.identity import IdentityCheck
 from raftkv.daemons.replica.snapshots import SnapshotTransfers
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.machines.kv import KvMachine
@@ -185,10 +186,10 @@ def read_without_quorum(patch: pytest.MonkeyPatch) -> None:
 
 def wiped_disk_accepted(patch: pytest.MonkeyPatch) -> None:
     """A replica counts by its place, not by its store: an empty disk gets the number of the dead one."""
-    heard, hello_to_peer = Formation.heard, Peers.hello_to_peer
+    heard, for_peer = Formation.heard, OwnHello.for_peer
 
-    def whoever_is_there(self: Peers, peer: int) -> Hello:
-        return replace(hello_to_peer(self, peer), meant=b"")
+    def whoever_is_there(self: OwnHello, peer: int) -> Hello:
+        return replace(for_peer(self, peer), meant=b"")
 
     def adopt(self: Formation, hello: Hello) -> Membership | None:
         if hello.membership is None:
@@ -197,8 +198,8 @@ def wiped_disk_accepted(patch: pytest.MonkeyPatch) -> None:
         stores = dict(hello.membership.stores) | {place: store_id}
         return replace(hello.membership, stores=tuple(sorted(stores.items())))
 
-    patch.setattr(Peers, "_number_of", lambda self, hello: hello.replica)
-    patch.setattr(Peers, "hello_to_peer", whoever_is_there)
+    patch.setattr(IdentityCheck, "_number_of", lambda self, hello: hello.replica)
+    patch.setattr(OwnHello, "for_peer", whoever_is_there)
     patch.setattr(Formation, "heard", adopt)
 
 

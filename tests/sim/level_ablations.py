@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.replica.applying import Applier
-from raftkv.daemons.replica.peers import Peers
+from raftkv.daemons.replica.peers.identity import IdentityCheck
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.leveled import Leveled
 from raftkv.raft.level import Level
@@ -41,7 +41,7 @@ def level_as_a_command(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(Applier, "_level_reached", known_or_passed_over)
     patch.setattr(Replica, "_level_appended", nothing)
-    patch.setattr(Peers, "_check_levels", nothing)
+    patch.setattr(IdentityCheck, "_check_cluster_version", nothing)
     patch.setattr(Leveled, "stop_if_unknown", nothing)
 
 

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from raftkv.daemons import daemon
-from raftkv.daemons.replica.peers import Peers
+from raftkv.daemons.replica.peers.discovery import Discovery
+from raftkv.daemons.replica.peers.identity import IdentityCheck
 from raftkv.protocol.errors import ReplicaMustBeReplaced
 from raftkv.protocol.messages import Hello
 from raftkv.raft.changes import Changes
@@ -30,23 +31,24 @@ def lost_group_founded_again(patch: pytest.MonkeyPatch) -> None:
 def copy_admitted(patch: pytest.MonkeyPatch) -> None:
     """Nobody looks whether another process answers for the same store."""
 
-    async def nobody(self: Peers, address: str) -> Hello | None:
+    async def nobody(self: Discovery, address: str) -> Hello | None:
         return None
 
-    patch.setattr(Peers, "who_is_at", nobody)
+    patch.setattr(Discovery, "probe", nobody)
 
 
 def later_member_refused(patch: pytest.MonkeyPatch) -> None:
     """A replica that is behind hears only those whom its own log has as members."""
-    number_of = Peers._number_of
+    number_of = IdentityCheck._number_of
 
-    def only_known(self: Peers, hello: Hello) -> int:
+    def only_known(self: IdentityCheck, hello: Hello) -> int:
         number = number_of(self, hello)
-        if self.replica is not None and number not in self.replica.raft.membership.members:
+        replica = self._directory.replica
+        if replica is not None and number not in replica.raft.membership.members:
             raise ReplicaMustBeReplaced("it isn't a member")
         return number
 
-    patch.setattr(Peers, "_number_of", only_known)
+    patch.setattr(IdentityCheck, "_number_of", only_known)
 
 
 def decided_by_an_old_picture(patch: pytest.MonkeyPatch) -> None:

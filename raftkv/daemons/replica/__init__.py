@@ -6,7 +6,7 @@
     waiting       how callers are told what has become of a command or a read
     applying      takes committed entries through the state machine into the engine
     proposals     coroutines with which a role's own code proposes commands and waits for their results
-    peers         the links to the other replicas, and the check of who they are
+    peers/        the connections to the other replicas: transport, identity checks and address discovery
     formation     how the first replicas of a group agree on its membership
     members       changes of the membership that operators ask for
     halts         how the group stands still for a moment, for a backup

@@ -15,7 +15,7 @@ from typing import Any
 
 from raftkv.daemons.group_calls import named_client
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.replica.peers import Peers
+from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.replica.proposals import caught_up
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.service import ClientConnection
@@ -66,7 +66,7 @@ class Members:
             replica = self.replica
             if replica is None or self._store.level.number < MEMBERS_LEVEL:
                 continue
-            seats = self._peers.seats()
+            seats = self._peers.discovery.seats()
             if seats == replica.raft.membership.seats or not all(seat.address for seat in seats):
                 continue
             try:
@@ -121,7 +121,7 @@ class Members:
             present = replica.raft.membership.at(request.place)
             if not present:
                 raise BadRequest(f"there is no {where}; `raftkv-ctl add {where}=HOST:PORT` makes one")
-            address = self._peers.address_of(present[0])
+            address = self._peers.directory.address_of(present[0])
             assert address is not None
         waiting = await self._who_waits(address, request.place)
         membership = _settled(replica)
@@ -192,7 +192,7 @@ class Members:
         if hello.highest < self._store.level.number:
             raise BadRequest(too_old(f"the daemon at {address}", hello.release, self._store.level))
         if hello.address not in ("", address):
-            there = await self._peers.who_is_at(hello.address)
+            there = await self._peers.discovery.probe(hello.address)
             if there is None or there.store_id != hello.store_id:
                 raise BadRequest(
                     f"the daemon at {address} says that others reach it at {hello.address}, where "

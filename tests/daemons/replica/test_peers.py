@@ -9,7 +9,8 @@ from typing import Any, cast
 import pytest
 
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.replica.peers import Peers
+from raftkv.daemons.replica.peers.discovery import Discovery
+from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import RaftKVError, ReplicaMustBeReplaced, WrongCluster, WrongPeer
 from raftkv.protocol.levels import PRESENT
@@ -52,7 +53,7 @@ class Group:
         self.raft.membership = membership
         if committed:
             self.raft.committed_membership = membership
-        self.peers.membership_changed()
+        self.peers.discovery.membership_changed()
 
     def hears(self, place: int, store: bytes, number: int, address: str = "") -> Connection:
         """A replica dials this one. Raise what refuses it."""
@@ -63,7 +64,7 @@ class Group:
         )  # fmt: skip
 
         async def dial() -> None:
-            self.peers.admit(cast(Any, connection), hello, connection.admitted_as.append)
+            self.peers.inbound.admit(cast(Any, connection), hello, connection.admitted_as.append)
 
         run_virtual(dial())
         return connection
@@ -94,10 +95,10 @@ def test_a_replica_that_is_foreign_to_all_others_ends() -> None:
     ended: list[str] = []
     peers = peers_of("controller", ended)
     refusal = WrongCluster(b"a" * 16, b"b" * 16)
-    peers._link_refused(1, refusal)
-    peers._link_refused(1, refusal)
+    peers.outbound._link_refused(1, refusal)
+    peers.outbound._link_refused(1, refusal)
     assert ended == []
-    peers._link_refused(2, refusal)
+    peers.outbound._link_refused(2, refusal)
     assert len(ended) == 1 and "controller 0: refused by all other replicas: wrong cluster" in ended[0]
 
 
@@ -117,7 +118,7 @@ def test_only_a_committed_removal_sends_a_replica_away() -> None:
 def test_a_replica_that_is_behind_hears_who_was_admitted_later() -> None:
     group = Group(FOUNDED)
     assert group.hears(2, STORE, FIRST_GIVEN).admitted_as == [FIRST_GIVEN]
-    assert group.peers.address_of(FIRST_GIVEN) == "new:2"
+    assert group.peers.directory.address_of(FIRST_GIVEN) == "new:2"
 
 
 def test_a_store_that_was_admitted_twice_is_known_by_its_last_number() -> None:
@@ -140,7 +141,7 @@ def test_a_number_goes_to_another_store_if_the_first_admission_is_cut_off_the_lo
     group.logs(admitted(b"t" * 16), committed=True)
     assert len(first.refusals) == 1
     assert group.hears(2, b"t" * 16, NOBODY, "second:2").admitted_as == [FIRST_GIVEN]
-    assert group.peers.address_of(FIRST_GIVEN) == "second:2"
+    assert group.peers.directory.address_of(FIRST_GIVEN) == "second:2"
 
 
 def test_a_member_is_heard_though_an_entry_that_is_not_committed_gives_its_number_to_another() -> None:
@@ -152,17 +153,17 @@ def test_a_member_is_heard_though_an_entry_that_is_not_committed_gives_its_numbe
     member = group.hears(2, STORE, FIRST_GIVEN, "member:2")
     group.logs(never, committed=False)
     assert member.admitted_as == [FIRST_GIVEN] and not member.refusals
-    assert group.peers.address_of(FIRST_GIVEN) == "member:2"
-    assert group.peers.hello_to_peer(FIRST_GIVEN).meant == STORE
+    assert group.peers.directory.address_of(FIRST_GIVEN) == "member:2"
+    assert group.peers.hello.for_peer(FIRST_GIVEN).meant == STORE
 
 
 def test_early_members_that_nobody_knows_an_address_of_are_no_trouble() -> None:
     """A new replica may get the log from its beginning, which names members of level 0 that have left long ago."""
     group = Group(FOUNDED)
     group.logs(Membership((0, 1, 7), (), (*STORES[:2], (7, STORE))), committed=True)
-    assert group.peers.address_of(7) is None
+    assert group.peers.directory.address_of(7) is None
     group.hears(7, STORE, 7, "elsewhere:7")
-    assert group.peers.address_of(7) == "elsewhere:7"
+    assert group.peers.directory.address_of(7) == "elsewhere:7"
 
 
 def test_what_the_log_says_of_an_address_is_newer_than_what_a_silent_member_once_said() -> None:
@@ -170,23 +171,23 @@ def test_what_the_log_says_of_an_address_is_newer_than_what_a_silent_member_once
     connection = group.hears(2, STORES[2][1], 2, "old:2")
     seats = (Seat(0, 0, "h:1"), Seat(1, 1, "h:2"), Seat(2, 2, "new:2"))
     group.logs(Membership((0, 1, 2), (), STORES, seats), committed=True)
-    group.peers.inbound_lost(2, cast(Any, connection))
-    assert group.peers.seats() == seats
+    group.peers.transport.inbound_lost(2, cast(Any, connection))
+    assert group.peers.discovery.seats() == seats
     group.hears(2, STORES[2][1], 2, "newest:2")
-    assert group.peers.seats()[2].address == "newest:2"
+    assert group.peers.discovery.seats()[2].address == "newest:2"
 
 
 def test_of_two_empty_daemons_for_one_place_the_second_is_told_of_the_first(monkeypatch: pytest.MonkeyPatch) -> None:
     first = Hello(role="controller", replica=2, store_id=STORE, address="first:2", boot=b"1", purpose="peer")
     second = Hello(role="controller", replica=2, store_id=b"t" * 16, address="second:2", boot=b"2", purpose="peer")
 
-    async def who_is_at(peers: Peers, address: str) -> Hello:
+    async def probe(discovery: Discovery, address: str) -> Hello:
         return first
 
-    monkeypatch.setattr(Peers, "who_is_at", who_is_at)
+    monkeypatch.setattr(Discovery, "probe", probe)
     connection = Connection()
     peers = peers_of("controller", [])
-    run_virtual(peers._admit_unless_copy(cast(Any, connection), second, first, connection.admitted_as.append))
+    run_virtual(peers.inbound._admit_unless_copy(cast(Any, connection), second, first, connection.admitted_as.append))
     assert not connection.admitted_as
     assert [str(refusal) for refusal in connection.refusals] == [
         str(WrongPeer("the daemon at first:2 is controller/2, too: stop one of them"))
@@ -200,24 +201,24 @@ def test_of_two_empty_daemons_for_one_place_the_second_is_told_of_the_first(monk
 def test_only_its_leader_is_answered_on_the_leaders_link(leader: int, boot: bytes, sent_back: list[bytes]) -> None:
     group = Group(FOUNDED)
     connection = group.hears(2, STORES[2][1], 2)
-    group.raft.leader, group.peers._up[2] = leader, boot
-    group.peers.send(2, b"frame")
+    group.raft.leader, group.peers.transport.up[2] = leader, boot
+    group.peers.transport.send(2, b"frame")
     assert connection.sent_back == sent_back
-    assert group.peers._links[2].dropped == 1 - len(sent_back)
+    assert group.peers.transport.links[2].dropped == 1 - len(sent_back)
 
 
 def test_only_an_admitted_process_is_heard_on_a_link(monkeypatch: pytest.MonkeyPatch) -> None:
     group = Group(FOUNDED)
     peers, boot = group.peers, STORES[2][1][:8]
     heard: list[str] = []
-    monkeypatch.setattr(peers, "on_frame", lambda peer, frame: heard.extend(frame))
-    peers._up[2] = boot
-    peers._answered(2, ["before it has dialled"])
-    peers.inbound_lost(2, cast(Any, group.hears(2, STORES[2][1], 2)))
-    peers._answered(2, ["admitted, though its own link is lost"])
-    peers._up[2] = b"its copy"
-    peers._answered(2, ["of another process"])
-    peers._up[2] = boot
-    peers.regressed(2, "it has lost entries")
-    peers._answered(2, ["refused"])
+    monkeypatch.setattr(peers.transport, "on_frame", lambda peer, frame: heard.extend(frame))
+    peers.transport.up[2] = boot
+    peers.transport.on_link_frame(2, ["before it has dialled"])
+    peers.transport.inbound_lost(2, cast(Any, group.hears(2, STORES[2][1], 2)))
+    peers.transport.on_link_frame(2, ["admitted, though its own link is lost"])
+    peers.transport.up[2] = b"its copy"
+    peers.transport.on_link_frame(2, ["of another process"])
+    peers.transport.up[2] = boot
+    peers.inbound.regressed(2, "it has lost entries")
+    peers.transport.on_link_frame(2, ["refused"])
     assert heard == ["admitted, though its own link is lost"]

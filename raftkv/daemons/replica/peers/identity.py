@@ -1,0 +1,183 @@
+"""Checks a peer's hello against this replica's identity and, once the group is formed, against the members' store IDs.
+
+Only a *committed* removal excludes a replica. A replica that was admitted later than this replica's log shows is
+accepted: this replica may be behind, and the others may need its vote.
+
+The check believes what a hello says. It detects misconfiguration and lost data directories, and is no authentication.
+This module never touches a connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import NamedTuple
+
+from raftkv.daemons.options import ELECTION_TIMEOUT_MS_FOR_LEASES, DaemonOptions
+from raftkv.daemons.replica.peers.directory import Directory
+from raftkv.protocol.errors import BadVersion, ReplicaMustBeReplaced, WrongCluster, WrongPeer
+from raftkv.protocol.levels import MEMBERS_LEVEL, too_old
+from raftkv.protocol.messages import PROTOCOL_VERSION, Hello
+from raftkv.raft.level import Level
+from raftkv.raft.membership import NOBODY
+from raftkv.storage.store import Store
+
+JOIN_REQUEST_AGE_S_MAX = 5.0
+"""A daemon that waits to be admitted asks again every second. Its request expires after this time."""
+JOIN_REQUESTS_MAX = 100
+
+
+class JoinRequest(NamedTuple):
+    """A daemon with an empty data directory asked to be admitted at `asked_s` (loop time)."""
+
+    replica_id: int
+    address: str
+    asked_s: float
+
+
+class JoinRequests:
+    """The daemons that were refused because their stores aren't members yet. STATUS shows them to the operator."""
+
+    def __init__(self, directory: Directory) -> None:
+        self._directory = directory
+        self._by_store: dict[bytes, JoinRequest] = {}
+
+    def add(self, hello: Hello) -> None:
+        if len(self._by_store) >= JOIN_REQUESTS_MAX:
+            self._by_store.clear()  # the daemons that still wait ask again
+        self._by_store[hello.store_id] = JoinRequest(hello.replica, hello.address, asyncio.get_running_loop().time())
+
+    def discard(self, address: str) -> None:
+        """Drop the requests that came from `address`."""
+        self._by_store = {store: each for store, each in self._by_store.items() if each.address != address}
+
+    def pending(self) -> list[JoinRequest]:
+        """Return the requests that have neither expired nor been granted, ordered by replica ID."""
+        if not self._by_store:
+            return []
+        now_s = asyncio.get_running_loop().time()
+        replica = self._directory.replica
+        known = () if replica is None else dict(replica.raft.membership.stores).values()
+        self._by_store = {
+            store: request
+            for store, request in self._by_store.items()
+            if now_s - request.asked_s <= JOIN_REQUEST_AGE_S_MAX and store not in known
+        }
+        return sorted(self._by_store.values())
+
+
+class IdentityCheck:
+    """Decides whether the sender of a hello is a member of this group. Both directions of the handshake use it."""
+
+    def __init__(
+        self,
+        options: DaemonOptions,
+        store: Store,
+        directory: Directory,
+        join_requests: JoinRequests,
+        fatal: Callable[[str], None],
+    ) -> None:
+        self._options = options
+        self._store = store
+        self._directory = directory
+        self._join_requests = join_requests
+        self._fatal = fatal
+        self._banned: dict[int, str] = {}
+
+    def verify(self, hello: Hello) -> int:
+        """Return the number of the sender of `hello`, if it is another replica of this group on its own store.
+
+        Otherwise raise BadVersion, WrongCluster, WrongPeer or ReplicaMustBeReplaced. End the process if the hello shows
+        that this release is too old for the group.
+        """
+        mine = self._store.identity
+        options = self._options
+        if hello.version != PROTOCOL_VERSION:
+            raise BadVersion(PROTOCOL_VERSION, hello.version)
+        if mine.cluster_id and hello.cluster_id and mine.cluster_id != hello.cluster_id:
+            raise WrongCluster(mine.cluster_id, hello.cluster_id)
+        if (hello.role, hello.gid) != (options.role, options.gid):
+            raise WrongPeer(
+                f"{options.name} takes no messages from a {hello.role}"
+                + (f" of group {hello.gid}" if hello.gid else "")
+            )
+        if hello.breaks_leases and options.reads == "lease":
+            raise WrongPeer(
+                f"{options.name} runs with --reads lease, so {options.place(hello.replica)} needs an "
+                f"--election-timeout of at least {ELECTION_TIMEOUT_MS_FOR_LEASES}ms; restart it with one"
+            )
+        if self._store.level.number < MEMBERS_LEVEL and (self._directory.replica is None or not hello.boot):
+            self._check_initial_members(hello)
+        number = self._number_of(hello)
+        self._check_cluster_version(hello)
+        return number
+
+    def ban(self, peer: int, reason: str) -> None:
+        """Make `verify` raise ReplicaMustBeReplaced with `reason` for this member from now on."""
+        self._banned[peer] = reason
+
+    def not_a_member(self, hello: Hello) -> ReplicaMustBeReplaced:
+        """Return the error for a replica whose store isn't in the membership. It tells the operator what to do."""
+        return ReplicaMustBeReplaced(self._removed_text(hello) if hello.formed else self._unknown_text(hello))
+
+    def _check_initial_members(self, hello: Hello) -> None:
+        """Raise WrongPeer unless the peer was started with the same `--peers`, on which a new group has to agree."""
+        options = self._options
+        if self._directory.replica is None and hello.formed:
+            return  # its hello has the membership
+        if hello.replica not in options.peers or hello.replica == options.replica:
+            raise WrongPeer(f"{options.name} has no peer with id {hello.replica}")
+        if list(hello.peers) != sorted(options.peers):
+            raise WrongPeer(
+                f"{options.name} has peers {sorted(options.peers)}, replica {hello.replica} has {list(hello.peers)}"
+            )
+
+    def _number_of(self, hello: Hello) -> int:
+        """Return the number of the sender of `hello`. Raise ReplicaMustBeReplaced if it isn't a member."""
+        replica = self._directory.replica
+        if replica is None:
+            return hello.number if hello.number >= 0 else hello.replica
+        committed = replica.raft.committed_membership
+        number = replica.raft.membership.replica_of(hello.store_id)
+        if number is None:
+            number = committed.replica_of(hello.store_id)
+        if number is not None and hello.number in (NOBODY, number):
+            if number in self._banned:
+                raise ReplicaMustBeReplaced(self._banned[number])
+            return number
+        if not hello.formed:
+            self._join_requests.add(hello)
+        elif hello.number > committed.given:
+            return hello.number  # admitted later than this replica's log shows
+        raise self.not_a_member(hello)
+
+    def _check_cluster_version(self, hello: Hello) -> None:
+        """Raise WrongPeer if the peer's release is too old for the group. End the process if this replica's own is."""
+        level, mine = self._store.level, self._store.release
+        if hello.highest < level.number:
+            raise WrongPeer(too_old(str(hello), hello.release, level))
+        if hello.level > mine.highest:
+            self._fatal(too_old(self._options.name, mine.name, Level(hello.level, hello.release)))
+
+    def _unknown_text(self, hello: Hello) -> str:
+        name = self._options.place(hello.replica)
+        address = hello.address or "HOST:PORT"
+        replica = self._directory.replica
+        assert replica is not None
+        if replica.raft.membership.at(hello.replica):
+            text = (
+                f"the group knows {name} with another data directory than that at {address}, which is empty or foreign"
+            )
+            command = f"raftkv-ctl replace {name} {address}"
+        else:
+            text = f"the group has no {name}"
+            command = f"raftkv-ctl add {name}={address}"
+        return f"{text}. `{command}` lets the daemon there in; or bring its own directory back"
+
+    def _removed_text(self, hello: Hello) -> str:
+        name = self._options.place(hello.replica)
+        where = f"that at {hello.address}" if hello.address else "this one"
+        return (
+            f"the group knows {name} with another data directory than {where}, or not any more: it was removed or "
+            "replaced. A daemon with an empty directory can be admitted again"
+        )
