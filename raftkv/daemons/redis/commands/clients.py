@@ -65,7 +65,7 @@ def checked_name(name: bytes, what: str) -> bytes:
 
 
 def answer_here(gateway: Gateway, args: Request) -> int:
-    """Do this node's part of a KILL, PAUSE or UNPAUSE. The filters of a KILL follow the id of the client who asks."""
+    """Do this node's part of a KILL, PAUSE or UNPAUSE. The filters of a KILL follow the id of the requesting client."""
     match args[1].upper(), args[2:]:
         case b"KILL", [asker, *filters]:
             return _kill_here(gateway, parse_int(asker), filters)

@@ -52,15 +52,15 @@ class Options(NamedTuple):
         return left_ms(command, self.text, *_UNITS[self.unit], least=1) if self.unit else None
 
 
-def options_of(words: Request, known: Collection[bytes], lasting: bytes) -> Options:
-    """Parse the options `words`. Raise Refusal if they are wrong.
+def options_of(args: Request, known: Collection[bytes], lasting: bytes) -> Options:
+    """Parse the options in `args`. Raise Refusal if they are wrong.
 
     `known` are the allowed flags. `lasting` is the flag that can't be combined with an option that sets an expiry, such
     as KEEPTTL.
     """
     flags: set[bytes] = set()
     unit = text = b""
-    rest = iter(words)
+    rest = iter(args)
     for word in rest:
         option = word.upper()
         number = next(rest, None) if option in _UNITS else None
@@ -138,7 +138,7 @@ _EXPIRE: Final = {"expire": b"EX", "pexpire": b"PX", "expireat": b"EXAT", "pexpi
 
 
 def expire(view: View, args: Request) -> int:
-    """Carry out EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT."""
+    """Execute EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT."""
     name = args[0].decode().lower()
     conditions = {word.upper() for word in args[3:]}
     for word in args[3:]:

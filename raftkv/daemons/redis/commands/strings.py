@@ -1,4 +1,4 @@
-"""What the Redis commands on strings do: each is a function of a view of its keys and the command's words.
+"""What the Redis commands on strings do: each is a function of a view of its keys and its arguments.
 
 The function reads and writes the view and returns the reply. It never waits and knows nothing of groups, so the same
 function serves commands on this replica, through the SDK, and inside EXEC. The caller makes it atomic. The function
@@ -64,7 +64,7 @@ def _setex_ms(args: Request) -> int:
 
 
 def integer(text: bytes) -> int:
-    """Return the number that a word or a value is. Raise Refusal if Redis takes it for none."""
+    """Return the number in an argument or a value. Raise Refusal unless Redis would accept it."""
     number = parse_int(text)
     if number is None:
         raise Refusal(NOT_AN_INT)
@@ -94,7 +94,7 @@ def set_(view: View, args: Request) -> Any:
 
 
 def setex(view: View, args: Request) -> Status:
-    """Carry out SETEX or PSETEX."""
+    """Execute SETEX or PSETEX."""
     ttl_ms = _setex_ms(args)
     check_value(args[3])
     view.put_for(args[1], args[3], ttl_ms)

@@ -1,6 +1,6 @@
 """Counts the keys of each database for INFO, in the background.
 
-An exact counter would make each SET read its key first. So the keys are gone through when somebody asks, and the longer
+An exact counter would make each SET read its key first. So the keys are gone through on request, and the longer
 that takes, the more rarely it is done. INFO says how old its numbers are.
 """
 

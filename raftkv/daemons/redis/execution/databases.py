@@ -1,6 +1,6 @@
 """Redis' databases. Database 0 is the store itself, and a key of another one is an ordinary key behind a prefix.
 
-A command's keys get their prefix once, before it is carried out, so nothing behind that knows of databases. The prefix
+A command's keys get their prefix once, before it is executed, so nothing behind that knows of databases. The prefix
 has no braces: keys are spread over the shards by their whole names, or by their own {tags}.
 """
 
@@ -19,7 +19,7 @@ _NUMBERS: Final = {prefix: number for number, prefix in enumerate(PREFIXES)}
 
 
 def number_of(word: bytes) -> int:
-    """Return the database that a word of a command names. Raise Refusal if there is no such database."""
+    """Return the database that an argument names. Raise Refusal if there is no such database."""
     number = parse_int(word)
     if number is None:
         raise Refusal(NOT_AN_INT)

@@ -105,7 +105,7 @@ class ScanPosition(NamedTuple):
 
 
 class Scanner:
-    """Carries out these commands for one daemon, and remembers the cursors of its SCANs.
+    """Executes these commands for one daemon, and remembers the cursors of its SCANs.
 
     `rng` makes random cursors, so that a cursor of another daemon is never taken for one of this daemon's. `here` tells
     for which shards this node answers; None stands for all shards, wherever they are.
@@ -120,7 +120,7 @@ class Scanner:
         """Where the next RANDOMKEY of each database goes on."""
 
     async def scan(self, args: Request, scope: Scope = EVERYTHING) -> list[Any]:
-        """Carry out a SCAN, and return [the next cursor, the keys found]. Raise Refusal or a RaftKVError."""
+        """Execute a SCAN, and return [the next cursor, the keys found]. Raise Refusal or a RaftKVError."""
         cursor = int(args[1]) if args[1].isdigit() and len(args[1]) <= 20 else None
         if cursor is None:
             raise Refusal("ERR invalid cursor")
@@ -136,7 +136,7 @@ class Scanner:
         return [b"%d" % (self._remember(place) if place.left else 0), found if kind in (None, b"string") else []]
 
     async def random_key(self, scope: Scope) -> bytes | None:
-        """Carry out RANDOMKEY: take the next step of a scan that goes round for ever, and pick one of its keys."""
+        """Execute RANDOMKEY: take the next step of a scan that wraps around, and pick one of its keys."""
         for place in (self._rounds.get(scope), ScanPosition()):
             while place is not None:
                 behind, found = await self._step(scope, place, Glob(b"*"), RANDOM_AMONG)
@@ -146,7 +146,7 @@ class Scanner:
         return None
 
     async def keys(self, pattern: bytes, scope: Scope = EVERYTHING) -> list[bytes]:
-        """Carry out KEYS: return all keys that match. Raise Refusal if there are too many keys, or a RaftKVError."""
+        """Execute KEYS: return all keys that match. Raise Refusal if there are too many keys, or a RaftKVError."""
         glob = Glob(pattern)
 
         async def matching(shards: int) -> list[bytes]:
@@ -163,7 +163,7 @@ class Scanner:
         return await self._of_one_moment(matching)
 
     async def count(self, scope: Scope = EVERYTHING) -> int:
-        """Carry out DBSIZE: return the number of keys. Raise Refusal if there are too many, or a RaftKVError."""
+        """Execute DBSIZE: return the number of keys. Raise Refusal if there are too many, or a RaftKVError."""
 
         async def counted(shards: int) -> int:
             return sum([1 async for _ in self._all(shards, scope, b"")])
@@ -171,7 +171,7 @@ class Scanner:
         return await self._of_one_moment(counted)
 
     async def flush(self, args: Request, scope: Scope) -> Status:
-        """Carry out FLUSHDB or FLUSHALL, shard by shard. Raise Refusal or a RaftKVError."""
+        """Execute FLUSHDB or FLUSHALL, shard by shard. Raise Refusal or a RaftKVError."""
         if [word.upper() for word in args[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
             raise Refusal(SYNTAX)
         shards = _lowest(await self.shards(), SHARDS_MAX)

@@ -1,6 +1,6 @@
 """Carries published messages from this node to all other nodes, and questions that all have to answer.
 
-No node knows who listens elsewhere: that knowledge would come too late for somebody who has just subscribed. A node
+No node knows who listens elsewhere: that knowledge would come too late for a client that has just subscribed. A node
 numbers its messages, and sends each once. Without messages it sends a beat. `senders.py` is the receiving end.
 
 The bodies of a GATEWAY request, where `boot` is a random number for the sender's process:
@@ -150,7 +150,7 @@ class Bus:
 
     @property
     def is_member(self) -> bool:
-        """Whether this node's group is in the shard map. If not, nobody sends messages here."""
+        """Whether this node's group is in the shard map. If not, no node sends messages here."""
         return self._options.gid in self._groups()
 
     def publish(self, topic: Topic, channel: bytes, message: bytes) -> asyncio.Future[int]:

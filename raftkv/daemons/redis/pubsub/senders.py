@@ -1,7 +1,7 @@
 """Takes the messages of other nodes, and closes the subscribers that may have missed one.
 
-That is so if a node's numbers have a gap, if it falls silent, and if its process has ended without saying so. Nobody is
-closed for a gap that is older than his subscription.
+That is so if a node's numbers have a gap, if it falls silent, and if its process has ended without saying so. A gap
+that is older than a subscription doesn't affect it.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Senders:
         sender = self.expect(address, boot)
         sender.heard_s = self._loop.time()
         sender.standing = Standing.ENDED if is_last else Standing.HEARD
-        if before < sender.number:  # they were held up on a connection that the sender has given up
+        if before < sender.number:  # they were held up on a connection that the sender has abandoned
             return [0] * len(messages)
         if before > sender.number:
             self._subscriptions.close(f"messages of the node at {address} were lost", sender.heard_s - age_s)

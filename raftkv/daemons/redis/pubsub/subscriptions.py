@@ -1,4 +1,4 @@
-"""Who listens to which channels at this node, and hands messages to them."""
+"""The subscribers of each channel and pattern at this node, and the delivery of messages to them."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class Subscriptions:
                 self.remove(subscriber, topic, name)
 
     def deliver(self, topic: Topic, channel: bytes, message: bytes) -> int:
-        """Hand a message to all who listen, and return how many they are. It is encoded once for each protocol."""
+        """Send a message to its subscribers, and return their number. It is encoded once for each protocol."""
         receivers = 0
         for head, subscribers in list(self._audiences(topic, channel)):
             encoded: dict[bool, bytes] = {}
@@ -120,7 +120,7 @@ class Subscriptions:
             log.warning("closed the connections of %d Redis subscribers: %s", len(affected), reason)
 
     def _audiences(self, topic: Topic, channel: bytes) -> Iterator[tuple[list[bytes], Collection[Subscriber]]]:
-        """Yield the words that go before a message's channel, and those who get it in this form."""
+        """Yield the fields that precede a message's channel, and the subscribers that get it in this form."""
         yield [b"message" if topic is Topic.CHANNEL else b"smessage"], self.of[topic].get(channel, ())
         if topic is Topic.CHANNEL:
             for pattern, glob in self._globs.items():

@@ -61,7 +61,7 @@ class Logged(NamedTuple):
 
 
 class Read(NamedTuple):
-    """Asks for more keys. The answer has them as `Assignment.found` does, or is None if the batch is to be given up."""
+    """Asks for more keys. The answer has them as `Assignment.found` does, or is None if the run is abandoned."""
 
     keys: Request
 
@@ -73,14 +73,14 @@ class Claim(NamedTuple):
 
 
 class Ask(NamedTuple):
-    """Asks for the reply to a command that only the daemon can carry out, such as KEYS."""
+    """Asks for the reply to a command that only the daemon can execute, such as KEYS."""
 
     database: int
     args: Request
 
 
 class Effect(NamedTuple):
-    """The reply to a step, and the PUBLISH commands that are to be carried out after the commit."""
+    """The reply to a step, and the PUBLISH commands that are executed after the commit."""
 
     reply: Any
     publishes: list[Request]

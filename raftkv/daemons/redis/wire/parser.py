@@ -73,9 +73,9 @@ class Parser:
         """How many bytes an unfinished argument needs: before they are there, it makes no sense to parse it again."""
         self._arguments: Request = []
         self._missing = 0
-        """How many arguments of the request under way haven't come yet; 0 between two requests."""
+        """How many arguments of the current request haven't come yet; 0 between two requests."""
         self._budget = 0
-        """How much more memory the request under way may take, of REQUEST_BYTES_MAX."""
+        """How much more memory the current request may take, of REQUEST_BYTES_MAX."""
         self.error: ProtocolError | None = None
 
     @property
@@ -270,7 +270,7 @@ def _printable(byte: int) -> str:
 
 
 def split_words(line: bytes) -> Request | None:
-    """Return the words of an inline command, with quotes and escapes resolved; None if its quotes are wrong."""
+    """Return the arguments of an inline command, with quotes and escapes resolved; None if its quotes are wrong."""
     words: Request = []
     at, size = 0, len(line)
     while True:

@@ -1,7 +1,7 @@
 """Encodes replies and errors, in RESP2 and RESP3.
 
 A reply is a Python value: bytes (a bulk string), Status (a simple string), int, None (nil), a list, NO_ARRAY (the nil
-of EXEC), a Refusal, or bytes that are Encoded already. A dict is a map, and a Push is news that nobody has asked for;
+of EXEC), a Refusal, or bytes that are Encoded already. A dict is a map, and a Push is an out-of-band message;
 in RESP2 both are flat arrays.
 """
 
@@ -19,7 +19,7 @@ class Encoded(bytes):
 
 
 class Push(list[Any]):
-    """What a subscriber is told: a message, or a change of his subscriptions."""
+    """What a subscriber is told: a message, or a change of its subscriptions."""
 
 
 class Refusal(Exception):
@@ -37,7 +37,7 @@ SYNTAX: Final = "ERR syntax error"
 NOT_AN_INT: Final = "ERR value is not an integer or out of range"
 
 SHOWN_BYTES: Final = 128
-"""How many bytes of a client's words an error shows."""
+"""How many bytes of a client's argument an error shows."""
 
 OK_BYTES: Final = b"+OK\r\n"
 NIL_BYTES: Final = {False: b"$-1\r\n", True: b"_\r\n"}
@@ -88,5 +88,5 @@ _ONE_LINE = bytes(32 if byte in b"\r\n\0" else byte for byte in range(256))
 
 
 def shown(word: bytes) -> str:
-    """Return a client's word, or its beginning, for the text of an error."""
+    """Return a client's argument, or its beginning, for the text of an error."""
     return word[:SHOWN_BYTES].decode("utf-8", "surrogateescape")

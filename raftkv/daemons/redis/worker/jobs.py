@@ -25,7 +25,7 @@ from raftkv.machines.slots import slot_of
 from raftkv.protocol.limits import TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
 
 MESSAGE_COST_BYTES = 2_048
-"""How much of a transaction's room a message takes besides its bytes: all are sent in one turn of the daemon's loop."""
+"""What a message counts for besides its bytes: the daemon publishes all of them in one event-loop iteration."""
 LISTED_AHEAD = 32
 """A script that reads one of the keys that it has listed is likely to read the next ones, so this many are fetched."""
 

@@ -45,7 +45,7 @@ LOG_LINE_BYTES_MAX = 1_000
 
 
 class Worker:
-    """Carries out the batches that come over a socket."""
+    """Executes the batches that come over a socket."""
 
     def __init__(self, daemon: socket.socket) -> None:
         self._daemon = daemon

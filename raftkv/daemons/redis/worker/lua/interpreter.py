@@ -83,7 +83,7 @@ class Interpreter:
     ) -> bytes:
         """Run the script and return its encoded reply, which is an error reply if it fails or doesn't compile.
 
-        `call(words)` carries out a command: it returns the reply or raises Refusal. Any other exception from `call` or
+        `call(words)` executes a command: it returns the reply or raises Refusal. Any other exception from `call` or
         `log` ends the script and is raised here, and so is OutOfMemory. The script can catch neither.
         """
         try:
@@ -152,7 +152,7 @@ class Interpreter:
         return guarded
 
     def _take_words(self, first: int, *words: bytes) -> None:
-        """Keep a batch of the next command's words. `first` is the batch's position in the command, from 1."""
+        """Keep a batch of the next command's arguments. `first` is the batch's position in the command, from 1."""
         self._words[first - 1 :] = words
 
     def _command(self, resp3: bool, first: int, *last_words: bytes) -> bytes:
