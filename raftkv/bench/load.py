@@ -5,11 +5,6 @@
 It reads a line of JSON from standard input, its assignment, and another one when all processes are to begin. The end of
 standard input tells it to stop. It writes its messages to standard output, each as a line of JSON: `loaded` (keys so
 far), `ready`, `second`, `end`, `failed`.
-
-A request's latency counts from when it was meant to begin. In a closed loop that is when the client's previous request
-ended. In an open loop it is a time in a schedule that is fixed in advance. A client that is free takes the next time in
-the schedule, and begins then, or at once if that has passed. So a slow answer counts in every request that it kept
-waiting.
 """
 
 from __future__ import annotations
@@ -21,11 +16,10 @@ import random
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftkv.bench.histogram import Histogram
+from raftkv.bench.generator import Ending, LoadGenerator, Schedule, poisson
 from raftkv.bench.plan import Plan, Series, Tally
 from raftkv.bench.scenarios import SCENARIOS, Client, KeyMissing, Operation, World
 from raftkv.client.tasks import gather_ordered
@@ -41,46 +35,10 @@ more."""
 Say = Callable[[dict[str, Any]], None]
 
 
-@dataclass(slots=True)
-class Ending:
-    """How the load of one process ended.
-
-    - `measured_s`: how long the load lasted, without the warm-up.
-    - `cut_off`: how many requests in flight were given up. They are counted nowhere else.
-    - `unbegun`: how many requests of an open loop were due, but found no free client before the end.
-    - `oldest_s`: how long the first of those had waited.
-    - `late`: how late the requests of an open loop were begun although a client was free.
-    """
-
-    measured_s: float = 0.0
-    cut_off: int = 0
-    unbegun: int = 0
-    oldest_s: float = 0.0
-    late: Histogram = field(default_factory=Histogram)
-
-    def add(self, other: Ending) -> None:
-        self.measured_s = max(self.measured_s, other.measured_s)
-        self.cut_off += other.cut_off
-        self.unbegun += other.unbegun
-        self.oldest_s = max(self.oldest_s, other.oldest_s)
-        self.late.add(other.late)
-
-    def encode(self) -> list[Any]:
-        """Return the ending as a list, which JSON can hold."""
-        return [self.measured_s, self.cut_off, self.unbegun, self.oldest_s, self.late.encode()]
-
-    @classmethod
-    def decode(cls, encoded: Sequence[Any]) -> Ending:
-        """Turn a list from `encode` back into an ending."""
-        measured_s, cut_off, unbegun, oldest_s, late = encoded
-        return cls(measured_s, cut_off, unbegun, oldest_s, Histogram.decode(late))
-
-
 class Load:
     """The load of one process: `clients` that make requests, and the reports of how these ended.
 
-    `say` is called with each message for the process that started this one. `now` is the clock, in seconds. It isn't
-    the event loop's, because uvloop's clock counts whole milliseconds, and processes don't share it.
+    `say` is called with each message for the process that started this one. `now` is the clock, in seconds.
     """
 
     def __init__(
@@ -102,12 +60,7 @@ class Load:
         self._kinds = list(self._mix)
         self._shares = [share for share, _ in self._mix.values()]
         self._series: Series = {}
-        self._ending = Ending()
-        self._busy: set[Client] = set()
         self._measure_s = 0.0
-        self._end_s = 0.0
-        self._schedule: Iterator[float] = iter(())
-        self._rate = 0.0
 
     # ---- before
 
@@ -141,88 +94,37 @@ class Load:
         """Make requests from `start_s` until the time is up or `stop` is set, and wait until the last have ended."""
         plan = self._plan
         self._measure_s = start_s + plan.warmup_s
-        self._end_s = self._measure_s + plan.duration_s
+        schedule = None
         if plan.rate is not None:
-            self._rate = plan.rate * len(self._clients) / plan.clients
-            self._schedule = poisson(random.Random(f"{plan.seed} arrivals {self._process}"), start_s, self._rate)
-        await self._sleep_until(start_s)
-        loop = asyncio.get_running_loop()
-        users = {client: loop.create_task(self._use(client)) for client in self._clients}
-        working = asyncio.gather(*users.values())
-        reporting, stopping = loop.create_task(self._report()), loop.create_task(stop.wait())
+            rate = plan.rate * len(self._clients) / plan.clients
+            schedule = Schedule(poisson(random.Random(f"{plan.seed} arrivals {self._process}"), start_s, rate), rate)
+        generator = LoadGenerator(
+            self._clients, self._request, schedule, self._measure_s, grace_s=LAST_REQUESTS_S,
+            end_s=self._measure_s + plan.duration_s, timeout_s=plan.timeout_s, now=self._now,
+        )  # fmt: skip
+        reporting = asyncio.get_running_loop().create_task(self._report(stop))
         try:
-            patience_s = self._end_s - self._now() + plan.timeout_s
-            waiting: set[asyncio.Future[Any]] = {working, stopping, reporting}
-            await asyncio.wait(waiting, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
-            if stop.is_set():
-                self._end_s = min(self._end_s, self._now())
-            if reporting.done():
-                reporting.result()  # raises: nobody listens any more
-            if not working.done():
-                await self._end_early(users)
-            elif not working.cancelled():
-                working.result()
+            ending = await generator.run(start_s, stop)
         finally:
-            for task in (*users.values(), reporting, stopping):
-                task.cancel()
-            await asyncio.gather(*users.values(), reporting, stopping, working, return_exceptions=True)
+            reporting.cancel()
+            await asyncio.wait([reporting])
+        if not reporting.cancelled():
+            reporting.result()
         self._flush(None)
-        return self._finish()
-
-    async def _end_early(self, users: dict[Client, asyncio.Task[None]]) -> None:
-        """Cancel clients that have no request in flight, and give the others LAST_REQUESTS_S to end."""
-        for client, task in users.items():
-            if client not in self._busy:
-                task.cancel()
-        await asyncio.wait(users.values(), timeout=LAST_REQUESTS_S)
-        self._ending.cut_off = len(self._busy)
-
-    def _finish(self) -> Ending:
-        ending = self._ending
-        ending.measured_s = max(0.0, self._end_s - self._measure_s)
-        next_s = next(self._schedule, self._end_s)
-        if next_s < self._end_s:
-            # How many more were due is estimated: to go through them could take longer than the load did.
-            self._was_due(next_s, 1 + round(self._rate * (self._end_s - next_s)))
         return ending
 
-    def _was_due(self, intended_s: float, requests: int = 1) -> None:
-        """Count `requests` that found no free client before the end. The first of them was due at `intended_s`."""
-        self._ending.unbegun += requests
-        self._ending.oldest_s = max(self._ending.oldest_s, self._end_s - intended_s)
-
-    async def _use(self, client: Client) -> None:
-        if self._plan.rate is None:
-            while (now_s := self._now()) < self._end_s:
-                await self._request(client, now_s)
-            return
-        for intended_s in self._schedule:
-            if intended_s >= self._end_s:
-                return
-            now_s = self._now()
-            if now_s >= self._end_s:
-                self._was_due(intended_s)
-                return
-            if now_s < intended_s:
-                began_s = await self._sleep_until(intended_s)
-                if intended_s >= self._measure_s:
-                    self._ending.late.record(int((began_s - intended_s) * 1e9))
-            await self._request(client, intended_s)
-
-    async def _request(self, client: Client, intended_s: float) -> None:
+    async def _request(self, client: Client, due_s: float) -> None:
         """Make one request, and count its outcome unless it belongs to the warm-up."""
         kind = client.rng.choices(self._kinds, self._shares)[0] if len(self._kinds) > 1 else self._kinds[0]
         operate: Operation = self._mix[kind][1]
         retries, failed_attempts = client.kv.retries, client.failed_attempts
         error: Exception | None = None
-        self._busy.add(client)
         try:
             await operate(self._world, client)
         except (RaftKVError, KeyMissing) as failure:
             error = failure
         ended_s = self._now()
-        self._busy.discard(client)  # a cancelled one stays there, and counts as cut off
-        if intended_s < self._measure_s:
+        if due_s < self._measure_s:
             return
         tally = self._series.setdefault(int(ended_s - self._measure_s), {}).setdefault(kind, Tally())
         tally.retries += client.kv.retries - retries
@@ -231,27 +133,21 @@ class Load:
             await asyncio.sleep(0)  # what is refused without being sent must not keep the others waiting
         if error is None:
             tally.done += 1
-            tally.latency.record(int((ended_s - intended_s) * 1e9))
+            tally.latency.record(int((ended_s - due_s) * 1e9))
         elif isinstance(error, OutcomeUnknown):
             tally.unknown[type(error).__name__] += 1
         else:
             tally.errors[type(error).__name__] += 1
 
-    async def _sleep_until(self, at_s: float) -> float:
-        """Sleep until `at_s`, never less, and return the time at the end.
-
-        One timer of whole milliseconds might end too early.
-        """
-        now_s = self._now()
-        while now_s < at_s:
-            await asyncio.sleep(at_s - now_s)
-            now_s = self._now()
-        return now_s
-
-    async def _report(self) -> None:
-        while True:
-            await asyncio.sleep(REPORT_S)
-            self._flush(int(self._now() - self._measure_s))
+    async def _report(self, stop: asyncio.Event) -> None:
+        """Send each finished second. If that fails, the parent process is gone: stop the load, and raise."""
+        try:
+            while True:
+                await asyncio.sleep(REPORT_S)
+                self._flush(int(self._now() - self._measure_s))
+        except Exception:
+            stop.set()
+            raise
 
     def _flush(self, below: int | None) -> None:
         """Send the tallies of the seconds before `below` to the process that started this one; all if that is None."""
@@ -259,14 +155,6 @@ class Load:
             if below is None or second < below:
                 kinds = {kind: tally.encode() for kind, tally in self._series.pop(second).items()}
                 self._say({"second": second, "kinds": kinds})
-
-
-def poisson(rng: random.Random, start_s: float, rate: float) -> Iterator[float]:
-    """Yield the times at which requests are due, without end: at random, independently, `rate` a second on average."""
-    at_s = start_s
-    while True:
-        at_s += rng.expovariate(rate)
-        yield at_s
 
 
 def say(message: dict[str, Any]) -> None:
@@ -318,7 +206,7 @@ async def _prepare(load: Load, loads: bool) -> None:
 
 def main() -> int:
     """Run the loading process, and return its exit status. An error is reported in the message `failed`."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # whoever started this process hears it
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent process handles it
     try:
         import uvloop
 

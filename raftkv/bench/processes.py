@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from raftkv.bench.load import Ending
+from raftkv.bench.generator import Ending
 from raftkv.bench.plan import KEY_PREFIX, BadPlan, Plan, Series, Tally, add_series
 from raftkv.bench.scenarios import World
 from raftkv.client.tasks import gather_ordered
