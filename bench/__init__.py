@@ -1,0 +1,8 @@
+"""Benchmarks for developers. Each script starts its own cluster on loopback; docs/performance.md lists them.
+
+They use the load generator and the histogram of `raftkv.bench`, through these modules:
+
+    timeline   records every request of a load, in this process or in another; latencies and gaps
+    native     a cheap put and get load that speaks the native protocol directly to the leaders
+    common     options, temporary clusters, filling, CPU, memory, profiles
+"""

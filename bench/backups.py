@@ -1,4 +1,4 @@
-"""What backups cost a cluster and its clients, and whether each is one instant.
+"""What backups cost a cluster and its clients, and whether each is a consistent snapshot.
 
     python -m bench.backups sums [--backups 50]
     python -m bench.backups size [--gb 1] [--backups 10]
@@ -15,26 +15,32 @@ groups of three. Beside the longest put during each backup stands the longest in
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import json
 import random
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from bench.common import LoadPlan, fill, loading, map_of, memory_of, wait_calm
-from bench.durable import KEY_BYTES, key_of
+from bench.common import (
+    KEY_BYTES,
+    ctl,
+    fill,
+    key_of,
+    map_of,
+    memory_of,
+    parser_of,
+    temporary_cluster,
+    wait_idle,
+)
+from bench.native import Workload
+from bench.timeline import Latency, recording
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.transactions import Transaction
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import RaftKVError
 from tests.system.cluster import Cluster, running
 
 CLIENTS = 64
@@ -45,15 +51,7 @@ LOADED_KEYS = 1_000
 QUIET_S = 2.0
 
 
-def ctl(cluster: Cluster, *words: object) -> Any:
-    controllers = ",".join(cluster.controller_addresses)
-    command = [sys.executable, "-m", "raftkv", "ctl", "--controllers", controllers, "-o", "json", *map(str, words)]
-    return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
-
-
 async def back_up_beside_transfers(cluster: Cluster, owners: tuple[int, ...], folder: Path, backups: int) -> list[Any]:
-    made: list[Any] = []
-    transfers = 0
     by_group = [[key for key in ACCOUNTS if owners[shard_of(key, len(owners))] == gid] for gid in cluster.groups]
 
     async def transfer(txn: Transaction) -> None:
@@ -64,21 +62,11 @@ async def back_up_beside_transfers(cluster: Cluster, owners: tuple[int, ...], fo
             assert found is not None
             await txn.put(key, b"%d" % (int(found.value) + change))
 
-    async def client() -> None:
-        nonlocal transfers
-        while len(made) < backups:
-            with suppress(RaftKVError):
-                await kv.run_transaction(transfer)
-                transfers += 1
-
-    async def operator() -> None:
-        while len(made) < backups:
-            made.append(await asyncio.to_thread(ctl, cluster, "backup", folder))
-
     async with RaftKV(cluster.controller_addresses) as kv:
         await gather_ordered((kv.put(key, b"%d" % BALANCE) for key in ACCOUNTS), CLIENTS)
-        await gather_ordered([operator(), *(client() for _ in range(CLIENTS))], 1 + CLIENTS)
-    print(f"{transfers} transfers; {halts(made)}", flush=True)
+        async with recording([kv] * CLIENTS, lambda client: client.run_transaction(transfer)) as transfers:
+            made = [await asyncio.to_thread(ctl, cluster, "backup", folder) for _ in range(backups)]
+    print(f"{len(transfers)} transfers; {halts(made)}", flush=True)
     return made
 
 
@@ -93,8 +81,7 @@ def sums(folder: Path, backups: int) -> None:
     for number, backup in enumerate(made):
         groups, shards = (1, 2, 1, 2, 4)[number % 5], 11 + number
         with (
-            tempfile.TemporaryDirectory(dir=folder) as own,
-            running(Cluster(Path(own), groups=groups, replicas=1, controllers=1, shards=shards)) as target,
+            temporary_cluster(folder, groups=groups, replicas=1, controllers=1, shards=shards) as target,
             target.client() as kv,
         ):
             ctl(target, "restore", backup["manifest"])
@@ -108,33 +95,24 @@ def sums(folder: Path, backups: int) -> None:
 async def change(cluster: Cluster, keys: int) -> None:
     async with RaftKV(cluster.controller_addresses, timeout_s=60) as kv:
         chosen = random.sample(range(keys), keys // 100)
-        await gather_ordered((kv.put(key_of(n, KEY_BYTES), random.randbytes(VALUE_BYTES)) for n in chosen), 256)
+        await gather_ordered((kv.put(key_of(n), random.randbytes(VALUE_BYTES)) for n in chosen), 256)
 
 
 def back_up_beside_puts(cluster: Cluster, folder: Path, run: int) -> Any:
-    latest = map_of(cluster)
-    plans = [
-        LoadPlan(
-            cluster.leader(gid).address, "put", CLIENTS // len(cluster.groups), latest.shards, latest.num, LOADED_KEYS,
-            run, KEY_BYTES, owned=frozenset(latest.shards_of(gid)), first_client=gid * CLIENTS,
-        )
-        for gid in cluster.groups
-    ]  # fmt: skip
-    with loading(plans) as loads:
+    with Workload(cluster, LOADED_KEYS).running("put", CLIENTS // len(cluster.groups)) as puts:
         time.sleep(1.5 * QUIET_S)
-        began_s = time.perf_counter()
+        began_s = time.monotonic()
         made = ctl(cluster, "backup", folder, "--keep", 7)
-        ended_s = time.perf_counter()
+        ended_s = time.monotonic()
     before_ms, during_ms = (
-        1000 * max(one.latency_s for one in loads.records.due(*window))
-        for window in ((began_s - QUIET_S, began_s), (began_s, ended_s))
+        Latency.of(puts.due(window)).max_ms for window in ((began_s - QUIET_S, began_s), (began_s, ended_s))
     )
     on_disk = sum(path.stat().st_size for path in folder.glob("files/*/*"))
     print(
         f"backup {run}: {made['sent_bytes'] / 1e6:.1f} of {made['bytes'] / 1e6:.1f} MB sent "
         f"in {ended_s - began_s:.1f} s, halted {made['halted_ms']:.0f} ms, "
         f"longest put {during_ms:.0f} ms (before {before_ms:.0f}), "
-        f"errors {loads.records.errors.total()}, {memory(cluster)}, directory {on_disk / 1e6:.0f} MB",
+        f"errors {puts.errors.total()}, {memory(cluster)}, directory {on_disk / 1e6:.0f} MB",
         flush=True,
     )
     return made
@@ -148,7 +126,7 @@ def memory(cluster: Cluster) -> str:
 def size(folder: Path, keys: int, backups: int) -> None:
     with running(Cluster(folder / "source", groups=3)) as cluster:
         fill(cluster, keys, KEY_BYTES, VALUE_BYTES)
-        wait_calm(cluster.processes, 30)
+        wait_idle(cluster.processes, 30)
         print(f"filled; {memory(cluster)}", flush=True)
         made = [back_up_beside_puts(cluster, folder / "backups", 1)]
         for run in range(2, 2 + backups):
@@ -156,18 +134,17 @@ def size(folder: Path, keys: int, backups: int) -> None:
             made.append(back_up_beside_puts(cluster, folder / "backups", run))
     print(halts(made), flush=True)
     with running(Cluster(folder / "target", groups=2, shards=16)) as target:
-        began_s = time.perf_counter()
+        began_s = time.monotonic()
         restored = ctl(target, "restore", folder / "backups")["keys"]
-        took_s = time.perf_counter() - began_s
+        took_s = time.monotonic() - began_s
         print(f"{restored} restored in {took_s:.1f} s, {keys * VALUE_BYTES / took_s / 1e6:.1f} MB/s; {memory(target)}")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser = parser_of(__doc__)
     parser.add_argument("what", choices=("sums", "size"))
     parser.add_argument("--backups", type=int)
     parser.add_argument("--gb", type=float, default=1.0, help="of values, 10^9 bytes each")
-    parser.add_argument("--data-dir", help="on the disk to be measured; a temporary folder by default")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(dir=arguments.data_dir) as folder:
         if arguments.what == "sums":

@@ -12,30 +12,32 @@ second), the elections of that group meanwhile, and the longest waits; at the en
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import multiprocessing
-import tempfile
+import itertools
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
-from multiprocessing.connection import Connection as Pipe
-from pathlib import Path
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from typing import NamedTuple
 
 import hiredis
-import uvloop
 
-from bench.common import FRESH, percentile_ms
+from bench.common import (
+    parser_of,
+    temporary_cluster,
+)
+from bench.timeline import Latency, Timeline, in_processes, recording
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.errors import RaftKVError
-from tests.system.cluster import Cluster, running
+from tests.system.cluster import Cluster
 from tests.system.resp import packed
 
 OF_EACH = 3
 LARGE = b"x" * 1_000_000
 PAUSE_S = 0.05
 """Of the client that behaves, between two requests."""
+TIMEOUT_S = 60.0
 HOLD_S = 5.0
 """How long those that hold something do so."""
 
@@ -43,7 +45,6 @@ HOLD_S = 5.0
 class Where(NamedTuple):
     """What each of the crowd is told."""
 
-    controllers: tuple[str, ...]
     redis_port: int
     number: int
 
@@ -139,123 +140,105 @@ REDIS: dict[str, Callable[[Greedy, Where], Awaitable[None]]] = {
 KINDS = (*REDIS, "locks")
 
 
-async def one_of_redis(kind: str, where: Where, heard: Counter[str]) -> None:
-    while True:
+class Member:
+    """One client of the crowd. `heard` counts the replies that the clients of its kind get."""
+
+    def __init__(self, kind: str, where: Where, heard: Counter[str], kv: RaftKV) -> None:
+        self.kind, self.where, self.heard, self.kv = kind, where, heard, kv
+        self.client: Greedy | None = None
+
+    async def operate(self) -> None:
+        """Run its operation once, on a new connection if the previous one has ended."""
         try:
-            reader, writer = await asyncio.open_connection("127.0.0.1", where.redis_port)
-            try:
-                client = Greedy(reader, writer, heard)
-                while True:
-                    await REDIS[kind](client, where)
-            finally:
-                writer.transport.abort()
+            if self.kind == "locks":
+                await locks(self.kv, self.where)
+                self.heard["done"] += 1
+            else:
+                if self.client is None:
+                    self.client = Greedy(*await asyncio.open_connection("127.0.0.1", self.where.redis_port), self.heard)
+                await REDIS[self.kind](self.client, self.where)
+        except RaftKVError as error:
+            self.heard[type(error).__name__] += 1
         except (OSError, EOFError) as error:
-            heard["its own end" if type(error) is EOFError else type(error).__name__] += 1
+            self.disconnect()
+            self.heard["its own end" if type(error) is EOFError else type(error).__name__] += 1
             await asyncio.sleep(PAUSE_S)
 
-
-async def one_of_locks(where: Where, heard: Counter[str]) -> None:
-    async with RaftKV(where.controllers) as kv:
-        while True:
-            try:
-                await locks(kv, where)
-                heard["done"] += 1
-            except RaftKVError as error:
-                heard[type(error).__name__] += 1
+    def disconnect(self) -> None:
+        if self.client is not None:
+            self.client.writer.transport.abort()
+            self.client = None
 
 
-def crowd(pipe: Pipe, kinds: list[str], controllers: tuple[str, ...], redis_port: int) -> None:
-    """All of them in one process, until a word comes; it answers with what each kind has heard."""
-
-    async def work() -> dict[str, Counter[str]]:
-        heard: dict[str, Counter[str]] = {kind: Counter() for kind in kinds}
-        tasks = []
-        for number in range(OF_EACH * len(kinds)):
-            kind = kinds[number % len(kinds)]
-            where = Where(controllers, redis_port, number)
-            one = one_of_locks(where, heard[kind]) if kind == "locks" else one_of_redis(kind, where, heard[kind])
-            tasks.append(asyncio.create_task(one))
-        await asyncio.to_thread(pipe.recv)
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-        return heard
-
-    pipe.send(uvloop.run(work()) if kinds else {pipe.recv(): {}})
+@asynccontextmanager
+async def crowd(kinds: list[str], controllers: tuple[str, ...], port: int) -> AsyncIterator[dict[str, Counter[str]]]:
+    """Run the crowd during the block. Yield the replies that each kind has got."""
+    heard = {kind: Counter[str]() for kind in kinds}
+    async with AsyncExitStack() as stack:
+        members = []
+        for number, kind in enumerate(kinds * OF_EACH):
+            kv = await stack.enter_async_context(RaftKV(controllers))
+            members.append(Member(kind, Where(port, number), heard[kind], kv))
+            stack.callback(members[-1].disconnect)
+        async with recording(members, Member.operate, drain_s=0):
+            yield heard
 
 
-def behave(pipe: Pipe, controllers: tuple[str, ...]) -> None:
-    """Until a word comes; then it says how long each request took, and what failed."""
+@asynccontextmanager
+async def behave(controllers: tuple[str, ...]) -> AsyncIterator[Timeline]:
+    """Run the well-behaved client during the block. A failed request stays in the timeline, so its wait counts."""
+    numbers = itertools.count(1)
 
-    async def work() -> tuple[list[float], Counter[str]]:
-        took_s: list[float] = []
-        failed: Counter[str] = Counter()
-        async with RaftKV(controllers, timeout_s=60) as kv:
-            number = 0
-            while not pipe.poll():
-                number += 1
-                began_s = time.perf_counter()
-                try:
-                    key = b"well-behaved%d" % (number // 2 % 50)
-                    await (kv.get(key) if number % 2 else kv.put(key, b"%d" % number))
-                except RaftKVError as error:
-                    failed[type(error).__name__] += 1
-                took_s.append(time.perf_counter() - began_s)
-                await asyncio.sleep(PAUSE_S)
-        return took_s, failed
+    async def operate(kv: RaftKV) -> None:
+        number = next(numbers)
+        key = b"well-behaved%d" % (number // 2 % 50)
+        try:
+            await (kv.get(key) if number % 2 else kv.put(key, b"%d" % number))
+        except RaftKVError as error:
+            timeline.errors[type(error).__name__] += 1
 
-    pipe.send(uvloop.run(work()))
-
-
-def start(target: Callable[..., None], *arguments: object) -> tuple[multiprocessing.process.BaseProcess, Pipe]:
-    ours, theirs = FRESH.Pipe()
-    process = FRESH.Process(target=target, args=(theirs, *arguments), daemon=True)
-    process.start()
-    return process, ours
+    async with (
+        RaftKV(controllers, timeout_s=TIMEOUT_S) as kv,
+        recording([kv], operate, think_s=PAUSE_S, drain_s=TIMEOUT_S) as timeline,
+    ):
+        yield timeline
 
 
 def run(cluster: Cluster, kinds: list[str], minutes: float) -> None:
     leader = cluster.leader(1)
     term, start_mb = leader.status()["term"], leader.resident_bytes() / 1e6
-    good, good_pipe = start(behave, cluster.controller_addresses)
-    others, crowd_pipe = start(crowd, kinds, cluster.controller_addresses, leader.redis_port)
     most_mb = start_mb
-    end_s = time.monotonic() + minutes * 60
-    while time.monotonic() < end_s:
-        time.sleep(1)
-        most_mb = max(most_mb, leader.resident_bytes() / 1e6)
-    good_pipe.send("stop")
-    took_s, failed = good_pipe.recv()
-    crowd_pipe.send("stop")
-    heard = crowd_pipe.recv()
-    good.join()
-    others.join()
+    with (
+        in_processes(partial(crowd, kinds, cluster.controller_addresses, leader.redis_port)) as replies,
+        in_processes(partial(behave, cluster.controller_addresses)) as timelines,
+    ):
+        end_s = time.monotonic() + minutes * 60
+        while time.monotonic() < end_s:
+            time.sleep(1)
+            most_mb = max(most_mb, leader.resident_bytes() / 1e6)
     end_mb = leader.resident_bytes() / 1e6
     terms = max(process.status()["term"] for process in cluster.groups[1]) - term
-    took_s.sort()
+    latency, failed = Latency.of(timelines[0]), timelines[0].errors
     print(f"memory of the leader: {start_mb:.0f} MB at the start, {most_mb:.0f} at most, {end_mb:.0f} at the end")
     print(f"terms that began meanwhile: {terms}")
     print(
-        f"{len(took_s):,} requests of the client that behaves: median {percentile_ms(took_s, 0.5):.1f} ms, "
-        f"p99 {percentile_ms(took_s, 0.99):.0f} ms, longest {took_s[-1]:.2f} s; failed: {dict(failed) or 'none'}"
+        f"{latency.requests:,} requests of the client that behaves: median {latency.p50_ms:.1f} ms, "
+        f"p99 {latency.p99_ms:.0f} ms, longest {latency.max_ms / 1000:.2f} s; failed: {dict(failed) or 'none'}"
     )
-    for kind, what in heard.items():
+    for kind, what in replies[0].items():
         for text, count in what.items():
             print(f"    {kind:12} {count:9,} × {text}")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser = parser_of(__doc__)
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--only", help=f"of {', '.join(KINDS)}")
     arguments = parser.parse_args()
     kinds = list(KINDS) if arguments.only is None else [kind for kind in arguments.only.split(",") if kind]
     if unknown := set(kinds) - set(KINDS):
         parser.error(f"--only: {', '.join(sorted(unknown))}: there is {', '.join(KINDS)}")
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        running(Cluster(Path(folder) / "cluster", groups=2, coordinators=1, redis="plain")) as cluster,
-    ):
+    with temporary_cluster(arguments.data_dir, groups=2, coordinators=1, redis="plain") as cluster:
         run(cluster, kinds, arguments.minutes)
 
 

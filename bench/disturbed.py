@@ -25,25 +25,29 @@ load, is a p99: judge by several runs.
 
 from __future__ import annotations
 
-import argparse
 import signal
-import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import uvloop
 
-from bench.common import Ended, LoadPlan, fill, loading, map_of, measured, percentile_ms, wait_calm
-from bench.durable import KEY_BYTES
+from bench.common import (
+    fill,
+    parser_of,
+    temporary_cluster,
+    wait_idle,
+)
+from bench.native import Workload
+from bench.timeline import Done, Latency, Timeline
 from raftkv.daemons.options import SNAPSHOT_ENTRIES_DEFAULT
 from raftkv.protocol.channel import Channel
 from raftkv.protocol.messages import Hello, Verb
-from tests.system.cluster import Cluster, Process, running
+from tests.system.cluster import Cluster, Process
 
 LOAD_SHARE = 0.3
 CAPACITY_CONNECTIONS = 64
@@ -57,32 +61,34 @@ LOOK_S = 0.02
 WAIT_S_MAX = 120.0
 CAUGHT_UP_ENTRIES = 64
 """As little behind as a replica may be to get a vote."""
-Window = tuple[float, float]
-"""From and until, seconds of the monotonic clock."""
 UNCUT = ("--snapshot-entries", str(10**9), "--snapshot-bytes", str(10**12))
 
 
 @dataclass
 class Phase:
-    """Requests that succeeded, due while something went on, and what that was."""
+    """The successful requests that were due during a disturbance, and its description."""
 
     name: str
-    detail: str
-    done: list[Ended]
+    done: list[Done] = field(default_factory=list)
     errors: Counter[str] = field(default_factory=Counter)
+    seconds: float = 0.0
+    detail: str = ""
 
-    def p99_ms(self, is_put: bool) -> float:
-        return percentile_ms(sorted(one.latency_s for one in self.done if one.is_put is is_put), 0.99)
+    def latency(self, is_put: bool) -> Latency:
+        return Latency.of(one for one in self.done if one.tag == is_put)
 
-    def line(self, is_put: bool, quiet: Phase) -> str:
-        latencies_s = sorted(one.latency_s for one in self.done if one.is_put is is_put)
-        p50_ms, p99_ms, most_ms = (percentile_ms(latencies_s, share) for share in (0.5, 0.99, 1.0))
-        ratio = p99_ms / quiet.p99_ms(is_put)
-        verdict = "" if self is quiet else f"  {ratio:5.2f} × quiet (≤ {BAR:g}: {'met' if ratio <= BAR else 'missed'})"
-        return (
-            f"{self.name:22} {'put' if is_put else 'get'} {len(latencies_s):7,} requests  p50 {p50_ms:6.2f} ms  "
-            f"p99 {p99_ms:7.2f} ms  longest {most_ms:7.1f} ms{verdict}"
-        )
+
+def print_latencies(quiet: Phase, phases: Sequence[Phase]) -> None:
+    for phase in (quiet, *phases):
+        for is_put in (True, False):
+            latency = phase.latency(is_put)
+            ratio = latency.p99_ms / quiet.latency(is_put).p99_ms
+            verdict = f"  {ratio:5.2f} × quiet (≤ {BAR:g}: {'met' if ratio <= BAR else 'missed'})"
+            print(
+                f"{phase.name:22} {'put' if is_put else 'get'} {latency.requests:7,} requests  "
+                f"p50 {latency.p50_ms:6.2f} ms  p99 {latency.p99_ms:7.2f} ms  longest {latency.max_ms:7.1f} ms"
+                f"{'' if phase is quiet else verdict}"
+            )
 
 
 class Bench:
@@ -91,27 +97,18 @@ class Bench:
     def __init__(self, cluster: Cluster, keys: int, seconds: float) -> None:
         self.cluster = cluster
         self.group = cluster.groups[1]
-        self.keys = keys
+        self.workload = Workload(cluster, keys)
         self.seconds = seconds
         self.rate = 0.0
         self._base = {process.name: list(process.arguments) for process in self.group}
-        self._map = map_of(cluster)
-        self._run = 0
-
-    def plan(self, operation: str, connections: int, *, rate: float | None = None) -> LoadPlan:
-        self._run += 1
-        address = self.cluster.leader(1).address
-        shards, config_num = self._map.shards, self._map.num
-        return LoadPlan(address, operation, connections, shards, config_num, self.keys, self._run, KEY_BYTES, rate=rate)
 
     def find_capacity(self) -> None:
-        plan = self.plan("mixed", CAPACITY_CONNECTIONS)
-        cell = measured([plan], self.group, [self.cluster.leader(1)], self.seconds)
-        self.rate = LOAD_SHARE * cell.rate
-        print(f"capacity {cell.rate:,.0f}/s; the load is {self.rate:,.0f}/s", flush=True)
+        capacity = self.workload.measure("mixed", CAPACITY_CONNECTIONS, self.seconds).rate
+        self.rate = LOAD_SHARE * capacity
+        print(f"capacity {capacity:,.0f}/s; the load is {self.rate:,.0f}/s", flush=True)
 
     def restart(self, options: Sequence[str], processes: Sequence[Process] = ()) -> None:
-        """All replicas, or some, with these options beside their usual ones."""
+        """Restart `processes`, by default all replicas, with these additional options."""
         some = processes or self.group
         for process in some:
             process.signal(signal.SIGTERM)
@@ -124,126 +121,108 @@ class Bench:
             process.wait_ready(WAIT_S_MAX)
         self.cluster.wait_serving()
 
-    def under_load(self, look: Callable[[], list[Window]]) -> tuple[list[Ended], Counter[str]]:
-        """Load, and meanwhile have `look` do what it does; the requests due in the windows that it returns."""
-        wait_calm([process for process in self.group if process.running], WAIT_S_MAX)
-        with loading([self.plan("mixed", OPEN_CONNECTIONS, rate=self.rate)]) as loads:
+    @contextmanager
+    def open_loop(self) -> Iterator[Timeline]:
+        """Wait until the group is idle, then run the open loop from before the block until after it."""
+        wait_idle([process for process in self.group if process.running], WAIT_S_MAX)
+        with self.workload.running("mixed", OPEN_CONNECTIONS, rate=self.rate) as timeline:
             time.sleep(SETTLE_S)
-            windows = look()
+            yield timeline
             time.sleep(SETTLE_S)
-        done = [one for one in loads.records if any(start_s <= one.due_s < end_s for start_s, end_s in windows)]
-        return done, loads.records.errors
+
+    @contextmanager
+    def phase(self, name: str) -> Iterator[Phase]:
+        """Run the block under load. Afterwards the phase has the requests that were due during the block."""
+        phase = Phase(name)
+        with self.open_loop() as timeline:
+            start_s = time.monotonic()
+            yield phase
+            end_s = time.monotonic()
+        phase.done, phase.errors, phase.seconds = timeline.due((start_s, end_s)), timeline.errors, end_s - start_s
 
     # ---- phases
 
     def quiet(self) -> Phase:
-        def look() -> list[Window]:
-            start_s = time.perf_counter()
+        with self.phase("quiet") as phase:
             time.sleep(self.seconds)
-            return [(start_s, time.perf_counter())]
-
-        done, errors = self.under_load(look)
-        return Phase("quiet", f"{self.seconds:g} s", done, errors)
-
-    def compaction(self, entries: int, times: int) -> Phase:
-        """At least `times` cuts, unless that takes too long."""
-        self.restart(["--snapshot-entries", str(entries)])
-        cuts_s: list[float] = []
-        latest_s = [0.0]
-        first = [-1]
-
-        def look() -> list[Window]:
-            start_s = time.perf_counter()
-
-            def seen(status: dict[str, Any]) -> bool:
-                now_s = time.perf_counter()
-                if first[0] not in (-1, status["first_index"]):
-                    if now_s - latest_s[0] > NEAR_S / 2:
-                        cuts_s.append(now_s)
-                    latest_s[0] = now_s
-                first[0] = status["first_index"]
-                passed_s = now_s - start_s
-                return (passed_s >= self.seconds and len(cuts_s) >= times) or passed_s >= WAIT_S_MAX / 2
-
-            self.wait_until(seen)
-            return [(cut_s - NEAR_S, cut_s + NEAR_S) for cut_s in cuts_s]
-
-        done, errors = self.under_load(look)
-        return Phase(f"compaction {entries:,}", f"{len(cuts_s)} times", done, errors)
-
-    def snapshots(self, times: int) -> Phase:
-        phase = Phase("snapshot", "", [])
-        for _ in range(times):
-            one = self.snapshot()
-            phase.done += one.done
-            phase.errors += one.errors
-            phase.detail += ("; " if phase.detail else "") + one.detail
         return phase
 
-    def snapshot(self) -> Phase:
-        follower = self.cluster.follower(1)
-        caught_up = partial(has_caught_up, number=self.number(follower))
-        before = follower.status()["snapshots_installed"]
-        follower.signal(signal.SIGSTOP)
-        with loading([self.plan("put", CAPACITY_CONNECTIONS)]):
-            self.wait_until(partial(is_cut_off, number=self.number(follower)))
-        windows: list[Window] = []
+    def compaction(self, entries: int, times: int) -> Phase:
+        """Watch at least `times` compactions of the log, unless that takes too long."""
+        self.restart(["--snapshot-entries", str(entries)])
+        cuts_s: list[float] = []
+        latest_s, first_index = 0.0, -1
 
-        def look() -> list[Window]:
-            start_s = time.perf_counter()
-            follower.signal(signal.SIGCONT)
-            self.wait_until(caught_up)
-            windows.append((start_s, time.perf_counter()))
-            return windows
+        def seen(status: dict[str, Any]) -> bool:
+            nonlocal latest_s, first_index
+            now_s = time.monotonic()
+            if first_index not in (-1, status["first_index"]):
+                if now_s - latest_s > NEAR_S / 2:
+                    cuts_s.append(now_s)
+                latest_s = now_s
+            first_index = status["first_index"]
+            passed_s = now_s - start_s
+            return (passed_s >= self.seconds and len(cuts_s) >= times) or passed_s >= WAIT_S_MAX / 2
 
-        done, errors = self.under_load(look)
-        installed = follower.status()["snapshots_installed"] - before
-        return Phase("snapshot", f"{installed} installed in {took_s(windows):.1f} s", done, errors)
+        with self.open_loop() as timeline:
+            start_s = time.monotonic()
+            self.wait_until(seen)
+        done = timeline.due(*((cut_s - NEAR_S, cut_s + NEAR_S) for cut_s in cuts_s))
+        return Phase(f"compaction {entries:,}", done, timeline.errors, detail=f"{len(cuts_s)} times")
+
+    def snapshots(self, times: int) -> Phase:
+        total = Phase("snapshot")
+        for _ in range(times):
+            follower = self.cluster.follower(1)
+            before = follower.status()["snapshots_installed"]
+            follower.signal(signal.SIGSTOP)
+            with self.workload.running("put", CAPACITY_CONNECTIONS):
+                self.wait_until(partial(is_cut_off, number=self.number(follower)))
+            with self.phase("snapshot") as phase:
+                follower.signal(signal.SIGCONT)
+                self.wait_until(partial(has_caught_up, number=self.number(follower)))
+            installed = follower.status()["snapshots_installed"] - before
+            total.done += phase.done
+            total.errors += phase.errors
+            total.detail += f"{'; ' if total.detail else ''}{installed} installed in {phase.seconds:.1f} s"
+        return total
 
     def catch_up(self, name: str, behind_seconds: float, *, until_cut_off: bool) -> Phase:
         follower = self.cluster.follower(1)
-        caught_up = partial(has_caught_up, number=self.number(follower))
         last = self.status()["last_index"]
         follower.kill()
-        with loading([self.plan("put", CAPACITY_CONNECTIONS)]) as loads:
+        with self.workload.running("put", CAPACITY_CONNECTIONS) as puts:
             time.sleep(behind_seconds)
             if until_cut_off:
                 self.wait_until(partial(is_cut_off, number=self.number(follower)))
-        puts, entries = len(loads.records.due_s), self.status()["last_index"] - last
-        windows: list[Window] = []
-
-        def look() -> list[Window]:
-            start_s = time.perf_counter()
+        behind = f"{len(puts):,} puts in {self.status()['last_index'] - last:,} entries"
+        with self.phase(name) as phase:
             follower.start()
-            self.wait_until(caught_up)
-            windows.append((start_s, time.perf_counter()))
-            return windows
-
-        done, errors = self.under_load(look)
+            self.wait_until(partial(has_caught_up, number=self.number(follower)))
         installed = follower.status()["snapshots_installed"]
         how = f"{installed} snapshots installed" if installed else "by the log"
-        behind = f"{puts:,} puts in {entries:,} entries"
-        return Phase(name, f"{behind} behind; caught up {how} in {took_s(windows):.1f} s", done, errors)
+        phase.detail = f"{behind} behind; caught up {how} in {phase.seconds:.1f} s"
+        return phase
 
     # ---- looking at the leader
 
     def number(self, process: Process) -> str:
-        """As the leader's status calls it."""
+        """Return the replica ID, as a key of the leader's status."""
         return str(self.group.index(process))
 
     def status(self) -> dict[str, Any]:
         return self.cluster.leader(1).status()
 
     def wait_until(self, is_so: Callable[[dict[str, Any]], bool]) -> None:
-        """Ask the leader until it is."""
+        """Poll the leader's status until it satisfies `is_so`."""
         leader = self.cluster.leader(1)
 
         async def look() -> None:
             channel = await Channel.open(leader.address, Hello.of_client())
-            end_s = time.perf_counter() + WAIT_S_MAX
+            end_s = time.monotonic() + WAIT_S_MAX
             try:
                 while not is_so(await channel.request(Verb.STATUS, [], timeout_s=10)):
-                    assert time.perf_counter() < end_s, f"it took longer than {WAIT_S_MAX:g} s"
+                    assert time.monotonic() < end_s, f"it took longer than {WAIT_S_MAX:g} s"
                     time.sleep(LOOK_S)  # noqa: ASYNC251 - nothing else happens in this process
             finally:
                 channel.close()
@@ -261,12 +240,8 @@ def has_caught_up(status: dict[str, Any], number: str) -> bool:
     return bool(peer["state"] == "replicate" and status["last_index"] - peer["match"] <= CAUGHT_UP_ENTRIES)
 
 
-def took_s(windows: Sequence[Window]) -> float:
-    return sum(end_s - start_s for start_s, end_s in windows)
-
-
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser = parser_of(__doc__)
     parser.add_argument(
         "--seconds", type=float, default=10.0, help="of the closed loop, of quiet, of compactions at least"
     )
@@ -274,7 +249,6 @@ def main() -> None:
     parser.add_argument("--times", type=int, default=3, help="snapshots, and cuts of the log at least")
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--phases", default="log,snapshot,catch-up,compaction", help="beside quiet")
-    parser.add_argument("--data-dir", help="on the disk to be measured; a temporary folder by default")
     arguments = parser.parse_args()
     phases: list[Phase] = []
 
@@ -283,34 +257,29 @@ def main() -> None:
         errors = f"; errors {dict(phase.errors)}" if phase.errors else ""
         print(f"{phase.name}: {phase.detail}{errors}", flush=True)
 
-    with tempfile.TemporaryDirectory(dir=arguments.data_dir) as folder:
-        cluster = Cluster(Path(folder) / "cluster", groups=1)
-        with running(cluster):
-            bench = Bench(cluster, arguments.keys, arguments.seconds)
-            bench.restart(UNCUT)
-            fill(cluster, arguments.keys, KEY_BYTES)
-            bench.find_capacity()
-            quiets = [bench.quiet()]
-            if "log" in arguments.phases:
-                bench.restart([], [cluster.follower(1)])
-                note(bench.catch_up("catch-up by log", arguments.behind_seconds, until_cut_off=False))
-            if "snapshot" in arguments.phases or "catch-up" in arguments.phases:
-                bench.restart([])
-            if "snapshot" in arguments.phases:
-                note(bench.snapshots(arguments.times))
-            if "catch-up" in arguments.phases:
-                note(bench.catch_up("catch-up by snapshot", arguments.behind_seconds, until_cut_off=True))
-            if "compaction" in arguments.phases:
-                for entries in (SNAPSHOT_ENTRIES_DEFAULT, SNAPSHOT_ENTRIES_DEFAULT // 10):
-                    note(bench.compaction(entries, arguments.times))
-            bench.restart(UNCUT)
-            quiets.append(bench.quiet())
-    first_ms, last_ms = (quiet.p99_ms(True) for quiet in quiets)
+    with temporary_cluster(arguments.data_dir) as cluster:
+        bench = Bench(cluster, arguments.keys, arguments.seconds)
+        bench.restart(UNCUT)
+        fill(cluster, arguments.keys)
+        bench.find_capacity()
+        quiets = [bench.quiet()]
+        if "log" in arguments.phases:
+            bench.restart([], [cluster.follower(1)])
+            note(bench.catch_up("catch-up by log", arguments.behind_seconds, until_cut_off=False))
+        if "snapshot" in arguments.phases or "catch-up" in arguments.phases:
+            bench.restart([])
+        if "snapshot" in arguments.phases:
+            note(bench.snapshots(arguments.times))
+        if "catch-up" in arguments.phases:
+            note(bench.catch_up("catch-up by snapshot", arguments.behind_seconds, until_cut_off=True))
+        if "compaction" in arguments.phases:
+            for entries in (SNAPSHOT_ENTRIES_DEFAULT, SNAPSHOT_ENTRIES_DEFAULT // 10):
+                note(bench.compaction(entries, arguments.times))
+        bench.restart(UNCUT)
+        quiets.append(bench.quiet())
+    first_ms, last_ms = (quiet.latency(True).p99_ms for quiet in quiets)
     print(f"p99 of quiet puts: {first_ms:.2f} ms at the start, {last_ms:.2f} ms at the end")
-    quiet = quiets[first_ms > last_ms]
-    for phase in (quiet, *phases):
-        for is_put in (True, False):
-            print(phase.line(is_put, quiet))
+    print_latencies(quiets[first_ms > last_ms], phases)
 
 
 if __name__ == "__main__":

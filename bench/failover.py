@@ -8,62 +8,54 @@ hands over first). Prints every gap and the medians, beside the bounds: 2 s and 
 
 from __future__ import annotations
 
-import argparse
+import asyncio
 import itertools
 import statistics
-import tempfile
-import threading
 import time
-from pathlib import Path
+from collections.abc import Callable
 
-from tests.system.cluster import Cluster, Process, running
+from bench.common import (
+    parser_of,
+    temporary_cluster,
+)
+from bench.timeline import Timeline, longest_gap_s, recording
+from raftkv.client.sync import SyncRaftKV
+from tests.system.cluster import Cluster
 
 BOUND_S = {"SIGKILL": 2.0, "SIGTERM": 0.5}
 
 
-class Writer(threading.Thread):
-    """Puts as fast as it goes; remembers when each one was acknowledged."""
+async def write_during(kv: SyncRaftKV, end_leader: Callable[[], object]) -> Timeline:
+    numbers = itertools.count()
 
-    def __init__(self, cluster: Cluster) -> None:
-        super().__init__(daemon=True)
-        self.cluster = cluster
-        self.acknowledged_s: list[float] = []
-        self.stopped = threading.Event()
+    async def put(kv: SyncRaftKV) -> None:
+        await asyncio.to_thread(kv.put, b"key%d" % (next(numbers) % 100), b"value")
 
-    def run(self) -> None:
-        with self.cluster.client() as client:
-            number = 0
-            while not self.stopped.is_set():
-                client.put(b"key%d" % (number % 100), b"value")
-                self.acknowledged_s.append(time.monotonic())
-                number += 1
+    async with recording([kv], put) as timeline:
+        await asyncio.sleep(1.0)
+        await asyncio.to_thread(end_leader)
+        await asyncio.sleep(3.0)
+    return timeline
 
 
 def gap_s(cluster: Cluster, how: str) -> float:
-    """Take the leader away under load; the longest time between two acknowledgements."""
-    leader: Process = cluster.leader(1)
+    """End the leader under load, and return the longest time between two acknowledgements."""
+    leader = cluster.leader(1)
     leader.wait_ready()
-    writer = Writer(cluster)
-    writer.start()
-    time.sleep(1.0)
-    if how == "SIGKILL":
-        leader.kill()
-    else:
-        leader.terminate()
-    time.sleep(3.0)
-    writer.stopped.set()
-    writer.join()
+    with cluster.client() as kv:
+        timeline = asyncio.run(write_during(kv, leader.kill if how == "SIGKILL" else leader.terminate))
+    assert not timeline.errors, timeline.errors
     leader.start()
     time.sleep(1.0)
-    times_s = writer.acknowledged_s
-    return max(after - before for before, after in itertools.pairwise(times_s))
+    first, *_, last = timeline
+    return longest_gap_s(timeline, first.ended_s, last.ended_s)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser = parser_of(__doc__)
     parser.add_argument("--times", type=int, default=10)
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, running(Cluster(Path(folder) / "cluster")) as cluster:
+    with temporary_cluster(arguments.data_dir) as cluster:
         for how, bound_s in BOUND_S.items():
             gaps_s = [gap_s(cluster, how) for _ in range(arguments.times)]
             shown = " ".join(f"{gap:.3f}" for gap in gaps_s)

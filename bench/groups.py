@@ -14,14 +14,15 @@ groups: then groups on machines of their own add up.
 
 from __future__ import annotations
 
-import argparse
 import os
-import tempfile
-from pathlib import Path
 
-from bench.common import Cell, LoadPlan, fill, map_of, measured, wait_calm
-from bench.durable import KEY_BYTES
-from tests.system.cluster import Cluster, running
+from bench.common import (
+    fill,
+    parser_of,
+    temporary_cluster,
+    wait_idle,
+)
+from bench.native import Result, Workload
 
 SHARDS = 12
 """Which one, two and four groups divide evenly."""
@@ -29,55 +30,29 @@ PROCESSES = 2
 """Of load, for each group."""
 
 
-def measure(cluster: Cluster, operation: str, connections: int, seconds: float, keys: int, run: int) -> Cell:
-    """`connections` to each group's leader."""
-    shard_map = map_of(cluster)
-    leaders = {gid: cluster.leader(gid) for gid in cluster.groups}
-    plans = [
-        LoadPlan(
-            leader.address,
-            operation,
-            connections // PROCESSES,
-            shard_map.shards,
-            shard_map.num,
-            keys,
-            run,
-            KEY_BYTES,
-            owned=frozenset(shard_map.shards_of(gid)),
-            first_client=(gid * PROCESSES + process) * 10_000,
-        )
-        for gid, leader in leaders.items()
-        for process in range(PROCESSES)
-    ]
-    return measured(plans, cluster.processes, list(leaders.values()), seconds)
-
-
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser = parser_of(__doc__)
     parser.add_argument("--groups", default="1,2,4")
     parser.add_argument("--connections", type=int, default=64, help=f"to each group; a multiple of {PROCESSES}")
     parser.add_argument("--operations", default="put,get")
     parser.add_argument("--seconds", type=float, default=6.0, help="for each of them, after a quarter of it to warm up")
     parser.add_argument("--keys", type=int, default=10_000)
-    parser.add_argument("--data-dir", help="on the disk to be measured; a temporary folder by default")
     arguments = parser.parse_args()
     print(f"{os.cpu_count()} processors for the servers and the load", flush=True)
-    first: dict[str, Cell] = {}
-    run = 0
+    first: dict[str, Result] = {}
     for groups in map(int, arguments.groups.split(",")):
-        with (
-            tempfile.TemporaryDirectory(dir=arguments.data_dir) as folder,
-            running(Cluster(Path(folder) / "cluster", groups=groups, shards=SHARDS)) as cluster,
-        ):
-            fill(cluster, arguments.keys, KEY_BYTES)
+        with temporary_cluster(arguments.data_dir, groups=groups, shards=SHARDS) as cluster:
+            fill(cluster, arguments.keys)
+            workload = Workload(cluster, arguments.keys, processes=PROCESSES)
             for operation in arguments.operations.split(","):
-                run += 1
-                wait_calm(cluster.processes)
-                cell = measure(cluster, operation, arguments.connections, arguments.seconds, arguments.keys, run)
-                one = first.setdefault(operation, cell)
+                wait_idle(cluster.processes)
+                result = workload.measure(
+                    operation, arguments.connections, arguments.seconds, servers=cluster.processes
+                )
+                one = first.setdefault(operation, result)
                 print(
-                    f"{groups} groups  {cell.text(operation, arguments.connections, with_budget=False)}; "
-                    f"beside the first: rate × {cell.rate / one.rate:.2f}, CPU/op × {cell.cpu_us / one.cpu_us:.2f}",
+                    f"{groups} groups  {result.text(with_budget=False)}; "
+                    f"beside the first: rate × {result.rate / one.rate:.2f}, CPU/op × {result.cpu_us / one.cpu_us:.2f}",
                     flush=True,
                 )
 

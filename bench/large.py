@@ -20,31 +20,35 @@ any of them when all are. The bound is 3 s. Everything shares one machine, so th
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import signal
-import tempfile
 import time
 from collections.abc import Sequence
-from pathlib import Path
 
 import uvloop
 
-from bench.common import LoadPlan, fill, loading, map_of, measured, memory_of, wait_calm
-from bench.durable import KEY_BYTES, key_of
+from bench.common import (
+    KEY_BYTES,
+    fill,
+    key_of,
+    memory_of,
+    parser_of,
+    temporary_cluster,
+    wait_idle,
+)
+from bench.native import Workload
 from raftkv.daemons.options import SNAPSHOT_BYTES_DEFAULT, SNAPSHOT_ENTRIES_DEFAULT
-from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import FOLLOWER_OK, Hello, ReadOp, Verb
-from tests.system.cluster import Cluster, Process, running
+from tests.system.cluster import Cluster, Process
 
 MEMORY_MB_MAX = 300
 MEMORY_KEYS = 1_000_000
 RESTART_S_MAX = 3.0
 RESTART_S_LIMIT = 300.0
-"""Then it is given up."""
+"""A restart that takes longer fails the benchmark."""
 POLL_S = 0.01
 LENGTHEN_S_MAX = 60.0
 REPLAY_CONNECTIONS = 8
@@ -55,32 +59,16 @@ HOW = {"SIGTERM": signal.SIGTERM, "SIGKILL": signal.SIGKILL}
 class Bench:
     """One number of keys."""
 
-    def __init__(self, cluster: Cluster, keys: int, key_bytes: int, seconds: float) -> None:
+    def __init__(self, cluster: Cluster, keys: int, key_bytes: int) -> None:
         self.cluster = cluster
         self.group = cluster.groups[1]
         self.keys = keys
         self.key_bytes = key_bytes
-        self.seconds = seconds
-        self.shard_map: ShardMap = map_of(cluster)
-        self._run = 0
-
-    def plan(self, operation: str, connections: int, leader: Process) -> LoadPlan:
-        self._run += 1
-        shard_map = self.shard_map
-        return LoadPlan(
-            leader.address,
-            operation,
-            connections,
-            shard_map.shards,
-            shard_map.num,
-            self.keys,
-            self._run,
-            self.key_bytes,
-        )
+        self.workload = Workload(cluster, keys, key_bytes)
 
     def fill(self) -> None:
         rate = fill(self.cluster, self.keys, self.key_bytes)
-        calm_s = wait_calm(self.group)
+        calm_s = wait_idle(self.group)
         print(f"filled with {self.keys:,} keys: {rate:,.0f}/s; calm {calm_s:.0f} s later", flush=True)
 
     def print_memory(self, when: str) -> None:
@@ -95,22 +83,17 @@ class Bench:
                 flush=True,
             )
 
-    def measure(self, operation: str, connections: int) -> None:
-        leader = self.cluster.leader(1)
-        cell = measured([self.plan(operation, connections, leader)], self.group, [leader], self.seconds)
-        print(f"{self.keys:>11,} keys  {cell.text(operation, connections)}", flush=True)
-
     # ---- restarts
 
     def restart(self, what: str, processes: Sequence[Process], replay: float) -> None:
         """End `processes` and start them again; print how long it takes until a linearizable get is answered."""
         log = self.lengthen_log(processes[0], replay)
-        began_s = time.perf_counter()
+        began_s = time.monotonic()
         for process in processes:
             process.signal(HOW[what])
         for process in processes:
             process.wait(60)
-        ended_s = time.perf_counter()
+        ended_s = time.monotonic()
         for process in processes:
             process.start()
         took_s = uvloop.run(self.first_answer_s(processes)) - ended_s
@@ -122,12 +105,12 @@ class Bench:
         )
         for process in processes:
             process.wait_ready(60)
-        wait_calm(self.group)
+        wait_idle(self.group)
 
     def lengthen_log(self, process: Process, replay: float) -> str:
         """Write until the process's log has that share of what it may grow to; what it has."""
         deadline_s = time.monotonic() + LENGTHEN_S_MAX
-        with loading([self.plan("put", REPLAY_CONNECTIONS, self.cluster.leader(1))]):
+        with self.workload.running("put", REPLAY_CONNECTIONS):
             while True:
                 status = process.status()
                 entries = status["last_index"] - status["first_index"] + 1
@@ -141,15 +124,15 @@ class Bench:
         asking = [asyncio.ensure_future(self.answered(process)) for process in processes]
         async with asyncio.timeout(RESTART_S_LIMIT):
             await asyncio.wait(asking, return_when=asyncio.FIRST_COMPLETED)
-        now_s = time.perf_counter()
+        now_s = time.monotonic()
         for task in asking:
             task.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
         return now_s
 
     async def answered(self, process: Process) -> None:
-        key = key_of(0, self.key_bytes)
-        ask = [self.shard_map.num, FOLLOWER_OK, ReadOp.GET, shard_of(key, self.shard_map.shards), key]
+        key, shard_map = key_of(0, self.key_bytes), self.workload.shard_map
+        ask = [shard_map.num, FOLLOWER_OK, ReadOp.GET, shard_of(key, shard_map.shards), key]
         while True:
             try:
                 channel = await Channel.open(process.address, Hello.of_client())
@@ -170,7 +153,7 @@ class Bench:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser = parser_of(__doc__)
     parser.add_argument("--keys", default="1000000", help="how many; several numbers for a cluster each")
     parser.add_argument("--key-bytes", type=int, default=100, help=f"of each key, at least {KEY_BYTES}")
     parser.add_argument("--connections", default="64,256")
@@ -178,19 +161,16 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=5.0, help="for each of them, after a quarter of it to warm up")
     parser.add_argument("--replay", type=float, default=0.9, help="share of the longest log, to be replayed")
     parser.add_argument("--no-restarts", action="store_true")
-    parser.add_argument("--data-dir", help="on the disk to be measured; a temporary folder by default")
     arguments = parser.parse_args()
     for keys in map(int, arguments.keys.split(",")):
-        with (
-            tempfile.TemporaryDirectory(dir=arguments.data_dir) as folder,
-            running(Cluster(Path(folder) / "cluster", groups=1)) as cluster,
-        ):
-            bench = Bench(cluster, keys, arguments.key_bytes, arguments.seconds)
+        with temporary_cluster(arguments.data_dir) as cluster:
+            bench = Bench(cluster, keys, arguments.key_bytes)
             bench.fill()
             bench.print_memory("filled")
             for operation in arguments.operations.split(","):
                 for connections in map(int, arguments.connections.split(",")):
-                    bench.measure(operation, connections)
+                    result = bench.workload.measure(operation, connections, arguments.seconds)
+                    print(f"{keys:>11,} keys  {result.text()}", flush=True)
             bench.print_memory("loaded")
             if not arguments.no_restarts:
                 for how in HOW:

@@ -13,18 +13,17 @@ A leader sends a snapshot at `--snapshot-bytes-per-s` at most. The clients and a
 
 from __future__ import annotations
 
-import argparse
 import shutil
-import subprocess
-import sys
-import tempfile
 import time
-from pathlib import Path
 
-from bench.common import fill
-from bench.disturbed import WAIT_S_MAX, Bench, Phase, Window
-from bench.durable import KEY_BYTES
-from tests.system.cluster import Cluster, running
+from bench.common import (
+    KEY_BYTES,
+    ctl,
+    fill,
+    parser_of,
+    temporary_cluster,
+)
+from bench.disturbed import WAIT_S_MAX, Bench, Phase, print_latencies
 
 VALUE_BYTES = 10_000
 LOADED_KEYS = 1_000
@@ -33,48 +32,35 @@ REPLACE_S_MAX = 1_800.0
 
 
 def replacement(bench: Bench) -> Phase:
-    cluster = bench.cluster
-    victim = cluster.follower(1)
-    place = bench.group.index(victim)
-    command = [sys.executable, "-m", "raftkv", "ctl", "--controllers", ",".join(cluster.controller_addresses)]
-    times_s: list[float] = []
-
-    def look() -> list[Window]:
+    victim = bench.cluster.follower(1)
+    with bench.open_loop() as timeline:
         victim.kill()
         shutil.rmtree(victim.data_dir)
-        times_s.append(time.perf_counter())
+        start_s = time.monotonic()
         victim.start()
         victim.wait_ready(WAIT_S_MAX)
-        times_s.append(time.perf_counter())
-        subprocess.run([*command, "replace", f"1/{place}"], check=True, timeout=REPLACE_S_MAX)
-        times_s.append(time.perf_counter())
-        return [(times_s[0], times_s[-1])]
-
-    done, errors = bench.under_load(look)
-    started_s, typed_s, end_s = times_s
-    return Phase("replace", f"{end_s - started_s:.1f} s, of which the command took {end_s - typed_s:.1f}", done, errors)
+        command_s = time.monotonic()
+        ctl(bench.cluster, "replace", f"1/{bench.number(victim)}", timeout_s=REPLACE_S_MAX)
+        end_s = time.monotonic()
+    detail = f"{end_s - start_s:.1f} s, of which the command took {end_s - command_s:.1f}"
+    return Phase("replace", timeline.due((start_s, end_s)), timeline.errors, detail=detail)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser = parser_of(__doc__)
     parser.add_argument("--gb", type=float, default=1.0, help="of values, 10^9 bytes each")
     parser.add_argument("--times", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=10.0, help="of the closed loop, and of quiet")
-    parser.add_argument("--data-dir", help="on the disk to be measured; a temporary folder by default")
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(dir=arguments.data_dir) as folder:
-        cluster = Cluster(Path(folder) / "cluster", groups=1)
-        with running(cluster):
-            fill(cluster, round(arguments.gb * 1e9 / VALUE_BYTES), KEY_BYTES, VALUE_BYTES)
-            bench = Bench(cluster, LOADED_KEYS, arguments.seconds)
-            bench.find_capacity()
-            quiet = bench.quiet()
-            phases = [replacement(bench) for _ in range(arguments.times)]
+    with temporary_cluster(arguments.data_dir) as cluster:
+        fill(cluster, round(arguments.gb * 1e9 / VALUE_BYTES), KEY_BYTES, VALUE_BYTES)
+        bench = Bench(cluster, LOADED_KEYS, arguments.seconds)
+        bench.find_capacity()
+        quiet = bench.quiet()
+        phases = [replacement(bench) for _ in range(arguments.times)]
     for phase in phases:
         print(f"{phase.name}: {phase.detail}; errors {dict(phase.errors) or 'none'}")
-    for phase in (quiet, *phases):
-        for is_put in (True, False):
-            print(phase.line(is_put, quiet))
+    print_latencies(quiet, phases)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Scripts, messages and FLUSHDB at the Redis gateway of two groups of three replicas.
+"""Scripts, Pub/Sub and FLUSHDB at the Redis gateway of two groups of three replicas.
 
     python -m bench.redis_programs [--keys 1000000]
 
@@ -8,20 +8,20 @@ that it is answered with. Figures move with the machine; only ratios within one 
 
 from __future__ import annotations
 
-import argparse
-import csv
 import statistics
-import subprocess
-import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import redis
 
+from bench.common import (
+    map_of,
+    parser_of,
+    temporary_cluster,
+)
+from bench.compare.loads import redis_benchmark
 from raftkv.machines.slots import shard_of
-from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp
 
 LIMITER = "local n = redis.call('incr', KEYS[1]) if n == 1 then redis.call('expire', KEYS[1], 3600) end return n"
@@ -31,13 +31,6 @@ NEIGHBOURS = {
     "greedy scripts": "local t = {} while true do t[#t + 1] = {#t} end",
 }
 ROUNDS = 5
-
-
-def load(port: int, connections: int, requests: int, *words: str) -> dict[str, str]:
-    """Return redis-benchmark's figures for a command."""
-    command = ["redis-benchmark", "-p", str(port), "-c", str(connections), "-n", str(requests), "--csv", *words]
-    out = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
-    return next(csv.DictReader(out.splitlines()))
 
 
 def get_p99_ms(port: int, key: str, script: str) -> float:
@@ -51,7 +44,7 @@ def get_p99_ms(port: int, key: str, script: str) -> float:
     with ThreadPoolExecutor() as pool:
         neighbour = pool.submit(disturb)
         try:
-            return float(load(port, 16, 60_000, "get", key)["p99_latency_ms"])
+            return redis_benchmark(port, 16, 60_000, "get", key).p99_ms
         finally:
             done.set()
             neighbour.result()
@@ -62,10 +55,10 @@ def limiter(name: str, ports: list[int], key: str, requests: int = 10_000) -> No
         resp.ask("del", key)
         began_s = time.monotonic()
         share = 64 // len(ports), requests // len(ports)
-        rows = list(pool.map(lambda port: load(port, *share, "eval", LIMITER, "1", key), ports))
+        rows = list(pool.map(lambda port: redis_benchmark(port, *share, "eval", LIMITER, "1", key), ports))
         rate = requests / (time.monotonic() - began_s)
         assert int(resp.ask("get", key)) == requests
-    longest_ms = max(float(row["max_latency_ms"]) for row in rows)
+    longest_ms = max(row.max_ms for row in rows)
     print(f"64 clients at one limiter, {name}: {rate:,.0f}/s, longest {longest_ms:.0f} ms")
 
 
@@ -93,15 +86,11 @@ def flush(port: int, keys: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser = parser_of(__doc__)
     parser.add_argument("--keys", type=int, default=1_000_000)
-    keys = parser.parse_args().keys
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        running(Cluster(Path(folder), groups=2, controllers=1, coordinators=1, redis="plain")) as cluster,
-        cluster.admin() as admin,
-    ):
-        owners = admin.query().owners
+    arguments = parser.parse_args()
+    with temporary_cluster(arguments.data_dir, groups=2, controllers=1, coordinators=1, redis="plain") as cluster:
+        owners = map_of(cluster).owners
         key = next(f"{{{n}}}" for n in range(100) if owners[shard_of(b"%d" % n, len(owners))] == 1)
         near, far = cluster.leader(1).redis_port, cluster.follower(2).redis_port
         for name, port in (("at its leader", near), ("from another group", far)):
@@ -109,12 +98,12 @@ def main() -> None:
             limiter(name, [port], key)
         limiter("at four nodes", [near, far, cluster.follower(1).redis_port, cluster.leader(2).redis_port], key)
         for connections in (1, 64):
-            rate = float(load(near, connections, 5_000, "publish", "news", "x")["rps"])
+            rate = redis_benchmark(near, connections, 5_000, "publish", "news", "x").rate
             print(f"PUBLISH to six nodes, {connections} connections: {rate:,.0f}/s")
         rounds = [[get_p99_ms(near, key, script) for script in NEIGHBOURS.values()] for _ in range(ROUNDS)]
         for name, found in zip(NEIGHBOURS, zip(*rounds, strict=True), strict=True):
             print(f"p99 of GET beside {name}: {statistics.median(found):.2f} ms ({min(found):.2f} to {max(found):.2f})")
-        flush(near, keys)
+        flush(near, arguments.keys)
 
 
 if __name__ == "__main__":

@@ -10,7 +10,6 @@ its two clusters is the noise. Ratios are medians of the per-round ratios to the
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import tempfile
 from collections.abc import Sequence
@@ -18,9 +17,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import patch
 
-import uvloop
-
-from bench.durable import Load, cpu_s, gc_paused, latest_map
+from bench.common import (
+    parser_of,
+)
+from bench.native import Workload
 from tests.compatibility.old_release import old_environment
 from tests.system.cluster import Cluster, running
 
@@ -28,22 +28,16 @@ CONNECTIONS = 64
 KEYS = 10_000
 
 
-def burst(cluster: Cluster, operation: str, seconds: float, run: int) -> tuple[float, float]:
+def burst(cluster: Cluster, operation: str, seconds: float) -> tuple[float, float]:
     """Return the operations per second, and the CPU of all three replicas per operation in µs."""
-    leader = cluster.leader(1)
-    shard_map = uvloop.run(latest_map(cluster.controller_addresses[0]))
-    load = Load(operation, shard_map.shards, KEYS, shard_map.num, run)
-    before_s = cpu_s(cluster.groups[1])
-    with gc_paused():
-        uvloop.run(load.run(leader.address, CONNECTIONS, seconds))
-    assert not load.errors, load.errors
-    done = len(load.latencies_s)
-    return done / seconds, (cpu_s(cluster.groups[1]) - before_s) / done * 1e6
+    result = Workload(cluster, KEYS).measure(operation, CONNECTIONS, seconds, warm_up=False)
+    assert not result.errors, result.errors
+    return result.rate, result.cpu_us
 
 
-def start(stack: ExitStack, candidate: str | Path) -> Cluster:
+def start(stack: ExitStack, candidate: str | Path, data_dir: str | None) -> Cluster:
     """Start a cluster of a virtual environment, of "this" source or of "0.1.0"."""
-    cluster = Cluster(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+    cluster = Cluster(Path(stack.enter_context(tempfile.TemporaryDirectory(dir=data_dir))))
     if isinstance(candidate, Path):
         with patch("tests.system.cluster._DAEMON", [str(candidate / "bin/python"), "-P"]):
             return stack.enter_context(running(cluster))
@@ -57,7 +51,7 @@ def summary(values: Sequence[float], baseline: Sequence[float], unit: str) -> st
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser = parser_of(__doc__)
     parser.add_argument("--bursts", type=int, default=10)
     parser.add_argument("--seconds", type=float, default=2.0)
     parser.add_argument("venvs", metavar="VENV", type=Path, nargs="*")
@@ -66,12 +60,12 @@ def main() -> None:
     named = [*((str(candidate), candidate) for candidate in candidates), (f"{candidates[0]} again", candidates[0])]
     width = max(len(name) for name, _ in named)
     with ExitStack() as stack:
-        clusters = {name: start(stack, candidate) for name, candidate in named}
+        clusters = {name: start(stack, candidate, arguments.data_dir) for name, candidate in named}
         for operation in ("put", "get"):
             found: dict[str, list[tuple[float, float]]] = {name: [] for name in clusters}
             for number in range(arguments.bursts + 1):
                 for name, cluster in clusters.items():
-                    result = burst(cluster, operation, arguments.seconds, 1 + number + (operation == "get") * 100)
+                    result = burst(cluster, operation, arguments.seconds)
                     if number:  # the first one warms up
                         found[name].append(result)
             first_rates, first_cpu_us = zip(*found[named[0][0]], strict=True)

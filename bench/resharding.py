@@ -19,25 +19,29 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
+import math
 import random
 import sys
 import tempfile
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
 import uvloop
 
-from bench.durable import cpu_s, gc_paused
+from bench.common import (
+    cpu_s,
+    parser_of,
+)
+from bench.timeline import Done, Latency, Timeline, gc_paused, longest_gap_s, recording
+from raftkv.bench.generator import Schedule
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from tests.system.cluster import Cluster, running, status_of
 
 SHARDS = 12
@@ -50,18 +54,6 @@ ARRIVAL_TIMEOUT_S = 300.0
 LOOK_S = 0.2
 BAR = 2.0
 """p99 of the shards that don't move, over the quiet p99."""
-
-
-class Done(NamedTuple):
-    """An operation that succeeded: when it should have begun and when it ended, in seconds of the loop's clock."""
-
-    shard: int
-    intended_s: float
-    ended_s: float
-
-    @property
-    def latency_s(self) -> float:
-        return self.ended_s - self.intended_s
 
 
 class Calm(NamedTuple):
@@ -84,63 +76,6 @@ class Change:
     busy: float
 
 
-@dataclass
-class Load:
-    """Operations on keys of all shards, and what became of them."""
-
-    kv: RaftKV
-    keys: list[list[bytes]]
-    rng: random.Random
-    done: list[Done] = field(default_factory=list)
-    failed: Counter[str] = field(default_factory=Counter)
-
-    async def operate(self, shard: int, intended_s: float) -> None:
-        key = self.rng.choice(self.keys[shard])
-        try:
-            if self.rng.random() < WRITE_SHARE:
-                await self.kv.put(key, self.rng.randbytes(VALUE_BYTES))
-            else:
-                await self.kv.get(key)
-        except OutcomeUnknown:
-            self.failed["outcome unknown"] += 1
-        except RaftKVError as error:
-            self.failed[type(error).__name__] += 1
-        else:
-            self.done.append(Done(shard, intended_s, asyncio.get_running_loop().time()))
-
-    async def fill(self) -> None:
-        keys = [key for keys in self.keys for key in keys]
-        for start in range(0, len(keys), 1_000):
-            puts = [self.kv.put(key, self.rng.randbytes(VALUE_BYTES)) for key in keys[start : start + 1_000]]
-            await gather_ordered(puts, CLOSED_LOOP_USERS)
-
-    async def capacity(self, seconds: float) -> float:
-        """Operations per second of a closed loop."""
-        loop = asyncio.get_running_loop()
-        end_s = loop.time() + seconds
-        before = len(self.done)
-
-        async def user() -> None:
-            while (now := loop.time()) < end_s:
-                await self.operate(self.rng.randrange(SHARDS), now)
-
-        await gather_ordered([user() for _ in range(CLOSED_LOOP_USERS)], CLOSED_LOOP_USERS)
-        return (len(self.done) - before) / seconds
-
-    async def open_loop(self, rate: float, stopped: Callable[[], bool]) -> None:
-        """Begin operations at fixed times until `stopped`, then wait for the last ones."""
-        loop = asyncio.get_running_loop()
-        start_s = loop.time()
-        async with asyncio.TaskGroup() as tasks:
-            for number in itertools.count():
-                intended_s = start_s + number / rate
-                if (ahead_s := intended_s - loop.time()) > 0:
-                    await asyncio.sleep(ahead_s)
-                if stopped():
-                    return
-                tasks.create_task(self.operate(number % SHARDS, intended_s))
-
-
 def keys_by_shard(count: int) -> list[list[bytes]]:
     keys: list[list[bytes]] = [[] for _ in range(SHARDS)]
     for number in range(count):
@@ -150,10 +85,9 @@ def keys_by_shard(count: int) -> list[list[bytes]]:
 
 
 async def calm_of(cluster: Cluster, seconds: float) -> Calm:
-    loop = asyncio.get_running_loop()
-    start_s, used_s = loop.time(), cpu_s(cluster.processes)
+    start_s, used_s = time.monotonic(), cpu_s(cluster.processes)
     await asyncio.sleep(seconds)
-    took_s = loop.time() - start_s
+    took_s = time.monotonic() - start_s
     return Calm(start_s, start_s + took_s, (cpu_s(cluster.processes) - used_s) / took_s)
 
 
@@ -161,70 +95,51 @@ async def change(
     cluster: Cluster, controllers: Controllers, text: str, *, join: Sequence[int] = (), leave: Sequence[int] = ()
 ) -> Change:
     """Change the map, and wait until its shards have arrived and are released where they were."""
-    loop = asyncio.get_running_loop()
     before = await controllers.query()
-    start_s, used_s = loop.time(), cpu_s(cluster.processes)
+    start_s, used_s = time.monotonic(), cpu_s(cluster.processes)
     if join:
         await controllers.join({gid: [process.address for process in cluster.groups[gid]] for gid in join})
     if leave:
         await controllers.leave(leave)
     after = await controllers.query()
     moved = frozenset(shard for shard in range(SHARDS) if before.owner(shard) != after.owner(shard))
-    while loop.time() < start_s + ARRIVAL_TIMEOUT_S:
+    while time.monotonic() < start_s + ARRIVAL_TIMEOUT_S:
         reports = await asyncio.gather(*(status_of(group[0].address) for group in cluster.groups.values()))
         if all(report["shards"] == [[s, "serving"] for s in after.shards_of(report["gid"])] for report in reports):
-            took_s = loop.time() - start_s
+            took_s = time.monotonic() - start_s
             return Change(text, start_s, start_s + took_s, moved, (cpu_s(cluster.processes) - used_s) / took_s)
         await asyncio.sleep(LOOK_S)
     raise AssertionError(f"{text}: the shards have not arrived after {ARRIVAL_TIMEOUT_S:g} s")
 
 
-def percentile_ms(latencies_s: Sequence[float], share: float) -> float:
-    ordered = sorted(latencies_s)
-    return ordered[min(len(ordered) - 1, int(len(ordered) * share))] * 1000 if ordered else float("nan")
+def report(timeline: Timeline, changes: Sequence[Change], calms: Sequence[Calm]) -> Iterator[str]:
+    """Yield the figures as lines. The tag of a request is its shard."""
 
+    def gap_ms(shard: int, during: Calm | Change) -> float:
+        return 1000 * longest_gap_s((one for one in timeline if one.tag == shard), during.start_s, during.end_s)
 
-def longest_gap_ms(done: Sequence[Done], start_s: float, end_s: float) -> float:
-    """Without a success, between `start_s` and `end_s`."""
-    times_s = sorted([start_s, end_s, *(each.ended_s for each in done if start_s < each.ended_s < end_s)])
-    return max(after - before for before, after in itertools.pairwise(times_s)) * 1000
+    def shown(latency: Latency) -> str:
+        return f"{latency.requests} operations, p50 {latency.p50_ms:.1f} ms, p99 {latency.p99_ms:.1f} ms"
 
-
-def report(done: Sequence[Done], changes: Sequence[Change], calms: Sequence[Calm]) -> Iterator[str]:
-    """The figures, as lines."""
     for each, calm in zip(changes, calms, strict=True):
-        quiet_s = [one.latency_s for one in done if calm.start_s <= one.intended_s < calm.end_s]
-        quiet_p99_ms = percentile_ms(quiet_s, 0.99)
-        gap_ms = max(longest_gap_ms([o for o in done if o.shard == s], calm.start_s, calm.end_s) for s in range(SHARDS))
-        yield (
-            f"quiet: {len(quiet_s)} operations, p50 {percentile_ms(quiet_s, 0.5):.1f} ms, p99 {quiet_p99_ms:.1f} ms; "
-            f"longest gap of a shard {gap_ms:.0f} ms; {calm.busy:.2f} processors busy"
-        )
-        inside = [one for one in done if each.start_s <= one.intended_s < each.end_s]
-        still = [one.latency_s for one in inside if one.shard not in each.moved]
-        moving = [one.latency_s for one in inside if one.shard in each.moved]
-        p99_ms = percentile_ms(still, 0.99)
-        verdict = "met" if p99_ms <= BAR * quiet_p99_ms else "missed"
+        quiet = Latency.of(timeline.due((calm.start_s, calm.end_s)))
+        longest_ms = max(gap_ms(shard, calm) for shard in range(SHARDS))
+        yield f"quiet: {shown(quiet)}; longest gap of a shard {longest_ms:.0f} ms; {calm.busy:.2f} processors busy"
         yield (
             f"{each.text}: {len(each.moved)} of {SHARDS} shards move, all there after "
             f"{each.end_s - each.start_s:.1f} s; {each.busy:.2f} processors busy"
         )
-        yield (
-            f"  those that stay: {len(still)} operations, p50 {percentile_ms(still, 0.5):.1f} ms, p99 {p99_ms:.1f} ms, "
-            f"{p99_ms / quiet_p99_ms:.2f} times quiet (the bar, {BAR:g}, is {verdict})"
-        )
-        stalls = {
-            shard: longest_gap_ms([one for one in done if one.shard == shard], each.start_s, each.end_s)
-            for shard in sorted(each.moved)
-        }
-        shown = ", ".join(f"{shard}: {gap_ms:.0f}" for shard, gap_ms in stalls.items())
-        yield (
-            f"  those that move: {len(moving)} operations, p50 {percentile_ms(moving, 0.5):.1f} ms, p99 "
-            f"{percentile_ms(moving, 0.99):.1f} ms; longest gap of each, ms: {shown}"
-        )
+        inside = timeline.due((each.start_s, each.end_s))
+        still = Latency.of(one for one in inside if one.tag not in each.moved)
+        ratio = still.p99_ms / quiet.p99_ms
+        verdict = "met" if ratio <= BAR else "missed"
+        yield f"  those that stay: {shown(still)}, {ratio:.2f} times quiet (the bar, {BAR:g}, is {verdict})"
+        moving = Latency.of(one for one in inside if one.tag in each.moved)
+        gaps = ", ".join(f"{shard}: {gap_ms(shard, each):.0f}" for shard in sorted(each.moved))
+        yield f"  those that move: {shown(moving)}; longest gap of each, ms: {gaps}"
 
 
-def draw(path: Path, done: Sequence[Done], changes: Sequence[Change], start_s: float, title: str) -> None:
+def draw(path: Path, done: Timeline, changes: Sequence[Change], start_s: float, title: str) -> None:
     """Latency over time as PNG: a dot for each operation, the p99 of each second, the changes of the map."""
     import matplotlib
 
@@ -232,19 +147,19 @@ def draw(path: Path, done: Sequence[Done], changes: Sequence[Change], start_s: f
     from matplotlib import pyplot
 
     def is_moving(one: Done) -> bool:
-        return any(one.shard in each.moved and each.start_s <= one.intended_s < each.end_s for each in changes)
+        return any(one.tag in each.moved and each.start_s <= one.due_s < each.end_s for each in changes)
 
     figure, axes = pyplot.subplots(figsize=(9, 4))
     for moving, color, label in ((False, "#7a9cc6", "shards that stay"), (True, "#d9822b", "shards on their way")):
         dots = [one for one in done if is_moving(one) is moving]
-        x, y = [one.intended_s - start_s for one in dots], [one.latency_s * 1000 for one in dots]
+        x, y = [one.due_s - start_s for one in dots], [one.latency_s * 1000 for one in dots]
         axes.plot(x, y, ".", markersize=2, alpha=0.4, color=color, label=label, rasterized=True)
-    by_second: dict[int, list[float]] = {}
+    by_second: dict[int, list[Done]] = {}
     for one in done:
         if not is_moving(one):
-            by_second.setdefault(int(one.intended_s - start_s), []).append(one.latency_s)
+            by_second.setdefault(int(one.due_s - start_s), []).append(one)
     seconds = sorted(by_second)
-    p99s_ms = [percentile_ms(by_second[second], 0.99) for second in seconds]
+    p99s_ms = [Latency.of(by_second[second]).p99_ms for second in seconds]
     axes.plot(
         [second + 0.5 for second in seconds], p99s_ms, color="#1f3a5f", label="p99 of those that stay, each second"
     )
@@ -259,43 +174,51 @@ def draw(path: Path, done: Sequence[Done], changes: Sequence[Change], start_s: f
 
 
 async def measure(cluster: Cluster, arguments: argparse.Namespace) -> None:
-    loop = asyncio.get_running_loop()
     rng = random.Random(1)
+    keys = keys_by_shard(arguments.megabytes * 1_000_000 // VALUE_BYTES)
+
+    async def operate(shards: Iterator[int]) -> int:
+        key = rng.choice(keys[shard := next(shards)])
+        await (kv.put(key, rng.randbytes(VALUE_BYTES)) if rng.random() < WRITE_SHARE else kv.get(key))
+        return shard
+
+    async def closed_loop(seconds: float) -> Timeline:
+        at_random = (rng.randrange(SHARDS) for _ in itertools.count())
+        async with recording([at_random] * CLOSED_LOOP_USERS, operate) as timeline:
+            await asyncio.sleep(seconds)
+        return timeline
+
     async with (
         RaftKV(cluster.controller_addresses, timeout_s=TIMEOUT_S) as kv,
         Controllers(cluster.controller_addresses, timeout_s=30) as controllers,
     ):
         await controllers.join({gid: [process.address for process in cluster.groups[gid]] for gid in (1, 2, 3)})
-        load = Load(kv, keys_by_shard(arguments.megabytes * 1_000_000 // VALUE_BYTES), rng)
-        await load.fill()
-        await load.capacity(min(2.0, arguments.seconds))  # to warm up
-        capacity = await load.capacity(arguments.seconds)
+        puts = (kv.put(key, rng.randbytes(VALUE_BYTES)) for key in itertools.chain(*keys))
+        await gather_ordered(puts, CLOSED_LOOP_USERS)
+        warm_up, closed = await closed_loop(min(2.0, arguments.seconds)), await closed_loop(arguments.seconds)
+        capacity = len(closed) / arguments.seconds
         rate = LOAD_SHARE * capacity
         print(f"capacity: {capacity:,.0f}/s; the load is {rate:,.0f}/s, {WRITE_SHARE:.0%} of it writes", flush=True)
-        load.done.clear()
-        stopped = False
-        work = asyncio.create_task(load.open_loop(rate, lambda: stopped))
-        start_s = loop.time()
-        try:
+        # With this many clients an operation times out before another would have to wait for a client.
+        in_turn = [itertools.cycle(range(SHARDS))] * math.ceil(rate * TIMEOUT_S)
+        start_s = time.monotonic()
+        async with recording(in_turn, operate, Schedule(itertools.count(start_s, 1 / rate), rate)) as timeline:
             await asyncio.sleep(1.0)
             calms = [await calm_of(cluster, arguments.seconds)]
             changes = [await change(cluster, controllers, "groups 4, 5, 6 join", join=(4, 5, 6))]
             calms.append(await calm_of(cluster, arguments.seconds))
             changes.append(await change(cluster, controllers, "groups 3, 4, 5, 6 leave", leave=(3, 4, 5, 6)))
             await asyncio.sleep(arguments.seconds)
-        finally:
-            stopped = True
-            await work
-    for line in report(load.done, changes, calms):
+    for line in report(timeline, changes, calms):
         print(line)
-    print(f"not done: {dict(load.failed) or 'nothing'}")
+    print(f"not done: {dict(warm_up.errors + closed.errors + timeline.errors) or 'nothing'}")
     if arguments.output is not None:
         title = f"3 → 6 → 2 groups of {arguments.replicas}, {arguments.megabytes} MB, {rate:,.0f} operations/s"
-        draw(arguments.output, load.done, changes, start_s, title)
+        draw(arguments.output, timeline, changes, start_s, title)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser = parser_of(__doc__)
     parser.add_argument("--seconds", type=float, default=10.0, help="of each calm, and of the closed loop")
     parser.add_argument("--replicas", type=int, default=3, help="of each group")
     parser.add_argument("--megabytes", type=int, default=24, help="of data")
@@ -305,7 +228,7 @@ def main() -> None:
     if arguments.output is not None and find_spec("matplotlib") is None:
         sys.exit("bench.resharding: a chart needs matplotlib: pip install 'raftkv[chart]'")
     began_s = time.monotonic()
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory(dir=arguments.data_dir) as folder:
         cluster = Cluster(Path(folder) / "cluster", groups=6, replicas=arguments.replicas, shards=SHARDS)
         if arguments.move_bytes_per_s is not None:
             for process in (process for group in cluster.groups.values() for process in group):

@@ -10,12 +10,10 @@ from __future__ import annotations
 import resource
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable
-from pathlib import Path
 
+from bench.common import temporary_cluster
 from tests.cli.terminal import Terminal
-from tests.system.cluster import Cluster, running
 
 
 def cpu_s(act: Callable[[], object]) -> float:
@@ -27,10 +25,10 @@ def cpu_s(act: Callable[[], object]) -> float:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as folder, running(Cluster(Path(folder), replicas=1, controllers=1)) as cluster:
+    with temporary_cluster(None, replicas=1, controllers=1) as cluster:
 
         def session() -> None:
-            shell = Terminal("raftkv-kv", controllers=cluster.addresses, state_home=Path(folder))
+            shell = Terminal("raftkv-kv", controllers=cluster.addresses, state_home=cluster.folder)
             shell.ask("get k")
             shell.send("\x04")
             shell.wait_for_end()

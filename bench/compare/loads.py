@@ -1,23 +1,22 @@
-"""The loading programs: redis-benchmark for whoever speaks RESP, h2load with a gRPC body for etcd.
+"""The loading programs: redis-benchmark for the servers that speak RESP, h2load with a gRPC body for etcd.
 
-Both run a closed loop: each connection has one request under way. A load in which a single request failed is an error.
+Both run a closed loop: each connection has one request in flight. A load in which a single request failed is an error.
 """
 
 from __future__ import annotations
 
 import csv
 import re
-import statistics
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.compare.measurements import CompareError, Figures, percentile
+from bench.compare.measurements import CompareError, Figures
+from bench.timeline import Latency
 
 VALUE_BYTES = 100
 LOAD_TIMEOUT_S = 900.0
-REDIS_TEST_OF = {"put": "set", "get": "get"}
 ETCD_METHOD_OF = {"put": "Put", "get": "Range"}
 
 # Fields of etcd's PutRequest (1: key, 2: value) and RangeRequest (1: key), rpc.proto. A Range is linearizable unless it
@@ -29,13 +28,15 @@ _LENGTH_DELIMITED = 2
 # ---- redis-benchmark
 
 
-def redis_benchmark(port: int, operation: str, connections: int, requests: int, keys: int) -> Figures:
-    """Load the server at `port`. Raise CompareError."""
-    command = [
-        "redis-benchmark", "-h", "127.0.0.1", "-p", str(port), "-t", REDIS_TEST_OF[operation], "-c", str(connections),
-        "-n", str(requests), "-d", str(VALUE_BYTES), "-r", str(keys), "--csv",
-    ]  # fmt: skip
-    return _figures_of(command, requests)
+def redis_benchmark(port: int, connections: int, requests: int, *arguments: object) -> Figures:
+    """Load the server at `port`. `arguments` are further options, or a command. Raise CompareError."""
+    command = ("redis-benchmark", "-h", "127.0.0.1", "-p", port, "-c", connections, "-n", requests, "--csv", *arguments)
+    return _figures_of([str(argument) for argument in command], requests)
+
+
+def redis_test(port: int, test: str, connections: int, requests: int, keys: int, pipeline: int = 1) -> Figures:
+    """Run a built-in test of redis-benchmark, such as "set", on uniform keys. Raise CompareError."""
+    return redis_benchmark(port, connections, requests, "-t", test, "-d", VALUE_BYTES, "-r", keys, "-P", pipeline)
 
 
 def compile_set_and_wait(program: Path) -> None:
@@ -170,13 +171,6 @@ def figures_of(finished: Sequence[Finished], requests: int) -> Figures:
     failed = sum(one.status != 200 for one in finished)
     if failed or len(finished) != requests:
         raise CompareError(f"h2load: {len(finished)} of {requests} requests in its log, {failed} of them failed")
-    took_ms = sorted(one.took_us / 1000 for one in finished)
+    latency = Latency.of_times(one.took_us * 1000 for one in finished)
     lasted_us = max(one.start_us + one.took_us for one in finished) - min(one.start_us for one in finished)
-    return Figures(
-        requests=requests,
-        rate=requests * 1e6 / max(1, lasted_us),
-        mean_ms=statistics.fmean(took_ms),
-        p50_ms=percentile(took_ms, 0.5),
-        p99_ms=percentile(took_ms, 0.99),
-        max_ms=took_ms[-1],
-    )
+    return Figures.of(latency, requests * 1e6 / max(1, lasted_us))

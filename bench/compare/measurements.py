@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import statistics
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
+
+from bench.timeline import Latency
 
 CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 SYNCS = 50
@@ -47,6 +49,10 @@ class Figures:
     max_ms: float
     failed_attempts: int = 0
 
+    @classmethod
+    def of(cls, latency: Latency, rate: float, failed_attempts: int = 0) -> Figures:
+        return cls(rate=rate, failed_attempts=failed_attempts, **latency._asdict())
+
 
 class Load(NamedTuple):
     """What a load came to, and the processor time of the servers and of the loading programs."""
@@ -78,10 +84,6 @@ class Sample:
     @property
     def clients(self) -> Clients:
         return Cell(self.operation, self.connections, self.conflict).clients
-
-
-def percentile(ordered: Sequence[float], share: float) -> float:
-    return ordered[min(len(ordered) - 1, int(len(ordered) * share))]
 
 
 def cpu_s(pids: Iterable[int]) -> float:

@@ -17,6 +17,7 @@ from unittest.mock import patch
 import raftkv
 from bench.compare.loads import VALUE_BYTES
 from bench.compare.measurements import Cell, CompareError, Figures, Load, children_cpu_s, cpu_s
+from bench.timeline import Latency
 from raftkv.bench.plan import BadPlan, Plan, Tally
 from raftkv.bench.processes import LoadFailed, Run
 from raftkv.bench.report import Report
@@ -86,10 +87,7 @@ def figures_of_tally(tally: Tally, cut_off: int, seconds: float) -> Figures:
             f"raftkv bench: {tally.done} requests succeeded, {cut_off} did not end, "
             f"errors {dict(tally.errors)}, unknown outcomes {dict(tally.unknown)}"
         )
-    latency = tally.latency
-    times_ns = (latency.mean_ns, latency.percentile_ns(50), latency.percentile_ns(99), latency.max_ns)
-    mean_ms, p50_ms, p99_ms, max_ms = ((time_ns or 0) / 1e6 for time_ns in times_ns)
-    return Figures(tally.done, tally.done / seconds, mean_ms, p50_ms, p99_ms, max_ms, tally.failed_attempts)
+    return Figures.of(Latency.of_histogram(tally.latency), tally.done / seconds, tally.failed_attempts)
 
 
 # ---- etcd

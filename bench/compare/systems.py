@@ -24,7 +24,7 @@ from typing import Any, ClassVar, cast
 
 import hiredis
 
-from bench.compare.loads import VALUE_BYTES, compile_set_and_wait, h2load, redis_benchmark, set_and_wait
+from bench.compare.loads import VALUE_BYTES, compile_set_and_wait, h2load, redis_test, set_and_wait
 from bench.compare.measurements import CompareError, Figures, Load, children_cpu_s, cpu_s
 from raftkv.protocol.errors import RaftKVError
 from tests.ports import free_port
@@ -203,7 +203,7 @@ class RespSystem(System):
         return load
 
     def figures(self, port: int, operation: str, connections: int, requests: int) -> Figures:
-        return redis_benchmark(port, operation, connections, requests, self.keys)
+        return redis_test(port, "set" if operation == "put" else operation, connections, requests, self.keys)
 
 
 def key_name(number: int) -> str:

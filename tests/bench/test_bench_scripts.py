@@ -44,6 +44,12 @@ SCRIPTS = {
         r"^(?:memory of the leader: ([\d]+) MB at the start, ([\d]+) at most|([\d,]+) requests of the client)",
         2,
     ),
+    "failover": (["--times", "1"], r"^SIG(?:KILL|TERM): median ([\d.]+) s", 2),
+    "resharding": (
+        ["--seconds", "1", "--replicas", "1", "--megabytes", "1"],
+        r"^quiet: (\d+) operations, p50 ([\d.]+) ms, p99 ([\d.]+) ms",
+        2,
+    ),
     "stall": (["2"], r"^ +(2) MB: moved in .* longest gap between writes +(\d+) ms", 1),
     "startup": ([], r"^(?:python|shell session) +(\d+) ms", 2),
     "redis_gateway": (
@@ -55,7 +61,9 @@ SCRIPTS = {
 """Options, what a line must look like, and how many of them there must be."""
 
 
-@pytest.mark.parametrize("name", sorted({name.split()[0] for name in SCRIPTS}))
+@pytest.mark.parametrize(
+    "name", sorted({name.split()[0] for name in SCRIPTS} | {"members", "releases", "redis_programs"})
+)
 def test_a_script_can_be_imported(name):
     assert callable(importlib.import_module(f"bench.{name}").main)
 

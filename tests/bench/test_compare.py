@@ -13,7 +13,7 @@ from bench.compare.loads import (
     parse_redis_csv,
     share,
 )
-from bench.compare.measurements import CompareError, Figures, Sample, percentile
+from bench.compare.measurements import CompareError, Figures, Sample
 from bench.compare.table import (
     COMPARISONS,
     Aim,
@@ -92,7 +92,7 @@ def test_another_log_of_h2load_is_an_error(text: str) -> None:
 
 def test_the_rate_is_from_the_first_start_to_the_last_end() -> None:
     finished = [Finished(2_000, 200, 3_000), Finished(1_000, 200, 1_000), Finished(3_000, 200, 8_000)]
-    assert figures_of(finished, 3) == Figures(3, 300.0, 4.0, 3.0, 8.0, 8.0)
+    assert figures_of(finished, 3) == Figures(3, 300.0, 4.0, pytest.approx(3.0, rel=0.004), 8.0, 8.0)
 
 
 @pytest.mark.parametrize("status, requests", [(500, 1), (-1, 1), (200, 2)])
@@ -191,6 +191,5 @@ def test_every_bar_has_a_number_of_connections() -> None:
     assert [sorted(aim) for aim in aims.values()] == 3 * [[1, 64, 256]] + 3 * [[64, 256]]
 
 
-def test_spread_and_percentile() -> None:
+def test_spread() -> None:
     assert spread([3.0, 1.0, 2.0]) == Spread(2.0, 1.0, 3.0)
-    assert [percentile(range(1, 101), of) for of in (0.0, 0.5, 0.99, 1.0)] == [1, 51, 100, 100]

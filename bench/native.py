@@ -1,0 +1,196 @@
+"""Puts and gets sent directly to the group leaders by the native protocol: 100-byte values, uniform keys.
+
+It bypasses the SDK, so that the load takes little CPU from the servers on the same machine. Nothing is retried.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import msgpack
+
+from bench.common import KEY_BYTES, cpu_s, key_of, map_of
+from bench.timeline import Latency, Timeline, gc_paused, in_processes, recording
+from raftkv.bench.generator import Schedule, poisson
+from raftkv.machines.kv import PUT
+from raftkv.machines.shard_map import ShardMap
+from raftkv.machines.slots import shard_of
+from raftkv.protocol.addresses import parse_address
+from raftkv.protocol.channel import settle
+from raftkv.protocol.connection import Connection
+from raftkv.protocol.errors import ConnectionLost
+from raftkv.protocol.messages import Hello, ReadOp, Verb, decode_reply, encode_hello, encode_request
+from tests.system.cluster import Cluster, Process
+
+BUDGET_US = {("put", 64): "≤ 125 (goal 80)", ("put", 256): "≤ 85 (goal 50)", ("get", 64): "≤ 45 (goal 25)"}
+VALUE = b"v" * 100
+TABLE_KEYS_MAX = 100_000
+"""Up to this many keys are formatted and hashed in advance, which saves the load CPU."""
+_RUNS = itertools.count(1)
+"""Successive loads reuse the client IDs, so each starts at higher sequence numbers."""
+
+
+class Client:
+    """A connection with its own session and one request in flight. It costs less CPU than a `Channel`."""
+
+    def __init__(self, number: int, seq: int) -> None:
+        self.client_id = random.Random(number).randbytes(16)
+        self.seq = seq
+        self.connection = Connection(self._on_frame, self._on_lost, reads_when_congested=True)
+        self._loop = asyncio.get_running_loop()
+        self._reply: asyncio.Future[list[Any]] = self._loop.create_future()
+
+    async def connect(self, address: str) -> None:
+        await self._loop.create_connection(lambda: self.connection, *parse_address(address))
+        await self.ask(encode_hello(Hello.of_client()))
+
+    def ask(self, frame: bytes) -> asyncio.Future[list[Any]]:
+        """Send a frame, and return the future of the next frame that arrives. Raise ConnectionLost."""
+        if self.connection.closing:
+            raise ConnectionLost("closed")
+        self._reply = self._loop.create_future()
+        self.connection.send(frame)
+        return self._reply
+
+    def _on_frame(self, _: Connection, frame: list[Any]) -> None:
+        settle(self._reply, frame)
+
+    def _on_lost(self, _: Connection, error: Exception | None) -> None:
+        settle(self._reply, ConnectionLost(str(error)))
+
+
+@dataclass(frozen=True, slots=True)
+class LoadPlan:
+    """The load of one process on one leader. `client_numbers` has a number for each connection."""
+
+    address: str
+    gid: int
+    shard_map: ShardMap
+    operation: str
+    client_numbers: range
+    keys: int
+    key_bytes: int
+    run: int
+    rate: float | None
+
+    @asynccontextmanager
+    async def load(self) -> AsyncIterator[Timeline]:
+        """Load the leader during the block. The tag of a request says whether it is a put."""
+        rng = random.Random(f"{self.run} {self.client_numbers[0]}")
+        owners, config_num = self.shard_map.owners, self.shard_map.num
+
+        def locate(number: int) -> tuple[bytes, int]:
+            key = key_of(number, self.key_bytes)
+            return key, shard_of(key, len(owners))
+
+        lookup = [*map(locate, range(self.keys))].__getitem__ if self.keys <= TABLE_KEYS_MAX else locate
+
+        async def operate(idle: list[Client]) -> bool:
+            client = idle.pop()  # the last one used, so that an open loop keeps few connections and sessions active
+            while True:
+                key, shard = lookup(int(rng.random() * self.keys))
+                if owners[shard] == self.gid:
+                    break
+            client.seq += 1
+            if is_put := self.operation == "put" or (self.operation == "mixed" and rng.random() < 0.5):
+                command = [PUT, shard, client.client_id, client.seq, client.seq, 1 << 50, key, VALUE, None]
+                request = encode_request(client.seq, Verb.WRITE, [config_num, msgpack.packb(command)])
+            else:
+                request = encode_request(client.seq, Verb.READ, [config_num, 0, ReadOp.GET, shard, key])
+            try:
+                _, error, _ = decode_reply(await client.ask(request))
+            finally:
+                idle.append(client)
+            if error is not None:
+                raise error
+            return is_put
+
+        with ExitStack() as stack, gc_paused():
+            clients = [Client(number, self.run * 10_000_000) for number in self.client_numbers]
+            for client in clients:
+                stack.callback(client.connection.close)
+                await client.connect(self.address)
+            schedule = None
+            if self.rate is not None:
+                schedule = Schedule(poisson(random.Random(self.run), time.monotonic(), self.rate), self.rate)
+            async with recording([clients] * len(clients), operate, schedule) as timeline:
+                yield timeline
+
+
+class Result(NamedTuple):
+    """The figures of a closed loop. CPU is in µs per operation."""
+
+    operation: str
+    connections: int
+    rate: float
+    latency: Latency
+    cpu_us: float
+    leader_cpu_us: float
+    errors: Counter[str]
+
+    def text(self, *, with_budget: bool = True) -> str:
+        budget = f"  {BUDGET_US.get((self.operation, self.connections), '')}" if with_budget else ""
+        errors = f"  errors {dict(self.errors)}" if self.errors else ""
+        return (
+            f"{self.operation:4} {self.connections:4} connections {self.rate:9,.0f}/s  "
+            f"mean {self.latency.mean_ms:6.2f} ms  p99 {self.latency.p99_ms:6.2f} ms  "
+            f"CPU/op {self.cpu_us:6.1f} µs (leader {self.leader_cpu_us:5.1f}){budget}{errors}"
+        )
+
+
+class Workload:
+    """Loads every group of a cluster from `processes` processes, on the first `keys` keys of `key_of`.
+
+    An `operation` is "put", "get", or "mixed" for half of each. `connections` are per group.
+    """
+
+    def __init__(self, cluster: Cluster, keys: int, key_bytes: int = KEY_BYTES, *, processes: int = 1) -> None:
+        self.cluster = cluster
+        self.keys = keys
+        self.key_bytes = key_bytes
+        self.processes = processes
+        self.shard_map = map_of(cluster)
+
+    @contextmanager
+    def running(self, operation: str, connections: int, *, rate: float | None = None) -> Iterator[Timeline]:
+        """Load during the block: in a closed loop, or with Poisson arrivals at `rate` per second and process."""
+        run, plans = next(_RUNS), list[LoadPlan]()
+        for gid in self.cluster.groups:
+            address = self.cluster.leader(gid).address
+            for _ in range(self.processes):
+                first = len(plans) * 10_000
+                numbers = range(first, first + connections // self.processes)
+                plans.append(
+                    LoadPlan(address, gid, self.shard_map, operation, numbers, self.keys, self.key_bytes, run, rate)
+                )
+        timeline = Timeline()
+        with in_processes(*(plan.load for plan in plans)) as parts:
+            yield timeline
+        for part in parts:
+            timeline.add(part)
+
+    def measure(
+        self, operation: str, connections: int, seconds: float, *, warm_up: bool = True, servers: Sequence[Process] = ()
+    ) -> Result:
+        """Measure a closed loop for `seconds`, after a warm-up of a quarter of that.
+
+        The CPU is that of `servers`, by default the replicas of group 1.
+        """
+        servers = servers or self.cluster.groups[1]
+        leaders = [self.cluster.leader(gid) for gid in self.cluster.groups]
+        with self.running(operation, connections) as timeline:
+            time.sleep(seconds / 4 if warm_up else 0)
+            start_s, before_s, leader_before_s = time.monotonic(), cpu_s(servers), cpu_s(leaders)
+            time.sleep(seconds)
+            end_s, used_s, leader_s = time.monotonic(), cpu_s(servers) - before_s, cpu_s(leaders) - leader_before_s
+        latency = Latency.of(one for one in timeline if start_s <= one.ended_s < end_s)
+        rate, per_op_us = latency.requests / (end_s - start_s), 1e6 / max(1, latency.requests)
+        return Result(operation, connections, rate, latency, used_s * per_op_us, leader_s * per_op_us, timeline.errors)
