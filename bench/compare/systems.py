@@ -10,7 +10,6 @@ import os
 import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -22,13 +21,12 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar, cast
 
-import hiredis
-
 from bench.compare.loads import VALUE_BYTES, compile_set_and_wait, h2load, redis_test, set_and_wait
 from bench.compare.measurements import CompareError, Figures, Load, children_cpu_s, cpu_s
 from raftkv.protocol.errors import RaftKVError
 from tests.ports import free_port
 from tests.system.cluster import Cluster
+from tests.system.resp import Resp, packed
 
 SETTLE_TIMEOUT_S = 90.0
 CALM_S = 1.0
@@ -55,6 +53,7 @@ class System(ABC):
     def __init__(self, folder: Path, keys: int) -> None:
         self.folder = folder
         self.keys = keys
+        self._popens: list[subprocess.Popen[bytes]] = []
 
     @classmethod
     def check(cls) -> None:
@@ -64,16 +63,26 @@ class System(ABC):
                 raise CompareError(f"there is no {program}; on Debian and Ubuntu: apt-get install {package}")
 
     @property
-    @abstractmethod
     def pids(self) -> list[int]:
         """All server processes."""
+        return [popen.pid for popen in self._popens]
 
     @abstractmethod
     def start(self) -> None: ...
 
-    @abstractmethod
+    def spawn(self, name: str, command: Sequence[str]) -> None:
+        """Start a server in a process group of its own."""
+        with (self.folder / f"{name}.log").open("wb") as log:
+            self._popens.append(
+                subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+            )
+
     def stop(self) -> None:
-        """At once, whatever state they are in."""
+        """Kill the servers, even if they are paused."""
+        for popen in self._popens:
+            with suppress(ProcessLookupError):
+                os.killpg(popen.pid, signal.SIGKILL)  # also the children that it forked to write a dump
+            popen.wait()
 
     @abstractmethod
     def probe(self) -> str:
@@ -137,30 +146,6 @@ class System(ABC):
         return f"; last in {logs[-1].name}: {lines[-1][:300]}" if lines else ""
 
 
-class Servers:
-    """Processes that are started here, each the first of a process group of its own."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.popens: list[subprocess.Popen[bytes]] = []
-
-    def start(self, name: str, command: Sequence[str]) -> None:
-        with (self.folder / f"{name}.log").open("wb") as log:
-            self.popens.append(
-                subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
-            )
-
-    @property
-    def pids(self) -> list[int]:
-        return [popen.pid for popen in self.popens]
-
-    def stop(self) -> None:
-        for popen in self.popens:
-            with suppress(ProcessLookupError):
-                os.killpg(popen.pid, signal.SIGKILL)  # with those that it forked to write a dump
-            popen.wait()
-
-
 # ---- those that speak RESP
 
 
@@ -212,19 +197,13 @@ def key_name(number: int) -> str:
 
 
 def resp(port: int, commands: Sequence[tuple[str, ...]], timeout_s: float = 15.0) -> list[Any]:
-    """Send the commands in one go; the replies. Raise OSError."""
-    reader = hiredis.Reader()
-    replies: list[Any] = []
-    with socket.create_connection(("127.0.0.1", port), timeout_s) as connection:
-        connection.sendall(b"".join(hiredis.pack_command(cast(Any, command)) for command in commands))
-        while len(replies) < len(commands):
-            if (reply := reader.gets()) is not False:
-                replies.append(reply)
-            elif data := connection.recv(1 << 16):
-                reader.feed(data)
-            else:
-                raise OSError(f"the server on port {port} closed the connection")
-    return replies
+    """Send the commands as one pipeline, and return the replies. Raise OSError."""
+    with Resp(port, timeout_s) as connection:
+        connection.send(b"".join(packed(*command) for command in commands))
+        try:
+            return [connection.reply() for _ in commands]
+        except EOFError:
+            raise OSError(f"the server on port {port} closed the connection") from None
 
 
 def info_of(port: int) -> dict[str, str]:
@@ -271,11 +250,6 @@ class Redis(RespSystem):
     def __init__(self, folder: Path, keys: int) -> None:
         super().__init__(folder, keys)
         self.ports = [free_port()]
-        self.servers = Servers(folder)
-
-    @property
-    def pids(self) -> list[int]:
-        return self.servers.pids
 
     def start(self) -> None:
         self.start_node("redis", self.ports[0])
@@ -286,10 +260,7 @@ class Redis(RespSystem):
             "redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(self.folder / name),
             "--appendonly", "yes", "--appendfsync", "always", "--save", "", "--repl-diskless-sync-delay", "0", *options,
         ]  # fmt: skip
-        self.servers.start(name, command)
-
-    def stop(self) -> None:
-        self.servers.stop()
+        self.spawn(name, command)
 
 
 class ReplicatedRedis(Redis):
@@ -325,17 +296,12 @@ class PySyncObj(RespSystem):
     def __init__(self, folder: Path, keys: int) -> None:
         super().__init__(folder, keys)
         self.ports = [free_port() for _ in range(3)]
-        self.servers = Servers(folder)
 
     @classmethod
     def check(cls) -> None:
         super().check()
         if find_spec("pysyncobj") is None:
             raise CompareError("there is no PySyncObj: pip install 'raftkv[compare]'")
-
-    @property
-    def pids(self) -> list[int]:
-        return self.servers.pids
 
     def start(self) -> None:
         addresses = [f"127.0.0.1:{free_port()}" for _ in self.ports]
@@ -344,10 +310,7 @@ class PySyncObj(RespSystem):
             folder = self.folder / f"node-{number}"
             folder.mkdir()
             arguments = [address, peers, str(folder), str(redis_port), *self.options]
-            self.servers.start(f"node-{number}", [sys.executable, "-m", "bench.compare.pysyncobj_node", *arguments])
-
-    def stop(self) -> None:
-        self.servers.stop()
+            self.spawn(f"node-{number}", [sys.executable, "-m", "bench.compare.pysyncobj_node", *arguments])
 
 
 # ---- etcd
@@ -366,12 +329,7 @@ class Etcd(System):
 
     def __init__(self, folder: Path, keys: int) -> None:
         super().__init__(folder, keys)
-        self.servers = Servers(folder)
         self.addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
-
-    @property
-    def pids(self) -> list[int]:
-        return self.servers.pids
 
     def start(self) -> None:
         peers = {f"member-{number}": f"http://127.0.0.1:{free_port()}" for number in range(3)}
@@ -383,10 +341,7 @@ class Etcd(System):
                 "--initial-advertise-peer-urls", peer, "--initial-cluster",
                 ",".join(f"{one}={url}" for one, url in peers.items()),
             ]  # fmt: skip
-            self.servers.start(name, command)
-
-    def stop(self) -> None:
-        self.servers.stop()
+            self.spawn(name, command)
 
     def probe(self) -> str:
         for status in self.status():
