@@ -8,11 +8,14 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons.redis import remote
-from raftkv.daemons.redis.execution.local import Direct
+from raftkv.client.transactions import Transaction
+from raftkv.daemons.redis.execution.jobs import WorkerJob
+from raftkv.daemons.redis.execution.local import LocalStore
+from raftkv.daemons.redis.execution.queues import Batch
+from raftkv.daemons.redis.execution.remote import RemoteStore
+from raftkv.daemons.redis.execution.view import Write
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriptions
-from raftkv.daemons.redis.scripting.runner import Runner
-from raftkv.machines.kv import SET
+from raftkv.machines.commands import SET
 from raftkv.sim.scenario import load
 from tests.sim.ablations import NOT_LINEARIZABLE, Ablation
 from tests.sim.txn_ablations import WRONG
@@ -20,33 +23,32 @@ from tests.sim.txn_ablations import WRONG
 
 def set_sent_again(patch: pytest.MonkeyPatch) -> None:
     """Now and then a SET is sent to the log once more, though no session knows that it was there before."""
-    submit = Direct._submit
+    submit = LocalStore._submit
 
-    def doubtful(self: Direct, command: list[Any], deliver: Any, token: Any) -> None:
+    def doubtful(self: LocalStore, command: list[Any], deliver: Any, token: Any) -> None:
         submit(self, command, deliver, token)
         if command[0] == SET and self._rng.random() < 0.1:
             asyncio.get_running_loop().call_later(0.5, submit, self, command, lambda *_: None, None)
 
-    patch.setattr(Direct, "_submit", doubtful)
+    patch.setattr(LocalStore, "_submit", doubtful)
 
 
 def reading_script_not_checked(patch: pytest.MonkeyPatch) -> None:
     """A script that writes nothing is answered at once, though it has read its keys at several instants."""
-    attempt = Runner._attempt
+    run_in = RemoteStore._run_in
 
-    async def trusting(self: Runner, lane: Any, batch: Any, txn: Any) -> Any:
-        results = await attempt(self, lane, batch, txn)
-        if not txn.writes:
+    async def trusting(self: RemoteStore, batch: Batch, txn: Transaction) -> None:
+        await run_in(self, batch, txn)
+        if isinstance(batch.first, WorkerJob) and not txn.writes:
             txn.forget(txn.keys)
-        return results
 
-    patch.setattr(Runner, "_attempt", trusting)
+    patch.setattr(RemoteStore, "_run_in", trusting)
 
 
 def one_key_written_blindly(patch: pytest.MonkeyPatch) -> None:
     """A script on one key writes it whatever has become of it since it was read."""
-    write_one = remote.write_one
-    patch.setattr(remote, "write_one", lambda kv, key, item, edit, version: write_one(kv, key, item, None, None))
+    write = RemoteStore.write
+    patch.setattr(RemoteStore, "write", lambda self, guarded: write(self, Write(guarded.key, guarded.item)))
 
 
 def subscribers_stay(patch: pytest.MonkeyPatch) -> None:
