@@ -1,21 +1,43 @@
-"""Redis connections on a replica whose disk and peers are the test: what leaves when, and in which order."""
+"""The real Redis gateway on a replica whose disk and peers are the test. The remote store and workers are fakes."""
 
 from __future__ import annotations
 
 import asyncio
+import copy
 import random
-from typing import Any
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import cache
+from types import SimpleNamespace
+from typing import Any, cast
 
+import hiredis
+
+from raftkv.client.patience import Waiting
+from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.redis.admission import admit
 from raftkv.daemons.redis.connection import RedisConnection
-from raftkv.daemons.redis.execution.local import Direct
-from raftkv.daemons.redis.execution.queues import Lanes
-from raftkv.daemons.redis.session.pauses import Pause
-from raftkv.daemons.redis.wire.replies import Refusal
+from raftkv.daemons.redis.execution.command import Command
+from raftkv.daemons.redis.execution.jobs import CommandJob, ExecJob, Job, PipelineJob, WorkerJob
+from raftkv.daemons.redis.execution.queues import Batch
+from raftkv.daemons.redis.execution.view import Write
+from raftkv.daemons.redis.gateway import Gateway
+from raftkv.daemons.redis.listener import RedisListener
+from raftkv.daemons.redis.scripting.messages import MEMORY_BYTES_MAX, Assignment
+from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.redis.wire.replies import OK
+from raftkv.daemons.redis.worker.jobs import Abandoned, Execution
+from raftkv.daemons.redis.worker.lua.interpreter import Interpreter
+from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.tasks import Tasks
-from raftkv.protocol.errors import RaftKVError
+from raftkv.machines.records import Found, Item
+from raftkv.machines.txn_commands import TXN_PREPARE, make_txid
 from raftkv.protocol.holdings import Holdings
+from raftkv.protocol.levels import GATEWAY_LEVEL
+from raftkv.raft.messages import RequestVote
 from tests.daemons.rig import Rig
 from tests.system.resp import packed
+from tests.virtual import now, run_virtual
 
 
 class FakeRole:
@@ -42,46 +64,138 @@ class FakeRole:
         self.commits.append(result)
 
 
-class FakeForward:
-    """Keeps what should go elsewhere, until the test answers it."""
+class FakeRemote:
+    """Stands in for `RemoteStore`. Requests wait until the test answers or serves them, unless it `is_serving`."""
 
-    def __init__(self, direct: Direct) -> None:
-        self.waiting: list[tuple[Any, Any, Any]] = []
-        self.direct = direct
-        self.running: list[asyncio.Future[None]] = []
+    def __init__(self, gateway: Gateway) -> None:
+        self.waiting: list[Batch | tuple[Write, Deliver, Any]] = []
+        self.is_serving = False
+        self.stored: dict[bytes, Found] = {}
+        """What served requests have written. The replica doesn't have these keys."""
+        self.touched: set[bytes] = set()
+        """The keys that served requests have read or written."""
+        self._gateway = gateway
 
-    def execute(self, spec: Any, args: list[bytes], deliver: Any, token: Any, patience: Any) -> None:
-        self.waiting.append((args, deliver, token))
+    # ---- for the gateway
 
-    def transact(self, keys: Any, run: Any, deliver: Any, token: Any, patience: Any) -> None:
-        self.waiting.append((list(keys), deliver, token))
+    def attempt(self, batch: Batch) -> None:
+        if isinstance(batch.first, ExecJob) and batch.first.watched_absent():
+            self._gateway.executor.local.attempt(batch)  # no test writes in between, so it needs no locks
+        else:
+            self._add(batch)
 
-    def together(self, commands: Any, deliver: Any, token: Any, patience: Any) -> None:
-        self.waiting.append(([args for _, args in commands], deliver, token))
+    def write(self, write: Write) -> Write:
+        return write
 
-    def transact_watched(self, keys: Any, absent: Any, run: Any, deliver: Any, token: Any, patience: Any) -> None:
-        """Here, since nobody writes in between."""
-        self.direct.when_readable(lambda _, error: self.direct.transact(keys, run, deliver, token, patience), None)
+    def start(self, work: Write | Coroutine[Any, Any, Any], timeout: Waiting, deliver: Deliver, token: Any) -> None:
+        assert isinstance(work, Write), "the rig has no SDK for scans"
+        self._add((work, deliver, token))
 
-    def look(self, keys: Any, deliver: Any, token: Any, patience: Any) -> None:
-        self.transact(keys, None, deliver, token, patience)
+    def _add(self, request: Batch | tuple[Write, Deliver, Any]) -> None:
+        self.waiting.append(request)
+        if self.is_serving:
+            self._gateway.tasks.start(self.serve(), "serve")
 
-    def start(self, work: Any, deliver: Any, token: Any, patience: Any) -> None:
-        """At once: what it needs is here."""
+    # ---- for the test
 
-        async def run() -> None:
-            try:
-                deliver(token, await work)
-            except (RaftKVError, Refusal) as error:
-                deliver(token, error)
-
-        self.running.append(asyncio.ensure_future(run()))
+    @property
+    def batches(self) -> list[Batch]:
+        return [request for request in self.waiting if isinstance(request, Batch)]
 
     def answer(self, result: Any) -> Any:
-        """The first; what it was."""
-        what, deliver, token = self.waiting.pop(0)
-        deliver(token, result)
-        return what
+        """End the oldest request, which must be of one job, with a reply or an error. Return what it asked for."""
+        request = self.waiting.pop(0)
+        if not isinstance(request, Batch):
+            write, deliver, token = request
+            deliver(token, result)
+            return [b"DEL", write.key] if write.item is None else [b"SET", write.key, write.item.value]
+        (job,) = request.jobs
+        if isinstance(result, Exception):
+            request.done(request, result)
+        else:
+            request.results[job] = result
+            request.done(request, None)
+        return _asked_by(job)
+
+    async def serve(self, error: Exception | None = None) -> None:
+        """Execute the oldest request on `stored`. With an `error` a batch runs, and then its commit fails."""
+        request = self.waiting.pop(0)
+        if not isinstance(request, Batch):
+            write, deliver, token = request
+            existed = write.key in self.stored
+            self._store({write.key: write.item})
+            deliver(token, int(existed) if write.item is None else OK)
+            return
+        found = await self._load([key for job in request.jobs for key in (*job.reads, *job.prefetch)])
+        if isinstance(request.first, WorkerJob):
+            view = await self._gateway.runner.run(request, found, self._load)
+        else:
+            view = request.run(found, now())
+        if error is None:
+            self._store(view.changes)
+        request.done(request, error)
+        await asyncio.sleep(0)
+
+    async def _load(self, keys: Request) -> dict[bytes, Found]:
+        self.touched.update(keys)
+        return {key: self.stored.get(key, Found(None, 0)) for key in keys}
+
+    def _store(self, changes: dict[bytes, Item | None]) -> None:
+        self.touched.update(changes)
+        for key, item in changes.items():
+            if item is None:
+                self.stored.pop(key, None)
+            else:
+                self.stored[key] = Found(item.value, 1)
+
+
+def _asked_by(job: Job) -> Any:
+    if isinstance(job, PipelineJob):
+        return [command.request for command in job.commands]
+    return job.command.request if isinstance(job, CommandJob) else job.keys
+
+
+@cache
+def _interpreter() -> Interpreter:
+    return Interpreter(MEMORY_BYTES_MAX, lambda level, text: None)
+
+
+class InlineWorker:
+    """A worker in this process, so that patches reach it. It can't block, so it reruns its batch for each answer."""
+
+    is_alive = True
+
+    def send(self, message: Any) -> None:
+        if isinstance(message, Assignment):
+            self._assignment = copy.deepcopy(message)  # the runner adds to its `found`
+            self._answers: list[Any] = []
+        else:
+            self._answers.append(message)
+
+    async def receive(self) -> Any:
+        assignment, answers = copy.deepcopy((self._assignment, self._answers))
+        questions: list[Any] = []
+
+        def ask(question: Any) -> Any:
+            if answers:
+                return answers.pop(0)
+            questions.append(question)
+            raise Abandoned
+
+        execution = Execution(assignment, _interpreter(), ask)
+        try:
+            for program in assignment.jobs:
+                execution.run(program)
+        except Abandoned:
+            return questions[0]
+        return execution.done()
+
+    def kill(self) -> None:
+        self.is_alive = False
+
+
+async def _launch_inline() -> InlineWorker:
+    return InlineWorker()
 
 
 class FakeTransport(asyncio.Transport):
@@ -136,55 +250,101 @@ class FakeTransport(asyncio.Transport):
         return self.closed
 
 
-class FakeListener:
-    """What connections share."""
-
-    nodes = None
-    is_cluster = False
-    connections_max = 5
-    databases_obstacle = None
-
-    def __init__(self, rig: Rig) -> None:
-        self.role = FakeRole(rig)
-        self.direct = Direct(self.role, rig.store, random.Random(1), Tasks(lambda name, error: None))  # type: ignore[arg-type]
-        self.lanes = Lanes(self.direct.transact)
-        self.forward = FakeForward(self.direct)
-        self.commands_processed = 0
-        self.holdings = Holdings()
-        self.pause = Pause()
-        self.connections: dict[Any, None] = {}
-        self._ids = 0
-
-    def next_id(self) -> int:
-        self._ids += 1
-        return self._ids
-
-    def made(self, connection: Any, transport: Any) -> str | None:
-        return None
-
-    def lost(self, connection: Any) -> None:
-        return None
-
-
 class RedisRig:
-    """A leader of three, and connections to it. The peers acknowledge when `rig.commit_all` says so."""
+    """A gateway on the leader of three. The peers acknowledge when `rig.commit_all` or `settle` says so."""
 
-    def __init__(self) -> None:
+    def __init__(self, mode: str) -> None:
         self.rig = Rig(voters=3)
+        self.holdings = Holdings()
+        self.crashes: list[BaseException] = []
+        self._mode = mode
 
     async def start(self) -> RedisRig:
         await self.rig.start()
         await self.rig.lead()
-        self.listener = FakeListener(self.rig)
+        peers = {0: "a:1", 1: "a:2", 2: "a:3"}
+        options = DaemonOptions(
+            "shardkv", 0, "a:1", peers, "data", gid=1, redis_listen="a:11", redis_mode=self._mode, controllers=("c:1",)
+        )
+        self.role = FakeRole(self.rig)
+        # The gateway offers databases and Pub/Sub, while the log is at cluster version 0 unless a test raises it.
+        store: Any = SimpleNamespace(engine=self.rig.store.engine, level=SimpleNamespace(number=GATEWAY_LEVEL))
+        tasks = Tasks(lambda name, error: self.crashes.append(error))
+        role, rng = cast(Any, self.role), random.Random(1)
+        self.gateway = RedisListener(options, role, store, tasks, rng, 1, self.holdings, _launch_inline).gateway
+        self.executor = self.gateway.executor
+        self.remote = FakeRemote(self.gateway)
+        self.executor.remote = cast(Any, self.remote)
         return self
 
     def connect(self) -> tuple[RedisConnection, FakeTransport]:
-        connection = RedisConnection(self.listener)  # type: ignore[arg-type]
+        connection = RedisConnection(self.gateway, self.holdings)
         transport = FakeTransport(connection)
         connection.connection_made(transport)
         return connection, transport
 
+    def send(self, *commands: str | list[str]) -> FakeTransport:
+        """Send a pipeline on a new connection."""
+        connection, transport = self.connect()
+        connection.data_received(many(*commands))
+        return transport
 
-def many(*commands: str) -> bytes:
-    """Commands of words without blanks, as bytes of one chunk."""
-    return b"".join(packed(*command.split()) for command in commands)
+    async def call(self, *commands: str | list[str]) -> list[Any]:
+        """Send a pipeline on a new connection, and return the replies."""
+        transport = self.send(*commands)
+        await self.settle()
+        return decoded(transport.sent)
+
+    async def settle(self) -> None:
+        for _ in range(6):
+            await self.rig.commit_all()
+
+    async def lock(self, key: bytes) -> None:
+        """Have a transaction over several groups prepare a write of the key."""
+        command = [TXN_PREPARE, make_txid(1 << 40, b"x" * 8), 1, 1, [[0, [], [[key, b"theirs"]]]]]
+        self.rig.submit_raw(command, "prepared")
+        await self.rig.commit_all()
+        assert self.rig.answers[-1] == ("prepared", [0, 1])
+
+    def step_down(self) -> None:
+        """Have an up-to-date peer campaign in a later term."""
+        raft = self.rig.replica.raft
+        self.rig.replica.step(RequestVote(raft.term + 5, 1, raft.last_index + 5, raft.term, False, True))
+
+    async def become_follower(self) -> None:
+        self.step_down()
+        await self.rig.until(lambda: not self.rig.replica.is_leader)
+
+
+def on_a_leader(script: Callable[[RedisRig], Awaitable[None]], mode: str = "plain") -> None:
+    """Run `script` in virtual time. `mode` is that of `--redis-mode`."""
+    rig = RedisRig(mode)
+
+    async def run() -> None:
+        await script(await rig.start())
+
+    try:
+        run_virtual(run())
+    finally:
+        if rig.crashes:
+            raise rig.crashes[0]
+
+
+def many(*commands: str | list[str]) -> bytes:
+    """Encode commands as one chunk. A string is split at its blanks."""
+    return b"".join(packed(*(command.split() if isinstance(command, str) else command)) for command in commands)
+
+
+def admitted(request: str | Request) -> Command:
+    """Return the command that a new session gets for this request."""
+    return admit(Session(1, lambda: None), request.encode().split() if isinstance(request, str) else request)
+
+
+def decoded(data: bytes) -> list[Any]:
+    """Parse RESP. An error becomes a str, unlike all other replies."""
+    reader = hiredis.Reader(replyError=str)
+    reader.feed(bytes(data))
+    replies = []
+    while (reply := reader.gets()) is not False:
+        replies.append(reply)
+    return replies

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, cast
 
-import hiredis
 import pytest
-from raftkv.daemons.redis.scripts.lanes import Order
 
 from raftkv.client.patience import Patience
-from raftkv.daemons.redis import remote
-from raftkv.daemons.redis.execution.remote import TIMEOUT_S, Forward
-from raftkv.daemons.redis.execution.view import State, View
-from raftkv.daemons.redis.scripting.messages import Job, Step
+from raftkv.daemons.redis.execution.executor import Executor
+from raftkv.daemons.redis.execution.jobs import ExecJob, Job, WatchJob, WorkerJob
+from raftkv.daemons.redis.execution.remote import RemoteStore
+from raftkv.daemons.redis.execution.view import State
+from raftkv.daemons.redis.pipeline import TIMEOUT_S
+from raftkv.daemons.redis.scripting.messages import Program, Step
 from raftkv.daemons.redis.scripting.pool import Pool
 from raftkv.daemons.redis.scripting.runner import Runner
 from raftkv.daemons.redis.scripting.sources import sha_of
@@ -22,16 +22,12 @@ from raftkv.daemons.redis.wire.replies import NO_ARRAY
 from raftkv.daemons.tasks import Tasks
 from raftkv.sim.workers import launch_worker
 from tests.client.contention import ContentionRig, increment
+from tests.daemons.redis.rig import admitted, decoded
+from tests.virtual import now
 
 INCREMENT = b"local n for _, key in ipairs(KEYS) do n = redis.call('incr', key) end return n"
 GET_UNDECLARED = b"return redis.call('get', '%b')"
 """Declared keys would be read ahead, and that request is linearizable."""
-
-
-def decoded(reply: bytes) -> Any:
-    reader = hiredis.Reader()
-    reader.feed(bytes(reply))
-    return reader.gets()
 
 
 class Gateway:
@@ -39,46 +35,40 @@ class Gateway:
 
     def __init__(self, rig: ContentionRig) -> None:
         self.clerk = rig.clerk()
-        self._rig = rig
         self.clerk.do(self._start())
 
     async def _start(self) -> None:
         tasks = Tasks(lambda name, error: pytest.fail(repr(error)))
-        self._forward = Forward(self._rig.cluster.controllers, tasks, self.clerk.rng, None)
-        self._forward.kv = self.clerk.kv
-        self._runner = Runner(self.clerk.kv, Pool(launch_worker, tasks), tasks, self.clerk.rng, lambda: None, None)
+        unused: Any = None  # no job is local, and no script asks the daemon
+        runner = Runner(Pool(launch_worker, tasks), lambda: None, None, unused)
+        self._executor = Executor(unused, RemoteStore(self.clerk.kv, runner.run, tasks), None, self.clerk.rng)
 
     def watch(self, *keys: bytes) -> dict[bytes, State]:
-        return self.clerk.do(remote.look(self.clerk.kv, keys))
+        return cast(
+            dict[bytes, State], self.clerk.do(self._run(WatchJob(list(keys), False, Patience(0.0), _set, None)))
+        )
 
-    async def exec(self, keys: list[bytes], watched: Mapping[bytes, State]) -> Any:
-        def run(view: View) -> Any:
-            if any(view.state(key) != state for key, state in watched.items()):
-                return NO_ARRAY
-            for key in keys:
-                total = int(view.get(key) or 0) + 1
-                view.put(key, b"%d" % total)
-            return total
+    async def exec(self, keys: list[bytes], watched: dict[bytes, State]) -> Any:
+        result = await self._run(ExecJob([admitted([b"INCR", key]) for key in keys], watched, Patience(0.0), _set))
+        return result[-1] if type(result) is list else result
 
-        reply, patience = self._reply()
-        absent = [key for key, (is_there, _) in watched.items() if not is_there]
-        used = list(dict.fromkeys([*watched, *keys]))
-        self._forward.transact_watched(used, absent, run, lambda _, result: reply.set_result(result), None, patience)
-        return await reply
+    async def eval(self, keys: list[bytes], watched: dict[bytes, State], script: bytes = INCREMENT) -> Any:
+        request = [b"EVAL", script, b"%d" % len(keys), *keys]
+        program = Program([Step(0, request, sha_of(script), script)], resp3=False)
+        job = WorkerJob(program, [admitted(request)], watched, Patience(0.0), _set)
+        job.first_conflict_s = float("-inf")  # as after OPTIMISTIC_S of conflicts: it uses `run_transaction`
+        result = await self._run(job)
+        return decoded(result[0].reply)[0] if type(result) is list else result
 
-    async def eval(self, keys: list[bytes], watched: Mapping[bytes, State], script: bytes = INCREMENT) -> Any:
-        reply, patience = self._reply()
-        job = Job([Step(0, [b"EVAL", script, b"%d" % len(keys), *keys], sha_of(script), script)], resp3=False)
-        ask: Any = None
-        order = Order(job, list(keys), watched, patience, ask, reply.set_result, bool(watched))
-        order.failing_since_s = float("-inf")  # as after OPTIMISTIC_S of conflicts: it uses `run_transaction`
-        self._runner.lanes.submit([order])
-        result = await reply
-        return decoded(result[0].reply) if type(result) is list else result
+    async def _run(self, job: Job) -> Any:
+        job.token = asyncio.get_running_loop().create_future()
+        job.timeout.deadline_s = now() + TIMEOUT_S
+        self._executor.submit([job])
+        return await job.token
 
-    def _reply(self) -> tuple[asyncio.Future[Any], Patience]:
-        loop = asyncio.get_running_loop()
-        return loop.create_future(), Patience(loop.time() + TIMEOUT_S)
+
+def _set(reply: asyncio.Future[Any], result: Any) -> None:
+    reply.set_result(result)
 
 
 @pytest.fixture
@@ -116,7 +106,7 @@ def test_watch_sees_that_an_absent_key_was_written_and_deleted(rig: ContentionRi
 
 @pytest.mark.parametrize("keys", [1, 2])
 def test_contended_scripts_write_once(rig: ContentionRig, keys: int) -> None:
-    """A script with one key writes outside its transaction, so a validation afterwards would repeat the write."""
+    """A script with one key may write outside its transaction, so a validation afterwards would repeat the write."""
     used = [rig.a, rig.b][:keys]
     gateways = [Gateway(rig) for _ in range(3)]
     tasks = [rig.hold(used, lambda txn: increment(txn, *used), 0.1)]
@@ -136,3 +126,13 @@ def test_no_reply_depends_on_a_deposed_leader() -> None:
         multi = watcher.clerk.spawn(watcher.exec([rig.a], watched))
         rig.finish_all([script, multi], TIMEOUT_S)
         assert (script.result, multi.result, rig.value(rig.a)) == (b"7", NO_ARRAY, b"7")
+
+
+@pytest.mark.parametrize("keys", [1, 2])
+def test_batched_execs_of_several_gateways_are_serializable(rig: ContentionRig, keys: int) -> None:
+    used = [rig.a, rig.b][:keys]
+    gateways = [Gateway(rig) for _ in range(3)]
+    tasks = [gateway.clerk.spawn(gateway.exec(used, {})) for gateway in gateways for _ in range(5)]
+    rig.finish_all(tasks, TIMEOUT_S)
+    assert sorted(task.result for task in tasks) == list(range(1, 16))
+    assert {rig.value(key) for key in used} == {b"15"}

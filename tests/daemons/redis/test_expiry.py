@@ -6,14 +6,16 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons.redis import expiry, strings
+from raftkv.daemons.redis.commands import expiry, strings
+from raftkv.daemons.redis.execution.command import Kind
 from raftkv.daemons.redis.execution.view import View
-from raftkv.daemons.redis.table import Kind, find
 from raftkv.daemons.redis.wire.replies import Refusal
+from raftkv.machines.records import Found, Item, item_to_wire
 from raftkv.protocol.limits import NUMBER_MAX
+from tests.daemons.redis.rig import admitted
 
 NOW_MS = 1_700_000_000_400
-PLAIN, EXPIRING, ABSENT = (b"5", 7), (b"5", 7, 9_600, 123_456), (None, 3)
+PLAIN, EXPIRING, ABSENT = Found(b"5", 7), Found(b"5", 7, 9_600, 123_456), Found(None, 3)
 
 
 @pytest.fixture(autouse=True)
@@ -21,16 +23,14 @@ def _noon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(expiry, "unix_ms", lambda: NOW_MS)
 
 
-def done(found: tuple[Any, ...], *lines: str) -> tuple[Any, dict[bytes, Any]]:
+def done(found: Found, *lines: str) -> tuple[Any, dict[bytes, Any]]:
     """The last reply to commands on the key k, and what is to be written."""
     view = View({b"k": found})
     reply: Any = None
     for line in lines:
-        words = [word.encode() for word in line.split()]
-        spec = find(words[0])
-        assert spec is not None
-        reply = spec.bound(words)(view)
-    return reply, view.changes
+        command = admitted(line)
+        reply = command.spec.run(view, command.args)
+    return reply, {key: item_to_wire(item) for key, item in view.changes.items()}
 
 
 @pytest.mark.parametrize(
@@ -86,25 +86,26 @@ def test_what_kind_a_command_is_never_depends_on_the_time(monkeypatch: pytest.Mo
         b"set k v px %d" % (expiry.INT_MAX - NOW_MS), b"psetex k %d v" % (expiry.INT_MAX - NOW_MS),
     ):  # fmt: skip
         args = words.split()
-        spec = find(args[0])
-        assert spec is not None
         for now_ms in (NOW_MS, NOW_MS + 2):
             monkeypatch.setattr(expiry, "unix_ms", lambda now_ms=now_ms: now_ms)
-            assert spec.kind_of(args) is Kind.CHANGE and strings.plain_item(args) is None, words
+            assert admitted(args).kind is Kind.UPDATE and strings.blind_set(args) is None, words
+
+
+def blind_item(line: str) -> Item | None:
+    write = admitted(line).write
+    assert write is not None
+    return write.item
 
 
 def test_a_set_with_a_time_is_as_cheap_as_one_without() -> None:
     """It goes to the log as it is: nothing is read first."""
-    set_, setex = find(b"set"), find(b"setex")
-    assert set_ is not None and setex is not None
-    assert strings.plain_item([b"SET", b"k", b"v", b"ex", b"10"]) == [b"v", 10_000, 0]
-    assert strings.plain_item([b"pSetEx", b"k", b"10", b"v"]) == [b"v", 10, 0]
+    assert blind_item("SET k v ex 10") == Item(b"v", 10_000, 0)
+    assert blind_item("pSetEx k 10 v") == Item(b"v", 10, 0)
     for words in (b"set k v px 10", b"setex k 10 v"):
-        spec = find(words.split()[0])
-        assert spec is not None and spec.kind_of(words.split()) is Kind.WRITE
+        assert admitted(words.split()).kind is Kind.WRITE
     for words in (b"set k v px 10 nx", b"set k v keepttl", b"set k v px 0", b"set k v exat 1", b"set k v foo"):
-        assert set_.kind_of(words.split()) is Kind.CHANGE, words
-    assert setex.kind_of([b"setex", b"k", b"x", b"v"]) is Kind.CHANGE
+        assert admitted(words.split()).kind is Kind.UPDATE, words
+    assert admitted("setex k x v").kind is Kind.UPDATE
 
 
 def test_values_have_their_limit_here_too() -> None:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.daemons.redis import parser as module
+from raftkv.daemons.redis.wire import parser as module
 from raftkv.daemons.redis.wire.parser import BULK_BYTES_MAX, Parser, Request, parse_int, split_words
 from tests.system.resp import packed
 

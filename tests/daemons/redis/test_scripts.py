@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from raftkv.daemons.redis.scripting.messages import Batch, Done, Failed, framed, read_message
+from raftkv.daemons.redis.scripting.messages import Assignment, Done, Failed, framed, read_message
 from raftkv.daemons.redis.scripting.pool import Pool, ProcessWorker, Worker, spawn
 from raftkv.daemons.redis.scripting.sources import SOURCE_BYTES_MAX, Sources, sha_of
 from raftkv.daemons.redis.wire.replies import Refusal
@@ -50,7 +50,7 @@ def test_a_worker_ignores_the_signals_of_its_daemon_and_exits_with_it() -> None:
         read_message(incoming)
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             process.send_signal(number)
-        daemon.sendall(framed(Batch([], {}, None, is_cluster=False)))
+        daemon.sendall(framed(Assignment([], {}, None, is_cluster=False)))
         assert isinstance(read_message(incoming), Done)
     assert process.returncode == 0
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.daemons.redis.wire.replies import NO_ARRAY, Encoded, Refusal, encode
 from raftkv.daemons.redis.worker.lua.interpreter import OutOfMemory
-from tests.daemons.redis.worker.lua.rig import Rig
+from tests.daemons.redis.lua.rig import Rig
 
 SMALL_BYTES = 4 << 20
 CATCHERS = [

@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from tests.daemons.redis.worker.lua.rig import Rig
+from tests.daemons.redis.lua.rig import Rig
 from tests.system.resp import Resp, packed, redis_server
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="there is no redis-server")

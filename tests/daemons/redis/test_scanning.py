@@ -1,0 +1,118 @@
+"""SCAN, KEYS and DBSIZE on fake shards: cursors, and shards that move meanwhile."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from raftkv.daemons.redis.execution import scanning
+from raftkv.daemons.redis.execution.scanning import Scanner
+from raftkv.daemons.redis.wire.replies import Refusal
+from tests.virtual import run_virtual
+
+
+class Shards:
+    """Three shards of some keys; those of the second have expired."""
+
+    def __init__(self) -> None:
+        self.keys = {
+            0: [b"a%d" % n for n in range(5)],
+            1: [b"a-expired", b"b-expired"],
+            2: [b"b%d" % n for n in range(4)],
+        }
+
+    async def shard_count(self) -> int:
+        return 3
+
+    async def scan_shard(
+        self, shard: int, prefix: bytes, *, after: bytes | None, limit: int, keys_only: bool = True
+    ) -> Any:
+        keys = [key for key in self.keys[shard] if key.startswith(prefix) and (after is None or key > after)]
+        shown = [(key, None) for key in keys[:limit] if not key.endswith(b"expired")]
+        return shown, keys[limit - 1] if len(keys) > limit else None
+
+    async def scan_shards(self, shards: list[int], prefix: bytes, *, limit: int, keys_only: bool) -> Any:
+        """Not of the first: as if that were too much."""
+        return {shard: await self.scan_shard(shard, prefix, after=None, limit=limit) for shard in shards[1:]}
+
+
+async def all_of(scanner: Scanner, *options: bytes) -> list[bytes]:
+    cursor, found = b"0", []
+    while True:
+        cursor, page = await scanner.scan([b"scan", cursor, *options])
+        found += page
+        if cursor == b"0":
+            return found
+
+
+def run(coroutine: Any) -> Any:
+    return run_virtual(coroutine)
+
+
+def test_a_scan_finds_every_key_once() -> None:
+    scanner = Scanner(Shards(), random.Random(1), None)  # type: ignore[arg-type]
+    for count in (b"1", b"2", b"100"):
+        assert run(all_of(scanner, b"COUNT", count)) == [b"a0", b"a1", b"a2", b"a3", b"a4", b"b0", b"b1", b"b2", b"b3"]
+    assert run(all_of(scanner, b"MATCH", b"?3", b"COUNT", b"2")) == [b"a3", b"b3"]
+    assert run(all_of(scanner, b"TYPE", b"hash")) == []
+    assert run(scanner.count()) == 9
+    assert run(scanner.keys(b"b*")) == [b"b0", b"b1", b"b2", b"b3"]
+
+
+def test_a_cursor_can_be_used_twice_and_a_strange_one_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scanning, "CURSORS_MAX", 3)
+    scanner = Scanner(Shards(), random.Random(1), None)  # type: ignore[arg-type]
+
+    async def script() -> None:
+        cursor, first = await scanner.scan([b"scan", b"0", b"count", b"2"])
+        assert first == [b"a0", b"a1"]
+        for _ in range(5):  # each makes a new one; this stays the youngest but one
+            assert (await scanner.scan([b"scan", cursor, b"count", b"2"]))[1] == [b"a2", b"a3"]
+        with pytest.raises(Refusal, match="isn't known"):
+            await scanner.scan([b"scan", b"12345"])
+        for _ in range(3):
+            await scanner.scan([b"scan", b"0", b"count", b"2"])
+        with pytest.raises(Refusal, match="isn't known"):
+            await scanner.scan([b"scan", cursor])
+
+    run(script())
+
+
+class Here:
+    """Which shards a node answers for, changed by the test; (served, being handed over)."""
+
+    def __init__(self, *answers: tuple[int, int]) -> None:
+        self.answers = list(answers)
+
+    async def __call__(self, timeout_s: float) -> tuple[int, int]:
+        return self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+
+
+def test_a_scan_goes_on_where_shards_have_gone_and_takes_in_what_comes() -> None:
+    for here in (
+        Here((0b101, 0)),
+        Here((0b101, 0), (0b001, 0b100), (0b001, 0)),  # one leaves
+        Here((0b001, 0), (0b101, 0), (0, 0)),  # one comes, and all leave
+        Here((0b001, 0), (0b001, 0), (0b001, 0), (0b101, 0)),  # when the rest has been gone through
+    ):
+        scanner = Scanner(Shards(), random.Random(1), here)  # type: ignore[arg-type]
+        assert run(all_of(scanner, b"COUNT", b"2")) == [b"a0", b"a1", b"a2", b"a3", b"a4", b"b0", b"b1", b"b2", b"b3"]
+
+
+def test_keys_and_dbsize_are_of_one_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+    scanner = Scanner(Shards(), random.Random(1), Here((0b001, 0), (0b101, 0), (0b100, 0b001), (0b100, 0)))  # type: ignore[arg-type]
+    assert run(scanner.count()) == 4
+    assert run(scanner.keys(b"*")) == [b"b0", b"b1", b"b2", b"b3"]
+    monkeypatch.setattr(scanning, "MOVES_TIMEOUT_S", 0.1)
+    scanner = Scanner(Shards(), random.Random(1), Here((0b100, 0b001)))  # type: ignore[arg-type]
+    with pytest.raises(Refusal, match="TRYAGAIN"):
+        run(scanner.count())
+
+
+def test_keys_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scanning, "KEYS_MAX", 8)
+    scanner = Scanner(Shards(), random.Random(1), None)  # type: ignore[arg-type]
+    with pytest.raises(Refusal, match="use SCAN"):
+        run(scanner.keys(b"*"))
