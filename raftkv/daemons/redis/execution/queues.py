@@ -21,6 +21,9 @@ BATCH_WEIGHT_MAX = 1_024
 """A batch takes no further job once it has this weight, which bounds its time in the event loop."""
 SCRIPTS_MAX: Final = 128
 """How many scripts fill a batch."""
+DEADLINE_SPREAD_S: Final = 0.5
+"""How much later than its first job's a batch's deadline may be. The SDK retries a commit until the last deadline, and
+a client resends its command one second after its own."""
 
 
 @final
@@ -59,8 +62,9 @@ class KeyQueue:
         """Remove and return the jobs of the next batch."""
         waiting = self.waiting
         count, weight = 1, waiting[0].weight
+        latest_s = waiting[0].timeout.deadline_s + DEADLINE_SPREAD_S
         while count < len(waiting) and weight < BATCH_WEIGHT_MAX:
-            if waiting[0].runs_alone or waiting[count].runs_alone:
+            if waiting[0].runs_alone or waiting[count].runs_alone or waiting[count].timeout.deadline_s > latest_s:
                 break
             weight += waiting[count].weight
             count += 1
