@@ -111,6 +111,9 @@ class Pipeline:
         arguments, size_bytes = len(first.args), first.size_bytes
         arguments_max = LOAD_STEP if route is Route.READ else RUN_ARGUMENTS_MAX
         for request in islice(self.queue, 1, SCRIPTS_MAX if first.kind is Kind.SCRIPT else RUN_MAX):
+            arguments += len(request)
+            if arguments > arguments_max:
+                break  # before `admit`: a huge command would be admitted again for each run in front of it
             try:
                 command = admit(self._session, request)
                 if route is None:
@@ -121,10 +124,9 @@ class Pipeline:
                     )
             except Refusal:
                 break
-            arguments += len(request)
             size_bytes += command.size_bytes
-            is_full = arguments > arguments_max or size_bytes > RUN_BYTES_MAX
-            if not joins or is_full or (command.spec.is_costly and len(run) >= COSTLY_MAX) or self._is_paused(command):
+            is_full = size_bytes > RUN_BYTES_MAX or (command.spec.is_costly and len(run) >= COSTLY_MAX)
+            if not joins or is_full or self._is_paused(command):
                 break
             run.append(command)
         return run
