@@ -48,7 +48,8 @@ def route_of(executor: Executor, command: Command) -> Route:
         check_value(write.item.value)
     elif len(keys) > TXN_KEYS_MAX and kind is not Kind.READ and len(set(keys)) > TXN_KEYS_MAX:
         raise refusal_of(TooLarge("the number of the transaction's keys", TXN_KEYS_MAX))
-    for key in keys:
+    is_large_read = kind is Kind.READ and len(command.args) > LOAD_STEP
+    for key in keys[:1] if is_large_read else keys:  # a large read locates its other keys in steps, as it loads them
         command.shard = local.shard_here(key)
         if command.shard < 0:
             break
@@ -56,7 +57,7 @@ def route_of(executor: Executor, command: Command) -> Route:
     if is_cluster and not (is_here and leads and len(keys) == 1):
         executor.check_slot(keys, command.follower_ok)
     if is_here and kind is Kind.READ and (leads or command.follower_ok or not is_cluster):
-        return Route.READ if len(command.args) <= LOAD_STEP else Route.LOCAL
+        return Route.LOCAL if is_large_read else Route.READ
     if not (is_here and leads):
         return Route.REMOTE if is_cluster else Route.FORWARD
     if kind is Kind.WRITE:
