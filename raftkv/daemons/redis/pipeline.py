@@ -3,7 +3,7 @@
 Consecutive commands with the same route form a run, and the next run begins when that one has ended.
 
 Clients time out after a few seconds and resend their command. So that it doesn't apply twice, a command that has not
-entered a log by its deadline never does. Neither does one whose client has disconnected.
+entered a log by its deadline never does. Neither does one whose client has disconnected, unless its batch has run.
 """
 
 from __future__ import annotations

@@ -332,6 +332,21 @@ def test_a_late_job_is_answered_without_running(job: str) -> None:
 
 
 @each_job
+def test_a_job_is_not_batched_with_a_much_later_deadline(job: str) -> None:
+    """The SDK would retry their commit until that deadline, after the first client has resent its command."""
+
+    async def script(rig: RedisRig) -> None:
+        for delay_s in (0.0, 0.0, 0.4, 0.2):
+            await asyncio.sleep(delay_s)
+            rig.send(*JOBS[job])
+        for expected in ([1], [2], [1]):
+            assert sizes(rig) == expected
+            await serve(rig)
+
+    check(script, leads=False)
+
+
+@each_job
 def test_a_job_that_becomes_late_while_its_batch_loads_does_not_run(job: str) -> None:
     async def script(rig: RedisRig) -> None:
         clients = await batch_of_three(rig, job)

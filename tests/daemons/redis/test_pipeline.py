@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+from raftkv.daemons.redis import pipeline
+from raftkv.daemons.redis.execution.local import LOAD_STEP, LocalStore
 from tests.daemons.redis.rig import RedisRig, many, on_a_leader
 
 
@@ -110,5 +112,18 @@ def test_a_queued_command_is_not_executed_after_a_disconnect_or_timeout() -> Non
         assert pairs[3][1].sent == b":2\r\n"
         assert rig.remote.waiting == []
         assert pairs[2][1].sent.startswith(b"-CLUSTERDOWN")
+
+    on_a_leader(script)
+
+
+def test_a_huge_read_is_admitted_once_and_its_keys_are_located_in_steps(monkeypatch) -> None:
+    admitted, located = [], []
+    admit, shard_here = pipeline.admit, LocalStore.shard_here
+    monkeypatch.setattr(pipeline, "admit", lambda session, args: admitted.append(args[0]) or admit(session, args))
+    monkeypatch.setattr(LocalStore, "shard_here", lambda store, key: located.append(key) or shard_here(store, key))
+
+    async def script(rig: RedisRig) -> None:
+        assert await rig.call("GET a", ["EXISTS", *map(str, range(2 * LOAD_STEP))]) == [None, 0]
+        assert (admitted, located) == ([b"GET", b"EXISTS"], [b"a", b"0"])
 
     on_a_leader(script)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.daemons.redis.pubsub.bus import WAIT_S
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriber, Topic
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.globs import Glob
@@ -16,6 +15,8 @@ from raftkv.protocol.limits import ARRAY_LEN_MAX
 if TYPE_CHECKING:
     from raftkv.daemons.redis.gateway import Gateway
 
+COUNT_TIMEOUT_S = 0.1
+"""How long a script's PUBLISH waits for the other nodes to count their subscribers."""
 CHANNEL_BYTES_MAX = 8 * 1024
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
 LISTED_BYTES_MAX = 8 * 1024 * 1024
@@ -88,7 +89,7 @@ async def _after(sent: Awaitable[int], receivers: int) -> int:
 async def count_receivers(gateway: Gateway, args: Request) -> int:
     """Return what a PUBLISH would answer, and send nothing: a script's messages wait for its commit."""
     check_publish(gateway, args)
-    answers, _ = await gateway.broadcast([b"pubsub", args[0], args[1]], WAIT_S)
+    answers, _ = await gateway.broadcast([b"pubsub", args[0], args[1]], COUNT_TIMEOUT_S)
     return sum(answers)
 
 

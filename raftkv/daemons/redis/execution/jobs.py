@@ -68,6 +68,7 @@ class CommandJob(Job):
         super().__init__(keys, command.spec.may_write, timeout, deliver, token)
         self.command = command
         self.is_local = is_local
+        self.weight = len(keys)
         if not command.reads:
             self.reads = _NONE
         self.queue_by_keys()

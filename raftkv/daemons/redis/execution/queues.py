@@ -1,7 +1,8 @@
 """Per-key queues. While a batch is in flight, the jobs on its keys wait; then they form the next batch.
 
 A batch has one commit, so its jobs never conflict with each other: a counter that a thousand clients increment costs
-one conditional write per round. Queues only save work. No result depends on which queue a job is in.
+one conditional write per round. Queues only save work: atomicity never depends on them. The jobs of a batch share its
+fate, so one whose client disconnects after the batch has run is committed with the others.
 """
 
 from __future__ import annotations
@@ -71,10 +72,10 @@ class KeyQueue:
         self.waiting = waiting[count:]
         return waiting[:count]
 
-    def may_write(self, first: WorkerJob, keys: Request) -> bool:
-        """Whether the batch that begins with `first` should commit these keys, which it hasn't declared.
+    def claim_or_merge(self, first: WorkerJob, keys: Request) -> bool:
+        """Claim keys that the batch which begins with `first` writes, but hasn't declared.
 
-        It shouldn't if another queue has one of them. This whole queue then merges into that one.
+        Return False if another queue has one of them. The batch then shouldn't commit: this queue merges into that one.
         """
         taken = [key for key in keys if self.index.get(key, self) is not self]
         if taken and not first.has_moved:
@@ -116,7 +117,7 @@ class Batch:
         self.timeout: Waiting = jobs[0].timeout if len(jobs) == 1 else JointPatience([job.timeout for job in jobs])
         self.results: dict[Job, Any] = {}
         self.is_optimistic = True
-        """Whether a conflict ends the attempt. Otherwise the SDK queues for the keys, and retries."""
+        """Whether the executor retries a conflict. If not, the SDK does: it queues for the keys, and may lock them."""
 
     def run(self, found: dict[bytes, Found], now_s: float) -> View:
         """Run the jobs in order on one view of the loaded keys, and return that view."""

@@ -104,7 +104,7 @@ class Runner:
         now_s = self._loop.time()
         if now_s > began_s + BUSY_S and any(now_s >= job.timeout.deadline_s for job in jobs):
             return View({})  # that client may have resent its command
-        if not batch.queue.may_write(jobs[0], [key for key in end.changes if key not in declared]):
+        if not batch.queue.claim_or_merge(jobs[0], [key for key in end.changes if key not in declared]):
             return View({})
         batch.results.update(zip(jobs, end.effects, strict=False))
         view = View(watched | {key: found[key] for key in end.read})

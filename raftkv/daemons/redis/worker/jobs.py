@@ -103,13 +103,8 @@ class Execution:
         return Done(self._effects, list(self._read_set), self._view.changes, self._view.edits)
 
     def _reply_to(self, step: Step, resp3: bool) -> bytes:
-        session = self._session
-        session.database, session.is_script, session.refused_database, session.script_time = (
-            step.database,
-            False,
-            None,
-            [],
-        )
+        self._session = session = Session(0, self._session.databases_obstacle)
+        session.database = step.database
         command = admit(session, step.args)
         keys = command.spec.keys(step.args)
         self._slots = set(map(slot_of, keys[:1]))
