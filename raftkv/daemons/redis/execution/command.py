@@ -127,7 +127,10 @@ class Command:
 
     @property
     def size_bytes(self) -> int:
-        return sum(len(arg) for arg in self.request)
+        size_bytes = 0
+        for arg in self.request:
+            size_bytes += len(arg)
+        return size_bytes
 
     @property
     def loads_script(self) -> bool:
@@ -136,6 +139,13 @@ class Command:
     @property
     def needs_worker(self) -> bool:
         return self.kind is Kind.SCRIPT or self.kind is Kind.SLOW or self.loads_script
+
+    def take_write(self) -> Write | None:
+        """Return `write`, and release it while it is still in the CPU cache. A later call builds it again."""
+        write, self.write = self.write, None
+        if write is None and self.kind is Kind.WRITE and self.spec.blind is not None:
+            return self.spec.blind(self.args)
+        return write
 
     def run(self, view: View) -> Any:
         """Execute the command on a view of its keys. Return its reply, which may be a Refusal."""

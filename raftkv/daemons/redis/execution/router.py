@@ -98,13 +98,8 @@ class Runs:
             for position, command in enumerate(commands):
                 if route is not Route.WRITE:
                     self._executor.submit([CommandJob(command, True, self._timeout, self._on_result, position)])
-                elif command.write is not None:
-                    self._local.write(command.shard, command.write, self._on_written, position)
                 else:
-                    view = View({})
-                    reply = command.run(view)
-                    if not self._local.commit(view, self._on_written, position):
-                        self._result(position, reply)
+                    self._write(position, command)
 
     def _expect(self, count: int) -> None:
         self._results = [None] * count
@@ -170,13 +165,26 @@ class Runs:
 
     # ---- local blind writes
 
+    def _write(self, position: int, command: Command) -> None:
+        write = command.take_write()
+        if write is not None:
+            self._local.write(command.shard, write, self._deleted if write.item is None else self._on_written, position)
+            return
+        view = View({})
+        reply = command.run(view)
+        if not self._local.commit(view, self._on_written, position):
+            self._result(position, reply)
+
     def _written(self, position: int, result: Any) -> None:
-        error, write = error_in(result), self._commands[position].write
-        if error is not None:
-            self._has_refusals = True
-            self._result(position, error)
+        error = error_in(result)
+        self._has_refusals |= error is not None
+        self._result(position, OK if error is None else error)
+
+    def _deleted(self, position: int, result: Any) -> None:
+        if error_in(result) is None:
+            self._result(position, int(result[1]))
         else:
-            self._result(position, int(result[1]) if write is not None and write.item is None else OK)
+            self._written(position, result)
 
     def _refused_writes(self) -> list[int]:
         """Return the positions of the writes to forward, in reverse order: their shard has moved, or a key is locked.
@@ -212,7 +220,8 @@ class Runs:
         except Refusal as moved:
             asyncio.get_running_loop().call_soon(self._on_result, position, moved.with_traceback(None))
             return
-        if command.write is None:
+        write = command.take_write()
+        if write is None:
             executor.submit([CommandJob(command, False, self._timeout, self._on_result, position)])
         else:
-            executor.remote.start(executor.remote.write(command.write), self._timeout, self._on_result, position)
+            executor.remote.start(executor.remote.write(write), self._timeout, self._on_result, position)
