@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import random
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from functools import cache
 from types import SimpleNamespace
 from typing import Any, cast
@@ -68,7 +68,7 @@ class FakeRemote:
     """Stands in for `RemoteStore`. Requests wait until the test answers or serves them, unless it `is_serving`."""
 
     def __init__(self, gateway: Gateway) -> None:
-        self.waiting: list[Batch | tuple[Write, Deliver, Any]] = []
+        self.waiting: list[Batch | tuple[Write | bytes, Deliver, Any]] = []
         self.is_serving = False
         self.stored: dict[bytes, Found] = {}
         """What served requests have written. The replica doesn't have these keys."""
@@ -87,11 +87,14 @@ class FakeRemote:
     def write(self, write: Write) -> Write:
         return write
 
-    def start(self, work: Write | Coroutine[Any, Any, Any], timeout: Waiting, deliver: Deliver, token: Any) -> None:
-        assert isinstance(work, Write), "the rig has no SDK for scans"
+    def value(self, key: bytes) -> bytes:
+        return key
+
+    def start(self, work: Any, timeout: Waiting, deliver: Deliver, token: Any) -> None:
+        assert isinstance(work, Write | bytes), "the rig has no SDK for scans"
         self._add((work, deliver, token))
 
-    def _add(self, request: Batch | tuple[Write, Deliver, Any]) -> None:
+    def _add(self, request: Batch | tuple[Write | bytes, Deliver, Any]) -> None:
         self.waiting.append(request)
         if self.is_serving:
             self._gateway.tasks.start(self.serve(), "serve")
@@ -108,6 +111,8 @@ class FakeRemote:
         if not isinstance(request, Batch):
             write, deliver, token = request
             deliver(token, result)
+            if isinstance(write, bytes):
+                return [b"GET", write]
             return [b"DEL", write.key] if write.item is None else [b"SET", write.key, write.item.value]
         (job,) = request.jobs
         if isinstance(result, Exception):
@@ -122,6 +127,9 @@ class FakeRemote:
         request = self.waiting.pop(0)
         if not isinstance(request, Batch):
             write, deliver, token = request
+            if isinstance(write, bytes):
+                deliver(token, (await self._load([write]))[write].value)
+                return
             existed = write.key in self.stored
             self._store({write.key: write.item})
             deliver(token, int(existed) if write.item is None else OK)

@@ -88,6 +88,10 @@ class RemoteStore:
             self._in_flight -= 1
         deliver(token, result)
 
+    async def value(self, key: bytes) -> bytes | None:
+        found = await self._kv.get(key)
+        return None if found is None else found.value
+
     async def write(self, write: Write) -> Any:
         """Write one key with the cheapest request that its group knows. Return the reply of a SET or DEL."""
         key, item, edit, version = write.key, write.item, write.edit, write.if_version

@@ -1,6 +1,7 @@
 """Decides where plain commands run, and executes consecutive commands of a pipeline together: as one *run*.
 
-Local reads and local blind writes need no retry loop, so they go straight to the local store. All else becomes a job.
+Local reads and blind writes can't conflict, and neither can a lone forwarded GET, SET or DEL. They go straight to their
+store. All else becomes a job for the executor.
 """
 
 from __future__ import annotations
@@ -220,8 +221,10 @@ class Runs:
         except Refusal as moved:
             asyncio.get_running_loop().call_soon(self._on_result, position, moved.with_traceback(None))
             return
-        write = command.take_write()
-        if write is None:
-            executor.submit([CommandJob(command, False, self._timeout, self._on_result, position)])
+        remote, write = executor.remote, command.take_write()
+        if write is not None:
+            remote.start(remote.write(write), self._timeout, self._on_result, position)
+        elif command.spec.is_get:
+            remote.start(remote.value(command.keys[0]), self._timeout, self._on_result, position)
         else:
-            executor.remote.start(executor.remote.write(write), self._timeout, self._on_result, position)
+            executor.submit([CommandJob(command, False, self._timeout, self._on_result, position)])
