@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 from raftkv.daemons.metrics.meters import EngineMeter, LoopMeter, MeteredDisk, RequestMeter
@@ -31,8 +32,7 @@ class FakeConnection:
 
 
 class FakePeers:
-    def hello(self) -> Hello:
-        return Hello.of_client()
+    hello = SimpleNamespace(for_client=Hello.of_client)
 
 
 class Clock:
