@@ -346,6 +346,19 @@ def test_a_job_is_not_batched_with_a_much_later_deadline(job: str) -> None:
     check(script, leads=False)
 
 
+def test_a_job_is_not_batched_behind_a_much_later_deadline() -> None:
+    """A script that has changed queues waits behind younger ones."""
+
+    async def script(rig: RedisRig) -> None:
+        clients = [rig.send(INCR_SCRIPT) for _ in range(3)]
+        clients[2].connection.session.timeout.deadline_s -= 1
+        for _ in clients:
+            assert sizes(rig) == [1]
+            await serve(rig)
+
+    check(script, leads=False)
+
+
 @each_job
 def test_a_job_that_becomes_late_while_its_batch_loads_does_not_run(job: str) -> None:
     async def script(rig: RedisRig) -> None:

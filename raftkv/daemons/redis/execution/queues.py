@@ -23,8 +23,8 @@ BATCH_WEIGHT_MAX = 1_024
 SCRIPTS_MAX: Final = 128
 """How many scripts fill a batch."""
 DEADLINE_SPREAD_S: Final = 0.5
-"""How much later than its first job's a batch's deadline may be. The SDK retries a commit until the last deadline, and
-a client resends its command one second after its own."""
+"""How far apart the deadlines in a batch may be. The SDK retries a commit until the last of them, and a client
+resends its command one second after its own."""
 
 
 @final
@@ -63,9 +63,11 @@ class KeyQueue:
         """Remove and return the jobs of the next batch."""
         waiting = self.waiting
         count, weight = 1, waiting[0].weight
-        latest_s = waiting[0].timeout.deadline_s + DEADLINE_SPREAD_S
+        earliest_s = latest_s = float(waiting[0].timeout.deadline_s)
         while count < len(waiting) and weight < BATCH_WEIGHT_MAX:
-            if waiting[0].runs_alone or waiting[count].runs_alone or waiting[count].timeout.deadline_s > latest_s:
+            deadline_s: float = waiting[count].timeout.deadline_s
+            earliest_s, latest_s = min(earliest_s, deadline_s), max(latest_s, deadline_s)
+            if waiting[0].runs_alone or waiting[count].runs_alone or latest_s > earliest_s + DEADLINE_SPREAD_S:
                 break
             weight += waiting[count].weight
             count += 1
