@@ -34,3 +34,17 @@ def test_a_name_stands_for_one_kind_of_exception() -> None:
     assert list(reused_names("def f():\n try: g()\n except A as error: pass\n except B as error: pass")) == [4]
     sources = {path.relative_to(ROOT): path.read_text(encoding="utf-8") for path in compiled_modules()}
     assert [f"{path}:{line}" for path, source in sources.items() for line in reused_names(source)] == []
+
+
+def nested_coroutines(source: str) -> Iterator[int]:
+    for outer in ast.walk(ast.parse(source)):
+        if isinstance(outer, ast.FunctionDef | ast.AsyncFunctionDef):
+            inner = (node for node in ast.walk(outer) if node is not outer)
+            yield from (node.lineno for node in inner if isinstance(node, ast.AsyncFunctionDef))
+
+
+def test_no_coroutine_function_is_nested() -> None:
+    """`gather_ordered` closes finished coroutines. A compiled nested one then raises AttributeError."""
+    assert list(nested_coroutines("def f():\n async def g(): pass")) == [2]
+    sources = {path.relative_to(ROOT): path.read_text(encoding="utf-8") for path in compiled_modules()}
+    assert [f"{path}:{line}" for path, source in sources.items() for line in nested_coroutines(source)] == []
