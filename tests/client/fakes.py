@@ -7,6 +7,8 @@ request and returns True if it has dealt with it (answered, dropped, closed the 
 from __future__ import annotations
 
 import asyncio
+import socket
+import weakref
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -88,8 +90,13 @@ class FakeServer:
         return f"127.0.0.1:{self.port}"
 
     async def start(self) -> None:
+        if not self.port:
+            reservation = socket.socket()  # never listens, but keeps other processes off the port during a stop
+            weakref.finalize(self, reservation.close)
+            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            reservation.bind(("127.0.0.1", 0))
+            self.port = reservation.getsockname()[1]
         self._server = await Server.listen("127.0.0.1", self.port, self._on_connection)
-        self.port = self._server.port
 
     def stop(self) -> None:
         """Reset every connection and refuse new ones."""
