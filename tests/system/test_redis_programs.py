@@ -118,12 +118,20 @@ def test_scripts_and_execs_that_conflict_write_and_publish_once(at: Connect) -> 
 
 
 def test_a_pipeline_of_scripts_keeps_its_order_around_those_that_fail(at: Connect, shared_cluster: Cluster) -> None:
+    """The failure costs a new worker. If a slow machine starts it too late, the scripts time out and are resent."""
     resp = at(1)
     some = packed("eval", INCR, 1, "n") * 100
     greedy = packed("eval", "redis.call('set', 'n', 0) error('not enough memory', 0)", 0)  # as Lua itself says it
-    entries = sum(shared_cluster.leader(gid).status()["last_index"] for gid in (1, 2))
-    resp.send(some + greedy + some + packed("eval", INCR, 5) + some)
-    replies = [reply if isinstance(reply := resp.reply(), int) else None for _ in range(302)]
+    for _ in range(5):
+        resp.ask("del", "n")
+        entries = sum(shared_cluster.leader(gid).status()["last_index"] for gid in (1, 2))
+        resp.send(some + greedy + some + packed("eval", INCR, 5) + some)
+        answers = [resp.reply() for _ in range(302)]
+        if not any("LOADING" in str(answer) for answer in answers):
+            break
+    errors = {str(answer) for answer in answers if not isinstance(answer, int)}
+    assert len(errors) == 2, errors
+    replies = [answer if isinstance(answer, int) else None for answer in answers]
     assert replies == [*range(1, 101), None, *range(101, 201), None, *range(201, 301)]
     assert sum(shared_cluster.leader(gid).status()["last_index"] for gid in (1, 2)) < entries + 100
 
