@@ -12,7 +12,7 @@ from urllib.parse import unquote
 import pytest
 
 ROOT = Path(__file__).parent.parent
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 FOLDERS = ("raftkv", "tests", "bench", "examples", "scripts", "compose", "deploy", "docs", ".ci")
 
 LINK = re.compile(r"(?<!\\)\[[^\]]*\]\(([^()\s]+)\)")

@@ -15,7 +15,7 @@ from raftkv.cli.programs import command_table
 from raftkv.cli.words import Word
 from tests.manual import ROOT, blocks, commands_in, read
 
-PAGES = ["README.md", "CONTRIBUTING.md", *sorted(f"docs/{path.name}" for path in (ROOT / "docs").glob("*.md"))]
+PAGES = sorted(path.relative_to(ROOT).as_posix() for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
 ARCHITECTURE = read("docs/ARCHITECTURE.md")
 TESTDATA = ROOT / "tests" / "cli" / "testdata"
 INCOMPLETE = ["raftkv-kv", "put", "a"]

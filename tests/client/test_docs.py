@@ -8,7 +8,7 @@ from pathlib import Path
 import raftkv
 
 PAGE = (Path(__file__).parents[2] / "docs" / "python.md").read_text(encoding="utf-8")
-TABLE = PAGE.partition("## What a program may import")[2]
+TABLE = PAGE.partition("## Public API")[2]
 NAMED = {name for names in re.findall(r"^\| (`.*?) \|", TABLE, re.MULTILINE) for name in re.findall(r"`(\w+)`", names)}
 
 
