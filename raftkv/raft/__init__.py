@@ -1,29 +1,29 @@
 """The Raft consensus core: pure, no I/O, no clock, no global randomness.
 
-`core.Raft` is the door: events go in as method calls with the time, and `take_actions()` gives back what the shell
-is to do (`actions.py`), each message with the write it has to wait for. Nothing here knows sockets, files or
-asyncio, so one seed replays one history.
+`core.Raft` is the entry point. Events are method calls that carry the current time, and `take_actions()` returns the
+actions for the driver to execute (`actions.py`). Each message specifies the disk write that must precede it. The core
+uses no sockets, files or asyncio, so a run is reproducible from its seed.
 
-How a write goes through: `propose` (replication.py) appends it to the log (log.py). `take_actions` returns it in a Send
-for every follower whose window is open (progress.py), and in a Persist for the leader's own disk. Followers check the
-write (following.py), and acknowledge it when it is on their disks. The leader's disk counts once the shell has called
-`persisted`. When a quorum of disks has the write (quorum.py), the commit index moves, and the next `take_actions`
+The write path: `propose` (replication.py) appends an entry to the log (log.py). `take_actions` returns it in a Send for
+every follower whose window is open (progress.py), and in a Persist for the leader's own disk. Followers validate the
+entry (following.py) and acknowledge it once it is durable. The leader's copy counts once the driver has called
+`persisted`. When the entry is durable on a quorum (quorum.py), the commit index advances and the next `take_actions`
 returns a Commit.
 
-    core.py         the public class; the order in which results are drained
-    state.py        what the parts share; no message of a term before that term is on disk
+    core.py         the public class; the order in which actions are emitted
+    state.py        shared state; no message is sent before its term is on disk
     election.py     timeouts, pre-votes, votes, stickiness, check-quorum
-    replication.py  the leader's half: proposals, appends, acknowledgements, commit
-    following.py    the follower's half: checking, cutting, acknowledging
+    replication.py  the leader's side: proposals, appends, acknowledgements, commit
+    following.py    the follower's side: consistency check, truncation, acknowledgements
     reads.py        ReadIndex rounds, leases, reads forwarded by followers
-    changes.py      membership: one server at a time, learners, the own-term barrier
-    plans.py        changes of members in steps, none of which costs the group its majority
-    snapshots.py    snapshots in chunks, both sides
-    catch_up.py     entries that the leader reads back from disk for a follower that got a snapshot
-    transfer.py     handing leadership over
+    changes.py      membership: single-server changes, learners, the own-term barrier
+    plans.py        multi-step membership changes that preserve the majority
+    snapshots.py    chunked snapshot transfer, both sides
+    catch_up.py     entries read from the leader's disk for a follower after a snapshot
+    transfer.py     leadership transfer
     log.py, progress.py, quorum.py, config.py, errors.py, entry.py, level.py, halt.py, membership.py, messages.py:
-                    values and data structures that the others use
-    invariants.py   what must hold after every step; for tests and the simulator
+                    supporting values and data structures
+    invariants.py   invariant checks after every step, for tests and the simulator
 
-Where this differs from the paper and the thesis, and why: docs/divergence.md.
+docs/divergence.md explains the differences from the Raft paper and thesis.
 """

@@ -1,14 +1,14 @@
-"""The actions that the core hands to its shell, which is the code around it that does the I/O.
+"""The actions that the core returns to its driver, the surrounding code that does the I/O.
 
-The contract, which the shell must keep:
+The driver must follow this contract:
 
-* `Persist` actions go to the WAL in the order of their `seq`; when one is durable the shell calls
-  `Raft.persisted(seq)` (a later seq implies the earlier ones).
-* A `Send` leaves only when `persisted` has reached its `after` (0: at once). So a term and a vote are on disk before
-  any message of that term, and a follower's entries before it acknowledges them. A leader's AppendEntries leave while
-  its own fsync runs. Its own copy counts for the quorum only after `persisted`.
-* `Commit` entries are applied in order; the shell reports with `Raft.applied(index)`.
-* From `SnapshotComplete` until `snapshot_installed` or `snapshot_failed` no Persist is emitted, because the shell
+* `Persist` actions are written to the WAL in `seq` order. When one is durable, the driver calls `Raft.persisted(seq)`
+  (a later seq implies the earlier ones).
+* A `Send` is sent only when `persisted` has reached its `after` (0: immediately). So a term and a vote are on disk
+  before any message of that term, and a follower's entries before it acknowledges them. A leader sends AppendEntries in
+  parallel with its own fsync. Its own copy counts for the quorum only after `persisted`.
+* `Commit` entries are applied in order, and reported with `Raft.applied(index)`.
+* From `SnapshotComplete` until `snapshot_installed` or `snapshot_failed` no Persist is emitted, because the driver
   replaces the engine and restarts the WAL. It writes `Raft.hard_state` together with the new log start.
 """
 

@@ -1,11 +1,11 @@
-"""How a follower catches up after a snapshot, although the log has moved on meanwhile.
+"""Follower catch-up after a snapshot, using log entries that the leader no longer has in memory.
 
-A snapshot of gigabytes takes minutes, and the leader's memory can't hold all that is written in that time. Without
-these entries the follower would need another snapshot, and so on for ever. So the shell keeps the log on disk for it
-(`Raft.log_needed_from`), and reads it back a stretch at a time. The follower gets these entries in ordinary
-AppendEntries, until it has reached what is in memory.
+A snapshot of gigabytes takes minutes, and the leader's memory can't hold all entries written meanwhile. Without them
+the follower would need one snapshot after another. So the driver retains the log on disk (`Raft.log_needed_from`) and
+reads it back in batches. The follower receives these entries in ordinary AppendEntries until it reaches the in-memory
+log.
 
-Only committed entries are read back, because memory holds all others. If a stretch can't be read, the follower gets
+Only committed entries are read back, because all others are in memory. If a batch can't be read, the follower gets
 another snapshot.
 """
 

@@ -1,9 +1,9 @@
-"""Membership: who takes part in the group, and how that changes, one server at a time (Raft §6; thesis §4).
+"""Membership changes, one server at a time (Raft §6; thesis §4).
 
-The newest membership in the log is in force as soon as its entry is appended, committed or not. When the entry is cut
-off, the one before it is in force again. A leader begins a change only when the previous one is committed *and* it has
-committed an entry of its own term: without the second, two leaders can act on memberships whose quorums don't meet
-(Ongaro, raft-dev, July 2015).
+The newest membership in the log takes effect as soon as its entry is appended, committed or not. If that entry is
+truncated, the previous membership applies again. A leader starts a change only when the previous one is committed *and*
+it has committed an entry of its own term. Without the second condition, two leaders can use memberships whose quorums
+don't overlap (Ongaro, raft-dev, July 2015).
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class Changes:
         if node.transfer.target is not None:
             raise Transferring(node.transfer.target)
         if self.newest_index > node.commit_index:
-            raise ChangeTooEarly("the previous change of membership is not committed yet")
+            raise ChangeTooEarly("the previous membership change is not committed yet")
         if not self.may_change():
             raise ChangeTooEarly("the leader has not committed an entry of its term yet")
         membership = self._changed(change)
@@ -109,12 +109,12 @@ class Changes:
         old = node.membership
         if isinstance(change, RecordSeats):
             if sorted(seat.replica for seat in change.seats) != list(old.members):
-                raise ChangeRefused("seats must be named for every member, and no other")
+                raise ChangeRefused("seats must be specified for exactly the current members")
             return replace(old, seats=tuple(sorted(change.seats)))
         replica = change.replica
         if isinstance(change, AddLearner):
             if replica in old.members:
-                raise ChangeRefused(f"replica {replica} is a member already")
+                raise ChangeRefused(f"replica {replica} is already a member")
             return replace(
                 old,
                 learners=tuple(sorted((*old.learners, replica))),
@@ -125,7 +125,7 @@ class Changes:
             )
         if isinstance(change, Promote):
             if replica not in old.learners:
-                raise ChangeRefused(f"replica {replica} is no learner")
+                raise ChangeRefused(f"replica {replica} is not a learner")
             p = node.progress[replica]
             if not self.has_caught_up(p):
                 lag = node.log.last_index - p.match
@@ -133,7 +133,7 @@ class Changes:
             learners = tuple(other for other in old.learners if other != replica)
             return _ended(replace(old, voters=tuple(sorted((*old.voters, replica))), learners=learners))
         if replica not in old.members:
-            raise ChangeRefused(f"replica {replica} is no member")
+            raise ChangeRefused(f"replica {replica} is not a member")
         voters = tuple(other for other in old.voters if other != replica)
         if not voters:
             raise ChangeRefused("the last voter can't be removed")

@@ -1,4 +1,4 @@
-"""The numbers that shape one Raft replica. Values only: nothing here may read a clock or a file."""
+"""The parameters of one Raft replica. Values only: this module must not read a clock or a file."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class RaftConfig:
         assert 0 < self.heartbeat_ms < self.election_timeout_ms_min <= self.election_timeout_ms_max
         assert self.inflight_messages_max > 0 and self.inflight_bytes_max > 0 and self.append_bytes_max > 0
         assert self.snapshot_chunk_bytes > 0 and 1 <= self.snapshot_inflight_chunks <= 4
-        assert not self.lease_reads or self.check_quorum, "a lease rests on leader stickiness"
+        assert not self.lease_reads or self.check_quorum, "lease reads require leader stickiness (check_quorum)"
 
     @property
     def lease_ms(self) -> int:

@@ -1,13 +1,13 @@
-"""The replica's consensus core: events in, actions out; pure, and the only door to this package.
+"""The consensus core and this package's only entry point: events in, actions out.
 
-`Raft` holds no rule of its own. It passes events to the part that owns the concern, and in `take_actions` drains
-what they caused, in the one order that keeps the durability contract of `actions.py`:
+`Raft` implements no rule itself. It dispatches each event to the responsible component. `take_actions` collects the
+resulting actions in the only order that satisfies the durability contract in `actions.py`:
 
     membership · level · reads · appends to followers → Persist → acknowledgement → Commit → snapshot install
 
-What happens between two calls of `take_actions` is called a turn.
+The code calls the interval between two `take_actions` calls a turn.
 
-It never does I/O, never reads a clock (time is the shell's monotonic `now_ms`, which never falls) and never blocks.
+The core never does I/O, blocks or reads a clock. Time is the driver's monotonic `now_ms`, which never decreases.
 """
 
 from __future__ import annotations
@@ -165,7 +165,7 @@ class Raft:
         `reserved` proposals may use `RaftConfig.reserve_bytes`, too. `memo` stays with the entry (see `Entry`). Raise
         NotLeader, Busy or Transferring.
         """
-        assert kind != EntryKind.MEMBERSHIP, "membership has rules of its own: propose_membership"
+        assert kind != EntryKind.MEMBERSHIP, "use propose_membership for membership entries"
         return self._at(now_ms).replication.propose(int(kind), data, memo, reserved=reserved)
 
     def propose_membership(self, change: Change, now_ms: int) -> Entry:

@@ -1,7 +1,7 @@
 """Leader election: timeouts, pre-votes, votes, stickiness, check-quorum (Raft §5.2, §5.4.1; thesis §4.2.3, §9.6).
 
-A replica votes once in a term, and only for a candidate whose log is at least as up to date as its own. The vote leaves
-once it is on disk, and a candidate counts its own vote only then. A pre-vote changes nobody's term or vote.
+A replica votes once per term, and only for a candidate whose log is at least as up to date as its own. A vote is sent,
+and a candidate counts its own vote, only once it is on disk. A pre-vote changes no replica's term or vote.
 """
 
 from __future__ import annotations

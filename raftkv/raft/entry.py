@@ -1,8 +1,7 @@
-"""A log entry and its one encoding.
+"""A log entry and its encoding.
 
-An entry is encoded once, by the leader that makes it. The same bytes go into the leader's WAL, over
-the wire to every follower, and into their WALs. `Entry` therefore carries its encoded form; the data
-is a slice of it.
+The leader that creates an entry encodes it once. The same bytes are written to the leader's WAL, sent to every
+follower, and written to their WALs. `Entry` therefore stores its encoded form; the data is a slice of it.
 
 Encoding (big-endian): term u64, index u64, kind u8, stamp_ms u64, then the data.
 """

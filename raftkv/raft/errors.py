@@ -1,12 +1,12 @@
-"""What the core refuses, and what it treats as proof that safety is already lost.
+"""The core's exceptions: rejected requests and detected safety violations.
 
-RaftRefusal                a request was refused, definitely not done
-├── NotLeader(leader)      ask `leader`, if it is known
-├── Busy(limit_bytes)      too many uncommitted bytes: later
-├── Transferring(target)   leadership is being handed to `target`: later
-└── ChangeRefused(reason)  this membership change or transfer can't be made
-    └── ChangeTooEarly     it can't be made yet: later
-SafetyViolation            the log contradicts what was committed: the process must stop
+RaftRefusal                the request was rejected and had no effect
+├── NotLeader(leader)      retry at `leader`, if known
+├── Busy(limit_bytes)      too many uncommitted bytes; retry later
+├── Transferring(target)   leadership transfer to `target`; retry later
+└── ChangeRefused(reason)  the membership change or transfer is not allowed
+    └── ChangeTooEarly     not allowed yet; retry later
+SafetyViolation            the log contradicts committed entries; the process must exit
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ class NotLeader(RaftRefusal):
 
 class Busy(RaftRefusal):
     def __init__(self, limit_bytes: int) -> None:
-        super().__init__(f"more than {limit_bytes} bytes wait to be committed")
+        super().__init__(f"more than {limit_bytes} bytes are waiting to be committed")
         self.limit_bytes = limit_bytes
 
 
 class Transferring(RaftRefusal):
     def __init__(self, target: int) -> None:
-        super().__init__(f"leadership is moving to replica {target}")
+        super().__init__(f"leadership is being transferred to replica {target}")
         self.target = target
 
 

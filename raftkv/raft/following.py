@@ -1,8 +1,8 @@
-"""The follower's half of log replication (Raft §5.3; Figure 2, AppendEntries RPC).
+"""The follower's side of log replication (Raft §5.3; Figure 2, AppendEntries RPC).
 
-The log is cut only where an entry conflicts with the leader's. A conflict at or below the commit index proves that
-committed entries are lost, and the replica stops. The follower sends one reply for all appends of a turn, once they are
-on disk. But it echoes a new quorum round at once, because leadership can be confirmed without waiting for a disk.
+The log is truncated only where an entry conflicts with the leader's. A conflict at or below the commit index proves
+that committed entries are lost, and the replica stops. One reply covers all appends of an event-loop iteration, once
+they are on disk. A new quorum round is echoed immediately, because confirming leadership needs no disk write.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ class Following:
         elif log.term_at(prev_index) != message.prev_term:
             if prev_index == commit_index:
                 raise SafetyViolation(
-                    f"replica {node.replica}: committed entry {prev_index} is of term "
-                    f"{log.term_at(prev_index)}, leader {message.source} has term {message.prev_term} there"
+                    f"replica {node.replica}: committed entry {prev_index} has term "
+                    f"{log.term_at(prev_index)}, but leader {message.source} has term {message.prev_term} there"
                 )
             self._reject(message)
             return
@@ -108,7 +108,7 @@ class Following:
             mine = log.term_at(index)
             if mine is not None and mine != term:
                 raise SafetyViolation(
-                    f"replica {node.replica}: committed entry {index} is of term {mine}, the leader's of {term}"
+                    f"replica {node.replica}: committed entry {index} has term {mine}, but the leader's has term {term}"
                 )
         return entries[len(known) :]
 
@@ -126,7 +126,7 @@ class Following:
                     break
                 if log.term_at(index) != entry.term:
                     if index <= node.commit_index:
-                        raise SafetyViolation(f"replica {node.replica}: committed entry {index} would be cut off")
+                        raise SafetyViolation(f"replica {node.replica}: committed entry {index} would be truncated")
                     log.truncate(index)
                     node.changes.truncated(index)
                     break

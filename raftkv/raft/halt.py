@@ -1,9 +1,8 @@
-"""A halt: a short time in which a group carries out nothing, so that a backup sees all groups at one instant.
+"""The write barrier (`Halt`): briefly pauses a group, so that a backup is a consistent snapshot of all groups.
 
-An entry of the kind `HALT` halts the group or lets it go on. Between the two no entry changes the state machine: no
-command takes effect, and the group's clock stands still, so that no key expires. Every halt has a number of its own,
-which is higher than those before. A group that has been halted for too long goes on by itself; whoever wants it to go
-on learns then that the halt was over already.
+A `HALT` entry sets or releases the barrier. While it is set, no entry changes the state machine: no command takes
+effect, and group time stops, so no key expires. Barriers have unique, increasing numbers. A barrier that lasts too long
+is released automatically; a client that then tries to release it is told that it has already ended.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ class Halt:
         try:
             number, is_on = msgpack.unpackb(encoded)
         except (ValueError, TypeError, msgpack.UnpackException) as error:
-            raise ValueError(f"not an encoded halt: {error!r}") from error
+            raise ValueError(f"can't decode write barrier: {error!r}") from error
         if type(number) is not int or not 0 <= number <= NUMBER_MAX or type(is_on) is not bool:
-            raise ValueError(f"not a halt: {number!r}, {is_on!r}")
+            raise ValueError(f"invalid write barrier: {number!r}, {is_on!r}")
         return cls(number, is_on)

@@ -1,7 +1,7 @@
-"""What must hold after every step, and between one step and the next (Raft, Figure 3; LogCabin's Invariants).
+"""Invariants of each state and of each step between states (Raft, Figure 3; LogCabin's Invariants).
 
-Tests and the simulator run these checks after every step, so their work is bounded by what the step has changed.
-`ReplicaChecker` looks at one replica, `ClusterChecker` at all of them together. Neither changes a replica.
+Tests and the simulator run these checks after every step, so their cost is bounded by what the step changed.
+`ReplicaChecker` checks one replica, and `ClusterChecker` all replicas together. Neither modifies a replica.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A group's level: which commands, limits and formats all of its replicas know.
+"""A group's cluster version (`Level`): the commands, limits and formats that all its replicas support.
 
-Entries of the kind `LEVEL` raise the level. A command wouldn't do: a release that knows no levels would pass over a
-command that it doesn't know, but it refuses an entry of an unknown kind.
+`LEVEL` entries raise it. A command would be unsafe: a release that predates cluster versions skips unknown commands,
+but rejects an entry of an unknown kind.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Level:
         try:
             number, release, *_ = msgpack.unpackb(encoded)
         except (ValueError, TypeError, msgpack.UnpackException) as error:
-            raise ValueError(f"not an encoded level: {error!r}") from error
+            raise ValueError(f"can't decode cluster version: {error!r}") from error
         if type(number) is not int or number < 0 or type(release) is not str:
-            raise ValueError(f"not a level: {number!r}, {release!r}")
+            raise ValueError(f"invalid cluster version: {number!r}, {release!r}")
         return cls(number, release)

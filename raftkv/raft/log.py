@@ -1,10 +1,10 @@
-"""The log in memory: what is kept of it, its bytes, and how much of it is known to be on disk.
+"""The in-memory Raft log: the retained entries, their size, and how many are known to be durable.
 
-It never does I/O: `queue` hands out the entries for a `Persist`, and `persisted` takes note that they are durable. It
-never judges whether an entry may be cut off: its callers do.
+It never does I/O: `queue` returns the entries for a `Persist`, and `persisted` records that they are durable. The
+caller decides whether an entry may be truncated.
 
-The *start* (index, term) is the last entry that is no longer kept. When the log is cut, the writes that are still under
-way count only up to the cut. Otherwise the end of such a write could vouch for entries that have since replaced the
+The *start* (index, term) is the last entry that is no longer retained. After a truncation, in-flight writes count only
+up to the truncation point. Otherwise their completion could mark entries as durable that have since replaced the
 written ones (the A → B → A race).
 """
 

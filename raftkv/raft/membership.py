@@ -1,9 +1,9 @@
-"""Who takes part in a group: voters, learners, the store of each, and where it lives.
+"""A group's membership: voters, learners, and each member's store and address.
 
-A replica is its *store* (a random id minted with its data directory), not its place: a wiped directory at an old place
-is a different store and is no voter. So each store has a number of its own, which its group never uses again, and by
-which Raft knows it. The founders have their ids as numbers; a store that is admitted later gets the next one from
-`FIRST_GIVEN` on.
+A member is identified by its *store ID* (generated randomly with its data directory), not its replica ID (`place`): a
+wiped directory is a different store and not a voter. So Raft identifies each store by a member ID (`number`) that the
+group never reuses. Initial members use their replica IDs as member IDs; stores added later get consecutive ones from
+`FIRST_GIVEN`.
 """
 
 from __future__ import annotations
@@ -120,4 +120,4 @@ class Membership:
                 None if plan is None else Plan(*map(int, plan)),
             )
         except (ValueError, TypeError, AssertionError, msgpack.UnpackException) as error:
-            raise ValueError(f"not an encoded membership: {error!r}") from error
+            raise ValueError(f"can't decode membership: {error!r}") from error

@@ -1,12 +1,12 @@
-"""What Raft peers say to each other.
+"""The messages that Raft peers exchange.
 
-Immutable by convention (slotted, not frozen: these are on the hot path). Every message carries the
-sender's `term` and its replica id as `source`; the addressee is in the `Send` action, so that one
-message object, encoded once, can go to several peers.
+Immutable by convention (slotted, not frozen: they are on the hot path). Every message carries the sender's `term`, and
+its member ID as `source`. The recipient is in the `Send` action, so that one message object, encoded once, can go to
+several peers.
 
-In a *quorum round* the leader finds out whether a quorum of replicas still follows it (thesis §6.4). Every
-AppendEntries carries the number of the newest round as `round`, and its reply echoes that. So a reply confirms only
-reads that were registered before the round began.
+In a *quorum round* (ReadIndex) the leader confirms that a quorum still follows it (thesis §6.4). Every AppendEntries
+carries the newest round number as `round`, and the reply echoes it. So a reply confirms only reads that were registered
+before the round began.
 """
 
 from __future__ import annotations

@@ -1,13 +1,12 @@
-"""What operators may change in a group, and the steps of a change that is under way.
+"""Multi-step membership changes (plans): which ones operators may request, and the order of their steps.
 
-Raft's own rules (`changes.py`) keep the log safe whatever is changed. The rules here keep the group *able to go on*: no
-step is taken unless a majority of those who vote after it answers, and a leader never removes itself, but hands over
-first.
+Raft's own rules (`changes.py`) keep the log safe under any change. The rules here keep the group *available*: a step is
+taken only if a majority of the resulting voters responds, and a leader transfers leadership instead of removing itself.
 
-A member is replaced in three entries. The new one joins as a learner, while the old one still counts. When it has
-caught up, the old one is removed first if it is dead: with one more voter, and no more that answer, a majority would be
-harder to reach. If the old one lives the new one gets its vote first: with one voter less, the group might not survive
-the loss of the leader. The plan stands in the log with the membership, so the next leader goes on with it.
+Replacing a member takes three entries. The new member joins as a learner while the old one still votes. Once the
+learner has caught up, a dead old member is removed first, because a larger voter set would make a majority harder to
+reach. If the old member is alive, the learner is promoted first, because with one voter fewer the group might not
+survive the loss of its leader. The plan is logged with the membership, so the next leader resumes it.
 """
 
 from __future__ import annotations
@@ -51,8 +50,8 @@ class Plans:
             silent = [membership.place_of(voter) for voter in membership.voters if not self._answers(voter)]
             if silent:
                 raise ChangeRefused(
-                    f"replica {silent[0]} is silent, and with one more member a majority would be harder to reach: "
-                    "start it again, replace it or remove it first"
+                    f"replica {silent[0]} is not responding, and another member would make a majority harder to "
+                    "reach; restart, replace or remove that replica first"
                 )
         number = membership.given + 1
         plan = Plan(number, leaves)
@@ -90,12 +89,12 @@ class Plans:
         if node.role != LEADER:
             raise NotLeader(node.leader)
         if node.now_ms - node.replication.base_ms < node.config.election_timeout_ms_max:
-            raise ChangeTooEarly("the leader has just begun, and doesn't know yet who answers")
+            raise ChangeTooEarly("the leader was just elected and doesn't know yet which replicas are responding")
 
     def _under_way(self, plan: Plan) -> str:
         place = self.node.membership.place_of(plan.joins)
         what = "added" if plan.leaves == NOBODY else "replaced"
-        return f"replica {place} is being {what}: wait until that is done, or end it by removing replica {place}"
+        return f"replica {place} is being {what}; wait for that to finish, or cancel it by removing replica {place}"
 
     # ---- the steps
 

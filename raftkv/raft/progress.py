@@ -1,15 +1,15 @@
-"""What the leader knows about one follower, and how much it may send to that follower.
+"""The leader's replication state and flow control for one follower.
 
-`Progress` holds numbers and is in one of three states. It sends nothing itself.
+`Progress` holds counters and is in one of three states. It sends nothing itself.
 
-* PROBE: the leader guesses where the logs match. It sends one message with entries, a probe, and waits for the reply to
-  that or to a heartbeat.
+* PROBE: the leader guesses where the logs match. It sends one message with entries (a probe), and waits for the reply
+  to that message or to a heartbeat.
 * REPLICATE: the leader knows where the logs match. `next` runs ahead of the acknowledgements, within a window of
   messages and bytes.
 * SNAPSHOT: the next entry is no longer in the log. The follower gets a snapshot, and heartbeats meanwhile.
 
-After a snapshot the next entries may be on the leader's disk only. The follower is then `catching_up` (`catch_up.py`),
-in one of the first two states.
+After a snapshot, the next entries may exist only on the leader's disk. The follower is then `catching_up`
+(`catch_up.py`), in one of the first two states.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Majority arithmetic, and nothing else: pure functions of plain values."""
+"""Quorum arithmetic: pure functions of plain values."""
 
 from __future__ import annotations
 

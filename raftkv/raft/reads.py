@@ -1,12 +1,12 @@
 """Linearizable reads that write nothing to the log: ReadIndex, leases, forwarding by followers (Raft §8; thesis §6.4).
 
-Before a read is answered, a quorum confirms that the leader still leads, in a round that *began after* the read was
-registered. All reads that are registered in one turn share a round. A leader holds reads back until it has committed
-the no-op of its own term, because before that its commit index may be out of date. With `RaftConfig.lease_reads` a
-round that was confirmed a moment ago is enough: it gives the leader a lease.
+Before a read is served, a quorum confirms the leader in a round that *began after* the read was registered. All reads
+of one event-loop iteration share a round. A leader delays reads until it has committed the no-op of its own term,
+because until then its commit index may be stale. With `RaftConfig.lease_reads`, a recently confirmed round is
+sufficient: it gives the leader a lease.
 
-At most `ROUNDS_MAX` rounds of reads run at a time. Reads that come meanwhile join the next one, so they can't flood a
-leader that gets no answers.
+At most `ROUNDS_MAX` read rounds are in flight. Further reads join the next round, so they can't flood a leader that
+gets no responses.
 """
 
 from __future__ import annotations

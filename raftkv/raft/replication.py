@@ -1,8 +1,8 @@
-"""The leader's half of log replication (Raft §5.3, §5.4.2; thesis §10.2 for pipelining and parallel writes).
+"""The leader's side of log replication (Raft §5.3, §5.4.2; thesis §10.2 for pipelining and parallel writes).
 
-Appends are emitted in `flush`, at the end of a turn: what was proposed in the turn travels together, and followers that
-wait for the same entries get one and the same message object. The leader counts its own copy of an entry only once its
-disk has confirmed it, commits only entries of its own term by counting, and never overwrites its own log.
+`flush` emits appends at the end of an event-loop iteration. That iteration's proposals are batched, and followers that
+need the same entries share one message object. The leader counts its own copy of an entry only once it is durable,
+commits only entries of its own term by counting replicas, and never overwrites its own log.
 """
 
 from __future__ import annotations

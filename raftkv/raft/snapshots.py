@@ -1,12 +1,12 @@
-"""Snapshots in chunks: how a leader streams one, and how a follower takes it in (Raft §7).
+"""Chunked snapshot transfer: how a leader sends a snapshot and a follower receives it (Raft §7).
 
-A follower gets a snapshot when it needs entries that are no longer in the leader's log. The snapshot is one stream of
-bytes, of which a few chunks are under way at a time. The follower's `next_offset` alone says how far it got: the leader
-goes back to it whenever chunks were lost, repeated or reordered, and when the follower starts over.
+A follower gets a snapshot when it needs entries that are no longer in the leader's log. The snapshot is one byte
+stream, with a few chunks in flight at a time. Only the follower's `next_offset` records progress: the leader rewinds to
+it when chunks are lost, duplicated or reordered, and when the follower starts over.
 
-The follower hands the chunks to its shell in order, and leaves its log alone until the shell has installed the whole
-snapshot. The snapshot isn't installed if the log has its last entry already, or has committed as much: later entries
-are never thrown away for it.
+The follower passes the chunks to its driver in order, and leaves its log unchanged until the driver has installed the
+whole snapshot. It skips the installation if it already has the snapshot's last entry or has committed that far, so a
+snapshot never discards later entries.
 """
 
 from __future__ import annotations

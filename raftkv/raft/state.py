@@ -1,8 +1,8 @@
-"""The state that the parts of one replica share, and the hub through which they reach each other.
+"""The state shared by the components of one replica, and their references to each other.
 
-`Node` decides nothing. Each concern (election, replication, changes of members, snapshots and so on) has a module of
-its own, holds what only it needs, and reads and writes the rest here. One rule is kept here, that of durability:
-every message is marked with the Persist that it has to wait for.
+`Node` makes no decisions. Each component (election, replication, membership changes, snapshots and so on) has its own
+module and private state, and keeps shared state here. This module enforces only the durability rule: every message is
+tagged with the Persist that must complete first.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Handing leadership over (thesis §3.10): wait until the target has the whole log, then order it to campaign at once.
+"""Leadership transfer (thesis §3.10): wait until the target has the whole log, then tell it to campaign immediately.
 
-Meanwhile the leader refuses proposals. After an election timeout without success it gives up, and takes proposals
-again. Its lease for reads ends with the order to campaign.
+The leader rejects proposals during the transfer. After an election timeout it cancels the transfer and accepts them
+again. Its read lease ends when it tells the target to campaign.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ class Transfer:
         if self.target is not None and target in (None, self.target):
             return
         if self.target is not None:
-            raise ChangeRefused(f"leadership is already moving to replica {self.target}")
+            raise ChangeRefused(f"leadership is already being transferred to replica {self.target}")
         if target == node.replica:
-            raise ChangeRefused(f"replica {target} leads already")
+            raise ChangeRefused(f"replica {target} is already the leader")
         chosen = self._best() if target is None else node.progress.get(target)
         if chosen is None or chosen.replica not in node.membership.voters:
-            raise ChangeRefused("there is no other voter" if target is None else f"replica {target} is no voter")
+            raise ChangeRefused("there is no other voter" if target is None else f"replica {target} is not a voter")
         if chosen.regressed:
             raise ChangeRefused(f"replica {chosen.replica} lost part of its log and must be replaced")
         self.target = chosen.replica

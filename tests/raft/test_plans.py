@@ -178,7 +178,7 @@ def test_no_member_is_added_while_one_is_dead() -> None:
     cluster = led_by(1, 3)
     lose(cluster, 3)
     refused = refusal(cluster, lambda raft: raft.admit(b"s" * 16, 4, "new:1", cluster.now_ms))
-    assert str(refused).startswith("replica 3 is silent, and with one more member a majority would be harder to reach")
+    assert str(refused).startswith("replica 3 is not responding, and another member would make a majority harder")
 
 
 def test_the_last_voter_stays() -> None:
@@ -207,7 +207,7 @@ def test_one_plan_at_a_time_and_removing_its_newcomer_ends_it() -> None:
     assert leader.membership.plan == Plan(FIRST_GIVEN, 3)
     for other in (lambda raft: raft.admit(b"t" * 16, 2, "new:2", 0), lambda raft: raft.dismiss(2, 0)):
         refused = refusal(cluster, other)
-        assert isinstance(refused, ChangeRefused) and str(refused).startswith("replica 3 is being replaced: wait")
+        assert isinstance(refused, ChangeRefused) and str(refused).startswith("replica 3 is being replaced; wait")
     cluster.servers[1].step(lambda raft: raft.dismiss(3, cluster.now_ms))
     left = cluster.raft(1).membership
     assert left.members == left.voters == (1, 2, 3) and left.plan is None

@@ -94,7 +94,7 @@ def test_thesis_4_1_a_change_begins_only_when_the_previous_one_is_committed() ->
     raft = follower()
     leader(raft)
     entry = raft.propose_membership(AddLearner(4), 0)
-    with pytest.raises(ChangeRefused, match="previous change"):
+    with pytest.raises(ChangeRefused, match="previous membership change"):
         raft.propose_membership(AddLearner(5), 0)
     drain(raft)
     ack(raft, 2, entry.index)
