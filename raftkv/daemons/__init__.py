@@ -1,38 +1,38 @@
-"""The daemons: asyncio shells around the Raft core and the state machines.
+"""The daemons: the asyncio runtime around the Raft core and the state machines.
 
-    process       one operating-system process: event loop, signals, exit status
-    daemon        puts store, peers, replica and role together
-    service       clients' and peers' connections
-    relay         passes requests on to the leader, for those who can't reach it
-    replica/      the runtime of one replica: drives the Raft core, and carries out what it decides
+    process       the operating-system process: event loop, signals, exit status
+    daemon        assembles store, peers, replica and role
+    service       serves client and peer connections
+    relay         forwards requests to the leader for clients that can't reach it
+    replica/      the replica runtime: drives the Raft core and executes its actions
 
-The three roles on top of that, and what two of them share:
+The three roles, and their helpers:
 
-    controller    answers for the shard map, and has its changes logged
+    controller    serves and updates the shard map
     shardkv/      serves shards
-    coordinator/  decides transactions over several groups
-    map_follower  how a group learns the shard map
-    control       has the controllers carry out a command of a group
-    founding      asks them whether a new group may form
-    announcement  how a group hears of controllers that moved while it was down
-    group_calls   asks the leader of another group
+    coordinator/  coordinates transactions that span groups
+    map_follower  polls the controllers for the shard map
+    control       submits a group's command to the controllers
+    founding      asks the controllers whether a new group may bootstrap
+    announcement  announces a replacement controller's address to all groups
+    group_calls   sends requests to the leader of another group
     redis/        the Redis gateway of a shardkv
 
-And beside them:
+Supporting modules:
 
-    options       the checked options of a daemon
+    options       validated daemon options
     logs, log_writer
-                  its log, which never makes it wait
+                  non-blocking logging
     service_manager
-                  tells systemd how it fares
+                  systemd status notifications
     certificate_watch
-                  warns before its TLS certificate expires
-    last_words    why it ends, and whether a restart helps
-    claims        finds out if two processes claim to be the same replica
-    garbage       when Python collects garbage
-    metrics/      what Prometheus and probes see; histogram counts for it
-    tasks         background tasks, none of which is lost
-    failpoints    where tests let a daemon crash or stall
+                  warns before the TLS certificate expires
+    last_words    fatal error messages, and whether a restart helps
+    claims        detects two processes that claim to be the same replica
+    garbage       garbage collector tuning
+    metrics/      Prometheus metrics and health probes; uses histogram
+    tasks         tracked background tasks
+    failpoints    crash and stall injection for tests
 
-Nothing here decides anything about consensus or data.
+This package makes no decisions about consensus or data.
 """

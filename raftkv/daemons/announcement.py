@@ -1,8 +1,8 @@
-"""Tells all groups where a controller lives that has replaced another one.
+"""Announces the address of a replacement controller to all groups.
 
-A group remembers where the controllers live, and asks them for the shard map. But if it is down while all of them move,
-it comes back knowing none that is still there. So each controller that has been admitted dials every replica of every
-group, until it has reached it once: the hello says where the controller is.
+A group stores the controllers' addresses to poll them for the shard map. If all controllers move while the group is
+down, it restarts with no valid address. So each newly admitted controller dials every replica of every group until it
+has reached that replica once. The handshake carries the controller's address.
 """
 
 from __future__ import annotations

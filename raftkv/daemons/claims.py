@@ -1,8 +1,8 @@
-"""Detects two processes that claim to be the same replica. They may run on copies of its data directory, for instance.
+"""Detects two processes that claim to be the same replica, for example on copies of one data directory.
 
-Such a pair votes twice, and can lose acknowledged writes. Each of the two dials the other replicas, which keep only the
-latest connection of a replica. So the two replace each other's connections many times a second, while a replica that
-has merely lost its connection comes back once. This module does no I/O: it is told the times.
+Such a pair votes twice and can lose acknowledged writes. Both processes dial the other replicas, which keep only the
+latest connection from each replica. So the two displace each other's connections many times a second, whereas a replica
+that merely lost its connection reconnects once. This module does no I/O: the caller passes in the time.
 """
 
 from __future__ import annotations

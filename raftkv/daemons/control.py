@@ -1,4 +1,4 @@
-"""How a daemon of another role finds the controllers, and has them log a command in the name of its group."""
+"""Connects a daemon of another role to the controllers, and submits commands on behalf of its group."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The role of a controller: it answers requests for the shard map, and has changes of it logged.
+"""The controller role: serves the shard map and proposes changes to it.
 
-Join, Leave and Move go through the log. A query is answered from the applied state. It may be a long poll, which waits
-until there is a newer configuration.
+Join, Leave and Move go through the Raft log. A query is answered from the applied state. It may be a long poll, which
+waits for a newer configuration.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ class ControllerRole:
         machine = self.machine
         if machine.cluster_id and not self._store.identity.cluster_id:
             self._store.set_cluster_id(machine.cluster_id)
-            log.info("this is cluster %s, of %d shards", machine.cluster_id.hex(), machine.config(0).shards)
+            log.info("this is cluster %s with %d shards", machine.cluster_id.hex(), machine.config(0).shards)
         if machine.config_num > self._announced_num:
             self._announced_num = machine.config_num
             parked, self._parked = self._parked, {}
@@ -156,7 +156,7 @@ class ControllerRole:
                 await caught_up(self._replica)
                 break
             except RaftKVError as error:
-                log.debug("not known yet whether there is a cluster: %s", error)
+                log.debug("can't determine yet whether the cluster is initialized: %s", error)
                 await asyncio.sleep(FOUNDING_PAUSE_S)
         if self.machine.cluster_id:
             return
@@ -169,12 +169,12 @@ class ControllerRole:
                 if highest is not None:
                     await raise_level(self._replica, self._store.release.level(highest), new_cluster=True)
             except RaftKVError as error:
-                log.debug("the cluster isn't founded yet: %s", error)
+                log.debug("the cluster is not initialized yet: %s", error)
             await asyncio.sleep(FOUNDING_PAUSE_S)
         if not self._store.level.number:
             log.warning(
-                "the new cluster begins at level 0, because a controller runs release 0.1.0 or has not reported its "
-                "release; `raftkv-ctl upgrade` raises the level"
+                "the new cluster starts at cluster version 0, because a controller runs release 0.1.0 or has not "
+                "reported its release; run `raftkv-ctl upgrade` to raise the cluster version"
             )
         command = [INIT, self._entropy(ID_BYTES), self._shards]
         self._replica.submit(msgpack.packb(command), command, _ignore, None)
@@ -210,7 +210,9 @@ class ControllerRole:
         if number <= store.level.number:
             client.reply(request_id, [])
         elif number > store.release.highest:
-            raise BadRequest(f"release {store.release.name} knows levels up to {store.release.highest}, not {number}")
+            raise BadRequest(
+                f"release {store.release.name} supports cluster versions up to {store.release.highest}, not {number}"
+            )
         else:
             replica.propose_level(store.release.level(number), client.deliver, request_id)
 
@@ -222,7 +224,7 @@ class ControllerRole:
 
     def _ready(self) -> Replica:
         if self._replica is None:
-            raise Unavailable("this controller waits for the other controllers to start")
+            raise Unavailable("this controller is waiting for the other controllers to start")
         return self._replica
 
     def _answer(self, poll: Poll, error: RaftKVError | None) -> None:
@@ -242,7 +244,7 @@ class ControllerRole:
         wait_s = poll.wait_until_s - self._loop.time()
         if poll.num == -1 and config.num <= poll.wait_after and wait_s > 0 and not poll.client.closed:
             if len(self._parked) >= PARKED_POLLS_MAX:
-                poll.client.refuse(poll.request_id, Busy("too many clients wait for a configuration"))
+                poll.client.refuse(poll.request_id, Busy("too many clients are waiting for a configuration"))
                 return
             self._parked[poll] = self._loop.call_later(wait_s, self._waited_enough, poll)
             return

@@ -1,9 +1,9 @@
-"""One daemon: it puts store, peers, replica and role together, in the same way for every role.
+"""The daemon lifecycle: assembles store, peers, replica and role, in the same way for every role.
 
-It opens the store, listens, waits until its group is formed, and takes part in it. (A new group is formed when all its
-replicas have met; one with data is formed already.) At the end it hands leadership over, finishes what is in flight,
-and closes. It takes sockets and time from the running loop, and files from the `Disk`, so the simulator runs the same
-code.
+The daemon opens the store, listens, waits for its group to bootstrap, and then participates in it. (Only a new group
+bootstraps, once all its replicas have connected.) On shutdown the daemon transfers leadership, finishes in-flight
+requests and closes. Sockets and time come from the running loop and files from the `Disk`, so the simulator runs the
+same code.
 """
 
 from __future__ import annotations
@@ -190,7 +190,7 @@ class Daemon:
         expected = options.peers[options.replica]
         if options.advertise is None and port != parse_address(expected)[1]:
             log.warning(
-                "%s: listens on %s, and --peers has it at %s; if others don't reach it there, say where by --advertise",
+                "%s: listening on %s, but --peers lists it at %s; set --advertise if it is not reachable there",
                 options.name,
                 options.listen,
                 expected,
@@ -214,7 +214,7 @@ class Daemon:
             self._tasks.start(warn_of_expiry(options.name, options.certificate_expiry), "certificate-watch")
         elif options.tls is not None:
             log.warning(
-                "%s: the dates in --tls-cert and --tls-ca can't be read, so no expiry is announced", options.name
+                "%s: can't read the dates in --tls-cert and --tls-ca; expiry warnings are disabled", options.name
             )
         if options.role != "controller" and not store.identity.cluster_id:
             self._tasks.start(self._learn_cluster(), "learn-cluster")
@@ -265,9 +265,9 @@ class Daemon:
         def durable() -> None:
             voters = [membership.place_of(voter) for voter in membership.voters]
             if store.identity.number in membership.voters:
-                log.info("%s: the group is formed, voters %s", self.options.name, voters)
+                log.info("%s: group bootstrap complete, voters %s", self.options.name, voters)
             else:
-                log.info("%s: the group has admitted it, voters %s", self.options.name, voters)
+                log.info("%s: admitted to the group, voters %s", self.options.name, voters)
             self._begin()
             self._peers.identity_changed()
 
@@ -286,7 +286,7 @@ class Daemon:
             try:
                 allowed = await may_found(options, self.store, first.stores, self._rng)
             except RaftKVError as error:
-                log.debug("%s: nobody says whether the group may form: %s", options.name, error)
+                log.debug("%s: can't ask the controllers whether the group may bootstrap: %s", options.name, error)
                 await asyncio.sleep(RETRY_S * (0.5 + self._rng.random()))
                 continue
             if allowed:
@@ -405,7 +405,9 @@ class Daemon:
                 log.warning("%s: waiting for a controller at %s", self.options.name, where)
             else:
                 where = ", ".join(f"{peer} at {self.options.peers[peer]}" for peer in self._peers.bootstrap.missing())
-                log.warning("%s: a new group starts with all its replicas; waiting for %s", self.options.name, where)
+                log.warning(
+                    "%s: a new group needs all its replicas to bootstrap; waiting for %s", self.options.name, where
+                )
 
     # ---- end
 
@@ -449,7 +451,7 @@ class Daemon:
         try:
             replica.transfer(None)
         except RaftKVError as error:
-            log.warning("%s: leadership not handed over: %s", self.options.name, error)
+            log.warning("%s: leadership transfer failed: %s", self.options.name, error)
             return
         # Where all are told to stop at once, the others may be gone before one of them could take over.
         await self._until(lambda: not (replica.is_leader and self._peers.outbound.majority_up), HANDOVER_TIMEOUT_S)
@@ -463,7 +465,7 @@ class Daemon:
 
     def _status(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         if body:
-            raise Malformed("a STATUS has no arguments")
+            raise Malformed("STATUS takes no arguments")
         client.reply(request_id, self.status())
 
     def status(self) -> dict[str, Any]:
@@ -609,7 +611,7 @@ class Daemon:
     def _transfer(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         target = decode_transfer_body(body)
         if self.replica is None:
-            raise Unavailable("the group is not formed yet")
+            raise Unavailable("the group has not bootstrapped yet")
         voters = self.replica.raft.membership.voters
         voter = next((voter for voter in voters if self._peers.directory.replica_id_of(voter) == target), target)
         self.replica.transfer(None if target < 0 else voter)
@@ -617,7 +619,7 @@ class Daemon:
 
     def _gateway(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         if self._redis is None:
-            raise BadRequest(f"{self.options.name} serves no Redis clients")
+            raise BadRequest(f"{self.options.name} does not serve Redis clients")
         client.reply(request_id, self._redis.gateway.bus.handle(body))
 
     # ---- what must never happen
@@ -625,7 +627,7 @@ class Daemon:
     def _wal_failed(self, error: OSError) -> None:
         self._fatal(
             f"{self.options.name}: the log in {self.options.data_dir} can't be written: {error.strerror or error}; "
-            "nothing acknowledged is lost. Make room or replace the disk, then start again"
+            "no acknowledged write is lost; free disk space or replace the disk, then restart the daemon"
         )
 
     def _task_crashed(self, name: str, error: BaseException) -> None:

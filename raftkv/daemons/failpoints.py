@@ -1,8 +1,8 @@
 """Failpoints: named steps of a transaction at which a test can make a daemon crash or stall.
 
-Nothing happens at a failpoint unless a test has armed it. It does so through the daemon's `Failpoints`, or, if the
-daemon is a process of its own, by the variable RAFTKV_FAILPOINTS: `NAME=crash` or `NAME=stall:SECONDS`, several
-separated by commas. In production this module must never have any effect.
+A failpoint does nothing until a test arms it, through the daemon's `Failpoints` or, for a separate process, the
+environment variable RAFTKV_FAILPOINTS: a comma-separated list of `NAME=crash` or `NAME=stall:SECONDS`. In production
+this module must never have any effect.
 """
 
 from __future__ import annotations

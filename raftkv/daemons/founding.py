@@ -1,7 +1,7 @@
-"""Asks the controllers whether a new group may form, and has them note the stores that found it.
+"""Asks the controllers whether a new group may bootstrap, and registers its initial stores with them.
 
-A group is founded once. When all of its directories are lost, its daemons hear only of new directories, as at the first
-start, and would serve the lost shards as empty ones. Only the controllers know better.
+A group bootstraps only once. If all its data directories are lost, its daemons see what looks like a first start, and
+would serve the lost shards as empty. Only the controllers can detect this case.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Decides when a daemon runs Python's garbage collector, which finds unused objects that refer to each other.
+"""Schedules Python's cyclic garbage collector in a daemon.
 
-Nearly all objects of a request are freed by reference counting, and a collection takes time. So Python is told to
-collect rarely. But it counts objects, not bytes, and a failed transaction may keep megabytes in a few objects, because
-the traceback of an error refers to the frames that refer to the error. So `GrowthWatch` also collects when the process
-has grown, and then has the C library give free memory back to the system.
+Reference counting frees nearly all objects of a request, and a collection takes time, so Python is configured to
+collect rarely. But Python counts objects, not bytes, and a failed transaction may hold megabytes in a few objects: an
+exception and the frames of its traceback form a cycle. So `GrowthWatch` also collects when the process has grown, and
+then makes the C library return free memory to the operating system.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Asks the leader of another group, whichever replica that is at the moment.
+"""Sends requests to the current leader of another group.
 
-Each replica has one connection, which is kept. For each question, every replica is tried once, and once more as a
-relay. A question that the leader has refused isn't asked again. If nobody leads or answers, the error says so in words
-that the status shows.
+There is one persistent connection per replica. A request tries every replica once directly and once as a relay. A
+request that the leader has rejected is not retried. If the group has no leader or doesn't respond, the error says so,
+and the status output shows that text.
 """
 
 from __future__ import annotations

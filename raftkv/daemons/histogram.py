@@ -1,6 +1,6 @@
-"""A histogram that is cheap to write: an observation costs a search in a short list and two additions.
+"""A low-overhead histogram: an observation costs one search in a short list and two additions.
 
-It reads no clock and needs no metrics library, so the simulator's daemons can use it, too.
+It reads no clock and needs no metrics library, so simulated daemons can use it too.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Says in one line why a daemon ends, and whether a restart could help."""
+"""Formats a daemon's one-line fatal error, and determines whether a restart could help."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Writes the lines of a log from a thread of its own, so that the daemon never waits for its standard error.
+"""Writes log lines from a dedicated thread, so that the daemon never blocks on standard error.
 
-Standard error may be a pipe that nobody reads, a stopped terminal, or a file on a disk that hangs or is full. Lines
-then wait, up to a bound. Those beyond it are lost, and the log says how many in the place where they are missing. The
-descriptor isn't made non-blocking, because that would hold for every process that shares it.
+Standard error may be an unread pipe, a stopped terminal, or a file on a stalled or full disk. Lines are then buffered
+up to a limit. Further lines are dropped, and the log reports their number at the gap. The descriptor is not set to
+non-blocking mode, because that would affect every process that shares it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The log of a daemon, on standard error: a line for each record, as text or as a JSON object.
+"""Daemon logging to standard error: one line per record, as text or as a JSON object.
 
-Python itself writes warnings and uncaught errors there, too. They become records as well, so that a log of JSON objects
-holds nothing else.
+Python's own warnings and uncaught exceptions are converted to records too, so that a JSON log contains only JSON
+objects.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class LogHandler(logging.Handler):
         return self._writer.lost
 
     def _notice(self, count: int) -> str:
-        text = f"{count} {'line is' if count == 1 else 'lines are'} missing here: standard error took no more"
+        text = f"{count} log {'line' if count == 1 else 'lines'} dropped here: standard error was not accepting output"
         return self.format(_record(logging.WARNING, text)) + "\n"
 
 
@@ -90,7 +90,7 @@ def configure_logging(level: str, form: str, who: Mapping[str, object] | None = 
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
     logging.captureWarnings(True)
-    sys.excepthook = lambda kind, error, trace: log.critical("ends: %r", error, exc_info=error)
+    sys.excepthook = lambda kind, error, trace: log.critical("exiting on uncaught exception: %r", error, exc_info=error)
     sys.unraisablehook = lambda args: log.error(
         "%s: %r", args.err_msg or "ignored", args.object, exc_info=args.exc_value
     )

@@ -1,12 +1,12 @@
-"""How a group learns the shard map: its leader asks the controllers, and logs their configurations in order.
+"""Follows the shard map: a group's leader polls the controllers and logs their configurations in order.
 
-A configuration takes effect with its entry in the group's log, so at the same point for all replicas. Map time, the
-controllers' clock, is logged when it is a minute ahead of what the group knows. While explicit locks are held it is
-logged every second, because locks expire by map time.
+A configuration takes effect with its entry in the group's log, and so at the same point on all replicas. Cluster time
+(the controllers' clock) is logged when the group's copy is a minute behind. While explicit locks are held it is logged
+every second, because locks expire by cluster time.
 
-In return the leader tells the controllers where the members of its group live.
+The leader also reports its members' addresses to the controllers.
 
-`ControllerPolls` is what all groups need. `MapFollower` is for those that serve shards.
+Every group uses `ControllerPolls`. Groups that serve shards use `MapFollower`.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ class ControllerPolls(ABC):
                         await self._poll(channel)
                         heard_s = loop.time()
                         if complained:
-                            log.info("%s: the controllers answer again", self._name)
+                            log.info("%s: the controllers are responding again", self._name)
                             complained = False
                 finally:
                     channel.close()
@@ -151,7 +151,7 @@ class ControllerPolls(ABC):
                 if loop.time() - heard_s > QUIET_S and not complained:
                     complained = True
                     where = ", ".join(controllers)
-                    log.warning("%s: no controller answers at %s: %s", self._name, where, error)
+                    log.warning("%s: no controller is responding at %s: %s", self._name, where, error)
             await asyncio.sleep(RETRY_S * (0.5 + self._rng.random()))
 
     @abstractmethod
@@ -169,7 +169,7 @@ class ControllerPolls(ABC):
         try:
             config = ShardMap.decode(reply.encoded_map)
         except ValueError as error:
-            raise Malformed(f"not the answer to a CONFIG: {error}") from None
+            raise Malformed(f"invalid response to a CONFIG request: {error}") from None
         if reply.map_time_ms > self.map_time_ms:
             self.map_time_ms = reply.map_time_ms
             self._heard_s = self._loop.time()
@@ -196,7 +196,7 @@ class ControllerPolls(ABC):
         except Unavailable as error:
             if self.level_waits_for != str(error):
                 self.level_waits_for = str(error)
-                log.warning("%s: %s has to wait: %s", self._name, level, error)
+                log.warning("%s: can't upgrade to cluster version %d yet: %s", self._name, level.number, error)
 
     async def _tell_addresses(self, reply: ConfigReply, standing: Hashable = None) -> None:
         """Tell the controllers where the members of this group live.
@@ -217,7 +217,7 @@ class ControllerPolls(ABC):
         try:
             await self._control(command, reply)
         except BadRequest as error:
-            log.warning("%s: the controllers don't take the addresses of the members: %s", self._name, error)
+            log.warning("%s: can't update the members' addresses at the controllers: %s", self._name, error)
         self._told = told
 
     async def _control(self, command: list[Any], reply: ConfigReply) -> None:
@@ -259,7 +259,9 @@ class MapFollower(ControllerPolls):
             is_complete = machine.refill.closed_for == reply.restore.completed
             await self._log([RESTORE_OPEN, machine.refill.closed_for, is_complete])
             log.info(
-                "%s: the restore is %s, and the group serves", self._name, "complete" if is_complete else "cancelled"
+                "%s: the restore is %s; the group is serving requests",
+                self._name,
+                "complete" if is_complete else "cancelled",
             )
         while machine.config_num < config.num:
             num = machine.config_num + 1
@@ -270,8 +272,8 @@ class MapFollower(ControllerPolls):
             encoded = next_config.encode()
             await self._log([CONFIG, encoded] if loss is None else [CONFIG_LOST, encoded, *loss])
             if machine.config_num < num:
-                raise Malformed(f"configuration {num} can't be taken")
-            log.info("%s: configuration %d is in the log", self._name, num)
+                raise Malformed(f"configuration {num} can't be applied")
+            log.info("%s: applied configuration %d", self._name, num)
         if machine.config is not None and machine.config_num == config.num:
             joined = machine.config.groups
             moved = {gid: addresses for gid, addresses in config.groups.items() if addresses != joined[gid]}
@@ -279,7 +281,7 @@ class MapFollower(ControllerPolls):
         await self._tell_addresses(reply, (machine.shards.floor_ms, self._options.gid in config.groups))
         if 0 < machine.drain.num <= reply.drains_over:
             await self._log([SERVE_AGAIN, machine.drain.num])
-            log.info("%s: the group stays, and serves again", self._name)
+            log.info("%s: the group is not leaving and is serving requests again", self._name)
         step_ms = 1 if machine.participants.explicit_locks else MAP_TIME_STEP_MS
         if machine.sweep_pending or reply.map_time_ms - machine.map_time_ms >= step_ms:
             await self._log([MAP_TIME, reply.map_time_ms])

@@ -1,4 +1,4 @@
-"""The options of a daemon. They are checked here, so that the rest of it can rely on them."""
+"""Daemon options. They are validated here, so that other modules can rely on them."""
 
 from __future__ import annotations
 
@@ -92,12 +92,12 @@ class DaemonOptions:
         if self.role not in ("controller", "shardkv", "coordinator"):
             raise BadOptions(f"unknown role {self.role!r}")
         if not self.data_dir:
-            raise BadOptions("--data-dir is empty; name a directory for this replica alone")
+            raise BadOptions("--data-dir is empty; specify a directory that only this replica uses")
         if self.replica < 0:
             raise BadOptions(f"--id must not be negative, not {self.replica}")
         if self.replica not in self.peers:
             ids = ", ".join(str(peer) for peer in sorted(self.peers)) or "none"
-            raise BadOptions(f"--id {self.replica} is not among the --peers (they name {ids})")
+            raise BadOptions(f"--id {self.replica} is not in --peers (which lists {ids})")
         if len(set(self.peers.values())) != len(self.peers):
             raise BadOptions("two of the --peers have the same address")
         for name, address in [("--listen", self.listen), *[("--peers", a) for a in self.peers.values()]]:

@@ -1,12 +1,12 @@
 """Runs a daemon as an operating-system process: event loop, signals, exit status.
 
-- After SIGTERM or SIGINT the daemon hands leadership over, finishes what is in flight, and exits with 0. A second
-  signal ends it at once.
-- SIGHUP does nothing, so that a daemon outlives its terminal.
-- A failure of the disk ends the process at once, with one line on stderr. The status is 1, or EX_CONFIG (78) if a
+- On SIGTERM or SIGINT the daemon transfers leadership, finishes in-flight requests and exits with status 0. A second
+  signal makes it exit immediately.
+- SIGHUP is ignored, so that a daemon outlives its terminal.
+- On a disk failure the process exits immediately, with one line on stderr. The status is 1, or EX_CONFIG (78) if a
   restart would fail in the same way.
 
-Whatever fails on the way out, the process ends: `os._exit` waits neither for threads nor for a disk that hangs.
+The process exits even if shutdown fails: `os._exit` waits neither for threads nor for a stalled disk.
 """
 
 from __future__ import annotations
@@ -160,19 +160,19 @@ def _handle_signals(name: str) -> asyncio.Event:
 
     def stop(signal_name: str) -> None:
         if stopping.is_set():
-            _end(f"{name}: second signal: ends at once")
-        log.info("%s: %s: hands over and stops", name, signal_name)
+            _end(f"{name}: received a second signal; exiting immediately")
+        log.info("%s: received %s; transferring leadership and shutting down", name, signal_name)
         stopping.set()
 
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop, number.name)
-    loop.add_signal_handler(signal.SIGHUP, log.info, "%s: SIGHUP: ignored; SIGTERM stops it", name)
+    loop.add_signal_handler(signal.SIGHUP, log.info, "%s: ignoring SIGHUP; send SIGTERM to stop the daemon", name)
     return stopping
 
 
 def _status(daemon: Daemon) -> str:
-    """Return in one line how the daemon fares: the first thing that keeps it from doing its part, if there is one."""
-    return next((problem for _, problem in daemon.readiness() if problem is not None), "does its part")
+    """Return the one-line status for systemd: the first failing readiness check, or "ready" if all pass."""
+    return next((problem for _, problem in daemon.readiness() if problem is not None), "ready")
 
 
 def _said(result: Any, error: Exception | None) -> None:
@@ -181,7 +181,7 @@ def _said(result: Any, error: Exception | None) -> None:
 
 def _end_later(name: str) -> None:
     time.sleep(STOP_S_MAX)
-    _end(f"{name}: not stopped after {STOP_S_MAX:g} s, so it ends at once; nothing acknowledged is lost")
+    _end(f"{name}: shutdown timed out after {STOP_S_MAX:g} s; exiting immediately; no acknowledged write is lost")
 
 
 def _cant_listen(name: str, where: str, error: OSError) -> NoReturn:

@@ -1,8 +1,8 @@
-"""Passes requests on to this group's leader, for clients and other groups that can't reach it themselves.
+"""Forwards requests to this group's leader, for clients and other groups that can't reach it directly.
 
-A leader goes on leading while it reaches a majority of its group, even if nobody else reaches it. The relay's hello to
-the leader names the level of whoever asked, because the answer may depend on what that group understands. This must
-never send a request twice: if it may have arrived, its outcome is unknown.
+A leader stays in place while it reaches a majority of its group, even if no client can reach it. The relay's handshake
+with the leader carries the requester's cluster version, because the response may depend on it. The relay must never
+send a request twice: if the request may have arrived, its outcome is unknown.
 """
 
 from __future__ import annotations
@@ -59,21 +59,21 @@ class Relay:
         If this replica is the leader, it answers itself.
         """
         if not body or type(body[0]) is not int or body[0] == messages.Verb.RELAY:
-            raise Malformed("the body of a RELAY is [verb, … its body]")
+            raise Malformed("the body of a RELAY request must be [verb, … its body]")
         verb, *inner = body
         if self.replica is None:
-            raise Unavailable("the group is not formed yet")
+            raise Unavailable("the group has not bootstrapped yet")
         if self.replica.is_leader:
             handler = self._verbs.get(verb)
             if handler is None:
-                raise Malformed(f"there is no request number {verb}")
+                raise Malformed(f"unknown request type {verb}")
             handler(client, request_id, inner)
             return
         refusal = self.replica.not_leader()
         if refusal.leader_address is None:
             raise refusal
         if self._under_way >= RELAYED_MAX:
-            raise Busy("too many requests are passed on to the leader")
+            raise Busy("too many requests are being forwarded to the leader")
         self._under_way += 1
         self._tasks.start(self._ask(client, request_id, refusal.leader_address, verb, inner), "relay")
 
@@ -87,9 +87,11 @@ class Relay:
             channel = await self._channel(address, client.level)
             answer = await channel.request(verb, body, timeout_s=ANSWER_TIMEOUT_S)
         except (ConnectFailed, HandshakeRefused) as error:
-            client.refuse(request_id, Unavailable(f"the leader at {address} can't be reached from here: {error}"))
+            client.refuse(
+                request_id, Unavailable(f"the leader at {address} is not reachable from this replica: {error}")
+            )
         except ConnectionLost as error:
-            client.refuse(request_id, OutcomeUnknown(f"the request, passed on to the leader ({error}),"))
+            client.refuse(request_id, OutcomeUnknown(f"the request forwarded to the leader ({error})"))
         except RaftKVError as error:
             client.refuse(request_id, error)
         else:

@@ -1,8 +1,8 @@
-"""Serves the connections of a daemon: the handshake, then the messages of a peer or the requests of a client.
+"""Serves a daemon's incoming connections: the handshake, then peer messages or client requests.
 
-The role (controller, shardkv, coordinator) brings a table of handlers for its verbs. Each request is answered once,
-through its `ClientConnection`, now or later, and in any order. Answers to a connection that is gone are dropped. A
-frame that can't be understood ends its connection, and never the daemon.
+The role (controller, shardkv, coordinator) supplies a handler for each verb. Each request gets one response through its
+`ClientConnection`, immediately or later, in any order. Responses to a closed connection are dropped. A malformed frame
+closes its connection and never terminates the daemon.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ class Service:
         self._handshakes.clear()
 
     def _too_late(self, connection: Connection) -> None:
-        connection.refuse(WrongPeer(f"no hello within {HELLO_TIMEOUT_S:g} s"))
+        connection.refuse(WrongPeer(f"no handshake within {HELLO_TIMEOUT_S:g} s"))
 
     def _end_handshake(self, connection: Connection) -> None:
         timer = self._handshakes.pop(connection, None)
@@ -228,7 +228,7 @@ class Service:
             try:
                 handler = verbs.get(verb)
                 if handler is None:
-                    raise BadRequest(f"{self._name} has no request number {verb}")
+                    raise BadRequest(f"{self._name} does not support request type {verb}")
                 handler(client, request_id, body)
             except Malformed as error:
                 client.refuse(request_id, BadRequest(error.reason))

@@ -1,7 +1,7 @@
-"""Tells the service manager that has started the daemon how it fares, as sd_notify(3) of systemd has it.
+"""Reports the daemon's status to its service manager, using systemd's sd_notify(3) protocol.
 
-A manager that wants to hear of it names a datagram socket in the variable NOTIFY_SOCKET. A socket that doesn't take a
-message never makes the daemon wait or end: the message is sent again a second later.
+The manager specifies a datagram socket in the environment variable NOTIFY_SOCKET. A failed send never blocks or
+terminates the daemon: the message is resent a second later.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class ServiceManager:
                 sender.sendto(message.encode(errors="replace"), self._address)
         except OSError as error:
             if not self._has_complained:
-                log.warning("NOTIFY_SOCKET takes no messages: %s; going on without", error.strerror or error)
+                log.warning("can't send to NOTIFY_SOCKET: %s; continuing anyway", error.strerror or error)
             self._has_complained = True
         else:
             self._told = message

@@ -1,7 +1,7 @@
-"""A set of background tasks that keeps them referenced, and cancels them in the order of their start.
+"""A set of background tasks that keeps references to them and cancels them in start order.
 
-Every background task of a daemon is in such a set. It isn't an asyncio.TaskGroup because that cancels its tasks in the
-order of their addresses, which differs from run to run; the simulator needs the same order each time.
+Every background task of a daemon belongs to such a set. asyncio.TaskGroup is unsuitable because it cancels tasks in
+memory address order, which varies between runs; the simulator needs a deterministic order.
 """
 
 from __future__ import annotations

@@ -153,12 +153,12 @@ def test_a_daemon_outlives_its_terminal(tmp_path: Path) -> None:
         daemon.join(2)
         daemon.process.terminate()
         assert daemon.process.wait(HANG_S) == 0
-    assert "INFO controller 0: SIGHUP: ignored" in path.read_text()
+    assert "INFO controller 0: ignoring SIGHUP" in path.read_text()
 
 
 @pytest.mark.parametrize(
     ("fault", "stop_s", "words"),
-    [("raise OSError(5, 'no')", HANG_S, "failed with OSError(5, 'no')"), ("time.sleep(9999)", 1, "not stopped")],
+    [("raise OSError(5, 'no')", HANG_S, "failed with OSError(5, 'no')"), ("time.sleep(9999)", 1, "shutdown timed out")],
 )
 def test_nothing_on_the_way_out_keeps_a_process(tmp_path: Path, fault: str, stop_s: int, words: str) -> None:
     """Neither an error nor a disk that hangs."""

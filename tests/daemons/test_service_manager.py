@@ -46,11 +46,11 @@ def test_it_hears_of_states_and_of_every_change_of_the_status(tmp_path: Path, is
             manager = ServiceManager(f"@{name}" if is_abstract else str(tmp_path / name), lambda: status[0])
             manager.tell("READY=1")
             assert await heard(listener) == "READY=1\nSTATUS=waits for 2"
-            status[0] = "does its part"
-            assert await heard(listener) == "READY=1\nSTATUS=does its part"
+            status[0] = "ready"
+            assert await heard(listener) == "READY=1\nSTATUS=ready"
             await asyncio.sleep(0.05)
             manager.tell("STOPPING=1")
-            assert await heard(listener) == "STOPPING=1\nSTATUS=does its part"
+            assert await heard(listener) == "STOPPING=1\nSTATUS=ready"
 
     run_virtual(run())
 
@@ -94,7 +94,7 @@ def test_a_socket_that_takes_nothing_costs_one_line_of_the_log(
 
     run_virtual(run())
     (line,) = caplog.messages
-    assert line.startswith("NOTIFY_SOCKET takes no messages: ")
+    assert line.startswith("can't send to NOTIFY_SOCKET: ")
 
 
 def test_without_a_manager_nothing_is_asked() -> None:

@@ -1,12 +1,12 @@
-"""The part of a daemon that coordinates transactions over several groups.
+"""The coordinator role: commits transactions that span several groups.
 
-    role               answers requests by verb, and follows the controllers for the shard map
-    two_phase_commit   chooses the commit rule; runs fences, and commits that the coordinators' log decides
-    voting             commits that their votes decide, and their recovery
-    open_transactions  the transactions in progress, and the requests that wait for them
-    broadcasts         sends a command to shards until each has answered
-    safe_point         tells the groups which outcomes they may drop
-    locations          which group to ask for a shard
+    role               dispatches requests by verb, and polls the controllers for the shard map
+    two_phase_commit   chooses the commit protocol; runs fences, and commits with a logged decision
+    voting             commits that the votes alone decide, and their recovery
+    open_transactions  transactions in progress, and the requests that wait for them
+    broadcasts         sends a command to shards until each has responded
+    safe_point         tells the groups which outcomes they may discard
+    locations          maps shards to groups
 
-The records of fences and of logged decisions are kept by a state machine, `machines/coordinator.py`.
+The state machine in `machines/coordinator.py` stores the records of fences and logged decisions.
 """

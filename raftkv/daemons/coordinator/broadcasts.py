@@ -1,7 +1,7 @@
-"""Sends a command to each of some shards until that shard has answered, wherever it moves meanwhile.
+"""Sends a command to a set of shards and retries until each has responded, even if shards migrate.
 
-A group gets one request for all its shards. Requests are callbacks on a kept connection, without tasks. So those of one
-event-loop iteration are batched: one write to the socket here, and one entry in the group's log.
+A group gets one request for all its shards. Requests use callbacks on a persistent connection, not tasks. So the
+requests of one event-loop iteration are batched into one socket write here and one entry in the group's log.
 """
 
 from __future__ import annotations

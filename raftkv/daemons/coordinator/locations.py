@@ -1,7 +1,7 @@
-"""Knows which group a coordinator has to ask for a shard: from the latest shard maps, and from the answers of groups.
+"""A coordinator's cache of which group serves each shard, built from recent configurations and groups' replies.
 
-This knowledge may be outdated. A group that doesn't serve the shard says so, and then another one is asked. This module
-must never do I/O.
+The cache may be stale. A group rejects requests for a shard that it doesn't serve, and the coordinator tries another.
+This module must never do I/O.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The transactions that the coordinators' leader drives, and the requests that wait for their outcomes."""
+"""The transactions in progress at the coordinator leader, and the requests that wait for their outcomes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class OpenTransaction:
     def wait(self, waiter: Waiter, digest: bytes = b"") -> None:
         """Answer a request once the transaction is decided. `digest` stands for the content of a COMMIT."""
         if digest and self.digest not in (b"", digest):
-            raise BadRequest("another content was committed under this transaction id")
+            raise BadRequest("this transaction ID was already used for a commit with different contents")
         if self.unknown is not None:
             waiter[0].refuse(waiter[1], self.unknown)
             return
@@ -53,7 +53,7 @@ class OpenTransaction:
             return
         self.waiters = [known for known in self.waiters if not known[0].closed]
         if len(self.waiters) >= WAITERS_MAX:
-            raise Busy("too many requests wait for this transaction")
+            raise Busy("too many requests are waiting for this transaction")
         self.waiters.append(waiter)
 
     def refuse(self, error: RaftKVError) -> None:
@@ -111,6 +111,8 @@ def answer(waiter: Waiter, state: TxnState, refusal: RaftKVError | None) -> None
     """Tell a request the decision. `refusal` is why the transaction was aborted, if that is known."""
     client, request_id, is_commit = waiter
     if is_commit and state != TxnState.COMMITTED:
-        client.refuse(request_id, refusal or Aborted("it was given up, or a leader of the coordinators was replaced"))
+        client.refuse(
+            request_id, refusal or Aborted("the transaction was cancelled, or the coordinator leader changed")
+        )
     else:
         client.reply(request_id, [int(state)])

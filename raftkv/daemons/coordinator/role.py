@@ -1,7 +1,7 @@
-"""Answers the requests that a coordinator gets: to commit a transaction over several groups, or to say how one ended.
+"""The coordinator's request handlers: commit a transaction that spans groups, or report its outcome.
 
-The leader of the coordinators also polls the controllers. It learns the shard map and map time from them, and registers
-its group, so that the controllers tell everybody where the coordinators are.
+The coordinator leader also polls the controllers for the shard map and the cluster time. It registers its group there,
+so that the controllers can publish the coordinators' addresses.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class CoordinatorFollower(ControllerPolls):
         addresses = tuple(address for _, address in sorted(options.peers.items()))
         if reply.coordinators.get(options.gid) != addresses:
             await self._control([REGISTER, options.gid, addresses], reply)
-            log.info("%s: group %d of coordinators is registered", self._name, options.gid)
+            log.info("%s: registered coordinator group %d", self._name, options.gid)
         self._told = addresses
 
 
@@ -246,5 +246,5 @@ class CoordinatorRole:
 
     def _ready(self) -> Replica:
         if self._replica is None:
-            raise Unavailable("this coordinator waits for the other coordinators to start")
+            raise Unavailable("this coordinator is waiting for the other coordinators to start")
         return self._replica

@@ -1,7 +1,7 @@
-"""Advances the safe point, below which groups may drop the outcomes of transactions that their votes decided.
+"""Advances the safe point, below which groups may discard the outcomes of transactions decided by votes.
 
-To recovery a dropped outcome looks like a shard that never voted. So a commit's outcome has to stay until no shard has
-the transaction prepared any more. While a group is down the safe point stops, and the others keep such outcomes.
+Recovery can't distinguish a discarded outcome from a shard that never voted. So a commit's outcome must be kept until
+no shard has the transaction prepared. While a group is down, the safe point stalls and outcomes accumulate.
 """
 
 from __future__ import annotations

@@ -1,19 +1,18 @@
-"""Two-phase commit of transactions over several groups, as the leader of the coordinators runs it during one term.
+"""Two-phase commit of transactions that span groups, run by the coordinator leader during one term.
 
-From level 2 on a commit is handed to `voting.py`. Below that level, and for fences, the coordinators' log decides:
+From cluster version 2 on, `voting.py` handles commits. In earlier versions, and for fences, the coordinators' log
+decides:
 
-1. Each group that holds some of the shards is asked to *prepare* the transaction, and votes.
-2. If all vote yes, the commit is logged at the coordinators: this is the decision. Every shard is told the decision
-   until it has acknowledged it.
+1. Each participating group is asked to *prepare* the transaction, and votes.
+2. If all vote yes, the coordinators log the commit. That entry is the decision, which is resent to every shard until
+   the shard acknowledges it.
 
-Nothing that this module keeps in memory has to survive. The state of a transaction is its record, which the
-coordinators' log determines, and what the groups answer from their own logs. So a new leader goes on from the records
-alone. Shards may move, so the module looks up before every attempt which group to ask. The reasons for this design are
-in docs/decisions/0006-transactions.md.
+No in-memory state has to survive a crash. A transaction's state consists of its record in the coordinators' log and
+what the groups report from their own logs, so a new leader resumes from the records alone. Shards may migrate, so the
+group is looked up before every attempt. See docs/decisions/0006-transactions.md for the rationale.
 
-If coordinators are lost with all their disks, so are their records. Those that come after them, and other groups of
-coordinators, end such a transaction by what its shards know: it is committed if any shard has committed it, else it is
-aborted.
+If the coordinators lose all their disks, their records are lost too. Their successors, and other coordinator groups,
+resolve such a transaction from its shards: it is committed if any shard has committed it, and aborted otherwise.
 """
 
 from __future__ import annotations
@@ -165,7 +164,7 @@ class TwoPhaseCommit:
         for txid in txids:
             _check_txid(txid)
         if self._doubt_requests >= DOUBT_REQUESTS_MAX:
-            raise Busy("too many groups are in doubt")
+            raise Busy("too many queries about in-doubt transactions are in progress")
         self._doubt_requests += 1
         self._groups.start(self._answer_doubt(client, request_id, txids), "doubt")
 
@@ -180,7 +179,7 @@ class TwoPhaseCommit:
 
     def _check_ready(self) -> ShardMap:
         if not self._has_taken_over or self._locations.latest is None:
-            raise Busy("a new leader of the coordinators takes over")
+            raise Busy("a new coordinator leader is taking over")
         return self._locations.latest
 
     def _is_decided_by_votes(self, txid: bytes) -> bool:
@@ -302,7 +301,7 @@ class TwoPhaseCommit:
         if txn.parts:
             requests.send(list(requests.unvoted))
         else:
-            verdict.set_result(Aborted("its content is not known any more"))
+            verdict.set_result(Aborted("the coordinator no longer has the transaction's contents"))
         return requests, verdict
 
     async def _count_votes(self, requests: VoteRequests, verdict: Verdict) -> RaftKVError | None:
@@ -406,7 +405,7 @@ class TwoPhaseCommit:
         await self._failpoints.reach("coordinator took over")
         left = sorted(self._machine.open.items())
         if left:
-            log.info("%s: takes over %d transactions", self._name, len(left))
+            log.info("%s: taking over %d transactions", self._name, len(left))
         for txid, record in left:
             txn = self._logged.by_txid[txid] = OpenTransaction(txid, record.digest, record.shards, [], 0)
             self._groups.start(self._drive(txn, record.state), "take-over of a transaction")
@@ -521,7 +520,7 @@ def _state_found(result: Any) -> TxnState:
 
 def _check_txid(txid: bytes) -> None:
     if not is_txid(txid):
-        raise BadRequest("the transaction id is not 16 bytes that begin with a time")
+        raise BadRequest("invalid transaction ID: expected 16 bytes that start with a timestamp")
 
 
 def _check_shards(shards: Sequence[int], shard_map: ShardMap) -> None:

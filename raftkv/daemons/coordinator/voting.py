@@ -1,13 +1,13 @@
-"""Commits transactions in one round of consensus, from level 2 on: the votes are the commit.
+"""One-round commit, from cluster version 2 on: the shards' votes alone decide a transaction.
 
-The leader asks all shards for their votes, answers the client when the last yes has come, and then tells the shards.
-It logs nothing. A leader that finds votes of an earlier one *probes* the shards, and comes to the same outcome.
+The leader requests all votes, replies to the client after the last yes, and then notifies the shards. It logs nothing.
+A leader that finds a predecessor's votes *probes* the shards and reaches the same outcome.
 
-Two rules make that safe (docs/decisions/0021-votes-are-the-commit.md):
+Two rules make this safe (docs/decisions/0021-votes-are-the-commit.md):
 
 - An abort is reported only after some shard has logged a tombstone.
-- A probe withdraws this leader's unsealed votes. So after sending one it never counts them, and it keeps the
-  transaction in memory until every shard has an outcome.
+- A probe withdraws this leader's unsealed votes. So after sending a probe, the leader never counts those votes, and it
+  keeps the transaction in memory until every shard has an outcome.
 """
 
 from __future__ import annotations

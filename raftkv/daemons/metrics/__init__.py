@@ -1,9 +1,9 @@
-"""What a daemon shows to Prometheus and to probes: `--metrics-listen`.
+"""Prometheus metrics and health probes: `--metrics-listen`.
 
-    table         every metric, with its type and what it means
-    meters        count and time what the daemon does, while it does it
-    collector     makes the pages /metrics, /livez and /readyz of the meters and the daemon's state
-    http_server   serves them
+    table         every metric, with its type and description
+    meters        count and time the daemon's operations
+    collector     renders /metrics, /livez and /readyz from the meters and the daemon's state
+    http_server   serves these endpoints
 
-Imported only where metrics are asked for.
+Imported only when metrics are enabled.
 """

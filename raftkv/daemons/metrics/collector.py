@@ -1,7 +1,7 @@
-"""`--metrics-listen`: /livez, /readyz and /metrics of one daemon, over HTTP.
+"""Renders a daemon's HTTP endpoints /livez, /readyz and /metrics (`--metrics-listen`).
 
-Each answer is made when somebody asks, of the daemon's present state and the meters. This must never change anything in
-the daemon. It is imported only where metrics are asked for, because prometheus_client takes long to import.
+Each response is built on request from the meters and the daemon's current state. This module must never modify the
+daemon. It is imported only when metrics are enabled, because prometheus_client is slow to import.
 """
 
 from __future__ import annotations

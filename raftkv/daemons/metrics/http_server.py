@@ -1,8 +1,7 @@
-"""A small HTTP/1.1 server on the daemon's own loop, for probes and scrapers: GET and HEAD of a few fixed paths.
+"""A minimal HTTP/1.1 server on the daemon's event loop, for probes and scrapers: GET and HEAD of fixed paths.
 
-Everything is bounded: the bytes of a request, the time in which it must come and its answer be read, and the number of
-connections. A request has no body. A request that can't be understood is answered with a line of text, and ends its
-connection.
+Request size, the time to receive a request and send its response, and the number of connections are all limited.
+Request bodies are rejected. A malformed request gets a one-line text response, and its connection is closed.
 """
 
 from __future__ import annotations
@@ -89,7 +88,7 @@ class _HttpConnection(asyncio.Protocol):
         self._transport.set_write_buffer_limits(high=0)  # writing is paused until the kernel has all of an answer
         self._give_time(REQUEST_TIMEOUT_S)
         if len(self._server.connections) > CONNECTIONS_MAX:
-            self._complain(HTTPStatus.SERVICE_UNAVAILABLE, f"{CONNECTIONS_MAX} connections are open")
+            self._complain(HTTPStatus.SERVICE_UNAVAILABLE, f"too many connections (limit {CONNECTIONS_MAX})")
         elif (reason := shortage(transport, is_client=False)) is not None:
             self._complain(HTTPStatus.SERVICE_UNAVAILABLE, reason)
 
@@ -132,7 +131,7 @@ class _HttpConnection(asyncio.Protocol):
         while self._data and not self._is_paused and self._transport is not None and not self._transport.is_closing():
             end = self._data.find(b"\r\n\r\n")
             if (end if end >= 0 else len(self._data)) > REQUEST_BYTES_MAX:
-                self._complain(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, f"more than {REQUEST_BYTES_MAX} bytes")
+                self._complain(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, f"request exceeds {REQUEST_BYTES_MAX} bytes")
                 return
             if end < 0:
                 return
@@ -149,11 +148,14 @@ class _HttpConnection(asyncio.Protocol):
         handler = self._server.paths.get(path)
         if method not in ("GET", "HEAD"):
             self._send(
-                _text(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD"), method, is_last, "Allow: GET, HEAD\r\n"
+                _text(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are allowed"),
+                method,
+                is_last,
+                "Allow: GET, HEAD\r\n",
             )
         elif handler is None:
             known = ", ".join(self._server.paths)
-            self._send(_text(HTTPStatus.NOT_FOUND, f"there is {known}"), method, is_last)
+            self._send(_text(HTTPStatus.NOT_FOUND, f"available paths: {known}"), method, is_last)
         else:
             self._send(self._ask(handler, path, query), method, is_last)
 
@@ -161,8 +163,8 @@ class _HttpConnection(asyncio.Protocol):
         try:
             return handler(query)
         except Exception:  # handlers only look at the daemon, so a bug in one must not end it
-            log.exception("%s could not be answered", path)
-            return _text(HTTPStatus.INTERNAL_SERVER_ERROR, "a bug in raftkv; its log has the details")
+            log.exception("failed to serve %s", path)
+            return _text(HTTPStatus.INTERNAL_SERVER_ERROR, "this is a bug in raftkv; see the daemon's log")
 
     def _complain(self, status: HTTPStatus, reason: str) -> None:
         self._send(_text(status, reason), "GET", True)
@@ -189,17 +191,17 @@ def _parse(head: bytes) -> tuple[str, str, bool]:
     lines = head.decode("latin-1").split("\r\n")
     words = lines[0].split(" ")
     if len(words) != 3 or not words[0].isalpha() or words[2] not in ("HTTP/1.0", "HTTP/1.1"):
-        raise _BadRequest(HTTPStatus.BAD_REQUEST, "not a request of HTTP/1.1")
+        raise _BadRequest(HTTPStatus.BAD_REQUEST, "malformed HTTP/1.1 request line")
     is_last = words[2] == "HTTP/1.0"
     for line in lines[1:]:
         name, colon, value = line.partition(":")
         name, value = name.lower(), value.strip().lower()
         if not colon or not name or name != name.strip():
-            raise _BadRequest(HTTPStatus.BAD_REQUEST, "not a header of HTTP/1.1")
+            raise _BadRequest(HTTPStatus.BAD_REQUEST, "malformed HTTP/1.1 header")
         if name == "connection":
             is_last = is_last or "close" in value
         elif name == "transfer-encoding" or (name == "content-length" and value != "0"):
-            raise _BadRequest(HTTPStatus.BAD_REQUEST, "a request has no body")
+            raise _BadRequest(HTTPStatus.BAD_REQUEST, "request bodies are not allowed")
     return words[0], words[1], is_last
 
 

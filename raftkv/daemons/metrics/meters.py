@@ -1,7 +1,7 @@
-"""Meters: they time requests, fsyncs, the engine's slow calls and the loop's delays, if `--metrics-listen` is given.
+"""Meters that time requests, fsyncs, slow engine calls and event-loop lag, if `--metrics-listen` is given.
 
-The daemon updates plain numbers as it goes, and `collector.py` makes metrics of them when somebody scrapes. The clock
-is the machine's, so the simulator must use none of this.
+The daemon updates plain numbers, and `collector.py` converts them to metrics on each scrape. The meters read the system
+clock, so the simulator must not use them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The table of all metrics: name, kind, labels, which daemons have it, and what it means.
+"""The table of all metrics: name, type, labels, daemon roles and HELP text.
 
-Both /metrics and the page docs/metrics.md are made of it.
+Both /metrics and docs/metrics.md are generated from it.
 """
 
 from __future__ import annotations
@@ -24,120 +24,121 @@ class Metric(NamedTuple):
 
 
 METRICS = (
-    Metric("raftkv_build_info", GAUGE, "Always 1; its labels say who this is.", ("version", "role", "gid", "replica")),
-    Metric("raftkv_ready", GAUGE, "Whether /readyz answers 200."),
+    Metric("raftkv_build_info", GAUGE, "Always 1; labels identify the daemon.", ("version", "role", "gid", "replica")),
+    Metric("raftkv_ready", GAUGE, "1 if /readyz returns 200, otherwise 0."),
     Metric(
         "raftkv_tls_certificate_expiry_timestamp_seconds", GAUGE,
         "Unix time at which the daemon's TLS certificate expires, or its CA if that is earlier; +Inf without TLS.",
     ),
-    Metric("raftkv_connections", GAUGE, "Open connections that clients and other replicas have made."),
+    Metric("raftkv_connections", GAUGE, "Open incoming connections from clients and other replicas."),
     Metric(
-        "raftkv_requests_total", COUNTER, "Requests that were answered; outcome is ok or the error's name.",
+        "raftkv_requests_total", COUNTER, "Completed requests; outcome is ok or the error name.",
         ("verb", "outcome"),
     ),
     Metric(
         "raftkv_request_duration_seconds", HISTOGRAM,
-        "From a request's arrival to its answer; long polls (config) and waits for locks count as they are.", ("verb",),
+        "Request latency from arrival to response, including long polls (config) and lock waits.", ("verb",),
     ),
-    Metric("raftkv_loop_lag_seconds", HISTOGRAM, "How late the event loop ran a timer; two a second are looked at."),
-    Metric("raftkv_log_lines_lost_total", COUNTER, "Lines of this daemon's log that standard error didn't take."),
-    Metric("raftkv_wal_fsync_duration_seconds", HISTOGRAM, "Writes of the log, each with its sync."),
-    Metric("raftkv_wal_append_bytes_total", COUNTER, "Bytes written to the log."),
-    Metric("raftkv_wal_disk_bytes", GAUGE, "Size of the log's files."),
-    Metric("raftkv_engine_flush_duration_seconds", HISTOGRAM, "Flushes of the engine, after which the log is cut."),
-    Metric("raftkv_engine_checkpoint_duration_seconds", HISTOGRAM, "Checkpoints made to be sent as snapshots."),
-    Metric("raftkv_engine_keys", GAUGE, "Rows in the engine, as it estimates; sessions and the like are rows too."),
-    Metric("raftkv_engine_table_bytes", GAUGE, "Size of the engine's table files that are in use."),
-    Metric("raftkv_snapshots_sent_total", COUNTER, "Snapshots that went to other replicas, whole or not."),
-    Metric("raftkv_snapshots_installed_total", COUNTER, "Snapshots that took the place of this replica's state."),
-    Metric("raftkv_raft_term", GAUGE, "The term of Raft."),
-    Metric("raftkv_raft_is_leader", GAUGE, "Whether this replica leads its group."),
-    Metric("raftkv_raft_has_leader", GAUGE, "Whether this replica knows a leader of its group."),
-    Metric("raftkv_raft_leader_changes_seen_total", COUNTER, "How often the leader changed, as seen here."),
-    Metric("raftkv_raft_log_entries", GAUGE, "Entries in the log; the engine has what was before."),
+    Metric("raftkv_loop_lag_seconds", HISTOGRAM, "Event-loop lag (timer delay), sampled twice a second."),
+    Metric("raftkv_log_lines_lost_total", COUNTER, "Log lines dropped because standard error did not accept them."),
+    Metric("raftkv_wal_fsync_duration_seconds", HISTOGRAM, "Latency of write-ahead log writes, including fsync."),
+    Metric("raftkv_wal_append_bytes_total", COUNTER, "Bytes appended to the write-ahead log."),
+    Metric("raftkv_wal_disk_bytes", GAUGE, "Size of the write-ahead log files."),
+    Metric("raftkv_engine_flush_duration_seconds", HISTOGRAM, "Duration of engine flushes before log compaction."),
+    Metric("raftkv_engine_checkpoint_duration_seconds", HISTOGRAM, "Time to create a checkpoint for a snapshot."),
+    Metric("raftkv_engine_keys", GAUGE, "Estimated rows in the storage engine, including sessions and other metadata."),
+    Metric("raftkv_engine_table_bytes", GAUGE, "Size of the storage engine's live table files."),
+    Metric("raftkv_snapshots_sent_total", COUNTER, "Snapshots sent to other replicas, including partial transfers."),
+    Metric("raftkv_snapshots_installed_total", COUNTER, "Snapshots installed on this replica."),
+    Metric("raftkv_raft_term", GAUGE, "Current Raft term."),
+    Metric("raftkv_raft_is_leader", GAUGE, "1 if this replica is the leader of its group, otherwise 0."),
+    Metric("raftkv_raft_has_leader", GAUGE, "1 if this replica knows its group's leader, otherwise 0."),
+    Metric("raftkv_raft_leader_changes_seen_total", COUNTER, "Leader changes seen by this replica."),
+    Metric("raftkv_raft_log_entries", GAUGE, "Entries in the Raft log, excluding compacted entries."),
     Metric("raftkv_raft_commit_index", GAUGE, "Index of the last entry known to be committed."),
-    Metric("raftkv_raft_applied_index", GAUGE, "Index of the last entry applied."),
+    Metric("raftkv_raft_applied_index", GAUGE, "Index of the last applied entry."),
     Metric(
         "raftkv_raft_proposals_committed_total", COUNTER,
-        "New entries that were committed; those of the log at the start, or of a snapshot, don't count.",
+        "Entries committed, excluding those in the log at startup or covered by a snapshot.",
     ),
     Metric(
         "raftkv_raft_proposals_applied_total", COUNTER,
-        "Those of them that were applied; an entry holds up to 1,024 commands.",
+        "Entries applied, excluding those in the log at startup or covered by a snapshot; an entry holds up to "
+        "1,024 commands.",
     ),
-    Metric("raftkv_raft_proposals_pending", GAUGE, "Commands that wait to be logged, committed or applied."),
+    Metric("raftkv_raft_proposals_pending", GAUGE, "Commands waiting to be logged, committed or applied."),
     Metric(
         "raftkv_raft_proposals_failed_total", COUNTER,
-        "Commands that were not logged, or of which this replica lost sight (their outcome is unknown).",
+        "Commands that were not logged, or whose outcome is unknown to this replica.",
     ),
     Metric(
-        "raftkv_raft_peer_lag_entries", GAUGE, "Entries of this leader that the peer hasn't acknowledged.", ("peer",)
+        "raftkv_raft_peer_lag_entries", GAUGE, "Leader's entries that the peer has not acknowledged.", ("peer",)
     ),
     Metric(
-        "raftkv_config_num", GAUGE, "Number of the latest configuration known here; 0 before the first.",
+        "raftkv_config_num", GAUGE, "Latest configuration number known to this replica; 0 if there is none.",
         roles=("shardkv", "coordinator"),
     ),
     Metric(
-        "raftkv_backup_age_seconds", GAUGE, "Age of the last complete backup, in map time; -1 if there is none.",
+        "raftkv_backup_age_seconds", GAUGE, "Age of the last complete backup in cluster time; -1 if there is none.",
         roles=("controller",),
     ),
-    Metric("raftkv_controller_config_num", GAUGE, "Number of the latest configuration.", roles=("controller",)),
+    Metric("raftkv_controller_config_num", GAUGE, "Latest configuration number.", roles=("controller",)),
     Metric(
-        "raftkv_controller_shards", GAUGE, "Shards that the latest configuration gives to a group.", ("group",),
+        "raftkv_controller_shards", GAUGE, "Shards assigned to each group in the latest configuration.", ("group",),
         ("controller",),
     ),
     Metric(
-        "raftkv_sessions", GAUGE, "Rows of client sessions in memory: one for each client and shard, of late.",
+        "raftkv_sessions", GAUGE, "Client sessions in memory: one per recently active client and shard.",
         roles=("controller", "shardkv"),
     ),
     Metric("raftkv_shards_serving", GAUGE, "Shards that the group serves.", roles=("shardkv",)),
-    Metric("raftkv_shards_importing", GAUGE, "Shards that the group copies from another.", roles=("shardkv",)),
+    Metric("raftkv_shards_importing", GAUGE, "Shards being copied from another group.", roles=("shardkv",)),
     Metric(
-        "raftkv_shards_frozen", GAUGE, "Shards that the group keeps and doesn't serve: moving or being restored.",
+        "raftkv_shards_frozen", GAUGE, "Shards stored but not served, during a migration or restore.",
         roles=("shardkv",),
     ),
     Metric(
-        "raftkv_migrations", GAUGE, "Moves to this group that are under way, and releases; at its leader.",
+        "raftkv_migrations", GAUGE, "Incoming migrations in progress, including the release phase; leader only.",
         roles=("shardkv",),
     ),
-    Metric("raftkv_migrations_waiting", GAUGE, "Those of them that can't go on.", roles=("shardkv",)),
-    Metric("raftkv_migration_age_seconds", GAUGE, "Age of the oldest of them.", roles=("shardkv",)),
+    Metric("raftkv_migrations_waiting", GAUGE, "Incoming migrations that are blocked.", roles=("shardkv",)),
+    Metric("raftkv_migration_age_seconds", GAUGE, "Age of the oldest incoming migration.", roles=("shardkv",)),
     Metric(
-        "raftkv_migration_bytes_total", COUNTER, "Keys and values copied to this group, by this replica.",
-        roles=("shardkv",),
-    ),
-    Metric(
-        "raftkv_migration_duration_seconds", HISTOGRAM, "Moves to this group that this replica has completed.",
+        "raftkv_migration_bytes_total", COUNTER, "Bytes of keys and values migrated to the group by this replica.",
         roles=("shardkv",),
     ),
     Metric(
-        "raftkv_txn_open", GAUGE, "Open transactions: in progress at coordinators, prepared at a shardkv.",
+        "raftkv_migration_duration_seconds", HISTOGRAM, "Duration of incoming migrations completed by this replica.",
+        roles=("shardkv",),
+    ),
+    Metric(
+        "raftkv_txn_open", GAUGE, "Open transactions: in progress (coordinator) or prepared (shardkv).",
         roles=("shardkv", "coordinator"),
     ),
     Metric(
         "raftkv_txn_commits_total", COUNTER,
-        "Commits answered by this replica; way is one_group (shardkv) or coordinated, outcome committed, aborted or "
-        "failed (not decided by this answer).",
+        "Commit requests handled by this replica; way is one_group (shardkv) or coordinated; outcome is committed, "
+        "aborted or failed (the response carried no decision).",
         ("way", "outcome"), ("shardkv", "coordinator"),
     ),
-    Metric("raftkv_locks_held", GAUGE, "Keys held by explicit locks of transactions.", roles=("shardkv",)),
-    Metric("raftkv_lock_waiters", GAUGE, "Requests that wait for a lock.", roles=("shardkv",)),
+    Metric("raftkv_locks_held", GAUGE, "Keys explicitly locked by transactions.", roles=("shardkv",)),
+    Metric("raftkv_lock_waiters", GAUGE, "Requests waiting for a lock.", roles=("shardkv",)),
 )  # fmt: skip
 
 PROCESS_METRICS = (
-    Metric("process_cpu_seconds_total", COUNTER, "User and system time of the process."),
-    Metric("process_max_fds", GAUGE, "How many file descriptors it may open."),
-    Metric("process_open_fds", GAUGE, "How many it has open."),
-    Metric("process_resident_memory_bytes", GAUGE, "Its resident memory."),
-    Metric("process_start_time_seconds", GAUGE, "When it started, in seconds since 1970."),
-    Metric("process_virtual_memory_bytes", GAUGE, "Its virtual memory."),
+    Metric("process_cpu_seconds_total", COUNTER, "User and system CPU time of the process."),
+    Metric("process_max_fds", GAUGE, "Maximum number of open file descriptors."),
+    Metric("process_open_fds", GAUGE, "Number of open file descriptors."),
+    Metric("process_resident_memory_bytes", GAUGE, "Resident memory size."),
+    Metric("process_start_time_seconds", GAUGE, "Process start time, in seconds since the Unix epoch."),
+    Metric("process_virtual_memory_bytes", GAUGE, "Virtual memory size."),
 )
-"""The metrics that prometheus_client adds by itself, on systems with a /proc."""
+"""The metrics that prometheus_client adds automatically, on systems with a /proc."""
 
 
 def as_markdown() -> str:
     """The table of docs/metrics.md."""
-    lines = ["| metric | kind | labels | daemons | |", "|---|---|---|---|---|"]
+    lines = ["| metric | type | labels | daemons | description |", "|---|---|---|---|---|"]
     for metric in (*METRICS, *PROCESS_METRICS):
         roles = "all" if metric.roles == ALL else ", ".join(metric.roles)
         labels = ", ".join(f"`{label}`" for label in metric.labels)

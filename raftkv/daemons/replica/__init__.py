@@ -1,21 +1,21 @@
-"""One replica of a group: the Raft core with its log, its state machine and its peers.
+"""The replica runtime: the Raft core with its log, its state machine and its peers.
 
-    replica       gives the core what has come in, and carries out what the core decides
-    writes        the queue of commands for the log, and the callers who wait for their results
-    reads         the queue of reads, which wait until the applied state is fresh enough
-    waiting       how callers are told what has become of a command or a read
-    applying      takes committed entries through the state machine into the engine
-    proposals     coroutines with which a role's own code proposes commands and waits for their results
+    replica       feeds events to the core and executes its actions
+    writes        the queue of commands to propose, and the callers that wait for results
+    reads         the queue of reads that wait until the applied state is recent enough
+    waiting       callbacks that deliver the result of a command or read
+    applying      applies committed entries to the state machine and the engine
+    proposals     coroutines with which a role proposes its own commands and awaits their results
     peers/        the connections to the other replicas: transport, identity checks and address discovery
-    formation     how the first replicas of a group agree on its membership
-    members       changes of the membership that operators ask for
-    halts         how the group stands still for a moment, for a backup
-    backups       the copy of the replica's state that is made then
-    snapshots     how a replica that is far behind gets the whole state
-    catch_up      how that replica gets what was logged meanwhile and is no longer in memory
-    compaction    when old log entries are dropped, and when the disk space of deleted data is freed
-    lag_probe     whether the replica has caught up with its group
-    readiness     whether the replica can serve, for probes and for STATUS
+    formation     bootstrap: how a new group agrees on its initial membership
+    members       membership changes requested by operators
+    halts         the write barrier for backups
+    backups       copies the replica's state during a write barrier
+    snapshots     sends and installs snapshots for replicas that are far behind
+    catch_up      reads entries from disk for a follower that received a snapshot
+    compaction    log compaction, and reclaiming the disk space of deleted data
+    lag_probe     checks whether the replica has caught up with its group
+    readiness     readiness checks, for probes and for STATUS
 
-Nothing here knows of shards or transactions: only the roles do.
+This package is independent of shards and transactions, which belong to the roles.
 """

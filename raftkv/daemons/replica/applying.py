@@ -1,11 +1,11 @@
-"""Takes committed entries through the state machine, in order, and writes their effects to the engine.
+"""Applies committed entries to the state machine in order, and writes their effects to the engine.
 
-While the group is halted for a backup the machine sees no entry. A command that stands in the log all the same is
-answered with `Busy`, as one that had no effect.
+During a backup's write barrier, no entry reaches the state machine. A command that is in the log anyway has no effect
+and fails with `Busy`.
 
-The effects of an entry, and the note that it is applied, are one write of the engine: after a crash both are there or
-neither is. An engine that stalls refuses a write, and gets it again a little later. Nothing else is applied or read
-until it is done, because the machine's caches are ahead of the engine's rows until then.
+An entry's effects and the applied index are written to the engine atomically, so a crash leaves both or neither. If the
+engine is stalled and rejects a write, the write is retried shortly afterwards. Nothing else is applied or read until it
+succeeds, because the state machine's caches are ahead of the engine's rows.
 """
 
 from __future__ import annotations
@@ -181,7 +181,7 @@ class Applier:
             self._store.engine.write(view.changes, view.range_deletes)
         except WriteStall as stall:
             if self._stalled is None:
-                log.warning("%s: the storage engine is stalled (%s); writes wait", self._name, stall)
+                log.warning("%s: the storage engine is stalled (%s); writes are delayed", self._name, stall)
             self._stalled = (entry, view, results)
             self.is_scheduled = True
             self._loop.call_later(STALL_RETRY_S, self._later)
@@ -205,7 +205,7 @@ class Applier:
             return None
         store.level = level
         self._set_level()
-        log.info("%s: the group is at %s", self._name, level)
+        log.info("%s: the group is at cluster version %d", self._name, level.number)
         return level
 
     def _halt_or_go_on(self, wanted: Halt) -> Halt | None:

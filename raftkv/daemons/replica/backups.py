@@ -1,8 +1,8 @@
-"""This replica's part in backups of the cluster: it copies its engine as it is while its group is halted.
+"""The replica's side of a cluster backup: copies the engine during the group's write barrier.
 
-A replica that is to make a copy stops applying at the halt, until the copy is made. It goes on logging, so the halt
-needn't wait for it. A copy proves by itself that it is the state of the halt: it contains the row that says that the
-halt lasts, and while that is so nothing else changes.
+The replica stops applying entries at the barrier until the copy is complete. It keeps appending to its log, so the
+barrier needn't wait for it. A copy is self-verifying: it contains the row that marks the barrier as active, and no
+other row changes while the barrier is active.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Backups:
         request = decode_backup_body(body)
         replica = self.replica
         if replica is None:
-            raise Unavailable("the group is not formed yet")
+            raise Unavailable("the group has not bootstrapped yet")
         replica.halts.check_level()
         if request.op in (BackupOp.HALT, BackupOp.GO_ON):
             wanted = Halt(request.number, request.op is BackupOp.HALT)
@@ -95,7 +95,7 @@ class Backups:
         except RaftKVError as error:
             client.refuse(request_id, error)
         except (StorageError, OSError) as error:
-            log.warning("%s: a backup fails: %s", self._name, error)
+            log.warning("%s: backup failed: %s", self._name, error)
             client.refuse(request_id, Unavailable(f"{self._name}: {error}"))
         else:
             client.reply(request_id, answer)
@@ -104,7 +104,7 @@ class Backups:
         replica.check_readable()
         if self._free_bytes() < FREE_BYTES_MIN:
             raise Unavailable(
-                f"{self._name} has less than {FREE_BYTES_MIN >> 20} MiB free on its disk: make room there"
+                f"{self._name} has less than {FREE_BYTES_MIN >> 20} MiB of free disk space; free some space there"
             )
         if number not in self._copies:
             if len(self._copies) >= COPIES_MAX:
@@ -119,7 +119,7 @@ class Backups:
         try:
             checkpoint = await self._store.checkpoint_of(await self._make(replica, number, copy))
         except (RaftKVError, StorageError, OSError) as error:
-            copy.outcome.set_result(Unavailable(f"{self._name} has made no copy: {error}"))
+            copy.outcome.set_result(Unavailable(f"{self._name} failed to make its backup copy: {error}"))
             return
         copy.outcome.set_result(checkpoint)
         await copy.dropped.wait()
@@ -134,7 +134,7 @@ class Backups:
             made = await self._store.copy_engine()
         if made.halt != Halt(number, True):
             self._store.remove_copy(made)
-            raise Unavailable("its disk was too slow")
+            raise Unavailable("its disk was too slow to copy the data during the write barrier")
         return made
 
     async def _describe(self, number: int) -> list[Any]:
@@ -155,7 +155,7 @@ class Backups:
         """Return a copy, and keep it for another IDLE_S. Raise Expired if there is none."""
         copy = self._copies.pop(number, None)
         if copy is None:
-            raise Expired(f"{self._name} doesn't have its copy any more")
+            raise Expired(f"{self._name} no longer has its backup copy")
         self._copies[number] = copy
         if copy.idle is not None:
             copy.idle.cancel()
@@ -172,7 +172,7 @@ class Backups:
 
 def _checkpoint_of(copy: _Copy) -> Checkpoint:
     if not copy.outcome.done():
-        raise Busy("the copy isn't made yet")
+        raise Busy("the backup copy is not ready yet")
     outcome = copy.outcome.result()
     if isinstance(outcome, RaftKVError):
         raise outcome

@@ -1,9 +1,9 @@
-"""Keeps the log on this leader's disk for followers that get a snapshot, and reads it back for them.
+"""Retains the leader's on-disk log for followers that receive a snapshot, and reads it back for them.
 
-The core says which entries are needed (`Raft.log_needed_from`). They leave its memory as usual, but not before their
-segment of the log is complete, because only such segments are read. Nothing is kept any more once the followers have
-caught up, this replica has lost its leadership, or the disk runs out of room. A follower that needs entries that are
-gone gets another snapshot.
+The core reports which entries are needed (`Raft.log_needed_from`). They are evicted from memory as usual, but only once
+their log segment is complete, because only complete segments are read. Retention ends when the followers have caught
+up, this replica loses leadership, or disk space runs low. A follower that needs discarded entries gets another
+snapshot.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ class CatchUp:
             while (needed_from := replica.raft.log_needed_from()) is not None:
                 if not await kept_log.has_room():
                     log.warning(
-                        "%s: the disk has no room to keep the log for a replica that catches up; free some, or it may "
-                        "need one snapshot after the other",
+                        "%s: not enough disk space to retain the log for a replica that is catching up; free some "
+                        "space, or that replica may need repeated snapshots",
                         replica.name,
                     )
                     break
@@ -86,7 +86,9 @@ class CatchUp:
             log.warning("%s: the log for replica %d can't be read: %s", replica.name, place, error)
         if entries:
             self.reads += 1
-            log.debug("%s: replica %d gets the log from %d on from disk", replica.name, place, action.first_index)
+            log.debug(
+                "%s: sending replica %d log entries from disk, starting at %d", replica.name, place, action.first_index
+            )
             replica.raft.entries_read(action.to, entries, replica.now_ms())
         else:
             replica.raft.entries_unavailable(action.to, action.first_index, replica.now_ms())

@@ -1,17 +1,16 @@
-"""Decides when to flush the engine, when to drop old log entries, and when to free the disk space of deleted data.
+"""Decides when to flush the engine, compact the log, and reclaim the disk space of deleted data.
 
-An entry is dropped from the log only after the engine has flushed its effects: until then the log *is* the durable
-copy. Entries that a follower still needs are kept, within a bound; a follower further behind gets a snapshot, and what
-has been logged since then from the disk (`catch_up`).
+An entry is dropped from the log only after the engine has flushed its effects: until then the log is the only durable
+copy. Entries that a follower still needs are retained, up to a limit. A follower further behind gets a snapshot, and
+then the later entries from disk (`catch_up`).
 
-A shard that has moved away is deleted as a range of keys. That alone frees no space: the engine drops tables when it
-compacts them, and in a group that is seldom written it never does. So it is told to compact the range, once no more
-ranges are deleted for a while. `Machine.dead_ranges` finds those that an earlier process left, or that came with a
-snapshot.
+A shard that has migrated away is deleted as a key range. That frees no space until the engine compacts its tables,
+which never happens in a group with few writes. So this module compacts the range explicitly, once no range has been
+deleted for a while. `Machine.dead_ranges` finds ranges left by an earlier process or received in a snapshot.
 
-Single deleted keys are treated the same way once they add up to RECLAIM_BYTES_MIN: the engine names the ranges in which
-they waste space. Many small keys it compacts automatically, once the deletions are in its tables. The last deletions
-stay in memory until a flush, so the engine is also flushed when nothing more is written.
+Individually deleted keys are handled the same way once they total RECLAIM_BYTES_MIN: the engine reports the ranges in
+which they waste space. The engine compacts large numbers of small keys automatically, once the deletions are in its
+tables. The latest deletions stay in memory until a flush, so the engine is also flushed when writes stop.
 """
 
 from __future__ import annotations
@@ -133,7 +132,7 @@ class Compaction:
                     continue
                 await store.flush()  # the engine drops no table for a deletion that is only in memory
                 await store.engine.reclaim(ranges)
-                log.debug("%s: gave back the room of %d ranges", self._replica.name, len(ranges))
+                log.debug("%s: reclaimed the disk space of %d key ranges", self._replica.name, len(ranges))
         finally:
             self._reclaiming = False
 
@@ -150,8 +149,8 @@ class Compaction:
         is_stuck = needed_bytes > 0 and not ranges
         if is_stuck and not self._lacks_room:
             log.warning(
-                "%s: freeing the space of deleted keys needs about %d MiB of free disk space, and there are %d MiB; "
-                "delete more keys or other files, and it continues automatically",
+                "%s: reclaiming the space of deleted keys needs about %d MiB of free disk space, but %d MiB are free; "
+                "delete more keys or other files, and compaction resumes automatically",
                 self._replica.name,
                 (needed_bytes >> 20) + 1,
                 free_bytes >> 20,

@@ -1,17 +1,17 @@
-"""How a replica with a new data directory comes to belong to its group.
+"""Group bootstrap: how a replica with a new data directory becomes a member of its group.
 
-A replica is known by its *store id*, a random number that is made with its data directory. A group is *formed* when all
-its replicas have new data directories, which never voted, and have told each other so. Each replica then records the
-same first membership, with all store ids, before it casts its first vote.
+A replica is identified by its *store ID*, a random number generated with its data directory. A group *bootstraps* when
+all its replicas have new data directories, which have never voted, and have told each other so. Each replica then
+records the same initial membership, with all store IDs, before it casts its first vote.
 
-From then on only those stores count. A replica whose directory was wiped comes back with another store id, and the
-others refuse it. Otherwise acknowledged writes could be lost. For instance, three of five replicas acknowledge a write,
-and one of them is wiped: together with the two that never had the write it could elect a leader without it.
+From then on only those stores are members. A replica whose directory was wiped restarts with a different store ID, and
+the others reject it. Otherwise acknowledged writes could be lost. Suppose three of five replicas acknowledge a write
+and one of them is wiped: it could join the other two in electing a leader that lacks the write.
 
-So such a replica *waits* until an operator has the group admit its store, which then learns before it votes. It finds
-that out from the hello of any member, as does a founder that missed the moment when the group formed.
+Such a replica therefore *waits* until an operator adds its store to the group, first as a learner. The handshake with
+any member tells it to wait. An initial member that missed the bootstrap also learns the membership from a handshake.
 
-This module does no I/O: it is given the hellos of peers, and returns a membership.
+This module does no I/O: it takes the peers' hello messages and returns a membership.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Halts a group for a backup, and keeps commands out of its log until it may go on.
+"""The write barrier for backups (`halt` in the code): keeps commands out of the log until it is released.
 
-The leader holds its clients' commands back from the moment it logs the halt. A new leader holds them until it has
-applied what its log has: only then does it know whether the group is halted. (A command that got into the log all the
-same would have no effect, by the rule in `applying.py`.) Raft and linearizable reads go on.
+The leader holds back client commands from the moment it logs the barrier. A new leader holds them back until it has
+applied its whole log, because only then does it know whether a barrier is active. (A command that reached the log
+anyway would have no effect; see `applying.py`.) Raft and linearizable reads continue.
 
-Whoever halts a group may die before he lets it go on. So the leader ends a halt by itself after HALT_S_MAX.
+The client that set a barrier may crash, so the leader releases it automatically after HALT_S_MAX.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ class Halts:
         level = self._replica.store.level
         if level.number < BACKUP_LEVEL:
             raise BadRequest(
-                f"{self._replica.name} is at {level}, and backups need level {BACKUP_LEVEL}: `raftkv-ctl upgrade` "
-                "raises it once all daemons run a release that knows it"
+                f"{self._replica.name} is at cluster version {level.number}, but backups require cluster version "
+                f"{BACKUP_LEVEL}; run `raftkv-ctl upgrade` once all daemons run a release that supports it"
             )
 
     def propose(self, wanted: Halt, deliver: Deliver, token: Any) -> None:
@@ -87,7 +87,7 @@ class Halts:
         try:
             await asyncio.wait([begun], timeout=timeout_s)
             if not begun.done() or not begun.result():
-                raise Unavailable("it has missed the halt")
+                raise Unavailable("the replica missed the write barrier")
             loop.call_later(STAY_S_MAX, self._leave, number)
             yield
         finally:
@@ -132,7 +132,7 @@ class Halts:
         if not replica.is_leader or replica.store.halt != Halt(number, True):
             return
         self._leave(number)
-        log.warning("%s: halt %d has lasted too long: the group goes on", replica.name, number)
+        log.warning("%s: write barrier %d timed out; resuming writes", replica.name, number)
         try:
             self.propose(Halt(number), lambda *_: None, None)
         except RaftKVError:  # it is handing its leadership over

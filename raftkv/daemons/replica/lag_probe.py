@@ -1,9 +1,9 @@
-"""Finds out whether this replica has caught up with its group, by a linearizable read once a second.
+"""Checks whether this replica has caught up with its group, using one linearizable read per second.
 
 A follower can't tell from the leader's messages: until the two logs are known to match, heartbeats carry only the part
 of the commit index that the follower has acknowledged. A read through the leader (ReadIndex, thesis §6.4) succeeds only
 if messages pass in both directions, a quorum confirms the leader, and this replica applies the leader's commit index
-within an election timeout. Leaders of every release answer it.
+within an election timeout. Leaders of every release support it.
 """
 
 from __future__ import annotations

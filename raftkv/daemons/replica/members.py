@@ -1,9 +1,9 @@
-"""Changes of a group's members: begins what operators ask for, and has the log say where the members live.
+"""Starts the membership changes that operators request, and records the members' addresses in the log.
 
-The Raft core takes the steps, and refuses those that would cost the group its majority (`raft/plans.py`). Here the
-leader looks who waits at the address that an operator has named, before it takes that daemon's store into the group.
-Whoever repeats a request joins the change that is under way, or hears that it is done. This must never admit a store
-that has voted before, nor one of another group or cluster.
+The Raft core executes the steps, and rejects any that would cost the group its majority (`raft/plans.py`). Before
+adding a store, the leader checks the daemon at the address that the operator specified. A repeated request attaches to
+the change in progress, or reports that it is complete. This module must never admit a store that has voted before, or
+that belongs to another group or cluster.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Members:
         request = decode_members_body(body)
         replica = self.replica
         if replica is None:
-            raise Unavailable("the group is not formed yet")
+            raise Unavailable("the group has not bootstrapped yet")
         if not replica.is_leader:
             raise replica.not_leader()
         self._tasks.start(self._answer(client, request_id, replica, request), "change of members")
@@ -104,7 +104,7 @@ class Members:
             return [NOBODY_JOINS, True]
         self._check_seen(replica, request)
         await self._begin(replica, lambda now_ms: replica.raft.dismiss(request.place, now_ms))
-        log.info("%s: %s is removed", replica.name, self._options.place(request.place))
+        log.info("%s: removed %s from the group", replica.name, self._options.place(request.place))
         return [present[-1], True]
 
     async def _admit(self, replica: Replica, request: MembersBody) -> list[Any]:
@@ -113,14 +113,15 @@ class Members:
         level = self._store.level
         if level.number < MEMBERS_LEVEL:
             raise BadRequest(
-                f"the group is at level {level.number}, and members can be admitted from level {MEMBERS_LEVEL} on: "
-                f"remove dead ones (`raftkv-ctl remove {where}`), then `raftkv-ctl upgrade`, then add new ones"
+                f"the group is at cluster version {level.number}, but adding members requires cluster version "
+                f"{MEMBERS_LEVEL}; remove dead members (`raftkv-ctl remove {where}`), run `raftkv-ctl upgrade`, "
+                "then add the new members"
             )
         address = request.address
         if address is None:
             present = replica.raft.membership.at(request.place)
             if not present:
-                raise BadRequest(f"there is no {where}; `raftkv-ctl add {where}=HOST:PORT` makes one")
+                raise BadRequest(f"there is no replica {where}; add it with `raftkv-ctl add {where}=HOST:PORT`")
             address = self._peers.directory.address_of(present[0])
             assert address is not None
         waiting = await self._who_waits(address, request.place)
@@ -134,10 +135,10 @@ class Members:
                 f"the daemon at {address} has the data of a replica that was removed: start it with an empty --data-dir"
             )
         if request.op is MemberOp.REPLACE and not present:
-            raise BadRequest(f"there is no {where}; `raftkv-ctl add {where}={address}` makes one")
+            raise BadRequest(f"there is no replica {where}; add it with `raftkv-ctl add {where}={address}`")
         is_joining = plan is not None and plan.joins in present and plan.joins in membership.learners
         if request.op is MemberOp.ADD and present and not is_joining:
-            raise BadRequest(f"there is a {where} already; `raftkv-ctl replace {where} {address}` replaces it")
+            raise BadRequest(f"replica {where} already exists; replace it with `raftkv-ctl replace {where} {address}`")
         if request.op is MemberOp.ADD and not present and len(membership.members) >= ADDRESSES_MAX:
             raise BadRequest(f"a group has at most {ADDRESSES_MAX} replicas: remove one first")
         self._check_seen(replica, request)
@@ -146,15 +147,15 @@ class Members:
             coming = membership.seat_of(plan.joins)
             if coming is not None and coming.address != address:
                 raise BadRequest(
-                    f"the daemon at {coming.address} is taking the place of {where} already: wait until that is done, "
-                    f"or end it by `raftkv-ctl remove {where}`"
+                    f"the daemon at {coming.address} is already joining as {where}; wait for that change to finish, "
+                    f"or cancel it with `raftkv-ctl remove {where}`"
                 )
             # Whoever was to come has lost its directory. It had no vote, so it may go.
             await self._begin(replica, lambda now_ms: replica.raft.dismiss(request.place, now_ms))
         store_id = waiting.store_id
         await self._begin(replica, lambda now_ms: replica.raft.admit(store_id, request.place, address, now_ms))
         number = replica.raft.membership.replica_of(store_id)
-        log.info("%s: the store at %s is admitted, as %s", replica.name, address, where)
+        log.info("%s: admitted the store at %s as %s", replica.name, address, where)
         return [NOBODY_JOINS if number is None else number, False]
 
     def _check_seen(self, replica: Replica, request: MembersBody) -> None:
@@ -165,7 +166,7 @@ class Members:
         places = sorted({raft.membership.place_of(member) for member in raft.membership.members})
         members = ", ".join(self._options.place(place) for place in places)
         raise BadRequest(
-            f"somebody else has changed the group meanwhile: its members are {members}; look and ask again"
+            f"another client changed the group's membership; the members are now {members}; check them and retry"
         )
 
     async def _who_waits(self, address: str, place: int) -> Hello:
@@ -180,7 +181,7 @@ class Members:
         except (RaftKVError, OSError) as error:
             # It may be starting, so the client asks again until its time is over.
             raise Busy(
-                f"no daemon waits at {address} ({error}): start one there as {where}, with an empty --data-dir"
+                f"no daemon is responding at {address} ({error}); start one there as {where}, with an empty --data-dir"
             ) from None
         hello = channel.server_hello
         channel.close()
@@ -195,8 +196,8 @@ class Members:
             there = await self._peers.discovery.probe(hello.address)
             if there is None or there.store_id != hello.store_id:
                 raise BadRequest(
-                    f"the daemon at {address} says that others reach it at {hello.address}, where "
-                    f"{'nobody' if there is None else 'another one'} answers: start it with `--advertise {address}`"
+                    f"the daemon at {address} advertises {hello.address}, where "
+                    f"{'no' if there is None else 'a different'} daemon responds; start it with `--advertise {address}`"
                 )
         return hello
 
@@ -211,5 +212,5 @@ def _settled(replica: Replica) -> Membership:
     """Return the members of the group. Raise Busy while their last change isn't committed: it may be taken back."""
     raft = replica.raft
     if raft.membership_index > raft.commit_index:
-        raise Busy("another change of the group's members has just begun")
+        raise Busy("another membership change has just started")
     return raft.membership

@@ -1,4 +1,4 @@
-"""Functions with which a role's own code, not a client, proposes commands to its group and awaits the results."""
+"""Coroutines with which a role proposes its own commands to its group and awaits the results."""
 
 from __future__ import annotations
 

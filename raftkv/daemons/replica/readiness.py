@@ -1,6 +1,6 @@
-"""Whether a replica can do its part: what `/readyz` answers, and what STATUS tells `raftkv health`.
+"""Readiness checks for `/readyz`, and for the STATUS reply that `raftkv health` reads.
 
-A check that fails says why in one line. All checks look at this replica only, and change nothing.
+A failing check gives a one-line reason. All checks are local to this replica and have no side effects.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
-"""The queue of reads: callers who wait until the applied state is fresh enough for a linearizable read.
+"""The queue of linearizable reads that wait until the applied state is recent enough.
 
-Before a leader may answer a read, it must know that no other replica has taken over. One round of messages to a quorum
-shows that, or a lease does, for all reads that have gathered. The core numbers these rounds. A follower asks its leader
-for a round.
+Before a leader serves a read, it must confirm that it is still the leader. One quorum round (ReadIndex), or a lease,
+confirms that for all queued reads. The core numbers the rounds. A follower requests a round from its leader.
 
-It must never let a read go on before the core has released its round.
+A read must never proceed before the core has released its round.
 """
 
 from __future__ import annotations

@@ -1,15 +1,14 @@
-"""The replica runtime that every role shares: it connects one Raft core to its store, its state machine and its peers.
+"""The replica runtime that all roles share: connects one Raft core to its store, state machine and peers.
 
-It turns what happens (a command, a read, a peer's message, a timer, a finished fsync) into events of the
-core and carries out the actions that come back, keeping the durability contract of raft/actions.py.
-Everything runs in callbacks of one loop; whatever came in during a turn of the loop is handled together at its
-end: one entry for all commands, one quorum round for all reads, one write per connection.
+It converts inputs (commands, reads, peer messages, timers, completed fsyncs) into core events and executes the
+resulting actions, following the durability contract in raft/actions.py. Everything runs in callbacks on one event loop.
+Inputs are batched at the end of each iteration: one entry for all commands, one quorum round for all reads, one write
+per connection.
 
-Its parts have a file each: `writes` and `reads` queue what clients want, `applying` carries out what is committed,
-`compaction` and `snapshots` keep the log short, and `catch_up` reads back what has left it. What remains here is a
-turn: feed the core, carry out its actions.
+`writes` and `reads` queue client requests, `applying` applies committed entries, `compaction` and `snapshots` keep the
+log short, and `catch_up` reads evicted entries from disk. This module only feeds the core and executes its actions.
 
-It must never let an action overtake the fsync that it waits for.
+An action must never run before the fsync that it depends on has completed.
 """
 
 from __future__ import annotations
@@ -207,7 +206,7 @@ class Replica:
         if self._closing or self._stopped:
             deliver(token, ShuttingDown())
         elif self.reads.is_full:
-            deliver(token, Busy("too many reads wait"))
+            deliver(token, Busy("too many reads are queued"))
         elif self.raft.role == "leader":
             self.reads.own.append((deliver, token))
             if not self._turn_scheduled:
@@ -485,7 +484,7 @@ class Replica:
             self.leader_changes += self._known_leader is not None or action.role == "leader"
             self._known_leader = action.leader
         elif action.leader is None and self._known_leader == self.raft.replica and self.raft.disk_hangs:
-            log.warning("%s: its disk hangs, so another replica has to lead", self.name)
+            log.warning("%s: disk stalled; stepping down so that another replica can lead", self.name)
         leader = None if action.leader is None else self._address_of(action.leader)
         log.info("%s: %s in term %d, leader %s", self.name, action.role, action.term, leader or "unknown")
         if action.role == "leader":
@@ -499,7 +498,7 @@ class Replica:
         membership = action.membership
         members = ", ".join(
             f"{membership.place_of(member)} at {self._address_of(member)}"
-            f"{'' if member in membership.voters else ' (without a vote)'}"
+            f"{'' if member in membership.voters else ' (learner)'}"
             for member in membership.members
         )
         log.info("%s: the members as of index %d are %s", self.name, action.index, members)
@@ -523,8 +522,8 @@ class Replica:
     def _peer_regressed(self, action: act.PeerRegressed) -> None:
         reason = (
             f"its log ends at {action.last_index}, but it had acknowledged {action.acked_index}: "
-            "an old data directory was brought back, or its disk lost fsynced data; when its own is back, restart the "
-            "leader too, which goes on refusing it until then"
+            "an old copy of its data directory was restored, or its disk lost fsynced data; if you put the current "
+            "directory back, also restart the leader, which rejects this replica until then"
         )
         log.error("%s: replica %d must be replaced: %s", self.name, self.place_of(action.peer), reason)
         self.on_regressed(action.peer, reason)

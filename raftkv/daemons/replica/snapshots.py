@@ -1,11 +1,10 @@
-"""Sends snapshots to followers that are far behind, and stores and installs those that this replica receives.
+"""Sends snapshots to followers that are far behind, and stores and installs received snapshots.
 
-The core says what to send and when; this module reads and writes the bytes. A snapshot is sent from a checkpoint of the
-engine, which serves all followers that want one at the time. Reading is paced, so that it doesn't take the disk and the
-network from the clients.
+The core decides what to send and when; this module does the I/O. A snapshot is read from an engine checkpoint, shared
+by all followers that need one at the time. Reading is rate-limited, to leave disk and network bandwidth for clients.
 
-While a received snapshot takes the place of the engine, `installing` is set: nothing is applied and nothing
-is read then. The core goes on answering its leader, and asks for nothing to be persisted.
+While a received snapshot replaces the engine, `installing` is set and nothing is applied or read. The core keeps
+responding to its leader, but requests no writes to disk.
 """
 
 from __future__ import annotations
@@ -78,12 +77,14 @@ class SnapshotTransfers:
                 try:
                     checkpoint = await self._usable_checkpoint(to)
                 except (StorageError, OSError) as error:
-                    log.warning("%s: no snapshot for replica %d: %s", replica.name, replica.place_of(to), error)
+                    log.warning(
+                        "%s: can't create a snapshot for replica %d: %s", replica.name, replica.place_of(to), error
+                    )
                     replica.raft.snapshot_unavailable(to, replica.now_ms())
                 else:
                     self._users.add(to)
                     place = replica.place_of(to)
-                    log.info("%s: snapshot at index %d goes to replica %d", replica.name, checkpoint.index, place)
+                    log.info("%s: sending snapshot at index %d to replica %d", replica.name, checkpoint.index, place)
                     replica.raft.snapshot_offered(
                         to,
                         checkpoint.id,
@@ -222,7 +223,7 @@ class SnapshotTransfers:
             )
         except (StorageError, OSError) as error:
             place = replica.place_of(message.source)
-            log.warning("%s: snapshot from replica %d is refused: %s", replica.name, place, error)
+            log.warning("%s: rejected snapshot from replica %d: %s", replica.name, place, error)
             replica.raft.snapshot_failed(message.snapshot_id, replica.now_ms())
         else:
             replica.raft.snapshot_stored(message.snapshot_id, next_offset, replica.now_ms())
@@ -237,7 +238,7 @@ class SnapshotTransfers:
                     action.snapshot_id, action.index, action.index_term, action.membership, hard_state
                 )
             except SnapshotDamaged as error:
-                log.warning("%s: snapshot at index %d is refused: %s", replica.name, action.index, error)
+                log.warning("%s: rejected snapshot at index %d: %s", replica.name, action.index, error)
                 replica.raft.snapshot_failed(action.snapshot_id, replica.now_ms())
                 return
             except StorageError as error:
@@ -247,7 +248,7 @@ class SnapshotTransfers:
             stamp_ms = replica.store.applied.stamp_ms
             replica.raft.snapshot_installed(action.snapshot_id, replica.now_ms(), stamp_ms=stamp_ms)
             self.installed += 1
-            log.info("%s: snapshot at index %d is installed", replica.name, action.index)
+            log.info("%s: installed snapshot at index %d", replica.name, action.index)
         finally:
             self.installing = False
             replica.applier.resume()

@@ -1,4 +1,4 @@
-"""How the replica runtime tells a caller what has become of a command or a read."""
+"""Callbacks through which the replica runtime delivers the result of a command or read."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""The queue of writes: commands that wait for a place in the log, and callers who wait until theirs is applied.
+"""The write queue: commands waiting to be proposed, and callers waiting for their commands to be applied.
 
-All commands that are waiting when an entry is proposed go into it together. Each entry costs every replica a write, a
-sync and two messages, whatever is in it. So while one is under way, further commands wait a few milliseconds to share
-the next, and a few commands also wait for those that are just arriving.
+All queued commands are batched into one entry, because each entry costs every replica a write, an fsync and two
+messages regardless of its contents. While an entry is in flight, new commands wait a few milliseconds to share the next
+one. A small batch also waits for commands that are just arriving.
 
-It must never answer a caller before the entry with the command is applied.
+A caller must never get a result before the entry with its command is applied.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class WriteQueue:
     def add(self, encoded: bytes, command: list[Any], deliver: Deliver, token: Any) -> None:
         """Queue a command for the next entry."""
         if len(self._encoded) >= PENDING_COMMANDS_MAX or self._pending_bytes >= PENDING_BYTES_MAX:
-            self.refuse(deliver, token, Busy("too many commands wait for the log"))
+            self.refuse(deliver, token, Busy("too many commands are queued for the log"))
             return
         self._encoded.append(encoded)
         self.commands.append(command)
@@ -186,7 +186,7 @@ class WriteQueue:
         self.commands = [command for _, command, _ in kept]
         self._callers = [waiter for _, _, waiter in kept]
         self._pending_bytes = sum(map(len, self._encoded))
-        self._fail(refused, Busy("the log takes nothing at present"))
+        self._fail(refused, Busy("the log is not accepting commands at the moment"))
 
     def refuse_pending(self, error: RaftKVError) -> None:
         """Refuse all commands that have no place in the log: this replica doesn't lead any more, or ends."""
@@ -223,14 +223,14 @@ class WriteQueue:
             for (deliver, token), result in zip(waiters, results, strict=True):
                 deliver(token, result)
         else:
-            self._fail(waiters, OutcomeUnknown("another leader's entry took this write's place"))
+            self._fail(waiters, OutcomeUnknown("this write (another leader's entry replaced it in the log)"))
 
     def give_up_logged(self, below_term: int | None) -> None:
         """Tell callers whose commands are in the log that the outcome is unknown.
 
         These are the callers of commands logged in a term before `below_term`, or all if that is None.
         """
-        unknown = OutcomeUnknown("the leader changed before this write was known to be committed")
+        unknown = OutcomeUnknown("this write (the leader changed before it was known to be committed)")
         for index, (term, waiting) in list(self._logged.items()):
             if below_term is None or term < below_term:
                 del self._logged[index]

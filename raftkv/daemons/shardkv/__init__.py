@@ -1,13 +1,13 @@
-"""The part of a daemon that serves shards.
+"""The shardkv role: serves shards.
 
-    role            answers the requests of clients and of other groups, by verb
-    moves           moves shards to this group
-    transactions    takes the commands of transactions to the log
-    decisions       holds decisions back to share an entry, and hands their writes over
-    in_doubt        asks the coordinators about prepared transactions whose decision this group hasn't heard
-    lock_waits      keeps requests that wait until a lock is free
+    role            dispatches requests from clients and other groups by verb
+    moves           migrates shards to this group
+    transactions    proposes transaction commands
+    decisions       delays decisions to batch them, and exposes their writes early
+    in_doubt        asks the coordinators about prepared transactions that have no decision yet
+    lock_waits      queues requests until a lock is released
     advisory_locks  FIFO queues for transactions that retry after a conflict
-    purges          removes expired keys in time
+    purges          removes expired keys on time
 
-What the state machine decides about all of this is in `machines/`.
+The corresponding state machine logic is in `machines/`.
 """

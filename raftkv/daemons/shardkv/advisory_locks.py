@@ -1,11 +1,11 @@
-"""FIFO queues in the leader's memory, in which transactions that conflicted wait for their keys before they retry.
+"""Advisory locks: FIFO queues in the leader's memory, where transactions wait for their keys after a conflict.
 
-An advisory lock excludes only other advisory locks, and nothing is logged. The commit still validates what was read. So
-losing a queue, in an election or a shard move, costs retries and nothing else.
+An advisory lock excludes only other advisory locks and is never logged. The commit still validates its reads, so losing
+a queue in an election or a migration only causes retries.
 
-A transaction joins the queues of all its keys in this group at once, and clients visit groups in ascending order, so
-there is no deadlock. A lock is held until the transaction's next command is applied here, until its client releases it
-or disconnects, and for HOLD_S_MAX at most.
+A transaction joins the queues of all its keys in this group atomically, and clients visit groups in ascending order, so
+there is no deadlock. A lock is held until the transaction's next command is applied here or its client releases it or
+disconnects, and for at most HOLD_S_MAX.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
-"""The coordinators' decisions that a group's leader has received, and hasn't applied yet.
+"""Coordinator decisions that a group's leader has received but not yet applied.
 
-No client waits for a decision to be logged, so it is held back for a moment to share the next entry. Meanwhile its
-writes are *handed over* to unconfirmed reads. So under contention one entry has a commit and its successor's vote.
+No client waits for a decision to be logged, so it is delayed briefly to share the next entry. Meanwhile its writes are
+exposed (*handed over*) to unconfirmed reads. Under contention, one entry thus holds a commit and the next transaction's
+vote.
 
-A write gets its version when it is applied. The hand-over predicts the shard's next revision, and a wrong prediction
-is safe: the key is locked until this write, so no other write can give the key that version, and validation fails.
+A write gets its version when it is applied, so the handover predicts the shard's next revision. A wrong prediction is
+safe: the key is locked until this write, so no other write can give the key that version, and validation fails.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Ends transactions *in doubt*: this group has prepared them, and has heard no decision on them for too long.
+"""Resolves *in-doubt* transactions: those that this group has prepared and whose decision is overdue.
 
-The group's leader asks the coordinators. They answer what their log says, and the answer takes effect when it is
-applied from this group's own log. If the votes decide the transaction, the coordinators recover it and tell all its
-shards. This module must never end a transaction by a decision of its own.
+The group's leader asks the coordinators, which reply from their log. The reply takes effect when it is applied from
+this group's own log. If the votes decide the transaction, the coordinators recover it and notify all its shards. This
+module must never commit or abort a transaction unilaterally.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class InDoubtTransactions:
             coordinators = min(registered, default=coordinators)
         addresses = registered.get(coordinators)
         if addresses is None:
-            raise Unavailable(f"nobody knows where group {coordinators} of coordinators is")
+            raise Unavailable(f"no address is known for coordinator group {coordinators}")
         await self._failpoints.reach("group asked in doubt")
         voters = {txid: named[txid] for txid in txns if named[txid]}
         if voters:
@@ -120,4 +120,4 @@ class InDoubtTransactions:
         for result in results:
             await result
         if ended:
-            log.info("%s: %d transactions that were in doubt have ended", self._name, len(ended))
+            log.info("%s: resolved %d in-doubt transactions", self._name, len(ended))

@@ -1,8 +1,8 @@
-"""Requests that wait at a replica until a transaction releases what they need.
+"""Wait queues for requests that are blocked by a transaction's lock.
 
-Requests for the same thing, such as a key, wait in one queue, first come, first served. The queues aren't replicated.
-They are emptied when the replica's role changes, and a request that has waited for LOCK_WAIT_S_MAX is refused: its
-client is told that the key is locked, and may ask again.
+Requests for the same resource, such as a key, share one FIFO queue. The queues are not replicated, and are cleared when
+the replica's role changes. A request times out after LOCK_WAIT_S_MAX: its client is told that the key is locked, and
+may retry.
 """
 
 from __future__ import annotations

@@ -1,16 +1,17 @@
-"""Moves shards to this group. For each one its leader does this, together with the group that holds the shard:
+"""Shard migration to this group (the destination). For each shard, the leader does the following:
 
-1. It copies the shard, which the holder goes on serving, and then what has changed since, in several passes.
-2. It *asks* for the shard: the holder freezes it. The last changes arrive, and this group serves the shard.
-3. It has the holder *release* the shard, which means to delete it.
+1. It copies the shard while the source group keeps serving it, and then copies later changes in several passes.
+2. It sends a *handoff request* (`ask`), and the source freezes the shard. After the final changes arrive, this group
+   serves the shard.
+3. It tells the source to *release* (delete) its copy.
 
-The logs of the two groups decide all of this (machines/imports.py, machines/exports.py). Before every step the leader
-reads from its state machine how far the move is, so a new leader simply goes on. After an error it waits and tries the
-step again: whatever another group answers or fails to answer, this daemon goes on, and so do moves from other groups.
+The two groups' logs determine every step (machines/imports.py, machines/exports.py). The leader reads the progress from
+its state machine before each step, so a new leader simply resumes. After an error it waits and retries the step. No
+error or timeout from another group stops this daemon, or migrations from other groups.
 
-This module must never let the group serve a shard before it has the last changes, read after the holder froze the
-shard. Once it has asked for a shard it must never give up, unless the holder says that it won't freeze the shard for
-that request.
+This group must never serve a shard before it has the final changes, read after the source froze the shard. After a
+handoff request it must never abandon the migration, unless the source replies that it won't freeze the shard for that
+request.
 """
 
 from __future__ import annotations
@@ -314,7 +315,7 @@ class Moves:
                 move.attempt = error.attempt + 1
                 return
             move.listed_s = self._loop.time()
-            log.info("%s: copies shard %d from group %d (configuration %d)", self._name, shard, gid, config_num)
+            log.info("%s: copying shard %d from group %d (configuration %d)", self._name, shard, gid, config_num)
             await self._propose(op.IMPORT_START, shard, config_num, move.attempt, gid, list_id)
             return
         if silence is not None:
@@ -389,13 +390,13 @@ class Moves:
         )  # fmt: skip
         took_s = self._loop.time() - move.began_s
         self.durations_s.observe(took_s)
-        log.info("%s: shard %d has arrived from group %d after %.1f s", self._name, shard, source_gid, took_s)
+        log.info("%s: migrated shard %d from group %d in %.1f s", self._name, shard, source_gid, took_s)
 
     async def _drop(self, shard: int, incarnation: Incarnation, progress: ImportProgress, move: Move) -> None:
         """End this attempt to copy the shard, because the holder has said that it is over."""
         move.attempt = incarnation.attempt + 1
         move.is_small = False
-        log.info("%s: the copy of shard %d from group %d ends", self._name, shard, progress.source_gid)
+        log.info("%s: discarding the partial copy of shard %d from group %d", self._name, shard, progress.source_gid)
         await self._propose(op.IMPORT_DROP, shard, *incarnation, progress.list_id)
 
     async def _page(self, shard: int, incarnation: Incarnation, progress: ImportProgress) -> ShardPage:

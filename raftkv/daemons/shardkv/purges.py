@@ -1,11 +1,11 @@
-"""Removes expired keys in time: the leader logs a PURGE command when the next key is due.
+"""Removes expired keys on time: the leader logs a PURGE command when the next key is due.
 
-The stamps of the log's entries alone decide what has expired (machines/expiry.py). So in a group that writes nothing no
-key would ever expire. The purge is the entry that moves the time on, and it removes the key too.
+Only the timestamps of log entries determine expiry (machines/expiry.py), so no key would expire in a group without
+writes. The purge entry both advances group time and removes the key.
 
-While there are keys that will expire, and nothing else is logged, the leader logs an empty entry, a *tick*, every
-second. A new leader continues from the last stamp in its log, so at most this second of a key's remaining time is
-counted twice.
+While any key has an expiry time and nothing else is logged, the leader logs an empty entry (a *tick*) every second. A
+new leader continues from the last timestamp in its log, so a leader change counts at most one second of a key's TTL
+twice.
 """
 
 from __future__ import annotations

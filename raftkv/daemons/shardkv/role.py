@@ -1,7 +1,7 @@
-"""Answers the requests that a shardkv gets, and starts and stops what its leader does in the background.
+"""The shardkv's request handlers. Also starts and stops the leader's background tasks.
 
-Clients read, write, and run transactions on the shards that the group serves. Leaders of other groups ask for shards
-that move to them, and coordinators have transactions prepared and decided.
+Clients read, write and run transactions on the group's shards. Leaders of other groups fetch shards that are migrating
+to them. Coordinators send prepare requests and decisions.
 """
 
 from __future__ import annotations
@@ -348,7 +348,7 @@ class ShardKvRole:
         command = decode_command(raw)
         number = command[0] if command and type(command[0]) is int else 0
         if number not in (RESTORE_CLOSE, RESTORE_FILL) or len(command) != GROUP_COMMANDS[number].items:
-            raise BadRequest("the command is not one of a restore")
+            raise BadRequest("not a restore command")
         raise_if_refused(refuse_backup_fields(number, command[1:]))
         self._ready().submit(raw, command, client.deliver, request_id)
 

@@ -1,4 +1,4 @@
-"""Takes the commands of transactions to a group's log: from clients, and from the coordinators."""
+"""Proposes transaction commands from clients and coordinators to the group's log."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ class Transactions:
         machine = self._machine
         command = decode_command(raw)
         if not command or type(command[0]) is not int or command[0] not in TXN_OPS:
-            raise BadRequest("the command is not one of a transaction")
+            raise BadRequest("not a transaction command")
         raise_if_refused(refuse_txn_shape(command, machine.shard_count, machine.level))
         self._check_served(command)
         number: int = command[0]
@@ -131,7 +131,7 @@ class Transactions:
             return
         self.decisions.flush()
         if number == TXN_LOCK and not self._follower.map_time_ms:  # it would end at once when the time is known
-            raise Unavailable("no controller has told this leader yet by which time a lock ends")
+            raise Unavailable("locks need the cluster time, which this leader has not yet received from a controller")
         if number in (TXN_LOCK, TXN_BEAT):  # both hold locks for some time from now, not from the last map time logged
             self._log_map_time()
         if number == TXN_LOCK:

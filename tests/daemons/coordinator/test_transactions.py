@@ -609,7 +609,7 @@ def test_a_new_leader_gives_locks_when_it_knows_the_time() -> None:
             process.kill()
         rig.sleep(3.0)
         lock = [TXN_LOCK, txid, txid, shard, [key]]
-        assert "by which time a lock ends" in str(error_of(client.txn(group.gid, lock), client))
+        assert "locks need the cluster time" in str(error_of(client.txn(group.gid, lock), client))
         rig.start_dead()
 
         async def until_given() -> Any:

@@ -85,7 +85,7 @@ def test_another_daemon_has_to_wait_unless_it_is_where_the_first_has_lost_its_di
         return SECOND
 
     monkeypatch.setattr(Members, "_who_waits", who_waits)
-    refused = "the daemon at new:1 is taking the place of 1/3 already: wait until that is done, or end it by"
+    refused = "the daemon at new:1 is already joining as 1/3; wait for that change to finish, or cancel it with"
     with pytest.raises(BadRequest, match=refused):
         run_virtual(members()._admit(cast(Any, Leader(cluster)), MembersBody(MemberOp.REPLACE, 3, "other:1", -1)))
     request = MembersBody(MemberOp.REPLACE, 3, "new:1", -1)

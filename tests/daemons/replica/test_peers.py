@@ -111,7 +111,7 @@ def test_only_a_committed_removal_sends_a_replica_away() -> None:
     connection = group.hears(2, STORES[2][1], 2)
     group.logs(removed, committed=True)
     assert [type(refusal) for refusal in connection.refusals] == [ReplicaMustBeReplaced]
-    with pytest.raises(ReplicaMustBeReplaced, match="it was removed or replaced"):
+    with pytest.raises(ReplicaMustBeReplaced, match=r"controller/\d was removed or replaced"):
         group.hears(2, STORES[2][1], 2)
 
 
@@ -190,7 +190,7 @@ def test_of_two_empty_daemons_for_one_place_the_second_is_told_of_the_first(monk
     run_virtual(peers.inbound._admit_unless_copy(cast(Any, connection), second, first, connection.admitted_as.append))
     assert not connection.admitted_as
     assert [str(refusal) for refusal in connection.refusals] == [
-        str(WrongPeer("the daemon at first:2 is controller/2, too: stop one of them"))
+        str(WrongPeer("the daemon at first:2 also runs as controller/2; stop one of the two"))
     ]
 
 

@@ -1,6 +1,6 @@
-"""Keeps the connections in step with the membership and with the peers' addresses.
+"""Updates the peer connections when the membership or a peer's address changes.
 
-The log says who the members are and where they listen. But a replica that restarts at another address is dialled there
+The log records the members and their addresses. But a replica that restarts at another address is dialled there
 as soon as its hello arrives, without waiting for the log: all replicas may have moved, so that none can commit.
 """
 

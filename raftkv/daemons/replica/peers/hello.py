@@ -1,4 +1,4 @@
-"""Builds the hello with which this replica identifies itself to clients and peers. This module does no I/O."""
+"""Builds the handshake message (hello) that identifies this replica to clients and peers. This module does no I/O."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Checks a peer's hello against this replica's identity and, once the group is formed, against the members' store IDs.
+"""Checks a peer's handshake against this replica's identity and, after bootstrap, against the members' store IDs.
 
 Only a *committed* removal excludes a replica. A replica that was admitted later than this replica's log shows is
 accepted: this replica may be behind, and the others may need its vote.
 
-The check believes what a hello says. It detects misconfiguration and lost data directories, and is no authentication.
+The check trusts the handshake. It detects misconfiguration and lost data directories, but is not authentication.
 This module never touches a connection.
 """
 
@@ -98,7 +98,7 @@ class IdentityCheck:
             raise WrongCluster(mine.cluster_id, hello.cluster_id)
         if (hello.role, hello.gid) != (options.role, options.gid):
             raise WrongPeer(
-                f"{options.name} takes no messages from a {hello.role}"
+                f"{options.name} does not accept Raft messages from a {hello.role}"
                 + (f" of group {hello.gid}" if hello.gid else "")
             )
         if hello.breaks_leases and options.reads == "lease":
@@ -176,8 +176,8 @@ class IdentityCheck:
 
     def _removed_text(self, hello: Hello) -> str:
         name = self._options.place(hello.replica)
-        where = f"that at {hello.address}" if hello.address else "this one"
+        where = f"the one at {hello.address}" if hello.address else "this one"
         return (
-            f"the group knows {name} with another data directory than {where}, or not any more: it was removed or "
-            "replaced. A daemon with an empty directory can be admitted again"
+            f"{name} was removed or replaced: the group no longer lists it, or lists another data directory than "
+            f"{where}; a daemon with an empty data directory can be added again"
         )

@@ -59,7 +59,7 @@ class Inbound:
         """
         if hello.meant not in (b"", self._store.identity.store_id):
             self._discovery.dial_back(hello)
-            raise WrongPeer(f"{self._options.name} has another data directory than the one that is meant")
+            raise WrongPeer(f"store ID mismatch: {self._options.name} has a different data directory than expected")
         number = self._identity.verify(hello)
         before = self._transport.inbound.get(number)
         if before is not None and hello.formed and before[1].store_id != hello.store_id:
@@ -93,14 +93,14 @@ class Inbound:
             if there is not None and (there.store_id, there.boot) == (before.store_id, before.boot):
                 if hello.store_id != before.store_id:
                     name = self._options.place(hello.replica)
-                    raise WrongPeer(f"the daemon at {before.address} is {name}, too: stop one of them")
+                    raise WrongPeer(f"the daemon at {before.address} also runs as {name}; stop one of the two")
                 raise ReplicaMustBeReplaced(
-                    f"its data directory is a copy of one that is in use: the process at {before.address} answers for "
-                    "it. Stop this one; to have another replica, start it with an empty directory"
+                    f"its data directory is a copy of the one in use by the process at {before.address}; "
+                    "stop this daemon, or start it with an empty data directory to add a replica"
                 )
             self._accept(connection, hello, self._identity.verify(hello), admitted)
         except RaftKVError as error:
-            log.error("%s: refuses %s at %s: %s", self._options.name, hello, hello.address, error)
+            log.error("%s: refused %s at %s: %s", self._options.name, hello, hello.address, error)
             connection.refuse(error)
 
     def _accept(self, connection: Connection, hello: Hello, number: int, admitted: Callable[[int], None]) -> None:

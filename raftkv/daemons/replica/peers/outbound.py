@@ -1,7 +1,7 @@
 """The handshake on the links that this replica dials, and its reaction when a peer refuses it.
 
 `PeerLink` dials and retries. The transport sends on a link only after the peer's reply has passed the identity check.
-A refusal ends the process if it shows that this replica can never participate.
+The process exits if a refusal shows that this replica can never participate.
 """
 
 from __future__ import annotations
@@ -99,14 +99,16 @@ class Outbound:
         directory = self._directory
         expected = directory.replica_id_of(peer)
         if reply.replica != expected:
-            raise WrongPeer(f"replica {expected} should be there, and it is replica {reply.replica}: check --peers")
+            raise WrongPeer(f"replica ID mismatch: expected {expected}, found {reply.replica}; check --peers")
         try:
             number = self._identity.verify(reply)
         except ReplicaMustBeReplaced as error:
             # The peer must be replaced, not this replica. The peer learns that when it dials this replica.
-            raise WrongPeer(f"it must be replaced: {error}") from None
+            raise WrongPeer(f"the peer must be replaced: {error}") from None
         if directory.replica is not None and number != peer:
-            raise WrongPeer(f"replica {expected} should be there, and it has another data directory")
+            raise WrongPeer(
+                f"store ID mismatch: the daemon there has a different data directory than replica {expected}"
+            )
         self._last_warning.pop(peer, None)
         self._foreign_to.discard(peer)
         self._transport.up[peer] = reply.boot
@@ -128,7 +130,7 @@ class Outbound:
         elif isinstance(error, WrongCluster) and self._is_foreign_to_all(peer):
             self._fatal(f"{self._options.name}: refused by all other replicas: {error}, and --data-dir")
         elif links[peer].address != self._options.address:  # otherwise this replica has replaced the peer
-            self._warn_once(peer, f"no link with {who} at {links[peer].address}: {error}")
+            self._warn_once(peer, f"can't connect to {who} at {links[peer].address}: {error}")
 
     def _is_foreign_to_all(self, peer: int) -> bool:
         """Record that `peer` reports a cluster ID mismatch, and return whether all peers do."""

@@ -47,7 +47,7 @@ class Transport:
         """Pass a frame from an admitted peer to the Raft core. Raise Malformed unless it is a message of that peer."""
         message = decode_raft(frame)
         if message.source != peer:
-            raise Malformed(f"replica {peer} sent a message in the name of replica {message.source}")
+            raise Malformed(f"replica {peer} sent a message that claims to be from replica {message.source}")
         if self.replica is not None:
             self.replica.step(message)
 
