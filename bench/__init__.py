@@ -2,7 +2,7 @@
 
 They use the load generator and the histogram of `raftkv.bench`, through these modules:
 
-    timeline   records every request of a load, in this process or in another; latencies and gaps
-    native     a cheap put and get load that speaks the native protocol directly to the leaders
-    common     options, temporary clusters, filling, CPU, memory, profiles
+    timeline   records every request of a load, in this process or a child process; computes latencies and gaps
+    native     a low-overhead put and get load that speaks the native protocol directly to the leaders
+    common     options, temporary clusters, preloading, CPU and memory measurement, profiling
 """

@@ -1,16 +1,16 @@
-"""What backups cost a cluster and its clients, and whether each is a consistent snapshot.
+"""Measure the impact of backups on a cluster and its clients, and check that each backup is a consistent snapshot.
 
     python -m bench.backups sums [--backups 50]
     python -m bench.backups size [--gb 1] [--backups 10]
 
-Both start a cluster of three groups of three replicas on loopback.
+Both modes start a cluster of three groups of three replicas on loopback.
 
-`sums`: 64 clients transfer money between accounts in different groups, as fast as they can, while backups are made.
-Each is restored into a new cluster with another number of groups and shards, whose accounts must have the right sum.
+`sums`: 64 clients transfer money between accounts in different groups at full speed while backups are taken. Each
+backup is restored into a new cluster with a different number of groups and shards, and the total balance is checked.
 
-`size`: fills the cluster with random values of 1,000 bytes, and backs it up while 63 connections put. Then again and
-again 1 % of the values are changed, and it is backed up into the same directory. The last backup is restored into two
-groups of three. Beside the longest put during each backup stands the longest in the seconds before it.
+`size`: fills the cluster with random 1,000-byte values, and backs it up while 63 connections put. It then repeatedly
+changes 1 % of the values and backs up into the same directory. The last backup is restored into two groups of three.
+The maximum put latency during each backup is printed next to the maximum in the preceding seconds.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def sums(folder: Path, backups: int) -> None:
         changed = sum(balance != BALANCE for balance in balances)
         print(f"{groups} groups, {shards} shards: sum {sum(balances)}, {changed} accounts changed", flush=True)
         if (len(balances), sum(balances)) != (len(ACCOUNTS), len(ACCOUNTS) * BALANCE):
-            sys.exit("that is not the sum of the accounts")
+            sys.exit("the restored accounts have the wrong total balance")
 
 
 async def change(cluster: Cluster, keys: int) -> None:
@@ -144,7 +144,7 @@ def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument("what", choices=("sums", "size"))
     parser.add_argument("--backups", type=int)
-    parser.add_argument("--gb", type=float, default=1.0, help="of values, 10^9 bytes each")
+    parser.add_argument("--gb", type=float, default=1.0, help="total size of the values, in GB (10^9 bytes)")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(dir=arguments.data_dir) as folder:
         if arguments.what == "sums":

@@ -1,4 +1,4 @@
-"""What the scripts share besides their loads: options, temporary clusters, filling, CPU, memory and profiles."""
+"""Shared helpers of the benchmark scripts: options, temporary clusters, preloading, CPU, memory and profiling."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ IDLE_PROCESSORS = 0.1
 def parser_of(docstring: str | None) -> argparse.ArgumentParser:
     """Return the option parser of a script, with `--data-dir`."""
     parser = argparse.ArgumentParser(description=(docstring or "").splitlines()[0])
-    parser.add_argument("--data-dir", help="on the disk to be measured; a temporary folder by default")
+    parser.add_argument("--data-dir", help="directory on the disk to measure; default: a temporary directory")
     return parser
 
 

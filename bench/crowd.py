@@ -1,13 +1,13 @@
-"""One client that behaves beside thirty that take what they can get.
+"""Measure the latency of one well-behaved client while thirty abusive clients overload a leader.
 
     python -m bench.crowd [--minutes 10] [--only pipelines,locks]
 
-Starts two groups of three on loopback. Three clients of each kind below talk to the leader of the first, each again and
-again, as fast as it lets them; a native client in a process of its own puts and gets a small key of either group in
-turn, and notes how long each took. Printed are the memory of that leader (at the start, at the end, and the most, each
-second), the elections of that group meanwhile, and the longest waits; at the end what the others have been told.
+Starts two groups of three on loopback. Three clients of each kind in KINDS send requests to the first group's leader as
+fast as it allows. A native client in a separate process puts and gets a small key in each group alternately, and
+records the latencies. The script prints that leader's memory (initial, final, and the peak of per-second samples), the
+group's elections, the highest latencies, and the responses that the abusive clients received.
 
-`--only` names some of the kinds; none of them ("") for the waits without a crowd.
+`--only` selects some of the kinds; `--only ""` measures the baseline without abusive clients.
 """
 
 from __future__ import annotations
@@ -233,11 +233,11 @@ def run(cluster: Cluster, kinds: list[str], minutes: float) -> None:
 def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument("--minutes", type=float, default=10)
-    parser.add_argument("--only", help=f"of {', '.join(KINDS)}")
+    parser.add_argument("--only", help=f"kinds of abusive client to run, from: {', '.join(KINDS)}")
     arguments = parser.parse_args()
     kinds = list(KINDS) if arguments.only is None else [kind for kind in arguments.only.split(",") if kind]
     if unknown := set(kinds) - set(KINDS):
-        parser.error(f"--only: {', '.join(sorted(unknown))}: there is {', '.join(KINDS)}")
+        parser.error(f"--only: unknown kind {', '.join(sorted(unknown))}; choose from {', '.join(KINDS)}")
     with temporary_cluster(arguments.data_dir, groups=2, coordinators=1, redis="plain") as cluster:
         run(cluster, kinds, arguments.minutes)
 

@@ -1,26 +1,25 @@
-"""Latency of one group of three replicas while something goes on beside the clients' requests.
+"""Measure the latency of one group of three replicas during log compaction, snapshot transfer and catch-up.
 
     python -m bench.disturbed [--seconds 10] [--behind-seconds 30] [--times 3] [--keys 100000]
 
-Starts a cluster of its own on loopback and fills it. A closed loop of 64 connections, half put and half get, finds the
-capacity; then requests are due at random times, 30 % of the capacity, whether or not earlier ones have ended, and
-latency counts from when a request was due: a stall can't hide the requests that it held up. Each phase is a load of its
-own, from one process:
+Starts and fills a cluster on loopback. A closed loop of 64 connections, half put and half get, measures the capacity.
+An open loop then schedules requests at random times, at 30 % of the capacity. Latency counts from the scheduled time,
+which avoids coordinated omission. Each phase is a separate load from one process:
 
-  quiet        the log is never cut, nobody is behind; at the start and at the end, of which the quieter one counts
-  compaction   the engine is flushed and the log cut, after the daemon's default number of entries and after a tenth of
-               it; counted are the requests due within half a second of a cut
-  snapshot     a follower was paused until the log no longer had what it needs, and goes on: from there on until it has
-               caught up, a checkpoint made, sent and installed meanwhile; `--times` of them taken together
-  catch-up     a follower was killed, the others took in puts at full speed for `--behind-seconds`, it is started
-               again: from its start, which also costs processors, until it has caught up; once with daemons as they
-               are by default, where it needs a snapshot, once with a leader that has cut nothing off its log
+  quiet        the baseline: no log compaction and no lagging follower; runs first and last, and the better run counts
+  compaction   the engine is flushed and the log compacted, at the daemon's default number of entries and at a tenth of
+               it; only requests scheduled within half a second of a compaction count
+  snapshot     a follower is paused until the entries it needs are compacted away; measured from its resumption until it
+               has caught up, which includes creating, sending and installing a checkpoint; `--times` runs are combined
+  catch-up     a follower is killed, misses `--behind-seconds` of puts at full speed, and is restarted; measured from
+               its start, which also costs CPU, until it has caught up; runs once with default settings, which require
+               a snapshot, and once with a leader that never compacts its log
 
-Printed are p50, p99 and the longest latency of puts and of gets, and the p99 as a multiple of the quiet one: the bar is
-3. The clients and all replicas share one machine's processors and disk, so what a starting follower takes is taken from
-the leader and from the load, as it wouldn't be in a cluster. Timers count whole milliseconds: up to one is in every
-latency, quiet or not. The phases are short, so one stall of the disk, which some machines have every 20 s without any
-load, is a p99: judge by several runs.
+Prints p50, p99 and maximum latency of puts and gets, and p99 as a multiple of the baseline; the limit is 3. The clients
+and all replicas share one machine's CPUs and disk, so a starting follower slows the leader and the load generator,
+unlike in a real cluster. Timer resolution adds up to 1 ms to every latency, including the baseline. The phases are
+short, so a single disk stall can determine a p99, and some machines stall every 20 s even when idle. Compare several
+runs.
 """
 
 from __future__ import annotations
@@ -222,7 +221,7 @@ class Bench:
             end_s = time.monotonic() + WAIT_S_MAX
             try:
                 while not is_so(await channel.request(Verb.STATUS, [], timeout_s=10)):
-                    assert time.monotonic() < end_s, f"it took longer than {WAIT_S_MAX:g} s"
+                    assert time.monotonic() < end_s, f"timed out after {WAIT_S_MAX:g} s"
                     time.sleep(LOOK_S)  # noqa: ASYNC251 - nothing else happens in this process
             finally:
                 channel.close()
@@ -243,10 +242,14 @@ def has_caught_up(status: dict[str, Any], number: str) -> bool:
 def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument(
-        "--seconds", type=float, default=10.0, help="of the closed loop, of quiet, of compactions at least"
+        "--seconds", type=float, default=10.0, help="duration of the capacity and baseline runs; minimum for compaction"
     )
-    parser.add_argument("--behind-seconds", type=float, default=30.0, help="of puts that a killed follower misses")
-    parser.add_argument("--times", type=int, default=3, help="snapshots, and cuts of the log at least")
+    parser.add_argument(
+        "--behind-seconds", type=float, default=30.0, help="duration of the puts that a killed follower misses"
+    )
+    parser.add_argument(
+        "--times", type=int, default=3, help="number of snapshots, and minimum number of log compactions"
+    )
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--phases", default="log,snapshot,catch-up,compaction", help="beside quiet")
     arguments = parser.parse_args()

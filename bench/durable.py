@@ -1,11 +1,11 @@
-"""Durable writes and linearizable reads of one group of three replicas, through the native protocol.
+"""Measure durable writes and linearizable reads on one group of three replicas, using the native protocol.
 
     python -m bench.durable [--connections 1,64,256] [--seconds 5] [--profile]
 
-Starts a cluster of its own on loopback, loads it in a closed loop (each connection is a client with one
-request in flight, 100-byte values, uniform keys), and prints throughput, latency, and the CPU of the three
-replicas for each operation, beside its budget (see docs/performance.md). `--profile` samples the leader with py-spy
-and prints where its time goes. Figures move with the machine; only ratios within one run mean something.
+Starts a cluster on loopback and runs a closed loop (one request in flight per connection, 100-byte values, uniform
+keys). Prints throughput, latency, and the three replicas' CPU time per operation next to its budget (see
+docs/performance.md). `--profile` samples the leader with py-spy and prints the profile. Absolute figures depend on the
+machine; compare only ratios within one run.
 """
 
 from __future__ import annotations

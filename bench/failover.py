@@ -1,9 +1,9 @@
-"""The longest time without a successful write when a group's leader goes away.
+"""Measure failover time: the longest gap between successful writes when a group loses its leader.
 
     python -m bench.failover [--times 10]
 
-A client writes in a closed loop; the leader gets SIGKILL (a crash: the followers must notice) or SIGTERM (it
-hands over first). Prints every gap and the medians, beside the bounds: 2 s and 0.5 s.
+A client writes in a closed loop. The leader receives SIGKILL (the followers must detect the crash) or SIGTERM (it
+transfers leadership first). Prints every gap and the medians, next to the limits of 2 s and 0.5 s respectively.
 """
 
 from __future__ import annotations

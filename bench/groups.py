@@ -1,15 +1,14 @@
-"""Throughput and the CPU of each operation with one group of three replicas, two and four.
+"""Measure throughput and CPU time per operation with one, two and four groups of three replicas.
 
     python -m bench.groups [--groups 1,2,4] [--connections 64] [--seconds 6] [--keys 10000] [--operations put,get]
 
-For each number of groups it starts a cluster of its own on loopback and loads all groups at once in a closed loop: so
-many connections to the leader of each group, 100-byte values, uniform keys of the group's shards, from two processes a
-group. Prints throughput, latency, and the CPU for each operation of all servers together: every group's replicas, and
-the controllers; the leaders' part of it in brackets.
+For each group count it starts a cluster on loopback and loads all groups concurrently in a closed loop: `--connections`
+to each leader, 100-byte values, uniform keys from the group's shards, two load processes per group. Prints throughput,
+latency, and the CPU time per operation of all replicas and controllers, with the leaders' share in brackets.
 
-One group and its load keep two cores busy. On such a machine throughput can't grow with the groups, which take turns,
-and latency grows with the connections; the CPU for each operation is what counts. It must not grow with the number of
-groups: then groups on machines of their own add up.
+One group and its load saturate two cores. On a two-core machine, more groups therefore can't raise throughput, and
+latency grows with the number of connections. The relevant figure is CPU time per operation. It must not grow with the
+number of groups, so that throughput scales when each group has its own machines.
 """
 
 from __future__ import annotations
@@ -33,9 +32,9 @@ PROCESSES = 2
 def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument("--groups", default="1,2,4")
-    parser.add_argument("--connections", type=int, default=64, help=f"to each group; a multiple of {PROCESSES}")
+    parser.add_argument("--connections", type=int, default=64, help=f"connections per group; a multiple of {PROCESSES}")
     parser.add_argument("--operations", default="put,get")
-    parser.add_argument("--seconds", type=float, default=6.0, help="for each of them, after a quarter of it to warm up")
+    parser.add_argument("--seconds", type=float, default=6.0, help="duration of each run; warm-up adds 25 %%")
     parser.add_argument("--keys", type=int, default=10_000)
     arguments = parser.parse_args()
     print(f"{os.cpu_count()} processors for the servers and the load", flush=True)

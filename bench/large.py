@@ -1,21 +1,21 @@
-"""Many keys in one group of three replicas: memory, restarts, and the CPU of each operation.
+"""Measure memory, restart time and CPU time per operation for one group of three replicas with many keys.
 
     python -m bench.large --keys 1000000                                   # 100-byte keys and values
-    python -m bench.large --keys 10000,10000000 --key-bytes 13 --seconds 10   # an operation's cost, few keys and many
+    python -m bench.large --keys 10000,10000000 --key-bytes 13 --seconds 10   # cost per operation by key count
     options: [--connections 64,256] [--operations put,get] [--replay 0.9] [--no-restarts] [--data-dir DIR]
 
-For each number of keys it starts a cluster of its own on loopback, fills it (values of 100 random bytes, keys in
-scattered order, in transactions of a hundred keys from two processes) and waits until the engines have nothing more to
-compact. Then it measures, as `bench.durable` does, put and get in a closed loop, keys drawn uniformly from all of them;
-the load is a process of its own. CPU/op is that of all three replicas, beside its budget (see docs/performance.md).
+For each key count it starts a cluster on loopback, fills it (random 100-byte values, keys in scattered order, 100 keys
+per transaction, two processes) and waits until the engines finish compacting. Like `bench.durable`, it then measures
+put and get in a closed loop over uniformly drawn keys, from a separate load process. CPU/op covers all three replicas
+and is printed next to its budget (see docs/performance.md).
 
-Memory of each replica is shown after the fill and at the end of the load: resident (VmRSS), the part that no file holds
-(RssAnon), the most it ever was (VmHWM). The bound is 300 MB for a million keys.
+Each replica's memory is printed after the fill and after the load: resident (VmRSS), anonymous (RssAnon) and peak
+(VmHWM). The limit is 300 MB for a million keys.
 
-Then replicas are ended, by SIGTERM and by SIGKILL, one alone and all three at once, each time when the log that a crash
-would leave to be replayed is nearly as long as it gets (`--replay`, a share of the daemon's bounds). A restart's time
-is that from starting the process until a linearizable get is answered: by that very replica when one is restarted, by
-any of them when all are. The bound is 3 s. Everything shares one machine, so three that start at once compete for it.
+Replicas are then restarted after SIGTERM and after SIGKILL, one alone and all three together. Before each restart, the
+log to replay is grown to nearly its maximum (`--replay` is the fraction of the daemon's limits). Restart time runs from
+process start until a restarted replica answers a linearizable get. The limit is 3 s. Everything shares one machine, so
+three replicas that start together compete for it.
 """
 
 from __future__ import annotations
@@ -154,12 +154,12 @@ class Bench:
 
 def main() -> None:
     parser = parser_of(__doc__)
-    parser.add_argument("--keys", default="1000000", help="how many; several numbers for a cluster each")
-    parser.add_argument("--key-bytes", type=int, default=100, help=f"of each key, at least {KEY_BYTES}")
+    parser.add_argument("--keys", default="1000000", help="comma-separated key counts; each gets its own cluster")
+    parser.add_argument("--key-bytes", type=int, default=100, help=f"key size in bytes, at least {KEY_BYTES}")
     parser.add_argument("--connections", default="64,256")
     parser.add_argument("--operations", default="put,get")
-    parser.add_argument("--seconds", type=float, default=5.0, help="for each of them, after a quarter of it to warm up")
-    parser.add_argument("--replay", type=float, default=0.9, help="share of the longest log, to be replayed")
+    parser.add_argument("--seconds", type=float, default=5.0, help="duration of each run; warm-up adds 25 %%")
+    parser.add_argument("--replay", type=float, default=0.9, help="log length to replay, as a fraction of the maximum")
     parser.add_argument("--no-restarts", action="store_true")
     arguments = parser.parse_args()
     for keys in map(int, arguments.keys.split(",")):

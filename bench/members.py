@@ -1,14 +1,13 @@
-"""How long it takes to replace a replica that has lost its disk, and what clients notice of it.
+"""Measure the time to replace a replica that has lost its disk, and the effect on client latency.
 
     python -m bench.members [--gb 1] [--times 3] [--seconds 10] [--data-dir DIR]
 
-Starts a cluster of its own on loopback, with one group of three replicas, and fills it with random values of 10,000
-bytes. Then requests are due at random times, 30 % of what the group can do, half put and half get, as in
-`bench.disturbed`. Meanwhile a follower is killed, its directory is deleted, it is started again, and `raftkv-ctl
-replace` is typed. Printed are the times from the start of the daemon, and from the command, until the replica has its
-vote, and the latency of the requests in between beside that of a quiet group.
+Starts one group of three replicas on loopback and fills it with random 10,000-byte values. An open loop then runs at 30
+% of the group's capacity, half put and half get, as in `bench.disturbed`. Meanwhile the script kills a follower,
+deletes its directory, restarts it, and runs `raftkv-ctl replace`. It prints the time until the replica is a voter,
+measured from the daemon's start and from the command, and the latency during that period next to the baseline.
 
-A leader sends a snapshot at `--snapshot-bytes-per-s` at most. The clients and all replicas share one machine.
+`--snapshot-bytes-per-s` limits the leader's snapshot transfer rate. The clients and all replicas share one machine.
 """
 
 from __future__ import annotations
@@ -48,9 +47,9 @@ def replacement(bench: Bench) -> Phase:
 
 def main() -> None:
     parser = parser_of(__doc__)
-    parser.add_argument("--gb", type=float, default=1.0, help="of values, 10^9 bytes each")
+    parser.add_argument("--gb", type=float, default=1.0, help="total size of the values, in GB (10^9 bytes)")
     parser.add_argument("--times", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=10.0, help="of the closed loop, and of quiet")
+    parser.add_argument("--seconds", type=float, default=10.0, help="duration of the capacity and baseline runs")
     arguments = parser.parse_args()
     with temporary_cluster(arguments.data_dir) as cluster:
         fill(cluster, round(arguments.gb * 1e9 / VALUE_BYTES), KEY_BYTES, VALUE_BYTES)

@@ -1,12 +1,12 @@
-"""The Redis gateway of one group of three replicas, loaded by redis-benchmark.
+"""Measure the Redis gateway of one group of three replicas with redis-benchmark.
 
     python -m bench.redis_gateway [--connections 1,64,256] [--requests 50000] [--pipeline 16] [--profile]
 
-Starts a cluster of its own on loopback, and has redis-benchmark (Debian's redis-tools) load the group's leader:
-100-byte values, uniform keys, a closed loop; and once with 64 connections that each have `--pipeline` requests in
-flight. Prints throughput, latency, and the CPU of the three replicas for each operation, beside its budget (see
-docs/performance.md); and the pipelined rate as a multiple of that of 64 connections without a pipeline: the bar is 3.
-`--profile` samples the leader with py-spy. Figures move with the machine; only ratios within one run mean something.
+Starts a cluster on loopback and runs redis-benchmark (Debian's redis-tools) against the leader: 100-byte values,
+uniform keys, closed loop. One more run uses 64 connections with `--pipeline` requests in flight on each. Prints
+throughput, latency, and the three replicas' CPU time per operation next to its budget (see docs/performance.md).
+Pipelining must reach 3 times the rate of 64 unpipelined connections. `--profile` samples the leader with py-spy.
+Absolute figures depend on the machine; compare only ratios within one run.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def main() -> None:
     parser.add_argument("--profile", action="store_true")
     arguments = parser.parse_args()
     if shutil.which("redis-benchmark") is None:
-        sys.exit("bench.redis_gateway: there is no redis-benchmark; on Debian and Ubuntu: apt-get install redis-tools")
+        sys.exit("bench.redis_gateway: redis-benchmark not found; on Debian and Ubuntu: apt-get install redis-tools")
     requests, keys = arguments.requests, arguments.keys
     with temporary_cluster(arguments.data_dir, redis="plain") as cluster:
         for operation in arguments.operations.split(","):

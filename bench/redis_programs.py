@@ -1,9 +1,9 @@
-"""Scripts, Pub/Sub and FLUSHDB at the Redis gateway of two groups of three replicas.
+"""Measure Lua scripts, Pub/Sub and FLUSHDB on the Redis gateway of two groups of three replicas.
 
     python -m bench.redis_programs [--keys 1000000]
 
-Starts a cluster of its own on loopback, and needs redis-benchmark (Debian's redis-tools), which ends at the first error
-that it is answered with. Figures move with the machine; only ratios within one run mean something.
+Starts a cluster on loopback. Requires redis-benchmark (Debian's redis-tools), which exits at the first error reply.
+Absolute figures depend on the machine; compare only ratios within one run.
 """
 
 from __future__ import annotations

@@ -1,17 +1,16 @@
-"""Latency while groups join and leave: 3 → 6 → 2 groups under an open load of 30 % of what the cluster can do.
+"""Measure latency during rebalancing from 3 to 6 to 2 groups, under an open-loop load at 30 % of capacity.
 
     python -m bench.resharding [--seconds 10] [--replicas 3] [--megabytes 24] [-o chart.png]
 
-Starts a cluster of its own on loopback (six groups, three of them joined) and loads it. A closed loop finds the
-capacity; then operations are begun at fixed times, each shard in turn, whether or not earlier ones have ended, and
-latency counts from the time at which an operation should have begun: a stall can't hide the operations that it held
-up. An operation whose outcome is unknown is counted as that, never as done. Three more groups join, then all but two
-leave; `--seconds` is how long each calm between the changes lasts.
+Starts and fills a cluster on loopback (six groups, three of them joined). A closed loop measures the capacity. An open
+loop then starts operations at fixed times, cycling through the shards. Latency counts from the scheduled start, which
+avoids coordinated omission. An operation with an unknown outcome is counted separately, never as successful. Three more
+groups join, then all but two leave. `--seconds` is the length of each steady period between the changes.
 
-Printed are p50 and p99 of the shards that don't move, beside those of the calm just before, and for the moved shards
-the longest time without a success. On one machine all groups, the copying and this program share the processors, so the
-figures say more about their ratio than about a cluster; with few cores, `--replicas 1` shows what replication costs.
-"Processors busy" counts the daemons only, not this program.
+For shards that don't migrate, it prints p50 and p99 next to those of the preceding steady period. For migrating shards,
+it prints the longest gap between successful operations. All groups, the migrations and this script share one machine's
+CPUs, so the ratios are more meaningful than the absolute figures. With few cores, `--replicas 1` shows the cost of
+replication. "Processors busy" counts only the daemons, not this script.
 """
 
 from __future__ import annotations
@@ -109,7 +108,7 @@ async def change(
             took_s = time.monotonic() - start_s
             return Change(text, start_s, start_s + took_s, moved, (cpu_s(cluster.processes) - used_s) / took_s)
         await asyncio.sleep(LOOK_S)
-    raise AssertionError(f"{text}: the shards have not arrived after {ARRIVAL_TIMEOUT_S:g} s")
+    raise AssertionError(f"{text}: the migrations did not finish within {ARRIVAL_TIMEOUT_S:g} s")
 
 
 def report(timeline: Timeline, changes: Sequence[Change], calms: Sequence[Calm]) -> Iterator[str]:
@@ -219,11 +218,15 @@ async def measure(cluster: Cluster, arguments: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = parser_of(__doc__)
-    parser.add_argument("--seconds", type=float, default=10.0, help="of each calm, and of the closed loop")
-    parser.add_argument("--replicas", type=int, default=3, help="of each group")
+    parser.add_argument(
+        "--seconds", type=float, default=10.0, help="duration of each steady period and of the capacity run"
+    )
+    parser.add_argument("--replicas", type=int, default=3, help="replicas per group")
     parser.add_argument("--megabytes", type=int, default=24, help="of data")
-    parser.add_argument("--move-bytes-per-s", type=int, help="as for the daemons")
-    parser.add_argument("-o", "--output", type=Path, metavar="PNG", help="draw latency over time")
+    parser.add_argument("--move-bytes-per-s", type=int, help="migration rate limit, passed to the daemons")
+    parser.add_argument(
+        "-o", "--output", type=Path, metavar="PNG", help="write a chart of latency over time to this file"
+    )
     arguments = parser.parse_args()
     if arguments.output is not None and find_spec("matplotlib") is None:
         sys.exit("bench.resharding: a chart needs matplotlib: pip install 'raftkv[chart]'")

@@ -1,10 +1,10 @@
-"""How long a shard is unavailable while it moves: for its last changes, whatever its size.
+"""Measure how long a migrating shard is unavailable. It is frozen only for its final changes, regardless of its size.
 
     python -m bench.stall [MEGABYTES …]      up to five sizes; 20 and 80 by default
 
-One writer and one reader use the shard without a pause while it moves between real processes. What is measured is the
-longest time without a successful write (or read), so it includes how the client finds the new owner, and whatever else
-the machine does. The bar is a second, the goal a fifth of that.
+One writer and one reader use the shard continuously while it migrates between real processes. The result is the longest
+gap between successful writes (or reads). It includes the client's time to find the new owner, and any other activity on
+the machine. The limit is 1 s, and the goal is 0.2 s.
 """
 
 from __future__ import annotations
@@ -99,7 +99,9 @@ async def stall_of(cluster: Cluster, shard: int, megabytes: int) -> Stall:
 
 def main() -> None:
     parser = parser_of(__doc__)
-    parser.add_argument("megabytes", type=int, nargs="*", default=[20, 80], help="a different shard moves for each")
+    parser.add_argument(
+        "megabytes", type=int, nargs="*", default=[20, 80], help="shard sizes; each size migrates a different shard"
+    )
     arguments = parser.parse_args()
     with temporary_cluster(arguments.data_dir, groups=2, shards=SHARDS) as cluster:
         for shard, megabytes in zip(map_of(cluster).shards_of(1), arguments.megabytes, strict=False):

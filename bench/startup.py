@@ -1,8 +1,8 @@
-"""The CPU time of a session of the shell `raftkv-kv`, beside that of Python importing asyncio.
+"""Compare the CPU time of one `raftkv-kv` shell session with that of Python importing asyncio.
 
     python -m bench.startup
 
-The target is at most 8 times Python's. Each figure is the least of five runs.
+The target ratio is at most 8. Each figure is the minimum of five runs.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Load every line of real texts through `raftkv-kv`, read all back with Scan, compare byte for byte.
+"""Load every line of some text files through `raftkv-kv`, read them back with Scan, and compare byte for byte.
 
     examples/load_text.py                        the licence texts that Debian ships
     examples/load_text.py /usr/share/dict/words  any files
-    examples/load_text.py --verify-only          only read back and compare, after a crash for instance
+    examples/load_text.py --verify-only          only read back and compare, for example after a crash
 
-The cluster is that of --controllers, RAFTKV_CONTROLLERS or `raftkv local up`. Exit status 0: all is equal.
-A pair is one line: key `PREFIX FILE:NUMBER`, value the line's bytes without its end. It uses nothing but the
-command line, in script mode with several writes in flight, as any program in any language could.
+It finds the cluster through --controllers, RAFTKV_CONTROLLERS or `raftkv local up`, and exits with status 0 if all data
+matches. Each line is stored under the key `PREFIX FILE:NUMBER`, without its line terminator. The script uses only the
+command-line client, in script mode with pipelined writes, so a program in any language could do the same.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def main() -> int:
     options = parse_options()
     pairs = read_pairs(options.files, options.prefix, options.copies)
     if len(pairs) < options.at_least:
-        fail(f"only {len(pairs)} lines in these files; give more of them, or --at-least {len(pairs)}")
+        fail(f"only {len(pairs)} lines in these files; specify more files, or use --at-least {len(pairs)}")
     command = [find_raftkv_kv(), "--timeout", str(options.timeout)]
     if options.controllers:
         command += ["--controllers", options.controllers]
@@ -46,21 +46,23 @@ def main() -> int:
     for problem in problems[:10]:
         print(problem, file=sys.stderr)
     if problems:
-        fail(f"{len(problems)} differences in {len(pairs)} pairs")
+        fail(f"{len(problems)} differences in {len(pairs)} keys")
     print(f"equal: {len(pairs)} pairs, {sum(map(len, pairs.values()))} bytes of values")
     return 0
 
 
 def parse_options() -> argparse.Namespace:
     """The command line."""
-    parser = argparse.ArgumentParser(description="Load texts through raftkv-kv and compare what comes back.")
+    parser = argparse.ArgumentParser(description="Load text files through raftkv-kv, read them back and compare.")
     parser.add_argument("files", nargs="*", type=Path, metavar="FILE", help=f"default: all files in {LICENCES}")
-    parser.add_argument("--controllers", metavar="HOST:PORT,…", help="default: raftkv-kv's own")
-    parser.add_argument("--prefix", default="text", help="what the keys begin with; text")
-    parser.add_argument("--pipeline", type=int, default=64, metavar="N", help="writes in flight; 64")
-    parser.add_argument("--timeout", type=float, default=60, metavar="SECONDS", help="for each operation; 60")
-    parser.add_argument("--copies", type=int, default=1, metavar="N", help="load everything N times; 1")
-    parser.add_argument("--at-least", type=int, default=5000, metavar="N", help="refuse fewer pairs; 5000")
+    parser.add_argument("--controllers", metavar="HOST:PORT,…", help="default: the same as for raftkv-kv")
+    parser.add_argument("--prefix", default="text", help="key prefix; default: text")
+    parser.add_argument("--pipeline", type=int, default=64, metavar="N", help="writes in flight; default: 64")
+    parser.add_argument("--timeout", type=float, default=60, metavar="SECONDS", help="per operation; default: 60")
+    parser.add_argument("--copies", type=int, default=1, metavar="N", help="load everything N times; default: 1")
+    parser.add_argument(
+        "--at-least", type=int, default=5000, metavar="N", help="minimum number of lines; default: 5000"
+    )
     parser.add_argument("--verify-only", action="store_true", help="load nothing, only read back and compare")
     return parser.parse_args()
 
@@ -69,7 +71,7 @@ def read_pairs(files: list[Path], prefix: str, copies: int) -> Pairs:
     """Key and value of every line."""
     if not files:
         if not LICENCES.is_dir():
-            fail(f"{LICENCES} is not there (it comes with Debian and Ubuntu); give text files as arguments")
+            fail(f"{LICENCES} not found (it comes with Debian and Ubuntu); specify text files as arguments")
         files = sorted(path for path in LICENCES.iterdir() if path.is_file())
     pairs: Pairs = {}
     for copy in range(copies):
@@ -114,7 +116,7 @@ def load(command: list[str], pairs: Pairs, pipeline: int) -> None:
             assert process.stdout is not None
             done = count_ok(process.stdout, len(pairs))
     if process.returncode != 0 or done != len(pairs):
-        fail(f"loading ended with status {process.returncode} after {done} of {len(pairs)} pairs")
+        fail(f"raftkv-kv exited with status {process.returncode} after loading {done} of {len(pairs)} keys")
     took_s = time.monotonic() - began
     print(f"loaded {done} pairs in {took_s:.1f} s, {done / took_s:.0f} a second", flush=True)
 
@@ -135,7 +137,7 @@ def read_back(command: list[str], prefix: str) -> list[tuple[bytes, bytes]]:
     """All pairs with the prefix, as Scan gives them."""
     scan = subprocess.run([*command, "-o", "json", "Scan", f"{prefix} "], stdout=subprocess.PIPE, check=False)
     if scan.returncode != 0:
-        fail(f"Scan ended with status {scan.returncode}")
+        fail(f"Scan exited with status {scan.returncode}")
     found = []
     for line in scan.stdout.splitlines():
         pair: dict[str, Any] = json.loads(line)
@@ -160,7 +162,7 @@ def differences(expected: Pairs, found: list[tuple[bytes, bytes]]) -> list[str]:
     problems += [f"too much: {key!r}" for key in present if key not in expected]
     keys = [key for key, _ in found]
     if keys != sorted(set(keys)):
-        problems.append("the keys of Scan are not in order, each once")
+        problems.append("Scan returned duplicate or unsorted keys")
     return problems
 
 

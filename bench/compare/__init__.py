@@ -1,74 +1,74 @@
-"""RaftKV beside etcd, Redis and PySyncObj on one machine, with the same work.
+"""Compare RaftKV with etcd, Redis and PySyncObj on one machine, under the same workloads.
 
     python -m bench.compare [--rounds 3] [--seconds 5] [--connections 1,64,256] [--systems raftkv,etcd,…]
                             [--workloads put-get,txn,scan] [--txn-cells 1/0,64/10,…] [--scan-clients 1,64]
                             [-o FILE.json] [--chart FILE.png]
     python -m bench.compare --workloads clients [--installed VENV] [--before VENV]
-    python -m bench.compare --from FILE.json [--chart FILE.png]      # the tables of an earlier run again
+    python -m bench.compare --from FILE.json [--chart FILE.png]      # print the tables of an earlier run
 
-The default workload is `put-get`. `RAFTKV_TEST_COMPILED=FOLDER` takes RaftKV's daemons and its load process from the
+The default workload is `put-get`. With `RAFTKV_TEST_COMPILED=FOLDER`, RaftKV's daemons and its load process run the
 package in that folder; otherwise they run the package that this program imports.
 
-Starts one group of three RaftKV replicas (with three controllers), three members of etcd, one Redis with `appendfsync
-always`, and three nodes of PySyncObj whose journal is synced; all on loopback, their data in one temporary folder. Then
-come rounds of durable puts and linearizable gets at each number of connections; in each cell of a round the systems
-take turns, in an order that alternates from round to round, and while one is loaded the others are stopped (SIGSTOP).
+It starts one group of three RaftKV replicas (with three controllers), three etcd members, one Redis with `appendfsync
+always`, and three PySyncObj nodes with a synced journal, all on loopback with their data in one temporary folder. Each
+round runs durable puts and linearizable gets at each connection count. The systems run one after another, in an order
+that alternates between rounds. While one system is under load, the others are paused (SIGSTOP).
 
-Printed are medians of the rounds, and ratios: each is taken within a round, so that a slow minute of the machine
-touches both its sides; the median of the rounds is compared with the bar. "Rounds differ" says that the bar lies within
-their spread: take more of them.
+It prints medians over the rounds, and ratios. Each ratio is computed within a round, so that a temporary slowdown of
+the machine affects both sides, and the median ratio is compared with the target. "Rounds differ" means that the target
+lies within the spread of the rounds: run more rounds.
 
-It needs `pip install -e '.[compare]'` and the packages etcd-server, etcd-client, redis-server, redis-tools and
-nghttp2-client of Debian, whose services must be stopped. An error ends the comparison: redis-benchmark stops at an
-error reply, the servers' own counters must agree with the load, and keys are read afterwards. CPU is that of all
-server processes, RaftKV's controllers included.
+It requires `pip install -e '.[compare]'` and the Debian packages etcd-server, etcd-client, redis-server, redis-tools
+and nghttp2-client, with their services stopped. Any error aborts the comparison: redis-benchmark stops at an error
+reply, the servers' own counters must match the load, and keys are read back afterwards. CPU figures cover all server
+processes, including RaftKV's controllers.
 
-What isn't equal:
+Differences between the setups:
 
-* Protocols. RaftKV, Redis and PySyncObj are loaded by redis-benchmark, etcd by h2load over gRPC, its only interface.
-  HTTP/2 costs its server more, and h2load takes more of the same processors than redis-benchmark does.
-* The front door. RaftKV is loaded through its Redis gateway, at the group's leader, so nothing is forwarded.
-* Keys. redis-benchmark picks among `--keys`, an h2load has one key; `--etcd-keys 4` has four of them.
-* Redis has one node: no majority to ask, and its reads are linearizable for nothing.
+* Protocols. redis-benchmark drives RaftKV, Redis and PySyncObj; h2load drives etcd over gRPC, its only interface.
+  HTTP/2 costs the server more, and h2load uses more of the shared CPUs than redis-benchmark does.
+* Entry point. RaftKV receives the load on the Redis gateway of the group's leader, so nothing is forwarded.
+* Keys. redis-benchmark picks among `--keys` keys. Each h2load process uses one key; `--etcd-keys 4` runs four.
+* Redis has one node, so it needs no quorum, and its reads are linearizable at no cost.
 * `redis-wait` is a second Redis with one replica, both syncing. Its puts are `SET` and `WAIT 1` in one packet, sent by
-  `set_and_wait.c`. `WAIT` promises that the replica has the write, not that it has synced it.
-* PySyncObj has no server and never syncs its journal. Ours syncs it before each message that tells others of new
+  `set_and_wait.c`. `WAIT` guarantees that the replica has received the write, not that it has synced it.
+* PySyncObj has no server and never syncs its journal. Our wrapper syncs it before each message that announces new
   entries, and reads through the log, since there is no other linearizable read. It sends entries ten times a second;
-  `--unbatched` sends each at once, which helps one connection and harms many.
-* Three replicas and the load share one machine, which favours whoever needs the least CPU.
+  `--unbatched` sends each immediately, which is faster with one connection and slower with many.
+* Three replicas and the load generator share one machine, which favours the system that uses the least CPU.
 
 The workloads `txn` and `scan` compare RaftKV (three controllers, three coordinators, two groups of three replicas) with
-three members of etcd, each loaded by one process through its own client library, with a connection per client. They
-need Debian's golang-go and golang-etcd-server-dev. Any error or unknown outcome ends the comparison, except that
-`raftkv bench` does not report those of its warm-up. CPU seconds per 1,000 are milliseconds per commit or request.
+three etcd members. One process drives each system through its own client library, with a connection per client. They
+require Debian's golang-go and golang-etcd-server-dev. Any error or unknown outcome aborts the comparison, except during
+the warm-up of `raftkv bench`. CPU seconds per 1,000 are milliseconds per commit or request.
 
 * `txn` is `raftkv bench --scenario txn`: read and write one key, read and write another, commit. etcd runs it as
-  serializable STM. In the cell 64/10, 64 clients take 10 % of their transactions' keys from four common keys per group,
-  the rest from their own. Latency is from the first attempt to the commit.
+  serializable STM. In the cell 64/10, 64 clients take 10 % of their transactions' keys from four shared keys per group,
+  and the rest from their private keys. Latency runs from the first attempt to the commit.
 * `scan` is `raftkv bench --scenario ycsb-e`: 95 % scans of 1 to 100 keys of a Zipfian prefix, 5 % inserts. etcd gets
   linearizable range requests with the same keys, limits and distribution. The figures cover both kinds of request.
 
-What isn't equal in these:
+Differences in these two workloads:
 
 * RaftKV's client is Python on one core; etcd's is Go and may use all cores.
 * RaftKV commits across two Raft groups. etcd has one; its "groups" are the even and the odd keys.
 * etcd's STM retries immediately, with the values that the failed commit returned. RaftKV uses its SDK's retry policy.
-* An etcd scan is one request and a consistent snapshot. RaftKV's client merges pages of ten shards from two groups,
-  and each page is a snapshot of its shard only.
+* An etcd scan is one request and a consistent snapshot. RaftKV's client merges pages of ten shards from two groups, and
+  each page is a snapshot of its shard only.
 * etcd keeps old revisions and is never compacted here. In both, inserts overwrite the keys that earlier loads inserted.
 
-The workload `clients` measures the clients of the installation in `--installed`, which needs redis-py too: the elapsed
-time of one-shot commands, which take turns, and the CPU and rates of the blocking SDK. An editable installation starts
-more slowly. RaftKV's cluster is that of `txn`, with a second one for TLS; all servers keep running. `--before` adds the
-clients of an earlier release, against the same servers. etcdctl is given its leader; `raftkv-kv` has to find its own.
+The workload `clients` measures the clients installed in `--installed`, which must also have redis-py: the elapsed time
+of one-shot commands, run alternately, and the CPU time and throughput of the blocking SDK. An editable installation
+starts more slowly. It uses the cluster of `txn` and a second one for TLS; no server is paused. `--before` adds the
+clients of an earlier release, against the same servers. etcdctl is given the leader; `raftkv-kv` must discover it.
 
-    measurements.py    a sample, the processor time of processes, how long a sync takes
-    loads.py           redis-benchmark and h2load: how they are called and what they print
-    systems.py         the systems: start, stop, stop for a while, load
+    measurements.py    samples, process CPU time, fsync latency
+    loads.py           runs redis-benchmark and h2load, and parses their output
+    systems.py         starts, stops, pauses and loads each system
     sdk_loads.py       `raftkv bench` and etcd_load.go: transactions and scans
-    sdk_systems.py     the clusters for those
+    sdk_systems.py     the clusters for transactions and scans
     clients.py         the workload `clients`, and its table; client_load.py is its SDK part
-    pysyncobj_node.py  a node of PySyncObj that talks to redis-benchmark
-    table.py           medians, ratios, bars, as text
-    chart.py           the same as a picture
+    pysyncobj_node.py  a PySyncObj node with a RESP interface for redis-benchmark
+    table.py           medians, ratios and targets, as text
+    chart.py           the same results as a chart
 """

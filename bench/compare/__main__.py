@@ -89,7 +89,7 @@ class Measurement:
                     load_cpu_s_per_1000=load_s / figures.requests * 1000,
                     **asdict(figures),
                 )
-        raise CompareError(f"the leadership of {system.title} moves during each load")
+        raise CompareError(f"the leader of {system.title} changed during every attempt")
 
     def load(self, system: System, leader: str, cell: Cell) -> Load:
         """Warm up, then measure."""
@@ -174,9 +174,9 @@ def run(arguments: argparse.Namespace, chosen: Sequence[type[System]], keep: Cal
 def warn(report: dict[str, Any]) -> None:
     """Of what makes the figures worthless."""
     if report["load_average"] > 0.25 * report["processors"]:
-        print(f"this machine is busy with something else: its load is {report['load_average']}", file=sys.stderr)
+        print(f"this machine is busy; its load average is {report['load_average']}", file=sys.stderr)
     if report["sync"]["append_ms"] < SYNC_MS_OF_A_DISK:
-        print("syncs of the data folder cost nothing: give --data-dir on a real disk", file=sys.stderr)
+        print("fsync takes no time in the data directory; set --data-dir to a real disk", file=sys.stderr)
 
 
 def show(report: dict[str, Any]) -> None:
@@ -219,14 +219,14 @@ def cells_of(arguments: argparse.Namespace) -> list[Cell]:
     try:
         return [cell for workload in arguments.workloads.split(",") for cell in cells[workload]]
     except KeyError as error:
-        raise CompareError(f"no such workload: {error}; there are {', '.join(WORKLOADS)}, or clients alone") from None
+        raise CompareError(f"no such workload: {error}; choose from {', '.join(WORKLOADS)}, or clients alone") from None
 
 
 def systems_of(arguments: argparse.Namespace) -> list[type[System]]:
     """Return the chosen systems that run one of the chosen workloads. Raise CompareError."""
     names = arguments.systems.split(",")
     if unknown := set(names) - set(TITLES):
-        raise CompareError(f"no such system: {', '.join(sorted(unknown))}; there are {', '.join(TITLES)}")
+        raise CompareError(f"no such system: {', '.join(sorted(unknown))}; choose from {', '.join(TITLES)}")
     operations = {cell.operation for cell in cells_of(arguments)}
     named = [system for system in (*systems.ALL, *sdk_systems.ALL) if system.name in names]
     if missing := operations.difference(*(system.operations for system in named)):
@@ -250,30 +250,42 @@ def parsed(argv: Sequence[str] | None = None) -> argparse.Namespace:
         return found
 
     parser = argparse.ArgumentParser(prog="bench.compare", description=(bench.compare.__doc__ or "").splitlines()[0])
-    parser.add_argument("--systems", default=",".join(TITLES), help="some of them: " + ",".join(TITLES))
-    parser.add_argument("--workloads", default="put-get", help=f"clients, or some of {','.join(WORKLOADS)}")
+    parser.add_argument("--systems", default=",".join(TITLES), help="systems to compare, from: " + ",".join(TITLES))
+    parser.add_argument("--workloads", default="put-get", help=f"either clients, or any of {','.join(WORKLOADS)}")
     parser.add_argument(
-        "--installed", type=Path, default=Path(sys.prefix), metavar="VENV", help="of clients: has RaftKV and redis-py"
+        "--installed",
+        type=Path,
+        default=Path(sys.prefix),
+        metavar="VENV",
+        help="clients workload: environment with RaftKV and redis-py",
     )
-    parser.add_argument("--before", type=Path, metavar="VENV", help="of clients: has an earlier release to compare")
-    parser.add_argument("--connections", type=numbers, default="1,64,256", help="of put-get")
+    parser.add_argument(
+        "--before", type=Path, metavar="VENV", help="clients workload: environment with an earlier release"
+    )
+    parser.add_argument("--connections", type=numbers, default="1,64,256", help="connection counts for put-get")
     parser.add_argument(
         "--txn-cells", type=txn_cells, default="1/0,64/0,64/10,64/50,16/100", metavar="CLIENTS/CONFLICT,…",
-        help="CONFLICT is the percentage of transactions on common keys",
+        help="CONFLICT is the percentage of transactions on shared keys",
     )  # fmt: skip
     parser.add_argument("--scan-clients", type=numbers, default="1,64")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=5.0, help="of each load")
-    parser.add_argument("--keys", type=int, default=10_000, help="of scans, and of put-get except in etcd")
+    parser.add_argument("--seconds", type=float, default=5.0, help="duration of each run")
+    parser.add_argument(
+        "--keys", type=int, default=10_000, help="number of keys for scan and put-get (not etcd's put-get)"
+    )
     parser.add_argument(
         "--etcd-keys", type=int, default=1, choices=range(1, ETCD_KEYS_MAX + 1), metavar="N",
-        help="of etcd: so many h2loads share the connections",
+        help="number of keys for etcd's put-get; one h2load process per key shares the connections",
     )  # fmt: skip
     parser.add_argument("--unbatched", action="store_true", help="PySyncObj with appendEntriesUseBatch off")
-    parser.add_argument("--data-dir", help="on the disk to be measured; a temporary folder by default")
-    parser.add_argument("-o", "--output", type=Path, metavar="JSON", help="keep all samples; after each round")
-    parser.add_argument("--chart", type=Path, metavar="PNG", help="draw the medians")
-    parser.add_argument("--from", dest="earlier", type=Path, metavar="JSON", help="show these, measure nothing")
+    parser.add_argument("--data-dir", help="directory on the disk to measure; default: a temporary directory")
+    parser.add_argument(
+        "-o", "--output", type=Path, metavar="JSON", help="save all samples to this file after each round"
+    )
+    parser.add_argument("--chart", type=Path, metavar="PNG", help="write a chart of the medians to this file")
+    parser.add_argument(
+        "--from", dest="earlier", type=Path, metavar="JSON", help="print saved results instead of measuring"
+    )
     return parser.parse_args(argv)
 
 
@@ -289,9 +301,9 @@ def main() -> None:
 
 def compare_clients(arguments: argparse.Namespace) -> None:
     if arguments.chart or arguments.earlier or arguments.output:
-        raise CompareError("the workload clients takes neither --chart, --from nor --output")
+        raise CompareError("the clients workload does not support --chart, --from or --output")
     if missing := [program for program in ("etcd", "etcdctl", "redis-server") if shutil.which(program) is None]:
-        raise CompareError(f"there is no {missing[0]}; on Debian: apt-get install etcd-server etcd-client redis-server")
+        raise CompareError(f"{missing[0]} not found; on Debian: apt-get install etcd-server etcd-client redis-server")
     with tempfile.TemporaryDirectory(dir=arguments.data_dir, ignore_cleanup_errors=True) as name:
         rounds = clients.rounds(Path(name), arguments.installed, arguments.before, arguments.seconds, arguments.keys)
         with closing(rounds):
@@ -309,7 +321,7 @@ def compare(arguments: argparse.Namespace) -> None:
         report = json.loads(arguments.earlier.read_text())
     else:
         if not (PACKAGES / "raftkv").is_dir():  # Python would silently import the installed package instead
-            raise CompareError(f"RAFTKV_TEST_COMPILED: there is no package raftkv in {PACKAGES}")
+            raise CompareError(f"RAFTKV_TEST_COMPILED: package raftkv not found in {PACKAGES}")
         chosen = systems_of(arguments)
         for system in chosen:
             system.check()

@@ -1,4 +1,4 @@
-"""The comparison as a picture: requests per second, p99 and CPU of each system, by connections."""
+"""Chart the comparison: each system's requests per second, p99 latency and CPU time, by connection count."""
 
 from __future__ import annotations
 

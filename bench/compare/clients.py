@@ -1,4 +1,4 @@
-"""The workload `clients`: one-shot commands and the blocking SDK, beside bare Python, etcdctl and redis-py."""
+"""The workload `clients`: one-shot commands and the blocking SDK, compared with bare Python, etcdctl and redis-py."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The loading programs: redis-benchmark for the servers that speak RESP, h2load with a gRPC body for etcd.
+"""The load generators: redis-benchmark for the servers that speak RESP, and h2load with a gRPC body for etcd.
 
-Both run a closed loop: each connection has one request in flight. A load in which a single request failed is an error.
+Both run a closed loop: each connection has one request in flight. A single failed request fails the whole run.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def parse_redis_csv(text: str, requests: int) -> Figures:
             float(row[name]) for name in ("rps", "avg_latency_ms", "p50_latency_ms", "p99_latency_ms", "max_latency_ms")
         )
     except (ValueError, KeyError):
-        raise CompareError(f"redis-benchmark printed something else than the figures of a test: {text!r}") from None
+        raise CompareError(f"redis-benchmark printed unexpected output: {text!r}") from None
     return Figures(requests, rate, mean_ms, p50_ms, p99_ms, max_ms)
 
 
@@ -150,12 +150,12 @@ def check_h2load(printed: str, operation: str, requests: int) -> None:
     succeeded = re.search(r"(\d+) succeeded", printed)
     data = re.search(r"\((\d+)\) data", printed)
     if succeeded is None or data is None:
-        raise CompareError(f"h2load printed something else than its figures: {printed[-300:]!r}")
+        raise CompareError(f"h2load printed unexpected output: {printed[-300:]!r}")
     if int(succeeded[1]) != requests:
         raise CompareError(f"h2load: {succeeded[1]} of {requests} requests succeeded")
     least = requests * (VALUE_BYTES if operation == "get" else 1)
     if int(data[1]) < least:
-        raise CompareError(f"h2load: {data[1]} bytes of answers to {requests} requests: some of them are errors")
+        raise CompareError(f"h2load: only {data[1]} response bytes for {requests} requests; some responses are errors")
 
 
 def parse_h2load_log(text: str) -> list[Finished]:
@@ -163,7 +163,7 @@ def parse_h2load_log(text: str) -> list[Finished]:
     try:
         return [Finished(*map(int, line.split("\t")[:3])) for line in text.splitlines()]
     except (ValueError, TypeError):
-        raise CompareError("h2load wrote something else than requests to its log") from None
+        raise CompareError("cannot parse h2load's request log") from None
 
 
 def figures_of(finished: Sequence[Finished], requests: int) -> Figures:

@@ -1,4 +1,4 @@
-"""What is measured: a sample for each load, the processor time of processes, how long a sync of the disk takes."""
+"""Measurements: one sample per run, the CPU time of processes, and the disk's fsync latency."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def cpu_s(pids: Iterable[int]) -> float:
         try:
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         except FileNotFoundError:
-            raise CompareError(f"a server process has ended: {pid}") from None
+            raise CompareError(f"server process {pid} has exited") from None
         total += sum(map(int, fields[11:15]))
     return total / CLOCK_TICKS_PER_S
 

@@ -1,15 +1,14 @@
-"""One node of PySyncObj with a dictionary in it, which redis-benchmark can load.
+"""A PySyncObj node that replicates a dictionary and accepts requests from redis-benchmark.
 
     python -m bench.compare.pysyncobj_node HOST:PORT PEER,PEER FOLDER REDIS_PORT [--unbatched]
 
-PySyncObj writes its journal to a mapped file and never syncs it. So that an acknowledged write is durable here too, a
-node syncs the journal before each message that tells others of entries which it has added since: once for a batch, as
-late as can be. (Term and vote the library writes without a sync.) Reads go through the log: with PySyncObj nothing
-less is linearizable. `--unbatched` sets appendEntriesUseBatch to False: entries go out at once, one by one, instead of
-ten times a second.
+PySyncObj writes its journal to a memory-mapped file and never syncs it. To make acknowledged writes durable, this node
+syncs the journal before each message that announces newly added entries: once per batch, as late as possible. The
+library still writes term and vote without a sync. Reads go through the log, because PySyncObj has no other linearizable
+read. `--unbatched` sets appendEntriesUseBatch to False: each entry is sent immediately, instead of in batches ten times
+a second.
 
-Of RESP it understands SET, GET, INFO and what redis-benchmark asks of CONFIG; answers come in the order of the
-requests.
+The node supports the RESP commands SET, GET, INFO and redis-benchmark's CONFIG queries, and replies in request order.
 """
 
 from __future__ import annotations

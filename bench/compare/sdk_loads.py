@@ -84,7 +84,7 @@ def figures_of_tally(tally: Tally, cut_off: int, seconds: float) -> Figures:
     """Raise CompareError unless all requests succeeded. `cut_off` is the number of requests that never ended."""
     if tally.errors or tally.unknown or cut_off or not tally.done:
         raise CompareError(
-            f"raftkv bench: {tally.done} requests succeeded, {cut_off} did not end, "
+            f"raftkv bench: {tally.done} requests succeeded, {cut_off} did not complete, "
             f"errors {dict(tally.errors)}, unknown outcomes {dict(tally.unknown)}"
         )
     return Figures.of(Latency.of_histogram(tally.latency), tally.done / seconds, tally.failed_attempts)
@@ -122,7 +122,7 @@ def etcd_load(program: Path, address: str, servers: Sequence[int], cell: Cell, s
             used_s = asyncio.run(cpu_during(servers, process.pid, WARM_UP_S, seconds))
             printed, complaint = process.communicate(timeout=TIMEOUT_S)
         except (TimeoutError, subprocess.TimeoutExpired):
-            raise CompareError("etcd_load: etcd does not answer") from None
+            raise CompareError("etcd_load: etcd is not responding") from None
         finally:
             process.kill()
     return Load(parse_etcd_load(process.returncode, printed, complaint), *used_s)
@@ -131,7 +131,7 @@ def etcd_load(program: Path, address: str, servers: Sequence[int], cell: Cell, s
 def parse_etcd_load(status: int, printed: str, complaint: str) -> Figures:
     """Return the figures, given the exit status, standard output and standard error. Raise CompareError."""
     if status != 0:
-        raise CompareError(f"etcd_load ended with status {status}: {complaint.strip()[-300:]}")
+        raise CompareError(f"etcd_load exited with status {status}: {complaint.strip()[-300:]}")
     try:
         return Figures(**json.loads(printed))
     except (ValueError, TypeError):

@@ -1,6 +1,6 @@
-"""The systems: each can be started, stopped for a while, woken, and loaded at its leader.
+"""The compared systems: each can be started, paused, resumed, and sent a load at its leader.
 
-All their processes are on loopback; every server of a system keeps its data in a folder of its own below one folder.
+All processes listen on loopback. Each server keeps its data in its own subfolder of a common folder.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class System(ABC):
         """Raise CompareError if something that must be installed isn't."""
         for program, package in cls.needs:
             if shutil.which(program) is None:
-                raise CompareError(f"there is no {program}; on Debian and Ubuntu: apt-get install {package}")
+                raise CompareError(f"{program} not found; on Debian and Ubuntu: apt-get install {package}")
 
     @property
     def pids(self) -> list[int]:
@@ -100,7 +100,7 @@ class System(ABC):
         try:
             return self.run(leader, operation, connections, requests)
         except subprocess.TimeoutExpired:
-            raise CompareError(f"{self.title}: the load does not end") from None
+            raise CompareError(f"{self.title}: the load generator timed out") from None
         except (OSError, NotYet) as error:
             raise CompareError(f"{self.title}: {error}") from error
 
@@ -137,7 +137,7 @@ class System(ABC):
             elif now_s >= since_s + CALM_S:
                 return leader
             time.sleep(LOOK_S)
-        raise CompareError(f"{self.title} has no leader that answers after {SETTLE_TIMEOUT_S:g} s{self.last_words()}")
+        raise CompareError(f"{self.title} has no stable leader after {SETTLE_TIMEOUT_S:g} s{self.last_words()}")
 
     def last_words(self) -> str:
         """The end of the newest log."""
@@ -165,7 +165,7 @@ class RespSystem(System):
                     (reply,) = resp(port, [("SET", PROBE_KEY, "x")])
                     if reply == b"OK":
                         return str(port)
-        raise NotYet("no leader answers")
+        raise NotYet("no leader is responding")
 
     def fill(self) -> None:
         port = int(self.settle())
@@ -173,7 +173,7 @@ class RespSystem(System):
             numbers = range(start, min(self.keys, start + FILL_BATCH))
             commands = [("SET", key_name(number), "f" * VALUE_BYTES) for number in numbers]
             if any(reply != b"OK" for reply in resp(port, commands)):
-                raise CompareError(f"{self.title} did not take the first values")
+                raise CompareError(f"{self.title} did not accept the initial values")
 
     def run(self, leader: str, operation: str, connections: int, requests: int) -> Load:
         port = int(leader)
@@ -181,10 +181,10 @@ class RespSystem(System):
         load = self.measured(partial(self.figures, port, operation, connections, requests))
         done = int(info_of(port)["total_commands_processed"]) - before
         if done < requests:
-            raise CompareError(f"{self.title} counts {done} commands instead of {requests}")
+            raise CompareError(f"{self.title} counted {done} commands, expected {requests}")
         some = [("GET", key_name(number)) for number in random.sample(range(self.keys), min(self.keys, SAMPLED_KEYS))]
         if any(not isinstance(value, bytes) or len(value) != VALUE_BYTES for value in resp(port, some)):
-            raise CompareError(f"{self.title} does not have the values that were put")
+            raise CompareError(f"{self.title} does not have the values that were written")
         return load
 
     def figures(self, port: int, operation: str, connections: int, requests: int) -> Figures:
@@ -210,7 +210,7 @@ def info_of(port: int) -> dict[str, str]:
     """What the server tells of itself. Raise OSError."""
     (reply,) = resp(port, [("INFO",)], timeout_s=3.0)
     if not isinstance(reply, bytes):
-        raise OSError(f"no answer to INFO: {reply}")
+        raise OSError(f"unexpected reply to INFO: {reply}")
     return dict(line.split(":", 1) for line in reply.decode().splitlines() if ":" in line)
 
 
@@ -234,7 +234,7 @@ class RaftKV(RespSystem):
         try:
             self.cluster.start()
         except (AssertionError, RaftKVError) as error:
-            raise CompareError(f"{self.title} does not start: {error}") from error
+            raise CompareError(f"{self.title} failed to start: {error}") from error
 
     def stop(self) -> None:
         self.cluster.stop()
@@ -277,7 +277,7 @@ class ReplicatedRedis(Redis):
 
     def probe(self) -> str:
         if resp(self.ports[0], [("SET", PROBE_KEY, "x"), ("WAIT", "1", "1000")]) != [b"OK", 1]:
-            raise NotYet("the replica doesn't follow")
+            raise NotYet("the replica is not replicating yet")
         return str(self.ports[0])
 
     def figures(self, port: int, operation: str, connections: int, requests: int) -> Figures:
@@ -301,7 +301,7 @@ class PySyncObj(RespSystem):
     def check(cls) -> None:
         super().check()
         if find_spec("pysyncobj") is None:
-            raise CompareError("there is no PySyncObj: pip install 'raftkv[compare]'")
+            raise CompareError("PySyncObj is not installed; run pip install 'raftkv[compare]'")
 
     def start(self) -> None:
         addresses = [f"127.0.0.1:{free_port()}" for _ in self.ports]
@@ -350,7 +350,7 @@ class Etcd(System):
                 address = str(status["Endpoint"]).removeprefix("http://")
                 self.etcdctl([address], "put", PROBE_KEY, "x")
                 return address
-        raise NotYet("no member of etcd leads")
+        raise NotYet("etcd has no leader")
 
     def status(self) -> list[dict[str, Any]]:
         return cast(list[dict[str, Any]], self.etcdctl(self.addresses, "endpoint", "status"))
@@ -382,10 +382,10 @@ class Etcd(System):
         load = self.measured(loading)
         written = self.revision(leader) - before
         if written != (requests if operation == "put" else 0):
-            raise CompareError(f"etcd's revision rose by {written} in {requests} requests to {operation}")
+            raise CompareError(f"etcd's revision increased by {written} after {requests} {operation} requests")
         found = self.etcdctl([leader], "get", key_name(0))
         if len(found.get("kvs", ())) != 1 or len(found["kvs"][0]["value"]) != (VALUE_BYTES + 2) // 3 * 4:  # base64
-            raise CompareError("etcd does not have the value that was put")
+            raise CompareError("etcd does not have the value that was written")
         return load
 
     def revision(self, leader: str) -> int:

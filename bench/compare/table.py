@@ -1,4 +1,4 @@
-"""Medians of the rounds, ratios with their spread, and the bars, as text that Markdown shows as tables."""
+"""Format the medians over the rounds, the ratios with their spread, and the targets as Markdown tables."""
 
 from __future__ import annotations
 

@@ -1,13 +1,13 @@
-"""The parts of `raftkv bench`, which puts load on a running cluster and reports what it has measured.
+"""The implementation of `raftkv bench`, which generates load on a running cluster and reports throughput and latency.
 
-    plan           what is to be measured, and the counts of what came of it
-    scenarios      what the requests do; zipf draws their keys
-    generator      when requests start: the closed and the open loop
-    load           one loading process
-    processes      starts the loading processes, and puts together what they report
-    histogram      counts latencies, and computes their percentiles
-    report, chart  show the result
+    plan           the benchmark's parameters, and the counts of request outcomes
+    scenarios      the workloads; zipf generates their Zipfian keys
+    generator      request scheduling: closed loop and open loop
+    load           one load generator process
+    processes      starts the load generator processes and merges their results
+    histogram      records latencies and computes percentiles
+    report, chart  format the results
 
-It prints nothing, and knows no more of a cluster than the SDK does. The scripts in the folder `bench/` beside `raftkv/`
-are for developers. They start clusters of their own, and use the same generator and histogram.
+This package prints nothing, and accesses the cluster only as the SDK does. The scripts in the top-level `bench/`
+directory are for developers. They start their own clusters, and use the same generator and histogram.
 """

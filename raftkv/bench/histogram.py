@@ -1,8 +1,8 @@
-"""A histogram of times with logarithmic buckets that are divided evenly, as HdrHistogram has them.
+"""A latency histogram with logarithmic, linearly subdivided buckets, as in HdrHistogram.
 
-Between a power of two and the next there are SUB_BUCKETS buckets. So a bucket is at most 1/128 of its least time wide.
-Its middle stands for all times in it, and is at most 0.4 % away from each. The sum of two histograms is exactly the one
-that would have recorded the times of both. A histogram never looks at a clock.
+Each range between consecutive powers of two has SUB_BUCKETS buckets, so a bucket's width is at most 1/128 of its lower
+bound. A bucket's midpoint represents its values, with an error of at most 0.4 %. Merging two histograms is exact: the
+result equals one histogram that recorded both sets of values. A histogram never reads a clock.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""One loading process: it stores the keys, makes the requests, and reports how those of each second ended.
+"""One load generator process: preloads the keys, sends the requests, and reports their outcomes every second.
 
-    python -m raftkv.bench.load     (started by `processes`, never by people)
+    python -m raftkv.bench.load     (internal; started by `processes`)
 
-It reads a line of JSON from standard input, its assignment, and another one when all processes are to begin. The end of
-standard input tells it to stop. It writes its messages to standard output, each as a line of JSON: `loaded` (keys so
-far), `ready`, `second`, `end`, `failed`.
+It reads two JSON lines from standard input: its assignment, then the start signal for all processes. It stops at the
+end of standard input. It writes JSON lines to standard output: `loaded` (keys so far), `ready`, `second`, `end`,
+`failed`.
 """
 
 from __future__ import annotations

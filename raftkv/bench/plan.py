@@ -1,4 +1,4 @@
-"""The plan of a measurement, which every loading process gets, and the tally of how requests ended."""
+"""The benchmark parameters, which every load generator process receives, and the tally of request outcomes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Start the loading processes, let them begin at the same time, and put together what they report.
+"""Start the load generator processes, synchronize their start, and merge their results.
 
-They stop when their standard input ends, so none of them outlives this process, whatever happens.
+They exit when their standard input closes, so they never outlive this process.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Run:
         async with plan.admin() as controllers:
             shard_map = await controllers.query()
         if not shard_map.groups:
-            raise BadPlan("the cluster has no groups yet: add one with `raftkv-ctl Join GID:ADDR,…`")
+            raise BadPlan("the cluster has no groups yet; add one with `raftkv-ctl Join GID:ADDR,…`")
         World(plan, shard_map.owners).check()
         try:
             for process in range(plan.processes):
@@ -158,10 +158,10 @@ class Run:
         status = await child.wait()
         if self._stopped and status == 0:
             raise Stopped
-        how = f"was killed by {signal.Signals(-status).name}" if status < 0 else f"ended with status {status}"
+        how = f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with status {status}"
         raise LoadFailed(
-            f"loading process {process + 1} of {self._plan.processes} (pid {child.pid}) {how}: "
-            "what was measured is incomplete and not reported; run it again"
+            f"load generator process {process + 1} of {self._plan.processes} (pid {child.pid}) {how}; "
+            "the results are incomplete and were discarded; run the benchmark again"
         )
 
     async def _until_ready(self, process: int, child: Process) -> None:

@@ -1,7 +1,7 @@
-"""The report of a measurement, as lines for people and as one JSON object.
+"""The benchmark report, as human-readable text or as one JSON object.
 
-Throughput and latency are those of requests that succeeded. Requests that failed and those of unknown outcome are
-counted by themselves.
+Throughput and latency cover successful requests only. Failed requests and requests with an unknown outcome are counted
+separately.
 """
 
 from __future__ import annotations

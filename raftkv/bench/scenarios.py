@@ -1,8 +1,8 @@
-"""What the requests of each scenario do, and on which keys.
+"""The benchmark workloads: the requests of each scenario, and the keys they use.
 
-A scenario is a row of SCENARIOS: kinds of requests with their shares. Each key is `bench:` and a number. The shard map
-at the start says which group serves it. Nothing here measures: a request that returns has succeeded, and one that
-raises has failed or has an unknown outcome.
+A scenario is an entry in SCENARIOS: request types with their proportions. Each key is `bench:` followed by a number.
+Keys are assigned to groups by the shard map at the start of the run. This module measures nothing: a request that
+returns has succeeded, and one that raises has failed or has an unknown outcome.
 """
 
 from __future__ import annotations
@@ -166,11 +166,13 @@ class World:
         elif plan.scenario.startswith("batch"):
             need = plan.batch
             if plan.batch * (len(self.key(0)) + plan.value_bytes) > TXN_BYTES_MAX:
-                raise BadPlan(f"--batch {plan.batch} of {plan.value_bytes} bytes each is more than a transaction holds")
+                raise BadPlan(
+                    f"--batch {plan.batch} with {plan.value_bytes}-byte values exceeds the transaction size limit"
+                )
         if plan.scenario in ("batch", "batch-cross") and len(self.groups) < 2:
-            raise BadPlan(f"{plan.scenario} needs two groups that serve shards, and --groups not below 2")
+            raise BadPlan(f"{plan.scenario} needs two groups that serve shards, and --groups must be at least 2")
         if fewest < need:
-            raise BadPlan(f"--keys {plan.keys}: {need} are needed in each group, and one has {fewest}")
+            raise BadPlan(f"--keys {plan.keys}: each group needs {need} keys, but one group has only {fewest}")
 
 
 Operation = Callable[[World, Client], Awaitable[None]]
@@ -295,26 +297,26 @@ class Scenario:
 SCENARIOS: Mapping[str, Scenario] = {
     "get": Scenario("Get, uniform keys", {"get": (1, get)}),
     "get-hot": Scenario(
-        f"Get; --conflict per cent of them on {COMMON_KEYS} common keys", {"get": (1, get_hot)}, conflict=0.9
+        f"Get; --conflict percent of the requests go to {COMMON_KEYS} hot keys", {"get": (1, get_hot)}, conflict=0.9
     ),
     "get-lock": Scenario(
-        "a transaction that locks a key, reads it and ends; --conflict as for get-hot",
+        "a transaction that locks and reads one key; --conflict as for get-hot",
         {"get-lock": (1, get_lock)},
         conflict=0.0,
     ),
     "put": Scenario("Put, uniform keys", {"put": (1, put)}, loads=False),
-    "append": Scenario("Append, uniform keys, which grow", {"append": (1, append)}, loads=False),
+    "append": Scenario("Append, uniform keys; the values keep growing", {"append": (1, append)}, loads=False),
     "mixed": Scenario(
         "60 % Get, 30 % Put, 10 % Append", {"get": (0.6, get), "put": (0.3, put), "append": (0.1, append)}
     ),
     "txn": Scenario(
-        f"a transaction that reads and writes two keys in two groups; --conflict: {COMMON_KEYS} keys of each group",
+        f"a read-write transaction on two keys in two groups; --conflict uses {COMMON_KEYS} hot keys per group",
         {"txn": (1, txn)},
         by_group=True,
         conflict=0.1,
     ),
     "batch": Scenario(
-        "batch-single and batch-cross, half and half, side by side",
+        "50 % batch-single, 50 % batch-cross",
         {"batch-single": (0.5, batch_single), "batch-cross": (0.5, batch_cross)},
         loads=False,
         by_group=True,
@@ -332,7 +334,7 @@ SCENARIOS: Mapping[str, Scenario] = {
         by_group=True,
     ),
     "fanout": Scenario(
-        "Gets of one key in each of --groups groups at once: as slow as the slowest",
+        "parallel Gets, one in each of --groups groups; the slowest sets the latency",
         {"fanout": (1, fanout)},
         by_group=True,
     ),

@@ -1,7 +1,7 @@
-"""A client that makes backups. What it finds in one counts as a read of every key at one instant.
+"""A client that takes backups. Each backup is recorded as an atomic read of every key.
 
-So the checkers of histories judge a backup like any other reads: the plain keys as reads at the same time, the lists as
-one transaction that reads all of them, the accounts and the ring by their sum and form.
+The history checkers therefore verify that it is a consistent snapshot. Plain keys are checked as simultaneous reads,
+the lists as one read-only transaction, the accounts by their sum, and the ring by its shape.
 """
 
 from __future__ import annotations

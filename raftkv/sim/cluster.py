@@ -1,7 +1,7 @@
-"""A simulated cluster: controllers, groups and clients as processes, and what must be true of them at the end.
+"""A simulated cluster: controller, group and client processes, and the conditions they must meet at the end of a run.
 
-Daemons and SDK are the production ones. This module starts them, adds the groups to the shard map, and tells who leads
-and whether all replicas hold the same data. The nemesis makes the faults.
+The daemons and the SDK are production code. This module starts them, joins the groups to the shard map, finds the
+leaders, and checks that all replicas hold the same data. The nemesis injects the faults.
 """
 
 from __future__ import annotations

@@ -1,19 +1,17 @@
-"""The simulated disk: a `Media` for each machine, which stays, and a `SimDisk` for each start of its process.
+"""The simulated disk: one persistent `Media` per machine, and a new `SimDisk` each time its process starts.
 
-A file has two contents: what a running process reads back (the page cache) and what is on the media. A write goes to
-the first, and a sync carries it to the second. Likewise a journal keeps the changes of names (made, renamed, removed),
-each atomic, until `sync_directory` makes them durable.
+A file has two copies: the page cache, which a running process reads, and the media. A write changes the page cache, and
+a sync copies it to the media. Likewise, a journal holds directory operations (create, rename, remove), each atomic,
+until `sync_directory` makes them durable.
 
-When only the process is killed, the page cache stays. When the power is lost, chance decides for each unsynced sector
-and each change of a name whether it survives. A sector that was being written may be destroyed, with all that was
-synced to it before. A job that was under way may have come to any of its steps.
+The page cache survives a process kill. On power loss, each unsynced sector and each journaled directory operation
+survives or is lost at random. A torn write may destroy a sector, including data synced to it earlier. A job in progress
+may have stopped at any of its steps.
 
-Jobs that are given to `submit` take virtual time: `DiskProfile` says how long. Faults make them slower, or let them
-stall or fail. After a failed sync, as on real systems, the data can still be read back, but never gets to the media,
-whatever a later sync says.
+Jobs passed to `submit` take virtual time, as set by `DiskProfile`. Faults make them slow down, stall or fail. After a
+failed sync, as on real systems, the data is still readable but never reaches the media, even if a later sync succeeds.
 
-The disk must never lose what a sync has confirmed, unless a later write went to the same sector or a fault was asked
-for by name.
+The disk must never lose synced data, unless a later write touched the same sector or a fault explicitly requested it.
 """
 
 from __future__ import annotations

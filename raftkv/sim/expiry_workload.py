@@ -1,12 +1,12 @@
-"""Clients whose keys expire, and the check that none expires too early or too late.
+"""Clients that write keys with a TTL, and the check that no key expires too early or too late.
 
-Each key is written by one user and read by many. A value may expire, at the earliest, its lifetime after the call of
-its write, and should have expired, at the latest, its lifetime after the answer. It is a violation if a value is gone
-before the first instant, is still there long after the second, or comes back.
+Each key has one writer and many readers. A value may expire no earlier than its TTL after the write was called, and
+should expire no later than its TTL after the write returned. It is a violation if a value disappears before the first
+bound, is still readable long after the second, or reappears.
 
-Keys expire by replicated time, the clock of a group's log. It stands still while the group has no leader or a shard
-moves, and never runs ahead. So nothing excuses a key that expires early. One that expires late is excused for as long
-as faults were under way.
+Keys expire by group time, the clock of a group's log. Group time stops while the group has no leader or a shard
+migrates, and never runs ahead. Early expiry is therefore always a violation. Late expiry is tolerated for as long as
+faults were active.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Redis clients that publish, subscribe and flush. They check what they see themselves: no history has these."""
+"""Redis clients that use Pub/Sub and FLUSHDB. They check their own results, because histories omit these commands."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""What must hold inside the cluster after every turn of every daemon.
+"""Safety invariants of the cluster, checked after every event-loop iteration of every daemon.
 
-These checks only look at the daemons, and never act on them. The Raft invariants (one leader a term, log matching, one
-command for an index on all replicas, commits on the disks of a quorum, …) are those of raft/invariants.py. Here they
-are checked in whole daemons that also restart. So there is one more: no durable term, vote or entry is ever forgotten.
+The checks only inspect the daemons and never modify them. The Raft invariants (one leader per term, log matching, the
+same command at an index on all replicas, committed entries durable on a quorum, …) come from raft/invariants.py. Whole
+daemons also restart, so this module adds one: a durable term, vote or entry is never lost.
 """
 
 from __future__ import annotations

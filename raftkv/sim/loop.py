@@ -1,12 +1,12 @@
-"""The event loop of one incarnation of one simulated process.
+"""The event loop of one incarnation of a simulated process.
 
-To the code that runs on it this is asyncio's loop; underneath, time comes from the scheduler through the
-process's own clock, sockets from the simulated network, and every turn of the loop costs virtual CPU time.
-A turn runs what was ready at its start, at one instant; the next turn can't begin before the CPU time of this one
-has passed. So a slow process is late with everything, and nothing can run in circles without time passing.
+It implements asyncio's event loop interface. Time comes from the scheduler through the process's own clock, sockets
+come from the simulated network, and every iteration costs virtual CPU time. An iteration runs the callbacks that were
+ready at its start, all at the same virtual time. The next iteration can't begin until that CPU time has elapsed. A slow
+process therefore does everything late, and even a busy loop advances time.
 
-After `die` nothing of it runs any more, whatever still refers to it: no callback, no timer, no socket. Its tasks
-stay referenced until the run ends, since an abandoned task would run its `finally` whenever it is collected.
+After `die`, no callback, timer or socket of the loop runs again, even if it is still referenced. The loop's tasks stay
+referenced until the run ends, because an abandoned task would run its `finally` blocks when garbage-collected.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The command `raftkv sim`: it runs seeds, prints a line for each, and at the end which rare states were reached.
+"""The `raftkv sim` command: runs seeds, prints one line per seed, and summarizes which rare states were reached.
 
-`main(argv)` returns the exit status. That is 1 if a seed is violated or undecided; then it prints the seed, the
-command that replays it, the time-line of faults and what is wrong.
+`main(argv)` returns the exit status, which is 1 if any seed is violated or undecided. For such a seed it prints the
+replay command, the timeline of faults and the violations.
 """
 
 from __future__ import annotations
@@ -61,11 +61,11 @@ def main(argv: Sequence[str]) -> int:
     return 0 if not totals.bad else 1
 
 
-_ABOUT = """Run the real daemons in a simulated world, one history a seed.
+_ABOUT = """Run the real daemons in a deterministic simulation with fault injection.
 
-  raftkv sim --seed 42                     one history; the same seed is the same history
-  raftkv sim --seeds 1..100 --jobs 2       many, and which rare states they reached
-  raftkv sim --seed 42 --log               what its daemons say
+  raftkv sim --seed 42                     run one seed; a seed always produces the same history
+  raftkv sim --seeds 1..100 --jobs 2       run many seeds, and list the rare states they reached
+  raftkv sim --seed 42 --log               also print the daemons' logs
 """
 
 
@@ -73,15 +73,25 @@ def arguments() -> argparse.ArgumentParser:
     """Return the parser for the arguments of `raftkv sim`."""
     parser = OneLineParser(prog="raftkv sim", description=_ABOUT, formatter_class=argparse.RawDescriptionHelpFormatter)
     which = parser.add_mutually_exclusive_group(required=True)
-    which.add_argument("--seed", type=int, metavar="N", help="run this one")
-    which.add_argument("--seeds", type=_range, metavar="A..B", help="run these, the last one too")
+    which.add_argument("--seed", type=int, metavar="N", help="run one seed")
+    which.add_argument("--seeds", type=_range, metavar="A..B", help="run seeds A to B, inclusive")
     known = ", ".join(names())
     parser.add_argument("--scenario", default="mix", metavar="FILE", help=f"a TOML file, or one of {known}")
-    parser.add_argument("--virtual-seconds", type=_above_zero(float), metavar="S", help="instead of the scenario's")
-    parser.add_argument("--jobs", type=_above_zero(int), default=1, metavar="N", help="so many seeds at once")
-    parser.add_argument("-o", "--output", choices=("text", "json"), default="text", help="json is one object a seed")
-    parser.add_argument("--history", metavar="FILE", help="write the history of the one seed")
-    parser.add_argument("--log", action="store_true", help="show what the daemons log, at virtual time")
+    parser.add_argument(
+        "--virtual-seconds", type=_above_zero(float), metavar="S", help="override the scenario's duration"
+    )
+    parser.add_argument(
+        "--jobs", type=_above_zero(int), default=1, metavar="N", help="number of seeds to run in parallel"
+    )
+    parser.add_argument(
+        "-o",
+        "--output",
+        choices=("text", "json"),
+        default="text",
+        help="output format; json prints one object per seed",
+    )
+    parser.add_argument("--history", metavar="FILE", help="write the history to FILE (single seed only)")
+    parser.add_argument("--log", action="store_true", help="print the daemons' logs with virtual timestamps")
     return parser
 
 
@@ -92,7 +102,7 @@ def _above_zero(kind: Callable[[str], float]) -> Callable[[str], float]:
         except ValueError:
             number = 0
         if not 0 < number < 1e9:
-            raise argparse.ArgumentTypeError(f"{text!r} is not a number above 0")
+            raise argparse.ArgumentTypeError(f"{text!r} is not a positive number")
         return number
 
     return parse
@@ -101,7 +111,7 @@ def _above_zero(kind: Callable[[str], float]) -> Callable[[str], float]:
 def _range(text: str) -> range:
     first, dots, last = text.partition("..")
     if not dots or not first.isdigit() or not last.isdigit() or int(first) > int(last):
-        raise argparse.ArgumentTypeError(f"{text!r} is not A..B")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a range A..B with A <= B")
     return range(int(first), int(last) + 1)
 
 

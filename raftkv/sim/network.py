@@ -1,15 +1,14 @@
-"""The simulated network: TCP as far as a process can tell, between hosts that are named, not resolved.
+"""The simulated network: TCP as a process observes it. Hosts are addressed by name, without DNS.
 
-A connection is two one-way pipes. What a process writes arrives in order, after the link's latency. While a link is
-cut, the data on it is held back, because TCP sends it again and again. It arrives some time after the link is mended,
-unless the sender's user timeout ends the connection before.
+A connection is two one-way pipes. Written data arrives in order, after the link's latency. While a link is down, its
+data is held back, which models TCP retransmission. The data arrives some time after the link is restored, unless the
+sender's TCP user timeout closes the connection first.
 
-The kernel of a paused process goes on accepting and receiving. The kernel of a killed process tells the other ends of
-its connections. A machine without power tells nobody; when it is back, it answers with a reset what still comes on old
-connections.
+The kernel of a paused process keeps accepting connections and receiving data. The kernel of a killed process notifies
+its peers. A machine that loses power sends nothing; after rebooting, it answers data on old connections with a reset.
 
-Links are directed, so that a partition may be one-way. Nothing arrives sooner than after half a millisecond: with no
-latency, virtual time would stand still under a closed loop of clients.
+Links are directed, so a partition may be one-way. The minimum latency is half a millisecond: with zero latency, a
+closed loop of clients would keep virtual time from advancing.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""A made-up next release: the present one with one level more, which has a new command and a new kind of row.
+"""A mock next release: the current release plus one cluster version, which adds a command and a row type.
 
-With it, simulated daemons of two releases run side by side, as they will when the next real release comes out.
+It lets simulated daemons of two releases run side by side, as in a rolling upgrade.
 
-    PUT_COUNTED    does what PUT does, and also counts how often it has written the key, in a row of the new kind
+    PUT_COUNTED    acts like PUT, and also counts its writes to the key in a row of the new type
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Reachability probes: they show which rare states a simulation has reached, and which it never did.
+"""Reachability probes: coverage counters that show which rare states a simulation has reached.
 
-A probe is a name and a count. The simulator counts some of them itself. Most are recognised by the template of what the
-daemons log, or by the class of an error that a client got.
+A probe is a name and a count. The simulator increments some probes directly. Most are triggered by the format string of
+a daemon's log message, or by the class of an error that a client received.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Writes down what the users of a simulated or real cluster did and saw, as a history that can be checked."""
+"""Records the client operations on a simulated or real cluster as a history for the checkers."""
 
 from __future__ import annotations
 

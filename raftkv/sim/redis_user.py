@@ -1,4 +1,4 @@
-"""Users of the Redis gateway, whose operations go into the same history as those of the SDK's users."""
+"""Simulated users of the Redis gateway. Their operations are recorded in the same history as those of SDK users."""
 
 from __future__ import annotations
 

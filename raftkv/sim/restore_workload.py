@@ -1,7 +1,7 @@
-"""An operator who restores a backup into the new cluster, under faults, and a client that watches its keys.
+"""An operator that restores a backup into a new cluster under faults, and a client that checks the restore is atomic.
 
-The operator is interrupted again and again, and may first restore another backup halfway and cancel that. Whatever the
-client reads has to be all of the right backup or nothing, and after all never nothing again.
+The operator is interrupted repeatedly, and may first partly restore another backup and cancel that restore. The client
+must see either all of the correct backup or nothing. Once it has seen the data, the data must not disappear.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs one seed: a safety phase with faults, a phase in which all must heal, and the check of the history."""
+"""Runs one seed: a safety phase with faults, a liveness phase in which the cluster must recover, the history check."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Scenarios: which cluster, which work, and which faults how often. They are read from TOML files; see scenarios/.
+"""Scenarios: the cluster layout, workload and fault rates of a run, read from TOML files (see scenarios/).
 
-A number may be given as a range [low, high], from which each seed draws its own.
+A number may be given as a range [low, high]; each seed then draws its own value from that range.
 """
 
 from __future__ import annotations
@@ -208,7 +208,7 @@ def load(name_or_path: str) -> Scenario:
             return parse(tomllib.load(file), path.stem)
     except OSError as error:
         known = ", ".join(names())
-        raise ScenarioError(f"{path}: {error.strerror or error}; the scenarios here are {known}") from None
+        raise ScenarioError(f"{path}: {error.strerror or error}; built-in scenarios: {known}") from None
     except tomllib.TOMLDecodeError as error:
         raise ScenarioError(f"{path}: {error}") from None
 
@@ -224,11 +224,11 @@ def parse(document: dict[str, Any], name: str) -> Scenario:
     scenario = _fill(Scenario(), document, name)
     cluster = scenario.cluster
     if min(cluster.controllers, cluster.replicas, cluster.shards) < 1 or min(cluster.groups, cluster.coordinators) < 0:
-        raise ScenarioError(f"{name}: a cluster has at least one controller, replica and shard")
+        raise ScenarioError(f"{name}: a cluster needs at least one controller, replica and shard")
     if min(scenario.nemesis.faults.values(), default=0.0) < 0 or any(
         min(plan.mix.values()) < 0 for plan in (scenario.workload, scenario.transactions)
     ):
-        raise ScenarioError(f"{name}: a weight is never below 0")
+        raise ScenarioError(f"{name}: weights must not be negative")
     return scenario
 
 
@@ -237,7 +237,7 @@ def _fill(default: T, values: dict[str, Any], where: str) -> T:
     changes: dict[str, Any] = {}
     for key, value in values.items():
         if key not in fields:
-            raise ScenarioError(f"{where}: unknown setting {key!r}; there are {', '.join(sorted(fields))}")
+            raise ScenarioError(f"{where}: unknown setting {key!r}; valid settings: {', '.join(sorted(fields))}")
         present = getattr(default, key)
         if dataclasses.is_dataclass(present) and not isinstance(present, type):
             if not isinstance(value, dict):
@@ -263,7 +263,7 @@ def _convert(default: Any, value: Any, where: str) -> Any:
     if isinstance(default, float) and number:
         return float(value)
     if type(value) is not type(default):
-        raise ScenarioError(f"{where} must be like {default!r}, not {value!r}")
+        raise ScenarioError(f"{where} must have the same type as {default!r}; got {value!r}")
     return value
 
 

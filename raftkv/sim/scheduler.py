@@ -1,7 +1,7 @@
-"""Virtual time: one queue of events for the whole simulated world, and a hash of all that happened, the trace.
+"""The discrete-event scheduler: virtual time, one event queue for the whole simulation, and a hash of the trace.
 
-Events run in the order of (time, sequence), so a run depends on nothing but its seed. Time moves only
-from event to event. The scheduler must never look at a real clock, and never run an event before its time.
+Events run in (time, sequence number) order, so a run depends only on its seed. Time advances only from one event to the
+next. The scheduler must never read a real clock or run an event early.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Users whose transactions are scripts at the Redis gateway. They share lists and bank with those of the SDK."""
+"""Simulated users that run transactions as Lua scripts on the Redis gateway, on the SDK users' lists and accounts."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What must hold of transactions.
+"""Transaction invariants.
 
-At every instant, a transaction that has ended is prepared in no shard. Once everything has healed, no lock is left, and
-each transaction has ended in the same way everywhere.
+A transaction that has ended is never still prepared in any shard. Once the cluster has recovered from all faults, no
+lock remains, and each transaction has the same outcome everywhere.
 """
 
 from __future__ import annotations

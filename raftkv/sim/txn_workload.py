@@ -1,12 +1,12 @@
-"""Clients that run transactions through the SDK: lists that grow, a bank, a ring of pointers.
+"""Transaction workloads for the SDK: list-append, bank transfers, and a ring of pointers.
 
-* Lists (`l0`, …) are read and appended to, mostly several in one transaction, sometimes one by a plain operation. Every
-  element is unique, so that the history can be checked for cycles (Kingsbury's list-append).
-* Accounts (`b0`, …) hand money on. Whoever reads all of them in a transaction checks that their sum is constant.
-* Pointers (`r0`, …) make a ring and change places. Whoever reads all of them checks that it still is one ring.
+* Lists (`l0`, …) are read and appended to, usually several per transaction, sometimes one by a plain operation. Every
+  element is unique, so the history can be checked for dependency cycles (Kingsbury's list-append).
+* Accounts (`b0`, …) transfer money. A transaction that reads all accounts checks that their sum is constant.
+* Pointers (`r0`, …) form a ring and swap positions. A client that reads all of them checks that they form one ring.
 
-What a client was told of a transaction is kept, to be compared with what the groups and the coordinators have recorded.
-tests/chaos runs the same users on real processes.
+Each outcome reported to a client is saved and compared with the records of the groups and the coordinators. tests/chaos
+runs the same workloads against real processes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Users who read and write single keys, through the SDK or the Redis gateway. All write one history.
+"""Simulated users that read and write single keys through the SDK or the Redis gateway. They share one history.
 
-A user calls nothing while an operation of its own is open, and goes on under a new name after an unknown outcome.
+A user has at most one operation in flight, and continues under a new client ID after an unknown outcome.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The workers in which the scripts of simulated daemons run.
+"""The worker processes that run Lua scripts for simulated daemons.
 
-They are real processes, and the whole simulation waits while one computes, so no virtual time passes. No batch leaves a
-trace in its process. So all daemons of all seeds share a few, and a history doesn't depend on which one it gets.
+They are real processes. The simulation blocks while one runs, so no virtual time passes. A batch leaves no state in its
+worker, so all daemons of all seeds share a few workers, and a history doesn't depend on which worker is used.
 """
 
 from __future__ import annotations

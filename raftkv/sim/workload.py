@@ -1,7 +1,7 @@
-"""The client processes of a run, each with one `RaftKV` and some users.
+"""The client processes of a run, each with one `RaftKV` instance and several simulated users.
 
-Each user is one client of the history. Every written value is unique, and few users share a key, so that histories are
-quick to check.
+Each user is one client in the history. Every written value is unique and few users share a key, which keeps histories
+fast to check.
 """
 
 from __future__ import annotations

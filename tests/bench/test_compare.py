@@ -111,7 +111,7 @@ def test_h2load_succeeded() -> None:
         (H2LOAD.replace("6 succeeded", "5 succeeded"), "5 of 6"),
         (H2LOAD.replace("924B (924) data", "0B (0) data"), "errors"),
         (H2LOAD.replace("924B (924) data", "599B (599) data"), "errors"),
-        ("", "something else"),
+        ("", "unexpected output"),
     ],
 )
 def test_an_answer_without_data_is_an_error_whatever_its_status(printed: str, match: str) -> None:

@@ -53,7 +53,7 @@ def test_the_figures_of_raftkv_bench() -> None:
     [
         (Tally(done=9, errors=Counter(KeyMissing=1)), 0, "KeyMissing"),
         (Tally(done=9, unknown=Counter(OutcomeUnknown=1)), 0, "OutcomeUnknown"),
-        (Tally(done=9), 2, "2 did not end"),
+        (Tally(done=9), 2, "2 did not complete"),
         (Tally(), 0, "0 requests succeeded"),
     ],
 )

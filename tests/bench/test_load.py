@@ -278,9 +278,9 @@ def test_batches_are_in_as_many_groups_as_they_should() -> None:
     [
         ({"scenario": "fanout", "groups": 3}, "--groups 3: only 2 of the cluster's groups serve shards"),
         ({"scenario": "batch-cross", "groups": 1}, "batch-cross needs two groups"),
-        ({"scenario": "batch-single", "batch": 50}, "--keys 10: 50 are needed in each group"),
-        ({"scenario": "batch-single", "value_bytes": 8 << 20, "keys": 100}, "is more than a transaction holds"),
-        ({"scenario": "txn", "clients": 5}, "--keys 10: 14 are needed in each group"),
+        ({"scenario": "batch-single", "batch": 50}, "--keys 10: each group needs 50 keys"),
+        ({"scenario": "batch-single", "value_bytes": 8 << 20, "keys": 100}, "exceeds the transaction size limit"),
+        ({"scenario": "txn", "clients": 5}, "--keys 10: each group needs 14 keys"),
     ],
 )
 def test_what_the_cluster_is_too_small_for_is_refused(changes: dict[str, Any], complaint: str) -> None:

@@ -97,13 +97,13 @@ def test_bad_arguments_exit_2(argv: list[str], capsys: pytest.CaptureFixture[str
 
 def test_an_unknown_scenario_names_those_there_are(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seed", "1", "--scenario", "nosuch"]) == 2
-    assert "the scenarios here are" in capsys.readouterr().err
+    assert "built-in scenarios:" in capsys.readouterr().err
 
 
 def test_an_unknown_fault_names_those_there_are(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     (tmp_path / "odd.toml").write_text("[nemesis.faults]\nearthquake = 1\n")
     assert main(["--seed", "1", "--scenario", str(tmp_path / "odd.toml")]) == 2
-    assert "odd: there is no fault 'earthquake'; there are " in capsys.readouterr().err
+    assert "odd: unknown fault 'earthquake'; valid faults: " in capsys.readouterr().err
 
 
 def test_every_scenario_can_be_read() -> None:
@@ -117,13 +117,13 @@ def test_every_scenario_can_be_read() -> None:
     ("document", "problem"),
     [
         ({"clusters": {}}, "unknown setting 'clusters'"),
-        ({"cluster": {"groups": "two"}}, "cluster.groups must be like 2"),
+        ({"cluster": {"groups": "two"}}, "cluster.groups must have the same type as 2"),
         ({"cluster": 3}, "cluster must be a table"),
         ({"network": {"latency_ms": [3, 1]}}, "a number or a range"),
         ({"nemesis": {"faults": {"kill": "often"}}}, "a table of weights"),
-        ({"virtual_seconds": True}, "virtual_seconds must be like"),
+        ({"virtual_seconds": True}, "virtual_seconds must have the same type as"),
         ({"cluster": {"replicas": 0}}, "at least one controller, replica and shard"),
-        ({"nemesis": {"faults": {"kill": -1}}}, "a weight is never below 0"),
+        ({"nemesis": {"faults": {"kill": -1}}}, "weights must not be negative"),
     ],
 )
 def test_a_bad_scenario_is_refused(document: dict[str, object], problem: str) -> None:

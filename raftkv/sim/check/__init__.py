@@ -1,15 +1,15 @@
-"""Checkers of histories: were the answers that clients got possible in a correct store?
+"""History checkers: could a correct store have returned the responses that the clients received?
 
-    file             the command `raftkv check`: runs the checks that fit a file
+    file             the `raftkv check` command: runs the checks that apply to a file
     history          operations, and the file format (docs/histories.md)
-    verdict, report  what a checker answers, and how it explains a failure
-    linearizability  keys and values, each key by itself:
-                     one_key checks one key, by means of the others;
-                     screen quickly finds plain contradictions, and names them;
-                     guide and search look for an order that explains all answers;
-                     model says what a correct store may answer, tokens which writes made a value
-    appends          unique appends: each is there exactly once
-    transactions     strict serializability, by cycles in a graph
+    verdict, report  a checker's result, and the explanation of a violation
+    linearizability  checks a key-value history, one key at a time:
+                     one_key checks a single key, using the modules below;
+                     screen is a fast pre-check that finds and names simple anomalies;
+                     search looks for a linearization, and guide prunes that search;
+                     model is the sequential specification; tokens traces a value to its writes
+    appends          unique appends: each is applied exactly once
+    transactions     strict serializability, by finding cycles in a dependency graph
 
-Nothing here talks to a store, and the clock only serves to give up at a deadline.
+This package never contacts a store, and reads the clock only to enforce the deadline.
 """

@@ -1,7 +1,7 @@
-"""Checks keys that are only appended to and read: each acknowledged append is there exactly once, in one order for all.
+"""Checks append-only keys: each acknowledged append appears exactly once, and all readers see the same order.
 
-Such a key may be a log, a queue or a set. Each append must add a text of its own, a unique token. The check takes
-linear time and says what is wrong. A history that passes it may still not be linearizable.
+Such a key may be a log, a queue or a set. Each append must add a unique token. The check takes linear time and names
+the anomaly. A history that passes it may still not be linearizable.
 """
 
 from __future__ import annotations

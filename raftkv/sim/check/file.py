@@ -1,6 +1,6 @@
-"""The command `raftkv check FILE`: it runs all checks that fit a history file, and its exit status says the result.
+"""The `raftkv check FILE` command: runs all checks that apply to a history file. The exit status gives the result.
 
-A malformed file never raises an exception here: `main` writes one line about it to `errors`.
+`main` never raises an exception for a malformed file; it writes a one-line message to `errors`.
 """
 
 from __future__ import annotations
@@ -67,7 +67,8 @@ def check_file(path: str | Path, *, deadline_s: float | None = DEADLINE_S) -> Ve
     return check_history(History.read(path), deadline_s=deadline_s)
 
 
-_ABOUT = """Check what clients saw: linearizability, unique appends, transactions (docs/histories.md).
+_ABOUT = """Check recorded histories for linearizability, exactly-once appends and strict serializability.
+docs/histories.md describes the file format.
 
   raftkv check history.jsonl
   raftkv check --deadline 600 run1.jsonl run2.jsonl
@@ -79,8 +80,14 @@ def arguments() -> argparse.ArgumentParser:
     parser = OneLineParser(
         prog="raftkv check", description=_ABOUT, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("files", nargs="+", metavar="FILE", help="a history as JSON lines")
-    parser.add_argument("--deadline", type=float, default=DEADLINE_S, metavar="SECONDS", help="then undecided")
+    parser.add_argument("files", nargs="+", metavar="FILE", help="a history file in JSON Lines format")
+    parser.add_argument(
+        "--deadline",
+        type=float,
+        default=DEADLINE_S,
+        metavar="SECONDS",
+        help="time limit per file; if exceeded, the verdict is undecided",
+    )
     return parser
 
 

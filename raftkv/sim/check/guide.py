@@ -1,16 +1,15 @@
-"""Guides the search for a linearization of one key: unique tokens and versions leave few orders to try.
+"""Prunes the linearization search for one key, using unique tokens and versions.
 
-A token is what one operation writes or appends. The tokens of the key must be fit, which means that they can be told
-apart (see `tokens.py`). As a state of the search, the last token then stands for the whole value, and NAMELESS for any
-value that no client ever saw. So all writes that nobody saw lead to the same state. These rules leave out further
-orders:
+A token is the data that one operation writes or appends. The key's tokens must be *fit*, that is, distinguishable (see
+`tokens.py`). The search state then represents a value by its last token, and every value that no client read by
+NAMELESS. All unobserved writes therefore lead to the same state. These rules prune further:
 
-- If a value shows token b right after token a, only the append of b can change the value that ends with a. A value
-  never comes back, so all operations that saw it come before its next change.
-- Versions rise, so operations that show versions come in the order of their versions.
-- Of two operations that do the same, the one that was called and returned first is put first.
-- If no answer depends on values that nobody saw (see `_is_insensitive`), a write of such a value comes next as soon
-  as it can. If its outcome is unknown, it is left out.
+- If a value has token b directly after token a, only the append of b can change the value that ends with a. A value
+  never recurs, so all operations that observed it precede its next change.
+- Versions increase, so operations that report versions are ordered by version.
+- Of two identical operations, the one that was both called and completed first is ordered first.
+- If no response depends on unobserved values (see `_is_insensitive`), a write of such a value is linearized as early as
+  possible. If its outcome is unknown, it is omitted.
 """
 
 from __future__ import annotations

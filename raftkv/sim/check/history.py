@@ -1,7 +1,7 @@
-"""What clients did and saw: operations with their call and return times, and histories of them as JSON lines.
+"""Histories: client operations with their call and return times, and their JSON Lines encoding.
 
-Whatever records or checks histories uses these classes. They refuse malformed operations, but don't judge whether a
-store could have answered so. The format is described in docs/histories.md.
+All recorders and checkers use these classes. The classes reject malformed operations, but don't check whether a correct
+store could have returned the results. docs/histories.md describes the format.
 
     history = History({"seed": 7})
     history.add(Operation.get("c1", b"k", Output.read(b"v", 3), call_ns=10, return_ns=20))
@@ -184,29 +184,29 @@ def _problem(operation: Operation) -> str | None:
     """Say why the fields of an operation don't fit together; None if they do."""
     kind, output = operation.kind, operation.output
     if operation.return_ns is not None and operation.return_ns < operation.call_ns:
-        return "it returns before its call"
+        return "the return time is earlier than the call time"
     if operation.status is Status.OK and operation.return_ns is None:
-        return "it is ok, but has no return time"
+        return "status 'ok' requires a return time"
     if (operation.value is not None) != (kind in (Kind.PUT, Kind.APPEND, Kind.CAS)):
-        return "a value is for put, append and cas, which need one"
+        return "'value' is required for put, append and cas, and not allowed otherwise"
     if (operation.expected is not None) != (kind is Kind.CAS):
-        return "an expected value is for cas, which needs one"
+        return "'expected' is required for cas, and not allowed otherwise"
     if operation.if_version is not None and (kind is not Kind.PUT or operation.if_version < 0):
-        return "if_version is a version or 0, for put"
+        return "'if_version' is allowed only for put, and must not be negative"
     if bool(operation.steps) and kind is not Kind.TXN:
-        return "steps are for txn"
+        return "'steps' is allowed only for txn"
     if operation.status is not Status.OK:
-        return None if output == NOTHING else f"it is {operation.status}, but has an output"
+        return None if output == NOTHING else f"status '{operation.status}' does not allow an output"
     if output.shows_value != (kind is Kind.GET) and not output.mismatch:
-        return "an output value is for get, which needs one, and for a mismatch"
+        return "an output value is required for get, and otherwise allowed only with 'mismatch'"
     if output.mismatch and not (kind is Kind.CAS or operation.if_version is not None):
-        return "a mismatch is for cas and conditional put"
+        return "'mismatch' is allowed only for cas and conditional put"
     if output.mismatch and output.version == 0 and output.value is not None:
-        return "version 0 is an absent key's, but there is a value"
+        return "version 0 means that the key is absent, but the output has a value"
     if output.existed is not None and kind is not Kind.DELETE:
-        return "existed is for delete"
+        return "'existed' is allowed only for delete"
     if output.version is not None and output.version < (0 if output.mismatch else 1):
-        return f"there is no version {output.version}"
+        return f"invalid version {output.version}"
     return None
 
 
@@ -260,9 +260,9 @@ class History:
             except HistoryError as error:
                 raise HistoryError(f"{name}:{number}: {error}") from None
             except (ValueError, RecursionError) as error:  # not UTF-8, not JSON
-                raise HistoryError(f"{name}:{number}: not a line of JSON: {error}") from None
+                raise HistoryError(f"{name}:{number}: invalid JSON: {error}") from None
         if history is None:
-            raise HistoryError(f"{name}: the file is empty; a history begins with a header line")
+            raise HistoryError(f"{name}: the file is empty; a history must begin with a header line")
         return history
 
 
@@ -336,11 +336,11 @@ def _decode_output(out: Any) -> Output:
     if out is None:
         return NOTHING
     if not isinstance(out, dict) or out.keys() - {"mismatch", "value", "existed", "version"}:
-        raise HistoryError("'out' must be an object of value, version, existed, mismatch")
+        raise HistoryError("'out' must be an object with only the fields value, version, existed and mismatch")
     value = None if out.get("value") is None else _decode_bytes(out, "value")
     mismatch, existed = out.get("mismatch", False), out.get("existed")
     if not isinstance(mismatch, bool) or not isinstance(existed, bool | None):
-        raise HistoryError("'mismatch' and 'existed' are true or false")
+        raise HistoryError("'mismatch' and 'existed' must be true or false")
     return Output(
         value=value,
         # null beside a mismatch is "not shown": that the key was absent is said by version 0.
@@ -360,7 +360,7 @@ def _encode_step(step: Step) -> list[Any]:
 
 def _decode_steps(steps: Any) -> tuple[Step, ...]:
     if not isinstance(steps, list):
-        raise HistoryError("a txn needs 'steps', an array")
+        raise HistoryError("a txn needs 'steps', which must be an array")
     return tuple(_decode_step(step) for step in steps)
 
 
@@ -401,7 +401,7 @@ def _bytes_of(item: Any, what: str) -> bytes:
         try:
             return item.encode("utf-8")
         except UnicodeEncodeError:
-            raise HistoryError(f"{what} has a lone surrogate; bytes that are no UTF-8 go as b64") from None
+            raise HistoryError(f"{what} has a lone surrogate; encode non-UTF-8 bytes as b64") from None
     if isinstance(item, dict) and item.keys() == {"b64"} and isinstance(item["b64"], str):
         try:
             return base64.b64decode(item["b64"], validate=True)
@@ -413,15 +413,15 @@ def _bytes_of(item: Any, what: str) -> bytes:
 def _decode_int(item: Mapping[str, Any], name: str) -> int:
     number = item.get(name)
     if isinstance(number, bool) or not isinstance(number, int):
-        raise HistoryError(f"{name!r} must be a whole number")
+        raise HistoryError(f"{name!r} must be an integer")
     return number
 
 
 def _header(item: Any) -> dict[str, Any]:
     if not isinstance(item, dict) or "raftkv_history" not in item:
-        raise HistoryError('a history begins with a header line: {"raftkv_history": 1, …}')
+        raise HistoryError('a history must begin with a header line: {"raftkv_history": 1, …}')
     if item["raftkv_history"] != FORMAT:
-        raise HistoryError(f"history format {item['raftkv_history']!r} is not known here; this is {FORMAT}")
+        raise HistoryError(f"history format {item['raftkv_history']!r} is not supported; expected {FORMAT}")
     return {name: value for name, value in item.items() if name != "raftkv_history"}
 
 

@@ -1,7 +1,7 @@
-"""Checks whether a key-value history is linearizable, each key by itself.
+"""Checks whether a key-value history is linearizable, one key at a time.
 
-That is enough: a history is linearizable if and only if the operations on each key are (Herlihy and Wing). A key that
-can't be decided before the deadline is undecided, never passed.
+This is sufficient: a history is linearizable if and only if the operations on each key are (Herlihy and Wing). A key
+whose check doesn't finish before the deadline is reported as undecided, never as passed.
 """
 
 from __future__ import annotations

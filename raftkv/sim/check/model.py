@@ -1,8 +1,8 @@
-"""What a correct store may answer: one key as a register with a version.
+"""The sequential specification of one key: a register with a version.
 
-This is the sequential specification, after Porcupine's models. The version of a value is known once some operation has
-shown it; until then a state has a lower bound for it. Versions of a key only rise, and may leave numbers out, because a
-shard's keys share one revision.
+It follows Porcupine's models. A value's version is known once an operation has reported it; until then the state holds
+a lower bound. A key's versions only increase, and may skip numbers because all keys of a shard share one revision
+counter.
 """
 
 from __future__ import annotations

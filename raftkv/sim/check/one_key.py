@@ -1,4 +1,4 @@
-"""Checks whether the operations on one key are linearizable, by a search that leaves out needless orders."""
+"""Checks whether the operations on one key are linearizable, using a pruned search."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Explains to people why a key isn't linearizable, with a timeline of the smallest part of its history that shows it.
+"""Explains why a key isn't linearizable, with a timeline of a minimal counterexample.
 
-The history is cut at the first moment at which no order explains it any more. Operations that were open then get an
-unknown outcome. Reads are left out if the rest still isn't linearizable without them. Writes always count, but a long
-timeline shows only the last operations.
+The history is truncated at the earliest time at which no linearization exists. Operations in flight at that time get an
+unknown outcome. Reads are removed if the rest is still not linearizable without them. Writes are never removed, but a
+long timeline shows only the last operations.
 """
 
 from __future__ import annotations

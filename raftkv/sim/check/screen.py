@@ -1,9 +1,8 @@
-"""The screen: a quick check of keys to which no value was written twice. It names what is wrong.
+"""The screen: a fast pre-check that names anomalies, for keys to which no value was written twice.
 
-It raises no false alarm: the search would find the same keys not to be linearizable. But the screen takes milliseconds,
-and shows the operations that contradict each other. Its anomalies are phantom, duplicate, fork, future-read,
-stale-read, lost-write, order-against-real-time, version-conflict and version-order. A history in which it finds nothing
-may still be wrong.
+It has no false positives: the full search would reject the same keys. But it takes milliseconds, and shows the
+operations that contradict each other. It reports phantom, duplicate, fork, future-read, stale-read, lost-write,
+order-against-real-time, version-conflict and version-order. A history that passes may still not be linearizable.
 """
 
 from __future__ import annotations

@@ -1,17 +1,17 @@
-"""The search for a linearization, which is an order of the operations that explains all their answers.
+"""The search for a linearization: a sequential order of the operations that explains all their responses.
 
-This is the algorithm of Wing and Gong, with Lowe's cache of (linearized set, state). It knows only the calls, the
-returns and a step function on states. The plain algorithm is in G. Lowe, "Testing for linearizability", 2016, and in
-Porcupine. A problem may have aids, which are rules that leave out orders. Whoever makes the problem must be sure that a
-linearization is left if there is any:
+This is the algorithm of Wing and Gong, with Lowe's cache of (linearized set, state). Its inputs are the calls, the
+returns and a step function on states. The basic algorithm is in G. Lowe, "Testing for linearizability", 2016, and in
+Porcupine. A problem may supply pruning rules ("aids"). The caller must ensure that, if any linearization exists, at
+least one survives the pruning:
 
-- `greedy`: an operation that only observes, and leaves the state as it is, comes next as soon as it can, for good: no
-  other one is tried in its place.
-- `eager(state, i)`: whether operation i is treated like that in `state`, although it changes the state.
-- `before`: for each required operation, those that must come before it.
+- `greedy`: an operation that only observes and leaves the state unchanged is linearized as early as possible. The
+  search never backtracks to try another operation in its position.
+- `eager(state, i)`: whether operation i is treated the same way in `state`, although it changes the state.
+- `before`: for each required operation, the operations that must precede it.
 - `optional_after`: for an optional operation, another one that must be used before it.
-- `stay(state)`: the operations that must be done before `state` changes, and the only one that may change it, or -1 if
-  any may.
+- `stay(state)`: the operations that must be linearized before `state` changes, and the only operation that may change
+  it (-1 if any may).
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Unique tokens: what a read of one key says about which writes came before it, and in what order.
+"""Unique tokens: infers from a value that was read which writes produced it, and in what order.
 
-A token is what one operation writes or appends. The tokens of a key are *fit* if all are unique, none is empty, and
-none is the beginning of another. A value can then be read in one way only: as the write that began it (its base) and
-the appends after it. All values with the same base are stages of one chain. If the tokens are unfit, `Tokens.of`
-returns None: nothing is guessed.
+A token is the data that one operation writes or appends. A key's tokens are *fit* if all are unique, none is empty, and
+none is a prefix of another. A value then parses in only one way: an initial write (its base) followed by appends. All
+values with the same base are stages of one chain. If the tokens are not fit, `Tokens.of` returns None instead of
+guessing.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""The check of list-append transactions for strict serializability, by dependency cycles (after Adya, and Elle).
+"""Checks list-append transactions for strict serializability by finding dependency cycles (after Adya, and Elle).
 
-Appended elements are unique for each key, so that one read shows the order of all appends before it. The longest reads
-show how transactions depend on each other: ww (the next append), wr (read what the other appended), rw (read a state
-that the other then changed), and real time. The committed transactions are strictly serializable if and only if the
-reads don't contradict each other and there is no cycle. A transaction of unknown outcome is committed if any of its
-appends was seen; otherwise nothing depends on it.
+Appended elements are unique per key, so one read reveals the order of all earlier appends. The longest reads yield the
+dependencies between transactions: ww (made the next append), wr (read the other's append), rw (read a state that the
+other then changed), and real time. The committed transactions are strictly serializable if and only if the reads are
+consistent with each other and there is no cycle. A transaction with an unknown outcome counts as committed if any of
+its appends was read; otherwise nothing depends on it.
 """
 
 from __future__ import annotations

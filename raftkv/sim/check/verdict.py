@@ -1,4 +1,4 @@
-"""What a checker answers: passed, violated with the anomalies found, or undecided, which never counts as passed."""
+"""A checker's result: passed, violated (with the anomalies found), or undecided, which never counts as passed."""
 
 from __future__ import annotations
 

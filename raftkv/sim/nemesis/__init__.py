@@ -1,24 +1,24 @@
-"""The nemesis: what goes wrong in a simulated cluster, when, and how it ends.
+"""The nemesis: fault injection for the simulated cluster.
 
-A scenario names faults and gives each a weight. A fault begins, lasts, and is undone. The function that begins it is in
-the file of its kind:
+A scenario lists faults and gives each a weight. A fault is injected, lasts for some time, and is then healed. The
+functions that inject faults are grouped by kind:
 
-    processes    killed, without power, hanging, slow; leaders that hand over
-    clients      killed, or misled about the shard map
-    partitions   hosts that don't reach each other
-    connections  slow, lossy, broken and silent connections, and nonsense on them
-    disks        slow, hanging, failing and full ones
-    corruption   empty disks, old data, flipped bits
-    members      disks that die for good, and operators who replace, add and remove replicas
-    moves        changes of the shard map, and faults in the midst of a shard's move
-    failpoints   deaths and stalls at certain steps of a transaction
-    halts        deaths and stalls while a backup has halted the groups
-    releases     daemons that change to another release
-    clocks       at another rate, or jumping
+    processes    kills, power losses, pauses, slow CPUs, leadership transfers
+    clients      killed clients, and clients with a wrong shard map
+    partitions   network partitions
+    connections  slow, lossy, reset and half-open connections; garbage input
+    disks        slow, stalled, failing and full disks
+    corruption   wiped disks, stale data, flipped bits
+    members      permanent disk failures and membership changes (replace, add, remove)
+    moves        shard map changes, and faults during a shard migration
+    failpoints   crashes and stalls at specific steps of a transaction
+    halts        crashes and stalls during a backup's write barrier
+    releases     rolling upgrades and rollbacks
+    clocks       clock drift and jumps
 
-`table.py` has all faults by name, and `nemesis.py` the class that chooses, begins and ends them. It draws every choice
-from a random generator of its own. So what the store does changes the faults of a seed only where they look at it, for
-instance for a leader or for the daemons that run.
+`table.py` registers all faults by name, and `nemesis.py` has the class that chooses, injects and heals them. The
+nemesis has its own random generator. The store's behaviour therefore affects a seed's faults only where a fault
+inspects the cluster, for example to find a leader or the running daemons.
 """
 
 # The imports of the files by kind fill the table.

@@ -1,4 +1,4 @@
-"""Faults of clients: one is killed, or believes in a shard map that never was."""
+"""Client faults: a client is killed, or is given a shard map that never existed."""
 
 from __future__ import annotations
 

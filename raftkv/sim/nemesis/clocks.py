@@ -1,4 +1,4 @@
-"""Faults of clocks: they run at another rate, or jump forward."""
+"""Clock faults: a clock drifts or jumps forward."""
 
 from __future__ import annotations
 

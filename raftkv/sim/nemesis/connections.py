@@ -1,4 +1,4 @@
-"""Faults of links and connections: they are slow, lose segments, break, go silent, or carry nonsense."""
+"""Link and connection faults: delays, packet loss, resets, half-open connections and garbage input."""
 
 from __future__ import annotations
 

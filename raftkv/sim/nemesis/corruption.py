@@ -1,6 +1,6 @@
-"""Faults that damage data: a replica comes back with an empty disk, with old data, or with a bit changed.
+"""Data corruption faults: a replica restarts with an empty disk, stale data or a flipped bit.
 
-They strike one replica of a group at a time: more would be a loss that no store survives.
+They affect only one replica of a group at a time, because no store could survive a larger loss.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Faults of disks that leave the data as it is: slow, hanging, failing and full ones."""
+"""Disk faults that don't corrupt data: slow, stalled, failing and full disks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults at the steps of a transaction that `daemons/failpoints.py` names: a process dies or stalls there."""
+"""Faults at the transaction failpoints of `daemons/failpoints.py`: a process crashes or stalls at that step."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults in the few milliseconds for which a backup halts the groups. Others hardly ever hit them."""
+"""Faults during a backup's write barrier. It lasts only milliseconds, so randomly timed faults rarely hit it."""
 
 from __future__ import annotations
 

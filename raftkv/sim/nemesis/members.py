@@ -1,7 +1,7 @@
-"""Changes of a group's members: disks die for good, replicas move to new machines, come and go, and operators disagree.
+"""Membership changes: permanent disk failures, replicas that are moved, added or removed, and conflicting operators.
 
-Each change is the work of an operator, who repeats it until it is done, also after all other faults have ended. The
-leaders of the group may die meanwhile, as may the replica that is to come.
+A simulated operator retries each change until it completes, even after all other faults have healed. Meanwhile the
+group's leaders and the new replica may crash.
 """
 
 from __future__ import annotations

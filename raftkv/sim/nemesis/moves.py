@@ -1,4 +1,4 @@
-"""Changes of the shard map, which make shards move between groups, and faults in the midst of a move."""
+"""Shard map changes, which migrate shards between groups, and faults during a migration."""
 
 from __future__ import annotations
 

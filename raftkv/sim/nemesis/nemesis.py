@@ -1,4 +1,4 @@
-"""The nemesis begins faults at random times, ends each after a while, and heals everything at the end of a run."""
+"""The fault scheduler: injects faults at random times, heals each after a while, and heals all at the end of a run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Network partitions: hosts that don't reach each other, in one direction or in both."""
+"""Network partitions, both one-way and two-way."""
 
 from __future__ import annotations
 

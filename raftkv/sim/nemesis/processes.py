@@ -1,4 +1,4 @@
-"""Faults of daemons as processes: they are killed, lose their power, hang, run slowly, or hand leadership over."""
+"""Daemon process faults: kills, power losses, pauses, slow CPUs and leadership transfers."""
 
 from __future__ import annotations
 

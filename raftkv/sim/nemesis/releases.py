@@ -1,4 +1,4 @@
-"""Changes of the release that daemons run: one daemon goes on with the other release, or an operator upgrades all."""
+"""Upgrade faults: one daemon restarts with the other release, or an operator upgrades the whole cluster."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The table of all faults: by which names scenarios ask for them, and how long each lasts.
+"""The fault registry: each fault's name, as used in scenarios, and its duration.
 
-The files beside this one add their functions to it, with `@fault` or `@lasting(…)`.
+The other modules of this package register their functions with `@fault` or `@lasting(…)`.
 """
 
 from __future__ import annotations
@@ -71,4 +71,4 @@ def check_faults(scenario: Scenario) -> None:
     """Raise ScenarioError if the scenario names a fault that isn't in the table."""
     unknown = sorted(set(scenario.nemesis.faults) - set(FAULTS))
     if unknown:
-        raise ScenarioError(f"{scenario.name}: there is no fault {unknown[0]!r}; there are {', '.join(sorted(FAULTS))}")
+        raise ScenarioError(f"{scenario.name}: unknown fault {unknown[0]!r}; valid faults: {', '.join(sorted(FAULTS))}")
