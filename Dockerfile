@@ -1,10 +1,10 @@
 # One image for every daemon and client: `docker build -t raftkv .`, then `docker run raftkv --help`.
-# Where no image registry is reached, scripts/base-image makes a stand-in for the base image.
+# If no image registry is reachable, scripts/base-image builds a substitute for the base image.
 ARG BASE_IMAGE=python:3.11-slim-bookworm
 
-# What never changes comes first and is built once: each line costs the classic builder seconds.
+# Instructions that never change come first, so that they stay cached: each takes the classic builder seconds.
 FROM ${BASE_IMAGE} AS runtime
-# /data is open to all, so that its volume can be used with any `--user`.
+# /data is world-writable, so that its volume works with any `--user`.
 RUN useradd --uid 10001 --create-home raftkv && install --directory --owner raftkv --group raftkv --mode 1777 /data
 ENV PATH=/opt/raftkv/bin:$PATH RAFTKV_LISTEN=0.0.0.0:8000 RAFTKV_DATA_DIR=/data
 USER raftkv
@@ -26,7 +26,7 @@ RUN python3 -m venv /opt/raftkv && \
 FROM ${BASE_IMAGE} AS compiler
 LABEL raftkv.stage=build
 WORKDIR /src
-# Python's images have its headers, and Debian has them in a package.
+# The official Python images include Python's headers; on plain Debian they come from python3-dev.
 RUN headers=$(python3 -c 'import sysconfig; print(sysconfig.get_path("include"))') && apt-get update -qq && \
     apt-get install -qq --no-install-recommends gcc libc6-dev $([ -e "$headers/Python.h" ] || echo python3-dev) && \
     rm -rf /var/lib/apt/lists/*
@@ -35,7 +35,7 @@ RUN python3 -m venv /opt/build && \
     /opt/build/bin/pip install --no-cache-dir --require-hashes --only-binary :all: --requirement requirements-build.lock
 COPY pyproject.toml setup.py README.md LICENSE ./
 COPY raftkv raftkv
-# 0 takes half a minute less, and makes slower code.
+# The C optimization level. 0 compiles faster but produces slower code.
 ARG RAFTKV_OPTIMIZE=2
 RUN RAFTKV_COMPILE=1 RAFTKV_OPTIMIZE=$RAFTKV_OPTIMIZE /opt/build/bin/pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir /dist .
 

@@ -1,19 +1,19 @@
-# Everything a newcomer or a CI machine needs. Nothing has to be prepared but Python 3.11 to 3.14.
+# Targets for development and CI. The only prerequisite is Python 3.11 to 3.14.
 #
 #   make run        start a local cluster and open the raftkv-kv shell (or run the commands on stdin)
-#   make stop       stop that cluster; its data stays
-#   make test       the quick tests, ≤ 2 minutes on two cores
-#   make test-long  the long ones: more seeds, every ablation, compiled daemons; `make test-all` runs both
-#   make test-docker  a cluster of containers; skipped where no Docker engine and docker-compose answer
-#   make test-release  all that CI leaves out; SEEDS=all tries eight times as many seeds
-#   make soak       MINUTES=30 of scenarios and chaos on real processes, then of simulation; SEED=… gives its seed
-#   make check      ruff on all code, and mypy --strict on the source
-#   make check-platforms  mypy on the source, for every supported Python version on Linux and macOS
+#   make stop       stop that cluster and keep its data
+#   make test       run the quick tests, ≤ 2 minutes on two cores
+#   make test-long  run the long tests: more seeds, every ablation, compiled daemons; `make test-all` runs both
+#   make test-docker  test a cluster of containers; skipped without a Docker engine and docker-compose
+#   make test-release  run the tests that CI omits; SEEDS=all tries eight times as many seeds
+#   make soak       run scenarios and chaos on real processes, then simulation, for MINUTES=30; SEED=… sets the seed
+#   make check      run ruff on all code, and mypy --strict on the source
+#   make check-platforms  run mypy on the source, for every supported Python version on Linux and macOS
 #   make test-install  install the last commit, compiled, on the newest Python (needs micromamba); then put and get
-#   make wheel      an installation for machines like this one, compiled: takes a minute or two and a C compiler
+#   make wheel      build a compiled wheel for this platform; needs a C compiler
 #
-# PYTHON=…  picks an interpreter, WORKERS=… the number of test processes; tests that share a cluster share one
-# (tests/conftest.py).
+# PYTHON=… selects the interpreter, and WORKERS=… sets the number of test processes. Tests that share a cluster run in
+# the same process (tests/conftest.py).
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -78,14 +78,14 @@ test-install: build/python-$(NEWEST)/bin/python
 
 build/python-%/bin/python:
 	@command -v micromamba >/dev/null || { echo "raftkv: micromamba is needed to get Python $*; install it," \
-		"or use an interpreter of your own: scripts/smoke-install python$* ." >&2; exit 1; }
+		"or use your own interpreter: scripts/smoke-install python$* ." >&2; exit 1; }
 	micromamba create --quiet --yes --prefix '$(CURDIR)/build/python-$*' --override-channels --channel conda-forge python=$*
 
 wheel: $(VENV)/.installed
 	RAFTKV_COMPILE=1 $(BIN)/python -m pip wheel --quiet --no-cache-dir --no-deps --wheel-dir dist .
-	@echo "made $$(ls -t dist/*.whl | head -n 1); install it with pip install"
+	@echo "built $$(ls -t dist/*.whl | head -n 1); install it with pip install"
 
-# The stamps: an installation is as old as the list of what it installs.
+# Stamp files: reinstall when the dependency list or the setup script changes.
 $(VENV)/.installed: pyproject.toml scripts/set-up-venv
 	@PYTHON='$(PYTHON)' scripts/set-up-venv $(VENV) .
 	@touch $@

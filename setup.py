@@ -1,8 +1,8 @@
 """`pip install .` and `make wheel` compile the modules on the request path with mypyc.
 
-That takes a minute or two, a C compiler and Python's headers. If compilation fails for any reason, one line says why,
-and the same sources are installed to be interpreted. RAFTKV_COMPILE=1 makes the failure an error; RAFTKV_COMPILE=0
-never compiles, and neither does an editable install. `raftkv-ctl status -o json` and the log say what a daemon runs.
+This requires a C compiler and Python's headers. If compilation fails for any reason, the build prints a one-line reason
+and installs the same sources as pure Python. RAFTKV_COMPILE=1 makes the failure an error. RAFTKV_COMPILE=0 and editable
+installs never compile. `raftkv-ctl status -o json` and the log show whether a daemon runs compiled code.
 """
 
 import ctypes
@@ -75,7 +75,7 @@ def tell(line: str) -> None:
 
 
 def compiler_problem() -> str | None:
-    """Try the compiler on one line, which takes a moment, where mypyc takes half a minute to generate the C files."""
+    """Test the compiler on a one-line file, to fail early, before mypyc's slow generation of the C files."""
     compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")
     flags = ("-I", sysconfig.get_path("include"), "-fsyntax-only", "-x", "c", "-")
     problem = run(*compiler, *flags, input="#include <Python.h>\n")
@@ -135,7 +135,7 @@ def build(*, compiled: bool) -> None:
 
 
 if WANTED == "1" and "editable_wheel" in sys.argv:
-    sys.exit("raftkv: RAFTKV_COMPILE=1 is not for an editable installation: edits would have no effect")
+    sys.exit("raftkv: RAFTKV_COMPILE=1 can't be used with an editable installation; edits would have no effect")
 if not {"bdist_wheel", "build", "build_ext", "install"} & set(sys.argv):
     # Installers run `egg_info` to learn the build requirements.
     needs_mypy = "egg_info" in sys.argv and WANTED != "0"

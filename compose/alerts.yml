@@ -1,9 +1,9 @@
-# When somebody should look, for Prometheus.
+# Prometheus alerting rules for RaftKV.
 groups:
   - name: raftkv
     rules:
       - alert: RaftKVNoLeader
-        # A daemon that is down says nothing. It has no leader either, and nor has a group of the map that has no targets.
+        # Also fires if all daemons of a group are down, or if a group in the shard map has no scrape targets.
         expr: >-
           max by (role, gid) (
             raftkv_raft_is_leader
@@ -13,16 +13,16 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.role }} group {{ $labels.gid }} has no leader: it serves nothing"
-          action: "See which of its replicas are down or apart: raftkv-ctl status"
+          summary: "{{ $labels.role }} group {{ $labels.gid }} has no leader and is unavailable"
+          action: "Run raftkv-ctl status to see which replicas are down or partitioned"
 
       - alert: RaftKVMemberDown
         expr: up{job="raftkv"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} ({{ $labels.role }}, group {{ $labels.gid }}) doesn't answer"
-          action: "Its group goes on while a majority is up. Read the end of its log, and start it again on its data"
+          summary: "{{ $labels.instance }} ({{ $labels.role }}, group {{ $labels.gid }}) is not responding"
+          action: "The group stays available while a majority is up. Check the daemon's log, then restart it with the same data directory"
 
       - alert: RaftKVNotReady
         expr: raftkv_ready == 0
@@ -30,7 +30,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} ({{ $labels.role }}, group {{ $labels.gid }}) is not ready"
-          action: "Its /readyz?verbose says why"
+          action: "Request /readyz?verbose from the daemon to see which check fails"
 
       - alert: RaftKVCertificateExpiring
         expr: raftkv_tls_certificate_expiry_timestamp_seconds - time() < 30 * 86400
@@ -38,7 +38,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the TLS certificate of {{ $labels.instance }}, or its CA, has {{ $value | humanizeDuration }} left"
-          action: "raftkv-ctl status names the file. Renew it, and restart the daemons one at a time"
+          action: "Run raftkv-ctl status to see which file expires. Renew the certificate, and restart the daemons one at a time"
 
       - alert: RaftKVFsyncSlow
         expr: >-
@@ -47,25 +47,25 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "syncs of the log take {{ $value | humanizeDuration }} at {{ $labels.instance }}"
-          action: "Every write waits for them. See what else uses the disk"
+          summary: "p99 WAL fsync latency is {{ $value | humanizeDuration }} at {{ $labels.instance }}"
+          action: "Every write waits for an fsync. Check for other I/O on the disk"
 
       - alert: RaftKVMigrationStuck
         expr: max by (gid) (raftkv_migrations_waiting) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "shards on their way to group {{ $labels.gid }} can't go on"
-          action: "raftkv-ctl status says what they wait for"
+          summary: "shard migration to group {{ $labels.gid }} is stuck"
+          action: "Run raftkv-ctl status to see what the migration is waiting for"
 
       - alert: RaftKVBackupTooOld
-        # The age stands still at a controller that is partitioned or behind, and such a controller is not ready.
+        # Ignore controllers that are not ready: a partitioned or lagging controller reports a stale age.
         expr: max(raftkv_backup_age_seconds unless on (instance) raftkv_ready == 0) > 26 * 3600
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "the last backup is {{ $value | humanizeDuration }} old"
-          action: "Read the last line of the job that makes backups, or type raftkv-ctl backup"
+          action: "Check the last line of the backup job's output, or run raftkv-ctl backup"
 
       - alert: RaftKVNoBackup
         expr: max(raftkv_backup_age_seconds) < 0
@@ -73,4 +73,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the cluster has never been backed up"
-          action: "Have raftkv-ctl backup run every night"
+          action: "Schedule a nightly raftkv-ctl backup"

@@ -1,15 +1,15 @@
-# A whole cluster: three controllers, two groups that serve shards, three coordinators, each replica a container with
-# a volume of its own, all on one network that only this machine reaches. `docker-compose up --build` in the root starts
-# it (.env names this file); then `docker exec -it kv raftkv-kv` and `docker exec -it ctl raftkv-ctl`.
+# A complete cluster: three controllers, two shard groups and three coordinators. Each replica is a container with its
+# own volume, on a network reachable only from this machine. Run `docker-compose up --build` in the repository root
+# (.env selects this file), then `docker exec -it kv raftkv-kv` and `docker exec -it ctl raftkv-ctl`.
 #
-# RAFTKV_BOOTSTRAP=none leaves it to you to Join the groups; otherwise they are, once, when the cluster is new.
-# RAFTKV_IMAGE is the image's name. RAFTKV_LOG_FORMAT=json has the daemons log an object a line.
+# The groups are joined automatically when the cluster is new; set RAFTKV_BOOTSTRAP=none to join them yourself.
+# RAFTKV_IMAGE sets the image name. With RAFTKV_LOG_FORMAT=json the daemons log one JSON object per line.
 
 x-controllers: &controllers controller-0:8000,controller-1:8000,controller-2:8000
 x-log-format: &log-format ${RAFTKV_LOG_FORMAT:-text}
 
-# With ndots set, the engine answers at once that a container which is stopped has no address, instead of asking name
-# servers outside, which an internal network doesn't reach: that would take 10 s.
+# With ndots set, Docker's DNS lookup of a stopped container fails immediately. Otherwise Docker would query external
+# name servers, which an internal network can't reach, and time out after 10 s.
 x-image: &image
   image: ${RAFTKV_IMAGE:-raftkv}
   dns_opt: ["ndots:1"]
@@ -20,7 +20,7 @@ x-first-daemon: &first-daemon
   restart: unless-stopped
   stop_grace_period: 30s
 
-# Whatever else uses the image comes after the one service that builds it.
+# The other services depend on controller-0, which builds the image.
 x-daemon: &daemon
   <<: *first-daemon
   depends_on: [controller-0]
@@ -45,7 +45,7 @@ x-coordinator: &coordinator
   RAFTKV_PEERS: 0=coordinator-0:8000,1=coordinator-1:8000,2=coordinator-2:8000
   RAFTKV_LOG_FORMAT: *log-format
 
-# A client has no data and nothing to finish: it only waits for `docker exec`.
+# A client container has no data and needs no graceful shutdown: it only waits for `docker exec`.
 x-client: &client
   <<: *image
   restart: unless-stopped

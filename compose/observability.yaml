@@ -2,9 +2,9 @@
 #
 #   docker-compose -f compose/compose.yaml -f compose/observability.yaml up -d
 #
-# Then http://127.0.0.1:3000 shows the dashboard RaftKV, and http://127.0.0.1:9090 the metrics and alerts. Only this file
-# has the daemons serve metrics, at port 9000 of the private network; docs/metrics.md says which. RAFTKV_GRAFANA_PORT and
-# RAFTKV_PROMETHEUS_PORT are the ports on this machine.
+# The RaftKV dashboard is at http://127.0.0.1:3000, and metrics and alerts are at http://127.0.0.1:9090. This file enables
+# the daemons' metrics endpoint, on port 9000 of the private network; docs/metrics.md lists the metrics.
+# RAFTKV_GRAFANA_PORT and RAFTKV_PROMETHEUS_PORT set the host ports.
 
 x-daemon: &daemon
   environment: {RAFTKV_METRICS_LISTEN: "0.0.0.0:9000"}
@@ -57,6 +57,6 @@ volumes:
   prometheus:
   grafana:
 
-# The default network is internal: what publishes a port on this machine needs another one as well.
+# The default network is internal: a service that publishes a host port needs a second network.
 networks:
   observability:

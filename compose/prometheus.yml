@@ -1,4 +1,4 @@
-# What Prometheus asks, for compose/observability.yaml. The labels role and gid tell the Raft groups apart; the dashboard
+# Scrape configuration for compose/observability.yaml. The labels role and gid identify each Raft group; the dashboard
 # and the alerts rely on them.
 global:
   scrape_interval: 10s
@@ -18,7 +18,7 @@ scrape_configs:
         labels: {role: shardkv, gid: "2"}
       - targets: ["coordinator-0:9000", "coordinator-1:9000", "coordinator-2:9000"]
         labels: {role: coordinator, gid: "1"}
-    # The third group, of scale.yaml: as long as its names aren't there, it has no targets, and none of them is down.
+    # The optional third group (scale.yaml). Until its host names resolve, it has no targets, so none is reported as down.
     dns_sd_configs:
       - names: [shardkv3-0, shardkv3-1, shardkv3-2]
         type: A

@@ -1,4 +1,4 @@
-# The third group of scale.yaml, where the cluster speaks TLS:
+# TLS settings for the third group of scale.yaml:
 #
 #   docker-compose -f compose/compose.yaml -f compose/tls.yaml -f compose/scale.yaml -f compose/scale-tls.yaml up -d
 

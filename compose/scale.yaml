@@ -1,4 +1,4 @@
-# A third group, to Join to the cluster of compose.yaml:
+# A third group to add to the cluster of compose.yaml:
 #
 #   docker-compose -f compose/compose.yaml -f compose/scale.yaml up -d
 #   docker exec ctl raftkv-ctl join 3:shardkv3-0:8000,shardkv3-1:8000,shardkv3-2:8000
@@ -12,7 +12,7 @@ x-daemon: &daemon
   depends_on: [controller-0]
   environment:
     RAFTKV_CONTROLLERS: controller-0:8000,controller-1:8000,controller-2:8000
-    RAFTKV_METRICS_LISTEN: "0.0.0.0:9000"  # for observability.yaml, which finds this group if it is there
+    RAFTKV_METRICS_LISTEN: "0.0.0.0:9000"  # for observability.yaml, which discovers this group through DNS
     RAFTKV_LOG_FORMAT: ${RAFTKV_LOG_FORMAT:-text}
     RAFTKV_PEERS: 0=shardkv3-0:8000,1=shardkv3-1:8000,2=shardkv3-2:8000
 

@@ -1,9 +1,9 @@
-# Mutual TLS for the cluster of compose.yaml: every connection is encrypted, and needs a certificate of one CA.
+# Mutual TLS for the cluster of compose.yaml: every connection is encrypted, and requires a certificate from the cluster's CA.
 #
 #   docker-compose -f compose/compose.yaml -f compose/tls.yaml up --build
 #
-# `certificates` makes the CA and what it signs at the first start: a certificate for the daemons and one for the
-# clients, each with its key in a volume for those alone. The CA's key is where neither sees it. All last ten years.
+# At the first start, the `certificates` service creates a CA, a daemon certificate and a client certificate, all valid
+# for ten years. Each has its key in a separate volume. Neither daemons nor clients can read the CA's key.
 
 x-image: &image ${RAFTKV_IMAGE:-raftkv}
 

@@ -1,4 +1,4 @@
-# A backup every night. Add this file to kustomization.yaml, and give the claim a class that outlives the cluster.
+# A nightly backup. Add this file to kustomization.yaml, and give the claim a storage class that outlives the cluster.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -22,7 +22,7 @@ spec:
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
-          enableServiceLinks: false  # variables that begin with RAFTKV_ are settings
+          enableServiceLinks: false  # RaftKV would read the injected RAFTKV_* environment variables as settings
           securityContext:
             runAsNonRoot: true
             runAsUser: 10001

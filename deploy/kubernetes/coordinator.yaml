@@ -1,11 +1,11 @@
-# The coordinators, which decide transactions over several groups.
+# The coordinators, which run two-phase commit for transactions that span groups.
 apiVersion: v1
 kind: Service
 metadata:
   name: raftkv-coordinator
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true  # no replica is ready before it has found the others
+  publishNotReadyAddresses: true  # replicas must resolve each other before they can become ready
   selector: {app: raftkv-coordinator}
   ports:
     - {name: raftkv, port: 8000}
@@ -26,7 +26,7 @@ metadata:
 spec:
   serviceName: raftkv-coordinator
   replicas: 3
-  podManagementPolicy: Parallel  # a new group begins when all its replicas have met
+  podManagementPolicy: Parallel  # bootstrap requires all initial members to be running
   # RollingUpdate would restart a pod while a lower-numbered one is unready, and lose the majority. Use ./rollout.
   updateStrategy:
     type: OnDelete
@@ -44,7 +44,7 @@ spec:
               labelSelector:
                 matchLabels: {app: raftkv-coordinator}
       automountServiceAccountToken: false
-      enableServiceLinks: false  # variables that begin with RAFTKV_ are settings
+      enableServiceLinks: false  # RaftKV would read the injected RAFTKV_* environment variables as settings
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -83,7 +83,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: "/readyz?exclude=configuration", port: metrics}  # without: never ready before the first Join
+            httpGet: {path: "/readyz?exclude=configuration", port: metrics}  # otherwise unready until the first Join
             periodSeconds: 5
             timeoutSeconds: 5
           resources:

@@ -1,11 +1,11 @@
-# Group 1, which serves shards. For group 3 copy this file, and write group-3 for group-1, and 3 for RAFTKV_GID.
+# Group 1, which serves shards. To add group 3, copy this file, replace group-1 with group-3, and set RAFTKV_GID to 3.
 apiVersion: v1
 kind: Service
 metadata:
   name: raftkv-group-1
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true  # no replica is ready before it has found the others
+  publishNotReadyAddresses: true  # replicas must resolve each other before they can become ready
   selector: {app: raftkv-group-1}
   ports:
     - {name: raftkv, port: 8000}
@@ -26,7 +26,7 @@ metadata:
 spec:
   serviceName: raftkv-group-1
   replicas: 3
-  podManagementPolicy: Parallel  # a new group begins when all its replicas have met
+  podManagementPolicy: Parallel  # bootstrap requires all initial members to be running
   # RollingUpdate would restart a pod while a lower-numbered one is unready, and lose the majority. Use ./rollout.
   updateStrategy:
     type: OnDelete
@@ -44,7 +44,7 @@ spec:
               labelSelector:
                 matchLabels: {app: raftkv-group-1}
       automountServiceAccountToken: false
-      enableServiceLinks: false  # variables that begin with RAFTKV_ are settings
+      enableServiceLinks: false  # RaftKV would read the injected RAFTKV_* environment variables as settings
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -84,7 +84,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: "/readyz?exclude=configuration", port: metrics}  # without: never ready before the first Join
+            httpGet: {path: "/readyz?exclude=configuration", port: metrics}  # otherwise unready until the first Join
             periodSeconds: 5
             timeoutSeconds: 5
           resources:

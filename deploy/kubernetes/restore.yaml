@@ -15,7 +15,7 @@ spec:
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
-          enableServiceLinks: false  # variables that begin with RAFTKV_ are settings
+          enableServiceLinks: false  # RaftKV would read the injected RAFTKV_* environment variables as settings
           securityContext:
             runAsNonRoot: true
             runAsUser: 10001
