@@ -1,18 +1,18 @@
-"""Files of key-value pairs, as Import reads and Export writes them.
+"""File formats for key-value pairs, which Import reads and Export writes.
 
-    records        `Record`, what a file is read into, and `Unreadable`, why it can't be
-    remarks        reports the records that are skipped
-    dialects       one pair a line, as RaftKV writes it: `tsv`, `text`, and the output of Scan
-    json_pairs     JSON: one object a line, an array of objects, or one object
-    stores         the entries that etcd and Consul export
-    tables         CSV, and what else spreadsheets save: separators, quotes, headers, columns
-    recognition    which of these a file is
-    escapes        whether the backslashes in a tab-separated file are escapes
+    records        `Record`, a parsed key-value pair, and `Unreadable`, a parse error
+    remarks        reports skipped records
+    dialects       RaftKV's line formats: `tsv`, `text`, and the output of Scan
+    json_pairs     JSON Lines, an array of objects, or a single object
+    stores         etcd and Consul exports
+    tables         CSV and other delimited formats: separators, quotes, headers, columns
+    recognition    format detection
+    escapes        detects whether backslashes in a tab-separated file are escapes
     compression    gzip and zstd
-    encodings      any text as UTF-8
+    encodings      transcoding to UTF-8
     content        the decompressed and decoded text of a file or pipe
-    pair_file      reads a file through all of these
+    pair_file      the file reader that combines these modules
 
-Every input record is stored, or reported as skipped with its line number, or the file is refused.
-Only `content` and `pair_file` do I/O, and nothing here knows of servers.
+Every input record is either stored or reported as skipped with its line number; otherwise the file is rejected.
+Only `content` and `pair_file` do I/O, and no module here contacts a server.
 """

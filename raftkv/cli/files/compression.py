@@ -1,4 +1,4 @@
-"""Decompresses what `gzip` and `zstd` write, in parts that are never large, however much a few bytes unpack to."""
+"""Streaming gzip and zstd decompression. Output chunks have a bounded size, whatever the compression ratio."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ _ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
 """A frame, or a skippable frame, with which the output of `pzstd` begins (RFC 8878, 3.1)."""
 _TAR = re.compile(rb".{257}ustar(?:\0|  \0)", re.DOTALL)
 _OTHERS = {
-    b"PK\x03\x04": "it is a zip archive or an Excel workbook: save the sheet as CSV, or unpack it",
-    b"BZh": "it is compressed with bzip2: bzcat FILE | raftkv-kv import -",
-    b"\xfd7zXZ": "it is compressed with xz: xzcat FILE | raftkv-kv import -",
-    b"SQLite format 3\0": "it is an SQLite database: export its table as CSV",
+    b"PK\x03\x04": "the file is a zip archive or an Excel workbook: save the sheet as CSV, or unpack it",
+    b"BZh": "the file is compressed with bzip2: bzcat FILE | raftkv-kv import -",
+    b"\xfd7zXZ": "the file is compressed with xz: xzcat FILE | raftkv-kv import -",
+    b"SQLite format 3\0": "the file is an SQLite database: export its table as CSV",
 }
 
 
@@ -41,9 +41,9 @@ def decompressor_of(start: bytes) -> Decompressor | None:
 def check_is_text(start: bytes) -> None:
     """Raise Unreadable if the decompressed content that begins with `start` is a known binary format."""
     if _TAR.match(start):
-        raise Unreadable("it is a tar archive: extract the file to import, as in tar -xOf FILE | raftkv-kv import -")
+        raise Unreadable("the file is a tar archive: extract it, as in tar -xOf FILE | raftkv-kv import -")
     if start.startswith(_GZIP) or _ZSTD.match(start):
-        raise Unreadable("it is compressed twice: decompress it once first")
+        raise Unreadable("the file is compressed twice: decompress it once first")
     for mark, problem in _OTHERS.items():
         if start.startswith(mark) and not start.isascii():  # a key may begin so, too
             raise Unreadable(problem)
@@ -66,13 +66,13 @@ class _Gzip:
             try:
                 yield self._member.decompress(data, PART_BYTES_MAX)
             except zlib.error as error:
-                raise Unreadable(f"its gzip data is damaged: {error}") from None
+                raise Unreadable(f"the gzip data is damaged: {error}") from None
             self._is_between = self._member.eof
             data = self._member.unused_data if self._is_between else self._member.unconsumed_tail
 
     def end(self) -> None:
         if not self._is_between:
-            raise Unreadable("its gzip data ends too early")
+            raise Unreadable("the gzip data is truncated")
 
 
 class _Zstd:
@@ -94,8 +94,8 @@ class _Zstd:
                 yield self._frame.decompress(data, PART_BYTES_MAX)
                 data = self._frame.unused_data if self._frame.eof else b""
         except self._zstd.ZstdError as error:
-            raise Unreadable(f"its zstd data is damaged: {error}") from None
+            raise Unreadable(f"the zstd data is damaged: {error}") from None
 
     def end(self) -> None:
         if not self._frame.eof:
-            raise Unreadable("its zstd data ends too early")
+            raise Unreadable("the zstd data is truncated")

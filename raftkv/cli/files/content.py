@@ -1,4 +1,4 @@
-"""The text of a file or pipe, decompressed and in UTF-8, in parts of bounded size."""
+"""Reads a file or pipe as decompressed UTF-8 text, in chunks of bounded size."""
 
 from __future__ import annotations
 

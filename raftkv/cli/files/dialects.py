@@ -1,13 +1,13 @@
-"""Lines of pairs as RaftKV writes them: `KEY<TAB>VALUE`, in three dialects.
+"""RaftKV's line formats: `KEY<TAB>VALUE`, in three dialects.
 
-* `tsv`, which Export writes: printable ASCII, where `\\\\ \\n \\r \\t \\0 \\xHH` stand for other bytes. What other
-  programs write as UTF-8 can be read, too: bytes outside ASCII stand for themselves.
-* `text`: the same escapes, but text of every language stays as it is. `TEXT_HEADER` is the first line. If the pair
-  expires, a third field says when.
-* `scan`, the output of Scan: bytes outside printable ASCII are `\\xHH`, and a backslash stays as it is. So it can't
-  tell the byte 0xFF from the four characters `\\xff`.
+* `tsv`, which Export writes: printable ASCII, with the escapes `\\\\ \\n \\r \\t \\0 \\xHH` for other bytes. Non-ASCII
+  bytes are read literally, so UTF-8 files from other programs also work.
+* `text`: the same escapes, but non-ASCII text is not escaped. The first line is `TEXT_HEADER`. An optional third field
+  holds the expiry time.
+* `scan`, the output of Scan: bytes outside printable ASCII are `\\xHH`, and backslashes are not escaped. The byte 0xFF
+  is therefore indistinguishable from the four characters `\\xff`.
 
-`tsv` and `text` give any bytes back. Lines are without their ends here.
+`tsv` and `text` are lossless. The encode and decode functions work on lines without line endings.
 """
 
 from __future__ import annotations
@@ -167,9 +167,11 @@ class LineRecords:
         if self._is_text and begins_text(line):
             _check_header(line)
             return None
-        remark = "" if line.endswith(b"\n") else "no line end: if the file was truncated, this value is incomplete"
+        remark = (
+            "" if line.endswith(b"\n") else "no trailing newline: if the file was truncated, this value is incomplete"
+        )
         if remark and self._is_export:
-            raise Unreadable("the export is truncated: this line has no line end; copy it again, or end the line")
+            raise Unreadable("the export is truncated: this line has no newline; copy the file again, or add one")
         fields = line.removesuffix(b"\n").removesuffix(b"\r")
         if self._check is not None and (b"\\" in fields or b'"' in fields):
             self._check(fields, self.line)
@@ -185,4 +187,6 @@ def begins_text(line: bytes) -> bool:
 def _check_header(line: bytes) -> None:
     """Raise Unreadable if a header names a later dialect. A file may have several: exports can be appended."""
     if line.rstrip() != TEXT_HEADER:
-        raise Unreadable(f"{show_word(line.strip())}: a later release has written this; import it with that one")
+        raise Unreadable(
+            f"{show_word(line.strip())}: the file was written by a newer release; import it with that release"
+        )

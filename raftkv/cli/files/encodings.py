@@ -1,6 +1,6 @@
-"""Turns text in any encoding into UTF-8.
+"""Transcodes text from any encoding to UTF-8.
 
-A byte-order mark says what the text is, and otherwise the encoding that was given.
+A byte-order mark takes precedence over the encoding that the user specified.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def check_encoding(name: str) -> str:
     except LookupError:
         is_known = False
     if not is_known:
-        raise ValueError(f"{name!r} is no encoding: utf-8, utf-16, windows-1252, shift_jis, … or raw")
+        raise ValueError(f"{name!r} is not a known encoding; use utf-8, utf-16, windows-1252, shift_jis, … or raw")
     return name.lower()
 
 
@@ -47,7 +47,7 @@ class Decoder:
         self.has_mark = marked is not None
         self._name = RAW if encoding == RAW else marked or encoding or default
         if self._name == "utf-8" and _is_wide(start):
-            raise Unreadable("it seems to be UTF-16 without a byte-order mark: --encoding utf-16-le says so")
+            raise Unreadable("the file looks like UTF-16 without a byte-order mark: specify --encoding utf-16-le")
         self._decoder = None if self._name == RAW else codecs.getincrementaldecoder(self._name)()
         self._line, self._column = 1, 1
         self._is_first = True
@@ -63,7 +63,7 @@ class Decoder:
             text, problem = self._decoder.decode(data, is_last), None
         except UnicodeError as error:
             if not isinstance(error, UnicodeDecodeError):
-                raise Unreadable(f"it is no {self._name}: {error}") from None
+                raise Unreadable(f"the file is not valid {self._name}: {error}") from None
             name = self._name if error.encoding == "charmap" else error.encoding
             text, problem = error.object[: error.start].decode(name), error
         text = text.replace(self.line_end, "\n")
@@ -82,8 +82,8 @@ class Decoder:
         name = "UTF-8" if error.encoding == "utf-8" else self._name
         advice = f"--encoding {'windows-1252' if self._name == 'utf-8' else 'utf-8'}"
         return (
-            f"column {self._column}: the byte 0x{found:02x} is no {name}: say what the file is, such as "
-            f"{advice}, or take its bytes as they are with --encoding {RAW}"
+            f"column {self._column}: the byte 0x{found:02x} is not valid {name}: specify the encoding, such as "
+            f"{advice}, or import the bytes unchanged with --encoding {RAW}"
         )
 
 

@@ -1,7 +1,7 @@
-"""Decides whether the backslashes in `KEY<TAB>VALUE` lines begin escapes (`tsv`) or are literal (`scan`).
+"""Detects whether the backslashes in `KEY<TAB>VALUE` lines begin escapes (`tsv`) or are literal (`scan`).
 
-Export and Scan write different sets of sequences, so the sequences in a file show which of them can have written it.
-If that leaves two readings with different pairs, the file is refused, unless it is an ordinary export.
+Export and Scan write different sets of backslash sequences, so the sequences show which command could have written a
+file. If both dialects fit and give different data, the file is rejected, unless it is an ordinary export.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Pairs in JSON: objects one after another, an array of objects, or one object whose members are the pairs.
+"""Key-value pairs in JSON: a sequence of objects, an array of objects, or one object with a member for each key.
 
-Export and `-o json` write the first, one object a line: `{"key": …, "value": …}`. Text is a string there, and what
-isn't UTF-8 is `{"b64": "…"}`. `expires_unix_ms` is when the pair expires. Other members are ignored.
+Export and `-o json` write JSON Lines: `{"key": …, "value": …}`. UTF-8 data is a string, and other data is
+`{"b64": "…"}`. `expires_unix_ms` is the expiry time. Other members are ignored.
 
-In other programs' files a number, true, false, an array or an object is stored as the text that the file has. Null says
-that there is no value. The entries of other key-value stores are decoded by `stores`.
+Numbers, booleans, arrays and objects in other programs' files are stored as their JSON source text. Null means that
+there is no value. `stores` decodes the exports of other key-value stores.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ EXPIRES = "expires_unix_ms"
 class Shape(Enum):
     """How the pairs are arranged."""
 
-    OBJECTS = "one JSON object a pair"
-    ARRAY = "an array with one JSON object a pair"
-    MEMBERS = "one JSON object, each member a pair"
+    OBJECTS = "one JSON object per key"
+    ARRAY = "an array with one JSON object per key"
+    MEMBERS = "one JSON object with a member per key"
     ETCD = "the output of etcdctl get -w json"
 
 
@@ -45,7 +45,7 @@ def encode_jsonl(key: bytes, value: bytes, expires_ms: int | None = None) -> byt
 
 
 def _refuse_constant(name: str) -> None:
-    raise ValueError(f"{name} is no value")
+    raise ValueError(f"{name} is not a valid value")
 
 
 _DECODER = json.JSONDecoder(parse_int=float, parse_constant=_refuse_constant)
@@ -110,7 +110,7 @@ class JsonRecords:
         try:
             more = self._decoder.decode(text, is_last)
         except UnicodeDecodeError:
-            raise Unreadable("it is not JSON, which is always UTF-8", self.line) from None
+            raise Unreadable("invalid JSON: the text is not UTF-8", self.line) from None
         self._passed += self._at
         self._text, self._at, self._is_last = self._text[self._at :] + more, 0, is_last
         try:
@@ -150,12 +150,12 @@ class JsonRecords:
             while (yield from self._next_char()):  # responses may have been appended to each other
                 yield from self._elements("{}", self._etcd_member)
         if (yield from self._next_char()):
-            raise self._error("something follows its end")
+            raise self._error("extra data after the end of the document")
 
     def _elements(self, brackets: str, read: Callable[[], Iterator[Record | None]]) -> Iterator[Record | None]:
         """Read an array or an object, each element with `read`."""
         if (yield from self._next_char()) != brackets[0]:
-            raise self._error(f"it doesn't begin with {brackets[0]}")
+            raise self._error(f"expected {brackets[0]}")
         self._at += 1
         is_first = True
         while (yield from self._goes_on(brackets[1], is_first)):
@@ -186,7 +186,7 @@ class JsonRecords:
             yield from self._elements("[]", self._object)
             return
         if name not in ("header", "more", "count"):
-            raise Unreadable(f'etcdctl get writes no member "{name}"; --format json stores each member as a pair')
+            raise Unreadable(f'unexpected member "{name}" in etcdctl output; --format json stores each member as a key')
         value, _ = yield from self._value()
         if name == "more" and value:
             yield self._record(self.line, b"", None, 0, None, "etcd has more keys than this response holds (--limit)")
@@ -195,7 +195,7 @@ class JsonRecords:
         """Read the name of a member, and go to its value."""
         name, _ = yield from self._value()
         if type(name) is not str or (yield from self._next_char()) != ":":
-            raise self._error("a member has no name")
+            raise self._error("expected a member name and a colon")
         self._at += 1
         yield from self._next_char()
         return name
@@ -220,11 +220,11 @@ class JsonRecords:
             self._at += 1
             char = yield from self._next_char()
             if char == closes:
-                raise self._error("a comma stands after the last pair")
+                raise self._error("trailing comma")
         elif char != closes and char and not is_first:
             raise self._error("a comma is missing")
         if not char:
-            raise self._error("it ends too early")
+            raise self._error("unexpected end of input")
         self._at += char == closes
         return char != closes
 
@@ -260,7 +260,7 @@ class JsonRecords:
     def _pair_in(self, found: Any, text: str) -> tuple[bytes, bytes | None, int | None, str]:
         """Return key, value, expiry and remark of the pair in an object. Raises Unreadable."""
         if type(found) is not dict:
-            raise Unreadable(f"it is not a JSON object: {show_word(text.encode(errors='replace'))}")
+            raise Unreadable(f"expected a JSON object: {show_word(text.encode(errors='replace'))}")
         if self._store is not None:
             entry = STORES[self._store](found)
             return entry.key, entry.value, None, entry.remark
@@ -269,7 +269,7 @@ class JsonRecords:
             if name not in found:
                 raise Unreadable(
                     f'there is no "{name}" among the members {", ".join(found) or "(none)"}; '
-                    "--key NAME and --value NAME say which ones to store"
+                    "select the members to store with --key NAME and --value NAME"
                 )
         key, value = found[key_name], found[value_name]
         if type(key) is not str or type(value) is not str:
@@ -298,7 +298,7 @@ class JsonRecords:
         near = self._text[self._at : self._at + 40].partition("\n")[0]
         if near.startswith(("#", "//")):
             return Unreadable(f"JSON has no comments: remove {near!r}", self.line)
-        return Unreadable(f"it is not JSON: {why}" + (f" at {near!r}" if near else ""), self.line)
+        return Unreadable(f"invalid JSON: {why}" + (f" at {near!r}" if near else ""), self.line)
 
 
 def _members(text: str) -> Iterator[tuple[str, str]]:
@@ -332,7 +332,7 @@ def _bytes_of(value: Any, text: str, what: str, *, is_key: bool = False) -> byte
         if name.startswith("$") and type(inner) is str:  # {"$oid": "…"}, as MongoDB writes it
             return _encoded(inner, what)
     if is_key and (value is None or type(value) in (dict, list)):
-        raise Unreadable(f"{what} is no key: {show_word(text.encode(errors='replace'))}")
+        raise Unreadable(f"{what} is not a valid key: {show_word(text.encode(errors='replace'))}")
     return None if value is None else _encoded(text, what)
 
 
@@ -340,7 +340,7 @@ def _encoded(text: str, what: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError:
-        raise Unreadable(f"{what} has half of a character: \\u{ord(_lone(text)):04x}") from None
+        raise Unreadable(f"{what} contains an unpaired surrogate: \\u{ord(_lone(text)):04x}") from None
 
 
 def _lone(text: str) -> str:

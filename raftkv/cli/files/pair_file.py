@@ -1,7 +1,7 @@
-"""Reads the pairs of a file or pipe, whatever its format, encoding and compression.
+"""Reads key-value pairs from a file or pipe in any supported format, encoding and compression.
 
-No pair is returned before the checksums of a compressed file are verified and the first part has been parsed. From then
-on pairs are returned as they arrive, and memory doesn't grow with the file.
+No record is returned until the checksums of a compressed file are verified and the first chunk is parsed. After that,
+records are streamed, and memory use does not depend on the file size.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Finds out how a file has its pairs, from its first part and what the user has said.
+"""Detects the format of a file from its first chunk and the user's options.
 
-If two readings give different pairs, the file is refused with the options that choose between them. The exception is
-an ordinary `tsv` export, which is read as such: it has nothing that marks it.
+If two interpretations give different data, the file is rejected, and the error lists the options that select one. The
+exception is an ordinary `tsv` export, which has no identifying header and is read as `tsv`.
 """
 
 from __future__ import annotations
@@ -113,24 +113,24 @@ async def recognise(
     if form not in DECODERS:
         return _json_reader(part, stated, from_line)
     if stated.is_table and not lines:
-        raise Unreadable("it is empty, so it has no columns")
+        raise Unreadable("the file is empty, so it has no columns")
     if stated.is_table:
-        raise Unreadable(f"--format {form} has neither a header nor columns to choose: leave it out, or say csv")
+        raise Unreadable(f"--format {form} has no header or selectable columns: omit it, or use --format csv")
     check = None
     if form == "tsv" and not stated.form:
         tabbed = _TabbedLines(part, lines)
         form = await tabbed.dialect(None if part.is_whole else whole)
         if form == "tsv":
             check = tabbed.check
-            remark += "; --format scan keeps backslashes as they are" if tabbed.has_escapes else ""
+            remark += "; --format scan reads backslashes literally" if tabbed.has_escapes else ""
     is_export = form == "text" and bool(lines) and begins_text(lines[0])
     return LineRecords(form, from_line, check, is_export=is_export), _LINES[form] + remark
 
 
 _LINES = {
-    "tsv": "KEY<TAB>VALUE a line (tsv)",
-    "text": "KEY<TAB>VALUE a line (text)",
-    "scan": "KEY<TAB>VALUE a line, backslashes as they are (scan)",
+    "tsv": "KEY<TAB>VALUE per line (tsv)",
+    "text": "KEY<TAB>VALUE per line (text)",
+    "scan": "KEY<TAB>VALUE per line, with literal backslashes (scan)",
 }
 _JSON = re.compile(rb'\s*(?:\{\s*(?:"|\}|\Z)|\[\s*(?:[\[{"\]]|\Z))')
 
@@ -146,7 +146,7 @@ def _form_of(part: FirstPart, lines: Sequence[bytes], stated: Stated) -> tuple[s
     if begins_text(lines[0]) or any(map(has_expiry, lines)):
         return "text", ""
     if lines[0].startswith(b"```") and b"\t" not in lines[0]:
-        raise Unreadable("``` begins it, as code is quoted in a chat or a README: remove the lines that have it", 1)
+        raise Unreadable("the file begins with a Markdown code fence: remove the ``` lines", 1)
     if _begins_json(part.text) or _has_json_line(lines):
         return "json", ""
     if stated.is_table:
@@ -180,12 +180,14 @@ def _form_with_tabs(part: FirstPart, lines: Sequence[bytes]) -> tuple[str, str]:
     quoted = next(filter(_QUOTED.search, lines), None) if is_table else None
     has_blank_rows = any(not line.strip(b"\t") for line in lines[1:])  # only the first key of an export may be empty
     if has_blank_rows and b"\\" in part.text and _keys(lines, "tsv"):
-        raise Unreadable("it has backslashes and blank rows: --format tsv reads escapes, --format csv skips blank rows")
+        raise Unreadable(
+            "the file has both backslashes and blank rows: --format tsv reads escapes, --format csv skips blank rows"
+        )
     if has_blank_rows or tabs.most_common(1)[0][0] > 1 or (quoted is not None and len(tabs) > 1):
         return "csv", ""
     if quoted is None:
         is_named = is_table and len(tabs) == 1 and b"\\" not in part.text and begins_with_header(rows)
-        return "tsv", "; its first line is a pair, too: --header takes it as names" if is_named else ""
+        return "tsv", "; the first line is imported as data; --header reads it as column names" if is_named else ""
     is_usual = any(map(_OF_SPREADSHEETS.search, lines))
     is_resaved = part.is_resaved
     is_export = _may_be_written(lines, "tsv")
@@ -193,7 +195,7 @@ def _form_with_tabs(part: FirstPart, lines: Sequence[bytes]) -> tuple[str, str]:
         return "csv", "; --format tsv keeps the quotes"
     if is_usual or is_resaved or not is_export:
         raise _ambiguous_quotes(quoted)
-    return "tsv", "; --format csv takes off the quotes"
+    return "tsv", "; --format csv removes the quotes"
 
 
 def _keys(lines: Sequence[bytes], dialect: str) -> list[bytes]:
@@ -266,7 +268,7 @@ class _TabbedLines:
             if self._escapes.dialect() == "tsv":
                 return
         kind = Misread if is_stored_differently else Unreadable
-        raise kind(f"the backslashes in {excerpt(line)} may be literal: give --format scan or --format tsv")
+        raise kind(f"the backslashes in {excerpt(line)} may be literal: specify --format scan or --format tsv")
 
     async def _survey(self, whole: AsyncIterator[bytes]) -> None:
         rest, lines = b"", 0
@@ -297,15 +299,15 @@ _ETCD_RESPONSE = re.compile(
 _SHAPES = {
     Shape.OBJECTS: " (jsonl)",
     Shape.ARRAY: " (json)",
-    Shape.MEMBERS: " (json); --format jsonl takes the object as one pair",
+    Shape.MEMBERS: " (json); --format jsonl reads the object as one key-value pair",
 }
 
 
 def _json_reader(part: FirstPart, stated: Stated, from_line: int) -> tuple[JsonRecords, str]:
     if stated.separator or stated.header is not None or stated.strips_spaces is not None:
-        raise Unreadable("it is JSON, which has no header and no separators")
+        raise Unreadable("the file is JSON, so the header and separator options do not apply")
     if stated.form in STORES and stated.is_table:
-        raise Unreadable(f"--format {stated.form} has no members to choose: leave out --key and --value")
+        raise Unreadable(f"--format {stated.form} has no selectable members: omit --key and --value")
     text = part.text.decode("utf-8", "replace").strip()
     objects, rest = first_objects(text, SAMPLED_OBJECTS)
     is_response = _ETCD_RESPONSE.match(text) is not None
@@ -342,7 +344,7 @@ def _layout_of(part: FirstPart, stated: Stated, from_line: int) -> Layout:
     rest = part.text[said.end() :] if said else part.text
     separator = stated.separator or (said[1].decode() if said else separator_of(rest, is_whole=part.is_whole))
     if separator is None:
-        raise Unreadable("nothing separates its fields: it would need two columns")
+        raise Unreadable("no field separator found: the file needs at least two columns")
     strips_spaces = has_spaces_after(rest, separator) if stated.strips_spaces is None else stated.strips_spaces
     rows, _ = first_rows(part.text, separator, is_whole=part.is_whole, skips_spaces=strips_spaces)
     layout = layout_of(
@@ -370,6 +372,6 @@ def _described(layout: Layout) -> str:
         return show_word(layout.names[at].encode("utf-8", "surrogateescape")) if at < len(layout.names) else str(at + 1)
 
     columns = f"key from column {column(layout.key)}, value from column {column(layout.value)}"
-    header = "a header; --no-header takes that as a pair" if layout.names else "no header; --header says it has one"
+    header = "a header; --no-header imports it as data" if layout.names else "no header; use --header if it has one"
     spaces = "; leading spaces are removed, --spaces keep stores them" if layout.skips_spaces else ""
     return f"a table with {name_of(layout.separator)}s (csv), {columns}, {header}{spaces}"

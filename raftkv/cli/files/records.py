@@ -1,4 +1,4 @@
-"""What a file of pairs is read into, and why it can't be read."""
+"""The types shared by the file readers: records and parse errors."""
 
 from __future__ import annotations
 

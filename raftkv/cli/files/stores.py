@@ -60,7 +60,7 @@ def store_of(entries: Sequence[Entry]) -> str | None:
 def _base64(entry: Entry, name: str) -> bytes:
     data = _decoded(entry.get(name))
     if data is None:
-        advice = "to decode nothing, import the whole file with --format json or --format jsonl"
+        advice = "to skip decoding, import the whole file with --format json or --format jsonl"
         raise Unreadable(f'"{name}" is missing or not base64 ({advice})')
     return data
 

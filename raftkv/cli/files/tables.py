@@ -1,7 +1,7 @@
-"""Tables as spreadsheets and databases save them: CSV, and the same with tabs, semicolons or `|` between the fields.
+"""Delimited tables from spreadsheets and databases: CSV, also with tabs, semicolons or `|` as the separator.
 
-A field in double quotes may hold separators and line ends, and `""` stands for a quote in it (RFC 4180). `Layout` says
-where a table has its keys and values. `layout_of` finds that out from the first rows.
+A double-quoted field may contain separators and newlines, and `""` in it is a literal quote (RFC 4180). `Layout`
+specifies the key and value columns; `layout_of` detects it from the first rows.
 """
 
 from __future__ import annotations
@@ -155,11 +155,12 @@ class TableRecords:
                 yield Record(b"", None, row.line, row.last_line, row.size_bytes, row.end, None, self._why_skipped(row))
                 continue
             if len(row.fields) <= max(layout.key, layout.value) or any(row.fields[layout.width :]):
-                advice = f"one that holds {name_of(layout.separator)}s must be in double quotes"
+                advice = f"a field that contains {name_of(layout.separator)}s must be in double quotes"
                 if len(row.fields) == 1:
-                    advice = f"if it is no pair, --from-line {row.last_line + 1} begins below it"
+                    advice = f"if the row is not data, --from-line {row.last_line + 1} starts after it"
                 raise Unreadable(
-                    f"it has {count(len(row.fields), 'field')}, and the table {layout.width}; {advice}", row.line
+                    f"the row has {count(len(row.fields), 'field')}, but the table has {layout.width}; {advice}",
+                    row.line,
                 )
             key, value = (_bytes(row.fields[at].replace("\n", layout.line_end)) for at in (layout.key, layout.value))
             yield Record(key, value, row.line, row.last_line, row.size_bytes, row.end)
@@ -219,7 +220,9 @@ def layout_of(
         columns = [0, 1] if given is None else [1 - given if column is None else column for column in columns]
     if columns[0] is None or columns[1] is None:
         shown = ", ".join(names[:width] or filled[0].fields[:width])
-        raise Unreadable(f"it has {width} columns ({shown}): say which to store, such as --key 1 --value 2, or by name")
+        raise Unreadable(
+            f"the table has {width} columns ({shown}): select two by name or number, such as --key 1 --value 2"
+        )
     layout = Layout(separator, columns[0], columns[1], width, head.last_line if head else title, names)
     above = [row for row in rows if row.line <= layout.header_line and row is not head and _may_be_pair(row, layout)]
     if header is False and above:
@@ -229,7 +232,7 @@ def layout_of(
         is_title = head is not None and (wanted or _filled_fields(row) < width)
         if not is_title and row.line >= from_line:
             raise Unreadable(
-                f"{_shown(row, separator)} may be a pair or a title: --no-header stores every row, "
+                f"{_shown(row, separator)} may be data or a title: --no-header stores every row, "
                 f"--from-line {head.line if head else filled[0].line} skips the title",
                 row.line,
             )
@@ -285,7 +288,7 @@ def _header(filled: Sequence[Row], width: int, wanted: Sequence[str], stated: bo
     for name in wanted:
         if name.strip().casefold() not in there:
             shown = ", ".join(field for field in first.fields if field.strip())
-            raise Unreadable(f"there is no column {show_word(_bytes(name))} in its first row: {shown}")
+            raise Unreadable(f"there is no column {show_word(_bytes(name))} in the first row: {shown}")
     names = {field.strip() for field in first.fields[:width]}
     is_named = len(names) == width and "" not in names and not any(map(_is_number, names))
     has_numbers = len(others) > 1 and any(
@@ -333,7 +336,7 @@ def separator_of(text: bytes, *, is_whole: bool) -> str | None:
     best = [separator for separator, score in scores.items() if score == max(scores.values())]
     if len(best) > 1:
         names = " or ".join(f"--separator {name_of(separator)}" for separator in best)
-        raise Unreadable(f"its fields could end at different characters: say {names}")
+        raise Unreadable(f"the field separator is ambiguous: specify {names}")
     return best[0]
 
 
