@@ -1,6 +1,6 @@
-"""The shell's own commands, which begin with a backslash: rows of the command table like all others.
+"""Backslash commands such as `\\timing`, which exist only in the shell.
 
-So they are completed, highlighted, hinted at and explained by the same means. They exist in the shell only.
+They are ordinary entries of the command table, so completion, highlighting, hints and help also work for them.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ if TYPE_CHECKING:
 WATCH_S_DEFAULT = 2.0
 
 SHELL_HELP = r"""On any line:
-  COMMAND | SHELL COMMAND  the output goes to a command of your shell
-  "two                     a quote that is open goes on on the next line
+  COMMAND | SHELL COMMAND  pipe the output to a shell command
+  "two                     an open quote continues on the next line
   words"
 Keys:
   Tab            complete commands, options, keys, groups, shards, files
-  Right          take over the dim rest of an earlier line
-  Ctrl-R         search the history; Up and Down walk through it
-  Ctrl-X Ctrl-E  the line in $EDITOR
+  Right          accept the dimmed suggestion from the history
+  Ctrl-R         search the history; Up and Down browse it
+  Ctrl-X Ctrl-E  edit the line in $EDITOR
   Ctrl-C         cancel the request, or clear the line
-  Ctrl-D         leave
+  Ctrl-D         exit
 Output that is larger than the screen goes through $PAGER.
 Lines that begin with a space are not kept in the history."""
 
@@ -54,7 +54,7 @@ def with_backslash_commands(shell: Shell, table: CommandTable) -> CommandTable:
     own: tuple[Command, ...] = (
         Command(
             "\\timing",
-            "say how long each command takes, or stop saying it",
+            "turn command timing on or off",
             partial(timing, shell),
             (Argument("on|off", required=False, choices=("on", "off")),),
             forms=TEXT,
@@ -62,7 +62,7 @@ def with_backslash_commands(shell: Shell, table: CommandTable) -> CommandTable:
         ),
         Command(
             "\\o",
-            "print results as plain, json or table from now on",
+            "set the output format: plain, json or table",
             partial(output, shell),
             (Argument("FORM", required=False, choices=OUTPUTS),),
             examples=("\\o json",),
@@ -71,16 +71,16 @@ def with_backslash_commands(shell: Shell, table: CommandTable) -> CommandTable:
         ),
         Command(
             "\\pager",
-            "use the pager, or don't",
+            "turn the pager on or off",
             partial(pager, shell),
             (Argument("on|off", required=False, choices=("on", "off")),),
-            details="$PAGER says which; less otherwise.",
+            details="The pager is $PAGER, or less by default.",
             forms=TEXT,
             in_transaction=InTransaction.BESIDE,
         ),
         Command(
             "\\watch",
-            f"repeat COMMAND, or the last one, every N seconds ({WATCH_S_DEFAULT:g}) until Ctrl-C",
+            f"repeat COMMAND, or the last one, every N seconds (default {WATCH_S_DEFAULT:g}) until Ctrl-C",
             partial(watch, shell),
             (Argument("N", required=False), Argument("COMMAND", required=False, many=True, completes="line")),
             examples=("\\watch 1 get greeting", "\\watch 5 scan user: | wc -l"),
@@ -91,7 +91,7 @@ def with_backslash_commands(shell: Shell, table: CommandTable) -> CommandTable:
         own = (*own, _edit_row(shell))
     about = Command(
         "\\?",
-        "the shell's own commands and keys",
+        "list backslash commands and key bindings",
         partial(show_shell_help, shell),
         forms=TEXT,
         in_transaction=InTransaction.BESIDE,
@@ -104,12 +104,13 @@ def with_backslash_commands(shell: Shell, table: CommandTable) -> CommandTable:
 def _edit_row(shell: Shell) -> Command:
     return Command(
         "\\e",
-        "edit KEY's value in $EDITOR; it is stored unless others were faster",
+        "edit KEY's value in $EDITOR; fails if the key changes meanwhile",
         partial(edit_value, shell),
         (Argument("KEY", completes="keys"),),
         details=(
-            "A missing key begins empty. Nothing is stored if nothing was changed, or if the editor fails. A line end\n"
-            "that the editor adds to a text without one is taken off again. What can't be stored is kept in a file."
+            "A missing key starts with an empty value. Nothing is stored if the value is unchanged or the editor\n"
+            "fails. A trailing newline added by the editor is removed. If the value can't be stored, it is saved\n"
+            "to a file."
         ),
         examples=("\\e greeting",),
         writes=True,
@@ -122,7 +123,7 @@ async def show_help(shell: Shell, session: Session, call: Call) -> Result:
     if call.words:
         return Text(help_text(shell.table, shell.table.find(call.words[0])))
     rows = [row for row in shell.table.commands if not row.name.startswith("\\")]
-    return Text(overview(rows, "`help COMMAND` shows options and examples, `\\?` the shell's commands and keys."))
+    return Text(overview(rows, "`help COMMAND` shows options and examples, `\\?` backslash commands and keys."))
 
 
 async def show_shell_help(shell: Shell, session: Session, call: Call) -> Result:
@@ -130,7 +131,7 @@ async def show_shell_help(shell: Shell, session: Session, call: Call) -> Result:
     rows = [row for row in shell.table.commands if row.name.startswith("\\")]
     width = max(len(row.usage) for row in rows)
     lines = [f"  {row.usage:<{width}}  {row.summary}" for row in rows]
-    return Text(folded("\n".join(["The shell's own commands:", *lines, SHELL_HELP]), sys.stdout))
+    return Text(folded("\n".join(["Backslash commands:", *lines, SHELL_HELP]), sys.stdout))
 
 
 async def timing(shell: Shell, session: Session, call: Call) -> Result:
@@ -179,10 +180,10 @@ async def watch(shell: Shell, session: Session, call: Call) -> Result:
             raise UsageError(f"\\watch: {error}") from None
     line = words[0] if words else shell.last_line
     if not line:
-        raise UsageError("\\watch: there is no last command; give one")
+        raise UsageError("\\watch: there is no previous command; specify one")
     again, shell_command = shell.understand(line)  # a line that is no command ends \watch at once
     if again is None or again.command.name.startswith("\\") or again.command.name == "Exit":
-        raise UsageError("\\watch: it repeats commands of the program only")
+        raise UsageError("\\watch: can't repeat Exit or a backslash command")
     while True:
         note(f"-- {time.strftime('%H:%M:%S')}, every {interval_s:g} s: {line.strip()}")
         try:

@@ -1,7 +1,7 @@
-"""Completion in the shell: commands, options, and arguments of which the command table says what they are.
+"""Tab completion in the shell: commands, options, and arguments whose kind the command table declares.
 
-Never asks a server: what it offers is in the table, in what the session knows already, or, for files, in a folder.
-Commands and options are matched in any case, keys as they are.
+It never contacts a server: candidates come from the table, the session's cache or the file system. Commands and
+options match case-insensitively, keys case-sensitively.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ def _argument(table: CommandTable, known: Known, argument: Argument, word: Typed
     elif argument.completes == "shards" and known.shard_map is not None:
         for shard, gid in enumerate(known.shard_map.owners):
             if str(shard).startswith(typed.decode("utf-8", "replace")):
-                yield Candidate(word.start, str(shard), f"of group {gid}" if gid else "nobody's")
+                yield Candidate(word.start, str(shard), f"owned by group {gid}" if gid else "unassigned")
     elif argument.completes in ("places", "waiting"):
         yield from _replicas(known, word, is_waiting=argument.completes == "waiting")
     elif argument.completes == "files":
@@ -159,7 +159,7 @@ def _replicas(known: Known, word: TypedWord, *, is_waiting: bool) -> Iterator[Ca
     for name, members in sorted(known.members.items()):
         there = [(f"{name}/{member.place}", member.address) for member in sorted(members.members)]
         if is_waiting:
-            there = [(f"{name}/{place}={address}", "waits") for place, address in members.waiting]
+            there = [(f"{name}/{place}={address}", "waiting") for place, address in members.waiting]
         yield from (Candidate(word.start, text, about) for text, about in there if text.startswith(typed))
 
 

@@ -1,6 +1,6 @@
-"""Edit a value in the user's editor, for `\\e KEY`.
+"""Opens a value in the user's editor, for `\\e KEY`.
 
-The value goes through a file that only its owner can read. It is written there as it is, so that any bytes survive.
+The value is written unchanged to a temporary file that only its owner can read, so binary data is preserved.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ def find_editor(environment: Mapping[str, str]) -> list[str]:
             try:
                 return shlex.split(environment[name])
             except ValueError as error:
-                raise LocalFailure(f"{name} can't be understood: {error}") from None
+                raise LocalFailure(f"can't parse {name}: {error}") from None
     for name in ("sensible-editor", "nano", "vi"):
         if shutil.which(name):
             return [name]
-    raise LocalFailure("no editor: set EDITOR to one")
+    raise LocalFailure("no editor found: set EDITOR")
 
 
 async def edit(value: bytes, editor: list[str]) -> bytes:
@@ -42,10 +42,10 @@ async def edit(value: bytes, editor: list[str]) -> bytes:
         try:
             process = await asyncio.create_subprocess_exec(*editor, str(path))
         except OSError as error:
-            raise LocalFailure(f"can't run {editor[0]}: {error.strerror}; EDITOR names another one") from None
+            raise LocalFailure(f"can't run {editor[0]}: {error.strerror}; set EDITOR to another editor") from None
         status = await process.wait()
         if status != 0:
-            raise LocalFailure(f"{editor[0]} ended with status {status}: nothing was changed")
+            raise LocalFailure(f"{editor[0]} exited with status {status}: nothing was changed")
         edited = _read(path)
     if edited.endswith(b"\n") and not value.endswith(b"\n") and not edited.endswith(b"\n\n"):
         return edited[:-1]
@@ -58,7 +58,7 @@ def kept_unless_stored(value: bytes) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        note(f"what you wrote is in {_new_file(value)}")
+        note(f"your edited value was saved to {_new_file(value)}")
         raise
 
 
@@ -84,4 +84,4 @@ def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
-        raise LocalFailure(f"can't read what the editor left at {path}: {error.strerror}") from None
+        raise LocalFailure(f"can't read the edited file {path}: {error.strerror}") from None

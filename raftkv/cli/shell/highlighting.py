@@ -1,6 +1,6 @@
-"""Colour the line being typed: commands, options, quotes, escapes, numbers, comments, and in red what can't be right.
+"""Syntax highlighting of the input line: commands, options, quotes, escapes, numbers, comments, and errors in red.
 
-With NO_COLOR there are no colours, but commands are still bold, for example.
+NO_COLOR disables colours, but not other attributes such as bold.
 """
 
 from __future__ import annotations

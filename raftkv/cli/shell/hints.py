@@ -1,7 +1,7 @@
-"""Show dim behind the cursor what may follow: the arguments that a command still takes, or the rest of an earlier line.
+"""Dimmed inline hints after the cursor: a command's remaining arguments, or a suggestion from the history.
 
-The arguments are shown where a new word could begin, and the earlier line while a word is being typed. The key Right
-takes over the earlier line.
+Arguments are shown where a new token can begin, and the suggestion while a token is being typed. The Right arrow key
+accepts the suggestion.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The shell's history: a file of bounded size in `$XDG_STATE_HOME/raftkv/` that only its owner can read.
+"""The shell's command history: a size-limited file in `$XDG_STATE_HOME/raftkv/` that only its owner can read.
 
-Lines that begin with a space are not kept, nor very long ones.
+Very long lines and lines that begin with a space are not saved.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def open_history(program: str, environment: Mapping[str, str]) -> History:
         finally:
             os.close(descriptor)
     except OSError as error:
-        note(f"no history is kept: {path}: {error.strerror}")
+        note(f"history will not be saved: {path}: {error.strerror}")
         return InMemoryHistory()
     return BoundedHistory(str(path))
 

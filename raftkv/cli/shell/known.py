@@ -1,6 +1,6 @@
-"""What completion offers without asking a server: the shard map and members last seen, and the keys that were met.
+"""The completion cache: the last seen shard map and group members, and keys that were recently typed or printed.
 
-A key is met when it is typed or printed. All of it is bounded, and lost with the session.
+The cache is bounded, and is discarded when the session ends.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Send the shell's output to the screen, to a pager if the output is larger than the screen, or to a shell command.
+"""Output sinks of the shell: the screen, a pager for output larger than the screen, or a pipe to a shell command.
 
-For each of the three there is a sink: a stream of bytes for a `Printer`, with `drain`, which waits until the reader
-keeps up. If there is a pager, output is held back until it is clear whether it fits on the screen, at the latest until
-the end of the command.
+A sink is a byte stream for a `Printer`; its `drain` method provides backpressure. If a pager is available, output is
+buffered until it exceeds the screen or the command ends.
 """
 
 from __future__ import annotations
@@ -219,4 +218,4 @@ async def _paced(parts: AsyncIterator[T], sink: Sink, seen: Callable[[T], None])
 def check_shell_command(command: str) -> None:
     """Raise LocalFailure if there is no command behind the `|` of a line."""
     if not command:
-        raise LocalFailure('no shell command stands behind the |; as a word it is written "|"')
+        raise LocalFailure('missing shell command after |; write "|" in quotes for a literal |')

@@ -1,9 +1,9 @@
-"""The prompt: which program on which cluster, whether anybody answers there, and how the open transaction stands.
+"""The prompt, which shows the program, the cluster, whether it is reachable, and the transaction state.
 
 raftkv-kv local>
 raftkv-kv 10.0.0.1:7000 (txn: 3)>       three operations so far
 raftkv-kv 10.0.0.1:7000 (txn aborted)>  the transaction lost its locks; Commit or Abort ends it
-raftkv-kv 10.0.0.1:7000?>               no controller answers; the ? disappears when one does
+raftkv-kv 10.0.0.1:7000?>               no controller responds; the ? disappears when one does
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The interactive shell: reads lines and runs them; Ctrl-C cancels the request, never the session.
+"""The read-eval-print loop of the shell. Ctrl-C cancels the current request and never ends the session.
 
-Only the modules of this folder import prompt_toolkit. The client reconnects by itself, so nothing here does. While the
-prompt waits, the watcher follows the cluster; what it has to say is printed above the prompt, and what is being typed
-stays as it is.
+Only this package imports prompt_toolkit. The client reconnects automatically, so the shell has no reconnect logic.
+While the prompt waits for input, the watcher monitors the cluster. Its notices are printed above the prompt without
+disturbing the input line.
 """
 
 from __future__ import annotations
@@ -127,7 +127,7 @@ class Shell:
         """Run the shell until `exit` or Ctrl-D."""
         controllers = ", ".join(self.session.settings.controllers) or "no controllers"
         note(f"{self.table.program}: {controllers}")
-        note("`help` lists the commands, Ctrl-D leaves")
+        note("`help` lists the commands, Ctrl-D exits")
         _ignore_interrupts()
         if not self.environment.get(TRACEBACK_VARIABLE):
             asyncio.get_running_loop().set_exception_handler(self._note_stray_error)
@@ -197,7 +197,7 @@ class Shell:
         txn = self.session.transaction
         if txn is None or txn.phase.value != "open":
             return True
-        return await self._ask("A transaction is open. Abort it and leave? (y/n) ", at_end=True)
+        return await self._ask("A transaction is open. Abort it and exit? (y/n) ", at_end=True)
 
     async def _ask(self, question: str, *, at_end: bool = False) -> bool:
         """Ask a question, and return whether the answer is yes. Ctrl-C is a no, and Ctrl-D counts as `at_end`."""
@@ -220,7 +220,7 @@ class Shell:
             if not await self.run_line(line):
                 rest = sum(bool(left.strip()) for left in commands[number:])
                 if rest:
-                    note(f"{rest} more of the lines were not run")
+                    note(f"remaining lines not run: {rest}")
                 return
 
     async def run_line(self, line: str) -> bool:
@@ -232,7 +232,7 @@ class Shell:
                 typed.command is not None and typed.command.is_destructive
             )  # by the parser, with its own advice
             if not is_refused and any(word.data in (b">", b">>") and not word.quote for word in typed.words):
-                note("> is a word like any other here: `| cat > FILE` writes to a file")
+                note("> is an ordinary argument here; use `| cat > FILE` to write to a file")
             call, shell_command = self.understand(line, confirmed=True)
             if call is None:
                 return True
@@ -250,7 +250,7 @@ class Shell:
                 self.last_line = line
             ended = await self._run_interruptibly(call, shell_command)
             if call.words and call.quoted[-1:] != (True,) and call.words[-1].endswith(b";"):
-                note(f"the ; belongs to {show_word(call.words[-1])}: a command needs none at its end")
+                note(f"the ; is part of the argument {show_word(call.words[-1])}; commands need no trailing semicolon")
             return ended
         except WordError as error:
             note(str(error))
@@ -387,7 +387,7 @@ class Shell:
             dropped += struct.unpack("i", fcntl.ioctl(source.fileno(), termios.FIONREAD, bytes(4)))[0]
             termios.tcflush(source.fileno(), termios.TCIFLUSH)
         if dropped:
-            note("what was typed meanwhile was not run")
+            note("input typed while the command was running was discarded")
 
     async def _sink(self, shell_command: str | None, paged: bool) -> Sink:
         stream = self._printer.stream

@@ -1,8 +1,8 @@
-"""A line as it is being typed: its words with their places, and the role of each word by the command table.
+"""An error-tolerant parser for incomplete input: finds the position and role of each token.
 
-Highlighting, completion and hints use this. The words are those of `words.split_words` and their roles those of
-`command_table.parse`, but nothing is an error here: a part that can't be read is marked as wrong, and an unfinished
-word is taken as far as it goes. Pure functions; nothing here prints.
+Highlighting, completion and hints use it. Tokens match those of `words.split_words`, and roles those of
+`command_table.parse`, but it raises no errors: it marks invalid input as wrong and accepts unfinished tokens. All
+functions are pure.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Follow the configurations and leaders of the cluster while somebody sits in front of the prompt.
+"""Monitors configuration and leader changes in the background while the shell is open.
 
-The watcher has a client of its own. It asks one controller with a long poll, and the leader of each group now and then,
-so it also knows whether anybody answers. It never prints: the shell gets its notices, and shows them when it can.
+The watcher has its own client. It long-polls one controller and periodically polls each group's leader, so it also
+detects an unreachable cluster. It never prints: it passes notices to the shell, which decides when to show them.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Watcher:
         try:
             await gather_ordered([self._follow_map(), self._follow_leaders()], 2)
         except Exception as error:  # a bug: the shell goes on without, and its user should know
-            await self._tell(Notice(f"the cluster is not watched any more: {type(error).__name__}: {error}"))
+            await self._tell(Notice(f"stopped monitoring the cluster: {type(error).__name__}: {error}"))
         finally:
             await self._client.close()
 
@@ -131,7 +131,7 @@ class Watcher:
                 self._controllers = tuple(all_members(addresses, answers))
             self._silent_looks[gid] = self._silent_looks.get(gid, 0) + 1
             if self._silent_looks[gid] == SILENT_LOOKS and self.connected:
-                await self._tell(Notice(f"{_name(gid)}: no leader answers"))
+                await self._tell(Notice(f"{_name(gid)}: no leader responds"))
             return
         was_said = self._silent_looks.pop(gid, 0) >= SILENT_LOOKS
         if term < self._terms.get(gid, 0):
@@ -144,7 +144,7 @@ class Watcher:
                 living = (member.address for member in membership.members)
                 self._controllers = tuple(dict.fromkeys((*self._given, *living)))
         if was_said or (known and known != leader):
-            await self._tell(Notice(f"{_name(gid)}: {leader} leads now"))
+            await self._tell(Notice(f"{_name(gid)}: {leader} is now the leader"))
 
 
 def leader_among(answers: Mapping[str, Answer | None]) -> tuple[str | None, int]:
@@ -172,5 +172,5 @@ def describe_change(before: ShardMap, after: ShardMap) -> str:
             parts.append(f"{'group' if len(gids) == 1 else 'groups'} {', '.join(map(str, sorted(gids)))} {verb}")
     moved = sum(old != new for old, new in zip(before.owners, after.owners, strict=False))
     if moved:
-        parts.append(f"{count(moved, 'shard')} got another owner")
-    return f"configuration {after.num}: {'; '.join(parts) or 'nothing differs'}"
+        parts.append(f"{count(moved, 'shard')} reassigned")
+    return f"configuration {after.num}: {'; '.join(parts) or 'no changes'}"

@@ -1,9 +1,9 @@
-"""`raftkv top` shows the state of a cluster live.
+"""`raftkv top`: a live monitor of the cluster.
 
-    screen    the command: draws until `q`
-    poll      asks all daemons, and computes rates from two polls
-    view      lays out what is shown
-    keyboard  single keys from the terminal
+    screen    the command and its redraw loop
+    poll      polls all daemons, and computes rates from two polls
+    view      screen layout
+    keyboard  reads key presses from the terminal
 
-It asks what `raftkv-ctl Status` asks, and changes nothing.
+It sends the same read-only requests as `raftkv-ctl Status`.
 """

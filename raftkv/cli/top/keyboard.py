@@ -1,4 +1,4 @@
-"""Read single keys from a terminal inside the event loop. The terminal is restored at the end, even after an error."""
+"""Reads key presses inside the event loop. The terminal settings are restored on exit, even after an error."""
 
 from __future__ import annotations
 

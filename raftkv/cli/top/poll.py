@@ -1,8 +1,8 @@
-"""Poll the whole cluster for `raftkv top`, and compute rates from two polls.
+"""Polls the whole cluster for `raftkv top`, and computes rates from two polls.
 
-A poll is a Status (commands/health.py) that also keeps how long each answer took. It works without a majority of the
-controllers, too, with the groups of the last configuration that was read. Daemons report no counts of operations there,
-so rates are those of committed log entries: many writes at once share an entry, and reads make none.
+A poll is a Status (commands/health.py) that also records response times. If the controllers have no quorum, it polls
+the groups of the last known configuration. Status replies have no operation counts, so rates count committed log
+entries: concurrent writes share an entry, and reads create none.
 """
 
 from __future__ import annotations

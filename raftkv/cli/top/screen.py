@@ -1,7 +1,7 @@
-"""The command `raftkv top`: draw the state of the cluster again and again, until `q`.
+"""The command `raftkv top`: redraws the state of the cluster until the user presses `q`.
 
-Polls and keys are independent: what is shown can be sorted and scrolled while a daemon is silent. The terminal is given
-back in every case: `q`, Ctrl-C, Ctrl-Z, SIGTERM, SIGHUP, an exception. Without a terminal it prints once, plain.
+Polling never blocks input, so sorting and scrolling work while a daemon is not responding. The terminal is always
+restored: on `q`, Ctrl-C, Ctrl-Z, SIGTERM, SIGHUP or an exception. Without a terminal it prints one plain snapshot.
 """
 
 from __future__ import annotations
@@ -36,23 +36,30 @@ ENDING_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 
 @click.command()
-@option("--interval", type=Seconds(), default="1", help="From one poll to the next; + and - change it.")
-@option("--sort", type=click.Choice(SORTS), default="group", help="Of the replicas; s changes it.")
+@option("--interval", type=Seconds(), default="1", help="Polling interval; the + and - keys change it.")
+@option("--sort", type=click.Choice(SORTS), default="group", help="Sort order of the replicas; the s key changes it.")
 @option("--controllers", "--ctrl-peers", type=AddressesType(), help=CONTROLLERS_HELP)
-@option("--timeout", "timeout_s", type=Seconds(), default=f"{TIMEOUT_S_DEFAULT:g}", help="Until the first answer.")
+@option(
+    "--timeout",
+    "timeout_s",
+    type=Seconds(),
+    default=f"{TIMEOUT_S_DEFAULT:g}",
+    help="How long to wait for the first response.",
+)
 @tls_options
 def top(**options: Any) -> int:
-    """Watch a cluster: leaders, terms, lag, rates, shards, moves, transactions.
+    """Monitor a cluster: leaders, terms, lag, rates, shards, migrations, transactions.
 
     \b
       raftkv top
       raftkv top --interval 5 --sort lag
-      raftkv top | head                      no terminal: prints once, and exits with 5 if it is unhealthy
+      raftkv top | head                      without a terminal: print once; exit with 5 if unhealthy
 
-    q quits, p pauses, s sorts by another column, r the other way round, + and - change the interval, arrows scroll.
-    a shows all problems, and ? explains the keys and columns.
-    PER S are log entries that a group has committed: many writes at once share one, reads make none. MS is how long
-    a daemon took to answer. A daemon that hasn't answered within a second is shown as down.
+    Keys: q quits, p pauses, s changes the sort column, r reverses the order, + and - change the interval, the arrow
+    keys scroll, a shows all problems, and ? explains the keys and columns.
+
+    PER S is the number of log entries that a group commits per second; concurrent writes share an entry, and reads
+    create none. MS is a daemon's response time. A daemon that does not respond within a second is shown as down.
     """
     controllers = options["controllers"] or local_controllers()
     if not controllers:

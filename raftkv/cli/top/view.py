@@ -1,4 +1,4 @@
-"""Lay out the display of `raftkv top` for rich: a head, a body of tables, a foot. Pure: samples in, lines out."""
+"""Lays out the screen of `raftkv top` for rich: header, tables and footer. Pure functions from samples to lines."""
 
 from __future__ import annotations
 
