@@ -1,33 +1,33 @@
-"""The command line: `raftkv`, `raftkv-kv`, `raftkv-ctl`. It talks to servers through `client/` alone.
+"""The command-line programs `raftkv`, `raftkv-kv` and `raftkv-ctl`. They reach servers only through `client/`.
 
-From words to an exit code:
+From arguments to an exit code:
 
-    main           the entry points; programs runs `raftkv-kv` and `raftkv-ctl`
-    quick          the fast path of one-shot get, put, append, delete and incr, which runs before all that follows
-    command_table  the grammar of commands; commands/ has what each one does
-    help           their help, grouped by topic and wrapped to the terminal
-    words          splits lines into words, and quotes them
+    main           entry points; programs implements `raftkv-kv` and `raftkv-ctl`
+    quick          fast path for one-shot get, put, append, delete and incr; runs before the modules below
+    command_table  command definitions and the argument parser; the handlers are in commands/
+    help           help text, grouped by topic and wrapped to the terminal
+    words          tokenizer, quoting and escaping
     oneshot, script, shell/
-                   one command, commands on standard input, commands that somebody types
-    calls          the steps from a parsed command to its result, for all three
-    session        settings and connections that the commands of a program share
-    confirmation   asks before data is lost
-    interrupts     what Ctrl-C does
+                   the three modes: a single command, commands on standard input, the interactive shell
+    calls          executes a parsed command, in all three modes
+    session        settings and connections shared by a program's commands
+    confirmation   confirmation prompts for destructive commands
+    interrupts     SIGINT and SIGTERM handling
     results, forms, printers
-                   what a command gives, how that looks, and how it is written
-    exit_codes     the exit code of an error, and its line for people
+                   result types, output formats, and writing to standard output
+    exit_codes     maps an error to an exit code and a one-line message
 
 Other commands of `raftkv`:
 
-    daemons        controller, shardkv and coordinator; daemon_health has `health`
-    local/         a whole cluster on this machine
-    top/           the live view
-    bench          the command for `raftkv/bench`
-    verification   `sim` and `check`, the commands for `raftkv/sim`
-    completion     scripts for shells
+    daemons        controller, shardkv and coordinator; daemon_health implements `health`
+    local/         a complete cluster on this machine
+    top/           live monitor
+    bench          front end of `raftkv/bench`
+    verification   `sim` and `check`, the front ends of `raftkv/sim`
+    completion     shell completion scripts
 
-And lines, open_quote, folding, config_file and tls_files: standard input line by line, commands of a script that have
-several, long lines on terminals, the settings file as option defaults, the three options for TLS. `client/settings.py`
-reads that file and finds the cluster. The modules reference and limits generate docs/commands.md and docs/limits.md;
-reference uses catalogue, which has all commands and options as values.
+Helpers: lines (line reader), open_quote (multi-line script commands), folding (line wrapping), config_file (option
+defaults from the configuration file) and tls_files (TLS options). `client/settings.py` reads the configuration file
+and locates the cluster. The modules reference and limits generate docs/commands.md and docs/limits.md; reference uses
+catalogue, which lists all commands and options as data.
 """

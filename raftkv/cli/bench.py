@@ -1,6 +1,6 @@
-"""The command `raftkv bench`, which loads a running cluster and reports what it measured.
+"""`raftkv bench`: generates load on a running cluster and reports the measurements.
 
-Processes of its own make the load (`raftkv/bench/`). This module has the options, the progress bar and Ctrl-C.
+Worker processes generate the load (`raftkv/bench/`). This module handles options, the progress bar and Ctrl-C.
 """
 
 from __future__ import annotations
@@ -43,30 +43,29 @@ NO_CHART = "a chart needs matplotlib: pip install 'raftkv[chart]'"
 
 _SCENARIO_LINES = "\n".join(f"  {name:13} {scenario.about}" for name, scenario in SCENARIOS.items())
 
-_HELP = f"""Load a running cluster and report throughput and latency.
+_HELP = f"""Benchmark a running cluster and report throughput and latency.
 
 \b
   raftkv bench                                      mixed reads and writes, 10 s
   raftkv bench --scenario put --clients 64          durable writes
   raftkv bench --scenario get --rate 5000           latency at 5,000 requests a second
-  raftkv bench --scenario txn --conflict 50         transactions that get in each other's way
-  raftkv bench --scenario ycsb-a -o json > a.json   for programs
+  raftkv bench --scenario txn --conflict 50         conflicting transactions
+  raftkv bench --scenario ycsb-a -o json > a.json   machine-readable report
   raftkv bench --scenario put --chart put.png       throughput and latency over time
 
 \b
-Scenarios (ycsb-… with zipfian keys, theta 0.99, in YCSB's proportions):
+Scenarios (ycsb-… use YCSB's operation mix and zipfian keys, theta 0.99):
 {_SCENARIO_LINES}
 
-A client is one of the SDK, with connections and a session of its own, and has one request at a time: --clients is how
-many users the cluster has, however many processes make their load. Latency is what such a user waits, retries
-included. With --rate requests fall due at random times that are fixed beforehand; latency counts from when a request
-was due, so that a slow answer is seen in all the requests that it delayed. A request whose outcome is unknown is no
-success.
+Each client is an SDK client with its own connections and session, and one request in flight. --clients sets the total
+concurrency, regardless of --processes. Latency is measured at the client and includes retries. With --rate, requests
+are scheduled in advance at random times, and latency is measured from the scheduled time. A slow response therefore
+also counts against every request that it delayed. A request with an unknown outcome does not count as a success.
 
-The keys begin with bench: and stay there, so that the next run finds them; those that are read are loaded first,
-unless they are there. --cleanup deletes them.
+The benchmark's keys begin with bench: and are kept for the next run; --cleanup deletes them. Keys that the scenario
+reads are loaded first if they are missing.
 
-Ctrl-C ends early, with the report of what was measured and exit status 130. If not one request succeeds, it is 1.
+Ctrl-C stops the run, prints the results so far and exits with 130. The exit status is 1 if no request succeeds.
 """
 
 
@@ -97,43 +96,51 @@ def _option(*names: str, **details: Any) -> Callable[[F], F]:
 
 
 @click.command(help=_HELP, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120})
-@_option("--scenario", type=click.Choice(list(SCENARIOS)), metavar="NAME", default="mixed", help="One of those above.")
-@_option("--clients", type=click.IntRange(1, CLIENTS_MAX), default=16, help="Each with one request at a time.")
-@_option("--duration", type=Seconds(), default="10", help="What is measured.")
-@_option("--warmup", type=SecondsOrNone(), default="2", help="Load before that, which isn't counted.")
-@_option("--keys", type=click.IntRange(1, KEYS_MAX), default=10_000, help="How many there are.")
-@_option("--value-size", type=click.IntRange(0, VALUE_BYTES_MAX), default=100, metavar="BYTES", help="Of every value.")
+@_option(
+    "--scenario", type=click.Choice(list(SCENARIOS)), metavar="NAME", default="mixed", help="A scenario listed above."
+)
+@_option("--clients", type=click.IntRange(1, CLIENTS_MAX), default=16, help="Number of concurrent clients.")
+@_option("--duration", type=Seconds(), default="10", help="Length of the measurement.")
+@_option("--warmup", type=SecondsOrNone(), default="2", help="Length of the warm-up, which is not measured.")
+@_option("--keys", type=click.IntRange(1, KEYS_MAX), default=10_000, help="Number of keys.")
+@_option("--value-size", type=click.IntRange(0, VALUE_BYTES_MAX), default=100, metavar="BYTES", help="Value size.")
 @_option(
     "--conflict",
     type=Number(0, 100),
     metavar="PERCENT",
-    help="Requests on the few common keys.  [default: get-hot 90, txn 10, get-lock 0]",
+    help="Share of requests that use the hot keys.  [default: get-hot 90, txn 10, get-lock 0]",
 )
-@_option("--groups", type=click.IntRange(1), help="So many are touched.  [default: all]")
-@_option("--batch", type=click.IntRange(2, 1_000), default=8, help="Keys of one batch.")
-@_option("--rate", type=Number(0, RATE_MAX, min_open=True), metavar="PER_SECOND", help="Open loop.  [default: closed]")
-@_option("--seed", type=int, default=1, help="The same seed draws the same keys.")
+@_option("--groups", type=click.IntRange(1), help="Number of groups to use.  [default: all]")
+@_option("--batch", type=click.IntRange(2, 1_000), default=8, help="Keys per batch.")
+@_option(
+    "--rate",
+    type=Number(0, RATE_MAX, min_open=True),
+    metavar="PER_SECOND",
+    help="Request rate for open-loop load.  [default: closed loop]",
+)
+@_option("--seed", type=int, default=1, help="Random seed; the same seed selects the same keys.")
 @_option(
     "--processes",
     type=click.IntRange(1, PROCESSES_MAX),
-    help="That make the load.  [default: 2, or 1 on one core]",
+    help="Number of load-generating processes.  [default: 2, or 1 on one core]",
 )
 @setting("--controllers", "--ctrl-peers", type=AddressesType(), help=CONTROLLERS_HELP)
-@setting("--timeout", "timeout_s", type=Seconds(), default=str(TIMEOUT_S_DEFAULT), help="Of each request.")
+@setting("--timeout", "timeout_s", type=Seconds(), default=str(TIMEOUT_S_DEFAULT), help="Timeout of each request.")
 @tls_options
 @setting(
     "-o",
     "--output",
     type=click.Choice(["plain", "json", "table"], case_sensitive=False),
     default="plain",
-    help="json is one object; the others are for people.",
+    help="Output format: json prints one object; plain and table print a text report.",
 )
 @click.option(
     "--chart",
     "chart_path",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE.png",
-    help="Draw it over time, too (pip install 'raftkv[chart]'); with that, a terminal shows a chart by itself.",
+    help="Save a chart of throughput and latency over time. Requires pip install 'raftkv[chart]', which also "
+    "enables an automatic chart on terminals.",
 )
 @click.option("--cleanup", is_flag=True, help="Delete all keys that begin with bench: afterwards.")
 def bench(**options: Any) -> int:
@@ -158,10 +165,10 @@ def bench(**options: Any) -> int:
         chart.draw(report, chart_path)
     _settle_keys(plan, options["cleanup"], is_terminal)
     if measured.interrupted:
-        note("raftkv bench: interrupted; the report is of what was measured until then")
+        note("raftkv bench: interrupted; the report covers only the time until the interrupt")
         return ExitCode.INTERRUPTED
     if not report.total.done:
-        raise LocalFailure("bench: not one request succeeded; look at `raftkv-ctl Status`")
+        raise LocalFailure("bench: no request succeeded; check `raftkv-ctl Status`")
     return ExitCode.DONE
 
 
@@ -176,13 +183,13 @@ def _plan(options: dict[str, Any]) -> Plan:
         raise UsageError(NO_CONTROLLERS)
     if options["conflict"] is not None and scenario.conflict is None:
         usable = ", ".join(name for name, each in SCENARIOS.items() if each.conflict is not None)
-        raise UsageError(f"--conflict is for {usable}, not for {options['scenario']}")
+        raise UsageError(f"--conflict applies to {usable}, not to {options['scenario']}")
     if options["groups"] is not None and not scenario.by_group:
         usable = ", ".join(name for name, each in SCENARIOS.items() if each.by_group)
-        raise UsageError(f"--groups is for {usable}, not for {options['scenario']}")
+        raise UsageError(f"--groups applies to {usable}, not to {options['scenario']}")
     processes = options["processes"] or min(2, os.cpu_count() or 1, options["clients"])
     if processes > options["clients"]:
-        raise UsageError(f"--processes {processes}: there are only {options['clients']} clients to share out")
+        raise UsageError(f"--processes {processes} exceeds the number of clients ({options['clients']})")
     conflict = options["conflict"]
     return Plan(
         scenario=options["scenario"],
@@ -215,7 +222,7 @@ def _measure(plan: Plan, show: Show) -> Measured:
         return interrupts.run(run.measure(), run.stop)
     except Stopped:
         raise LocalFailure(
-            "bench: interrupted before anything was measured; keys that were loaded stay", ExitCode.INTERRUPTED
+            "bench: interrupted before anything was measured; the loaded keys were kept", ExitCode.INTERRUPTED
         ) from None
     except BadPlan as error:
         raise LocalFailure(f"bench: {error}") from None
@@ -229,13 +236,13 @@ def _settle_keys(plan: Plan, cleanup: bool, is_terminal: bool) -> None:
     """Delete the keys of the benchmark if `cleanup` is true; otherwise tell the user that they stay."""
     prefix = KEY_PREFIX.decode()
     if not cleanup:
-        note(f"raftkv bench: the keys {prefix}… are left for the next run; --cleanup deletes them")
+        note(f"raftkv bench: the keys {prefix}… are kept for the next run; --cleanup deletes them")
         return
     with _progress() if is_terminal else nullcontext(_nothing) as show:
         try:
             deleted = interrupts.run(delete_keys(plan, show))
         except RaftKVError as error:
-            raise LocalFailure(f"bench: keys {prefix}… are left: {error}", exit_code_of(error)) from None
+            raise LocalFailure(f"bench: can't delete the keys {prefix}…: {error}", exit_code_of(error)) from None
     note(f"raftkv bench: deleted {deleted:,} keys {prefix}…")
 
 

@@ -1,7 +1,7 @@
-"""The steps from a parsed call to its result, which one-shot commands, scripts and the shell have in common.
+"""Executes a parsed command. One-shot commands, scripts and the shell share this code.
 
-`with_values` reads the values that stand in files, and `carry_out` runs the command's handler where the command table
-allows it.
+`with_values` reads values from files or standard input. `carry_out` checks that the command is allowed in the current
+transaction state, and runs its handler.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ async def carry_out(session: Session, call: Call) -> Result:
     if session.in_transaction and place is InTransaction.REFUSED:
         raise UsageError(f"{name} is not allowed inside a transaction; Commit or Abort it first")
     if not session.in_transaction and place is InTransaction.NEEDED:
-        where = "; one-shot commands have none" if session.one_shot else "; Begin opens one"
+        where = "; one-shot commands can't use one" if session.one_shot else "; Begin opens one"
         raise UsageError(f"{name}: no transaction is open{where}")
     return await call.command.run(session, call)
 
@@ -51,13 +51,14 @@ def with_values(call: Call, *, on_a_line: bool) -> Call:
             words[position] = _value(words[position])
     if on_a_line and any(not call.quoted[i] for i in from_stdin):
         raise UsageError(
-            f'{call.command.name}: a value - is standard input, where this line came from: "-" in quotes is a dash'
+            f"{call.command.name}: the value - can't read standard input in a script or the shell; "
+            'write "-" in quotes for a literal dash'
         )
     if from_stdin and not on_a_line:
         if len(from_stdin) > 1:
             raise UsageError(f"{call.command.name}: only one value can be read from standard input")
         if sys.stdin is None:
-            raise UsageError(f"{call.command.name}: the value - is standard input, which is closed")
+            raise UsageError(f"{call.command.name}: can't read the value -: standard input is closed")
         words[from_stdin[0]] = sys.stdin.buffer.read(_value_bytes_max() + 1)  # one more than allowed, as for a file
     return replace(call, words=tuple(words))
 
@@ -74,7 +75,7 @@ def _value(word: bytes) -> bytes:
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
         shown = show_word(name)
-        raise UsageError(f"can't read the value's file {shown}: {reason}; @@ is a literal @") from None
+        raise UsageError(f"can't read the value from file {shown}: {reason}; write @@ for a literal @") from None
 
 
 def _value_bytes_max() -> int:

@@ -1,8 +1,8 @@
-"""All programs, commands and options as plain values, for the reference page and the shells' completion.
+"""A catalogue of all programs, commands and options, for the reference page and shell completion.
 
-`raftkv-kv` and `raftkv-ctl` come from their command tables, the rest from the click commands, `sim` and `check` from
-their own parsers. No command is described here a second time. This module imports nearly everything, so no program
-imports it at its start.
+It is derived from the command tables (`raftkv-kv`, `raftkv-ctl`), the argparse parsers (`sim`, `check`) and the click
+commands (all others), so no command is described twice. This module imports nearly everything; programs must not
+import it at startup.
 """
 
 from __future__ import annotations
@@ -204,7 +204,7 @@ def _passed_on(name: str, summary: str) -> CommandRow:
     """
     if name in ("kv", "ctl"):
         program = _table_program(f"raftkv-{name}")
-        text = f"raftkv {name} [OPTIONS] [COMMAND ARG…]\n\nThe same as raftkv-{name}: see there."
+        text = f"raftkv {name} [OPTIONS] [COMMAND ARG…]\n\nAn alias for raftkv-{name}."
         return CommandRow(f"raftkv {name}", summary, text, program.options, program.below)
     if name == "sim":
         from raftkv.sim.main import arguments

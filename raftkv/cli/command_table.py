@@ -1,8 +1,7 @@
-"""The command table: what a command is, and its grammar.
+"""The command table: command definitions and the argument parser.
 
-Everything that knows about commands — the parser of argument vectors and of lines of scripts and the shell, `help`,
-`--help` — reads this table; no command is described anywhere else. Nothing here talks to a server, and nothing here
-prints.
+The table is the only description of each command. `help`, `--help` and the parser for command lines, scripts and the
+shell all read it. This module never contacts a server and never prints.
 """
 
 from __future__ import annotations
@@ -244,9 +243,9 @@ class CommandTable:
             return command
         near = self.nearest(text)
         if text in _ELSEWHERE and near:
-            hint = f"type {_ELSEWHERE[text]}"
+            hint = f"use {_ELSEWHERE[text]}"
         elif owner := self.others().get(text):
-            hint = f"it is one of {owner}"
+            hint = f"it is a {owner} command"
         else:
             hint = f"did you mean {self.by_name[near].name}?" if near else "`help` lists the commands"
         raise UsageError(f"unknown command {show_word(name)}; {hint}")
@@ -306,7 +305,7 @@ def parse(
             break
         name, option, text = _option(known, word.data)
         if option.program_only and on_a_line:
-            raise UsageError(f"{name} belongs on the command line of {table.program}, not on a line")
+            raise UsageError(f"{name} is allowed only on the command line of {table.program}, not in a script or shell")
         if option.parse is not None and text is None:
             following = next(rest, None)
             if following is None:
@@ -329,7 +328,7 @@ def parse(
     for option, *_ in given.values():
         subject = command_row.name if command_row is not None else table.program
         see = f"help {subject}" if command_row is not None else f"{subject} --help"
-        raise UsageError(f"{subject} takes no {option.names[-1]}; `{see}` shows what it takes")
+        raise UsageError(f"{subject} has no option {option.names[-1]}; `{see}` lists its options")
     words_after = plain[1:]
     return Parsed(
         command_row,
@@ -374,7 +373,7 @@ def _option(known: Mapping[str, Option], data: bytes) -> tuple[str, Option, str 
         return text[:2], known[text[:2]], text[2:]
     near = _nearest(name, known, 0.75) if name.startswith("--") else ""
     hint = f"did you mean {near}? " if near else ""
-    raise UsageError(f"unknown option {show_word(data)}; {hint}put `--` before words that begin with a dash")
+    raise UsageError(f"unknown option {show_word(data)}; {hint}put `--` before arguments that begin with a dash")
 
 
 def _nearest(text: str, known: Iterable[str], least: float = 0.6) -> str:
@@ -413,7 +412,7 @@ def parse_lifetime(text: str) -> float:
     found = _LIFETIME.fullmatch(text)
     seconds = float(found[1]) * _UNITS_S[found[2]] if found else 0.0
     if found is None or not 0 < seconds <= _LIFETIME_S_MAX:
-        raise ValueError(f"{text!r} is no time to live; write 30, 30s, 10m, 1h or 7d, at most 100 years")
+        raise ValueError(f"{text!r} is not a valid TTL; use 30, 30s, 10m, 1h or 7d, at most 100 years")
     return seconds
 
 

@@ -1,9 +1,9 @@
-"""`raftkv completion bash|zsh|fish`: a script that completes raftkv, raftkv-kv and raftkv-ctl, made of the catalogue.
+"""`raftkv completion bash|zsh|fish`: generates a completion script for the three programs from the catalogue.
 
-The script holds every command and option itself: at a keystroke no program is started and no server is asked. The
-scripts of the three shells work alike: they find the command in the words so far, skip options and their values, and
-offer what may stand at the cursor. The functions for that are in `completion.bash`, `.zsh` and `.fish` beside this
-module, which makes their data. Keys are not offered: only the shell of raftkv-kv knows some.
+The script embeds every command and option, so completion starts no program and contacts no server. In each shell it
+finds the command on the line, skips options and their values, and offers candidates for the cursor position. That logic
+is in the templates `completion.bash`, `.zsh` and `.fish`; this module fills in the data. Keys are completed only in
+the interactive shell of raftkv-kv.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ DATA = "# DATA\n"
 @click.command()
 @click.argument("shell", type=click.Choice(SHELLS))
 def completion(shell: str) -> None:
-    """Print a script for a shell that completes raftkv, raftkv-kv and raftkv-ctl.
+    """Print a shell completion script for raftkv, raftkv-kv and raftkv-ctl.
 
     \b
       source <(raftkv completion bash)
@@ -32,7 +32,8 @@ def completion(shell: str) -> None:
       raftkv completion zsh > ~/.zfunc/_raftkv      and `fpath+=~/.zfunc` in ~/.zshrc, before compinit
       raftkv completion fish > ~/.config/fish/conf.d/raftkv.fish
 
-    It holds every command and option, so it is to be made again after an update, and asks no server. bash 4 or newer.
+    The script embeds all commands and options and contacts no server. Regenerate it after upgrading RaftKV. The bash
+    script requires bash 4 or newer.
     """
     sys.stdout.write(script(shell))
 

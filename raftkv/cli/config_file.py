@@ -1,4 +1,4 @@
-"""The settings file (`client/settings.py`) as the commands of `raftkv` use it: as defaults of their options."""
+"""Supplies option defaults for the commands of `raftkv` from the configuration file (`client/settings.py`)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Confirmation of commands that lose data: by a question on a terminal, and by `--yes` where nobody can be asked.
+"""Confirmation of destructive commands: a prompt on a terminal, and `--yes` otherwise.
 
-An option that loses data says so in the command table (`danger`). A Leave without --force loses nothing, because its
-shards move elsewhere, and needs no confirmation.
+The command table marks each destructive option with `danger`. A Leave without --force needs no confirmation, because
+the group's shards migrate to other groups and no data is lost.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def question_about(call: Call) -> str | None:
         return None
     for option in call.command.options:
         if option.danger and _is_given(call, option):
-            return f"{call} {option.names[-1]}: {option.danger}. Go on? (y/N) "
+            return f"{call} {option.names[-1]}: {option.danger}. Continue? (y/N) "
     return None
 
 
@@ -82,7 +82,7 @@ def require_yes(call: Call) -> None:
     """Raise UsageError if a call loses data and has no --yes. This is for callers that can't ask the user."""
     if question_about(call) is not None:
         option = next(option for option in call.command.options if option.danger and _is_given(call, option))
-        raise UsageError(f"{call} {option.names[-1]}: {option.danger}; if that is meant, say so with --yes")
+        raise UsageError(f"{call} {option.names[-1]}: {option.danger}; pass --yes to confirm")
 
 
 def ask_once(call: Call) -> bool:

@@ -1,7 +1,7 @@
-"""`raftkv health` asks one daemon whether it is well, for the health checks of containers and supervisors.
+"""`raftkv health`: a health check of one daemon, for containers and process supervisors.
 
-It judges by the daemon's own checks, those of /readyz (daemons/replica/readiness.py). It asks no other daemon, so that
-one that is down makes nobody else unhealthy; `raftkv-ctl Status` looks at the whole cluster.
+It reports the daemon's own /readyz checks (daemons/replica/readiness.py). It contacts no other daemon, so one failed
+daemon does not make the others unhealthy. `raftkv-ctl Status` checks the whole cluster.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ ANSWER_TIMEOUT_S = 5.0
 
 
 @click.command()
-@option("--listen", metavar="HOST:PORT", required=True, help="Where the daemon accepts connections.")
+@option("--listen", metavar="HOST:PORT", required=True, help="The daemon's listen address.")
 @option(
-    "--timeout", "timeout_s", type=Seconds(), default=f"{ANSWER_TIMEOUT_S:g}", help="How long it may take to answer."
+    "--timeout", "timeout_s", type=Seconds(), default=f"{ANSWER_TIMEOUT_S:g}", help="How long to wait for a response."
 )
 @tls_options
 def health(listen: str, timeout_s: float, tls_cert: str | None, tls_key: str | None, tls_ca: str | None) -> None:
-    """Ask one daemon whether it is well.
+    """Check the health of one daemon.
 
     \b
       raftkv health --listen 10.0.0.1:7100
-      docker exec kv1 raftkv health                    RAFTKV_LISTEN is the daemon's own
+      docker exec kv1 raftkv health                    uses the container's RAFTKV_LISTEN
       raftkv health --listen 10.0.0.1:7100 --timeout 1 || systemctl restart raftkv
 
-    Says what the daemon there is, and exits with 0 if it answers, knows a leader of its group and keeps up with it.
-    Exits with 3 if it doesn't answer, and with 5 if it can't do its part. A group that was never joined is well.
-    Where the daemon listens on all addresses, it is asked on the loopback.
+    Prints the daemon's identity and state. Exits with 0 if the daemon responds, knows its group's leader and keeps up
+    with that leader, with 3 if it does not respond, and with 5 if it is unhealthy. A group that has never joined the
+    cluster counts as healthy. If --listen is a wildcard address, the check connects to the loopback address.
     """
     try:
         host, port = parse_address(listen)
@@ -53,14 +53,16 @@ def health(listen: str, timeout_s: float, tls_cert: str | None, tls_key: str | N
         answer = asyncio.run(_ask(address, timeout_s, client_ssl(tls_cert, tls_key, tls_ca)))
     except RaftKVError as error:
         code = exit_code_of(error)
-        advice = "; is it running, and is that where it listens?" if code is ExitCode.UNAVAILABLE else ""
-        raise LocalFailure(f"health: no good answer from {error}{advice}", code) from None
+        advice = (
+            "; check that the daemon is running and listens on this address" if code is ExitCode.UNAVAILABLE else ""
+        )
+        raise LocalFailure(f"health: no valid response from {error}{advice}", code) from None
     group = f"group {answer['gid']}" if answer["role"] == "shardkv" else f"the {answer['role']}s"
     line = f"replica {answer['replica']} of {group}, {answer['state']}"
     if answer.get("admission"):
-        raise LocalFailure(f"{line}: it waits to be admitted: {answer['admission']}", ExitCode.UNHEALTHY)
+        raise LocalFailure(f"{line}: waiting to be admitted: {answer['admission']}", ExitCode.UNHEALTHY)
     if answer["leader"] is None:
-        raise LocalFailure(f"{line}: knows no leader; look at the other replicas of its group", ExitCode.UNHEALTHY)
+        raise LocalFailure(f"{line}: no known leader; check the other replicas of its group", ExitCode.UNHEALTHY)
     problems = {str(name): str(problem) for name, problem in answer.get("not_ready", ())}  # older daemons don't say
     unjoined = problems.pop(CONFIGURATION, None)
     if problems:

@@ -1,4 +1,4 @@
-"""The commands `raftkv controller`, `shardkv` and `coordinator`: each runs one replica until it is told to stop."""
+"""The commands `raftkv controller`, `shardkv` and `coordinator`. Each runs one replica until it is stopped."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from raftkv.daemons.options import (
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-CONTROLLERS_HELP = "Where the controllers are.  [default: the cluster of `raftkv local up`]"
+CONTROLLERS_HELP = "Controller addresses.  [default: the cluster of `raftkv local up`]"
 """The help of `--controllers` for clients. Daemons have no default, and a help of their own."""
 
 
@@ -45,7 +45,7 @@ class PeersType(click.ParamType[dict[int, str]]):
             if not equals or not replica.isascii() or not replica.isdigit() or len(replica) > 9:
                 self.fail(f"{part!r} is not ID=HOST:PORT", param, ctx)
             if int(replica) in peers:
-                self.fail(f"replica {replica} stands there twice", param, ctx)
+                self.fail(f"replica {replica} is listed twice", param, ctx)
             peers[int(replica)] = address
         return peers
 
@@ -90,26 +90,28 @@ def _to_ms(context: click.Context, parameter: click.Parameter, seconds: float | 
 def _replica_options(function: F) -> F:
     """Add the options that all daemons have to a click command, in the order in which help shows them."""
     decorators: list[Callable[[F], F]] = [
-        option("--id", "replica", type=int, required=True, help="This replica's id among the peers."),
-        option("--listen", metavar="HOST:PORT", required=True, help="Where to accept connections."),
-        option("--peers", type=PeersType(), required=True, help="All replicas of the group, this one too."),
-        option("--data-dir", metavar="DIR", required=True, help="This replica's own directory."),
-        option("--advertise", metavar="HOST:PORT", help="Its address for others, if not as in --peers."),
-        option("--metrics-listen", metavar="HOST:PORT", help="Where to serve /metrics, /livez and /readyz."),
-        option("--snapshot-entries", type=int, default=SNAPSHOT_ENTRIES_DEFAULT, help="Entries kept in the log."),
-        option("--snapshot-bytes", type=int, default=SNAPSHOT_BYTES_DEFAULT, help="Bytes kept in the log."),
+        option("--id", "replica", type=int, required=True, help="This replica's ID in --peers."),
+        option("--listen", metavar="HOST:PORT", required=True, help="Address to listen on."),
+        option("--peers", type=PeersType(), required=True, help="All replicas of the group, including this one."),
+        option("--data-dir", metavar="DIR", required=True, help="This replica's data directory."),
+        option("--advertise", metavar="HOST:PORT", help="Address to advertise, if different from the one in --peers."),
+        option("--metrics-listen", metavar="HOST:PORT", help="HTTP address for /metrics, /livez and /readyz."),
+        option("--snapshot-entries", type=int, default=SNAPSHOT_ENTRIES_DEFAULT, help="Log entries between snapshots."),
+        option("--snapshot-bytes", type=int, default=SNAPSHOT_BYTES_DEFAULT, help="Log bytes between snapshots."),
         option(
             "--snapshot-bytes-per-s",
             type=int,
             default=SNAPSHOT_BYTES_PER_S_DEFAULT,
-            help="How fast a replica that is far behind is sent the data.",
+            help="Rate limit for sending a snapshot to a lagging replica.",
         ),
-        option("--cache-bytes", type=int, default=CACHE_BYTES_DEFAULT, help="Block cache of the engine."),
+        option(
+            "--cache-bytes", type=int, default=CACHE_BYTES_DEFAULT, help="Size of the storage engine's block cache."
+        ),
         option(
             "--reads",
             type=click.Choice(["readindex", "lease"]),
             default="readindex",
-            help="lease asks no majority, and needs clocks whose rates differ by less than a quarter.",
+            help="Read mode. lease skips the quorum round, and requires clock rates to differ by less than 25%.",
         ),
         option(
             "--election-timeout",
@@ -131,9 +133,9 @@ def _replica_options(function: F) -> F:
             "--log-level",
             type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False),
             default="info",
-            help="What goes to standard error.",
+            help="Minimum level of the log messages written to standard error.",
         ),
-        option("--log-format", type=click.Choice(["text", "json"]), default="text", help="Its form."),
+        option("--log-format", type=click.Choice(["text", "json"]), default="text", help="Log format."),
     ]
     function = tls_options(function)
     for decorate in reversed(decorators):
@@ -155,7 +157,7 @@ def tls_options(function: F) -> F:
 @_replica_options
 @option("--shards", type=int, default=10, help="Number of shards; fixed when the cluster is created.")
 def controller(**options: Any) -> int:
-    """Run one replica of the controllers, which own the shard map.
+    """Run one controller replica. The controllers manage the shard map.
 
     \b
     raftkv controller --id 0 --listen 127.0.0.1:7000 --data-dir c0 \\
@@ -165,19 +167,21 @@ def controller(**options: Any) -> int:
 
 
 @click.command()
-@option("--gid", type=int, required=True, help="The group's id, from 1.")
+@option("--gid", type=int, required=True, help="Group ID (1 or higher).")
 @_replica_options
-@option("--controllers", type=AddressesType(), required=True, help="Where the controllers are.")
-@option("--move-bytes-per-s", type=int, default=MOVE_BYTES_PER_S_DEFAULT, help="Intake of shards that move here.")
-@option("--redis-listen", metavar="HOST:PORT", help="Where to accept Redis clients.")
+@option("--controllers", type=AddressesType(), required=True, help="Controller addresses.")
+@option(
+    "--move-bytes-per-s", type=int, default=MOVE_BYTES_PER_S_DEFAULT, help="Rate limit for incoming shard migrations."
+)
+@option("--redis-listen", metavar="HOST:PORT", help="Address to listen on for Redis clients.")
 @option(
     "--redis-mode",
     type=click.Choice(["plain", "cluster"]),
     default="plain",
-    help="plain serves any key; cluster sends clients on, as Redis Cluster does.",
+    help="plain serves any key; cluster redirects clients, as Redis Cluster does.",
 )
 def shardkv(**options: Any) -> int:
-    """Run one replica of a group; the shards that the map gives the group are served by it.
+    """Run one replica of a group. The group serves the shards that the shard map assigns to it.
 
     \b
     raftkv shardkv --gid 1 --id 0 --listen 127.0.0.1:7100 --data-dir g1r0 \\
@@ -188,11 +192,11 @@ def shardkv(**options: Any) -> int:
 
 
 @click.command()
-@option("--gid", type=int, default=1, help="The id of this group of coordinators, from 1.")
+@option("--gid", type=int, default=1, help="ID of this coordinator group (1 or higher).")
 @_replica_options
-@option("--controllers", type=AddressesType(), required=True, help="Where the controllers are.")
+@option("--controllers", type=AddressesType(), required=True, help="Controller addresses.")
 def coordinator(**options: Any) -> int:
-    """Run one replica of the coordinators, which decide transactions over several groups.
+    """Run one coordinator replica. The coordinators commit or abort transactions that span groups.
 
     \b
     raftkv coordinator --id 0 --listen 127.0.0.1:7010 --data-dir t0 \\

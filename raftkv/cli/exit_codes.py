@@ -1,6 +1,6 @@
-"""Gives the exit code of an error, and the one line that people read: what happened, where, what to do next.
+"""Maps an error to an exit code and a one-line message: what happened, where, and what to do next.
 
-Scripts rely on the codes, so none ever changes its meaning. Nothing here prints.
+Scripts rely on the exit codes, so their meanings must never change. This module never prints.
 """
 
 from __future__ import annotations
@@ -31,15 +31,18 @@ class ExitCode(IntEnum):
 
 
 EXIT_CODE_HELP = {
-    ExitCode.DONE: "done",
-    ExitCode.REFUSED: "the server said no (CAS mismatch, unknown gid, too large, busy, …)",
-    ExitCode.USAGE: "usage: unknown command, wrong arguments, bad option",
-    ExitCode.UNAVAILABLE: "no server or no leader before --timeout",
+    ExitCode.DONE: "success",
+    ExitCode.REFUSED: "request rejected (CAS mismatch, unknown gid, too large, busy, …)",
+    ExitCode.USAGE: "usage error: unknown command, wrong arguments, bad option",
+    ExitCode.UNAVAILABLE: "unavailable: no server or no leader responded within --timeout",
     ExitCode.NOT_FOUND: "key not found",
     ExitCode.UNHEALTHY: "unhealthy (Status)",
-    ExitCode.OUTCOME_UNKNOWN: "outcome unknown, or expired after an hour: a write may have applied, or has, unreported",
-    ExitCode.CONFLICT: "transaction aborted by a conflict: safe to run again",
-    ExitCode.REFUSED_FOR_GOOD: "a daemon that is refused for good (it would be again after a restart)",
+    ExitCode.OUTCOME_UNKNOWN: (
+        "outcome unknown, or request expired after an hour: the write may have been applied; "
+        "or it was applied, but its result could not be printed"
+    ),
+    ExitCode.CONFLICT: "transaction aborted by a conflict: safe to retry",
+    ExitCode.REFUSED_FOR_GOOD: "a daemon was permanently rejected, for example by its group; a restart will not help",
     ExitCode.INTERRUPTED: "interrupted",
 }
 
@@ -124,9 +127,9 @@ def _advice_if_nothing_listens(details: Details) -> str:
     if not details.tried or not details.sought or not all(one.is_refused for one in details.tried):
         return ""
     if details.sought == "controllers":
-        return "nothing runs there: `raftkv local up` starts the cluster of this machine, --controllers names another"
-    what_to_do = "" if details.advises_majority else ": start a majority again"
-    return f"none of them runs{what_to_do}; `raftkv-ctl Status` shows all"
+        return "no controller is listening; start a local cluster with `raftkv local up`, or specify --controllers"
+    what_to_do = "" if details.advises_majority else ": restart a majority"
+    return f"none of these replicas is running{what_to_do}; `raftkv-ctl Status` lists all replicas"
 
 
 def _advice(error: RaftKVError) -> str:
@@ -135,16 +138,16 @@ def _advice(error: RaftKVError) -> str:
 
     advice: list[tuple[type[RaftKVError], str]] = [  # only where the error's own text doesn't say it
         (errors.ShuttingDown, ""),
-        (errors.Unavailable, "look at `raftkv-ctl Status`, or allow more time with --timeout"),
-        (errors.NotLeader, "look at `raftkv-ctl Status`, or allow more time with --timeout"),
-        (errors.WrongGroup, "look at `raftkv-ctl Query` and `raftkv-ctl Status`"),
-        (errors.ConnectionLost, "try again, or look at `raftkv-ctl Status`"),
-        (errors.GroupExists, "`raftkv-ctl Wait` waits for shards that are still on their way to it"),
-        (errors.CasMismatch, "read the key and decide again"),
-        (errors.VersionMismatch, "read the key and decide again"),
+        (errors.Unavailable, "check `raftkv-ctl Status`, or increase --timeout"),
+        (errors.NotLeader, "check `raftkv-ctl Status`, or increase --timeout"),
+        (errors.WrongGroup, "check `raftkv-ctl Query` and `raftkv-ctl Status`"),
+        (errors.ConnectionLost, "retry, or check `raftkv-ctl Status`"),
+        (errors.GroupExists, "`raftkv-ctl Wait` waits for the shards that are still migrating to the group"),
+        (errors.CasMismatch, "read the key again before retrying"),
+        (errors.VersionMismatch, "read the key again before retrying"),
         (
             errors.WrongCluster,
-            "to a cluster that was made anew, connect anew: leave this shell and start it again",
+            "if the cluster was recreated, restart this shell to reconnect",
         ),
     ]
     return next((text for kind, text in advice if isinstance(error, kind)), "")
@@ -158,4 +161,4 @@ def one_line(text: str) -> str:
 
 def describe_bug(error: BaseException) -> str:
     """Return the line for an error that nothing was meant to raise."""
-    return f"this is a bug: {type(error).__name__}: {error}; {TRACEBACK_VARIABLE}=1 shows where"
+    return f"this is a bug: {type(error).__name__}: {error}; set {TRACEBACK_VARIABLE}=1 for a traceback"

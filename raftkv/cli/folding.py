@@ -1,4 +1,4 @@
-"""Break messages and lists for a terminal that is narrower. One-shot commands don't import this, to start fast."""
+"""Wraps messages and lists to the terminal width. It is imported lazily, so that one-shot commands start fast."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""How the results of commands look: in plain (exact), as json (one object a line) and as a table (for people).
+"""Output formats for command results: plain (exact), json (one object per line) and table (human-readable).
 
-Each row of the command table names the `Forms` of its command: pure functions from a result to lines, which
-`printers.py` writes.
+Each entry of the command table specifies its `Forms`: pure functions from a result to lines, which `printers.py`
+writes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What Ctrl-C and SIGTERM do to a program, as long as neither the shell nor a daemon handles them itself.
+"""SIGINT (Ctrl-C) and SIGTERM handling, except where the shell or a daemon installs its own handlers.
 
-Ctrl-C always ends in exit status 130, never in a traceback. This module imports next to nothing, because its functions
-are called before everything else is imported.
+Ctrl-C always results in exit status 130, never in a traceback. This module has minimal imports, because its functions
+are called before the rest of the program is imported.
 """
 
 from __future__ import annotations

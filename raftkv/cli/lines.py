@@ -1,7 +1,7 @@
-"""Read lines of standard input as they come, inside the event loop and without a thread.
+"""An asynchronous line reader for standard input that needs no thread.
 
-The event loop tells when a pipe or terminal has input. It can't watch a regular file, but to read one never takes long.
-The descriptor isn't made non-blocking, because the parent process shares it.
+The event loop signals when a pipe or terminal is readable. Regular files can't be polled, but never block for long.
+The descriptor stays in blocking mode, because the parent process shares it.
 """
 
 from __future__ import annotations

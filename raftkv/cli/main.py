@@ -1,9 +1,8 @@
 """The entry points: `raftkv`, `raftkv-kv`, `raftkv-ctl`.
 
-`raftkv` is a click group whose sub-commands are imported when they are used; the other two, and `raftkv kv`
-and `raftkv ctl`, go straight to the command table, because one-shot commands must start fast. Here
-nothing is imported before SIGINT and SIGTERM are taken care of: imports take long, and a SIGINT meanwhile would end in
-a traceback.
+`raftkv` is a click group that imports its subcommands lazily. `raftkv-kv`, `raftkv-ctl`, `raftkv kv` and `raftkv ctl`
+bypass click, because one-shot commands must start fast. Signal handlers are installed before any other import: imports
+are slow, and a SIGINT during one would print a traceback.
 """
 
 from __future__ import annotations
@@ -60,16 +59,16 @@ def _run(program: str, arguments: Sequence[str]) -> None:
 
 _DAEMONS = (["controller"], ["shardkv"], ["coordinator"])
 _COMMANDS = {  # name: module, its click command, summary; without a module, `raftkv()` has dealt with it before click
-    "controller": ("raftkv.cli.daemons", "controller", "Run one replica of the controllers."),
+    "controller": ("raftkv.cli.daemons", "controller", "Run one controller replica."),
     "shardkv": ("raftkv.cli.daemons", "shardkv", "Run one replica of a group that serves shards."),
-    "coordinator": ("raftkv.cli.daemons", "coordinator", "Run one replica of those that decide transactions."),
-    "health": ("raftkv.cli.daemon_health", "health", "Ask one daemon whether it is well."),
-    "local": ("raftkv.cli.local.command", "local", "Start, stop and look at a whole cluster on this machine."),
-    "bench": ("raftkv.cli.bench", "bench", "Load a running cluster; report throughput and latency."),
-    "top": ("raftkv.cli.top.screen", "top", "Watch a cluster live: leaders, lag, rates, shards, moves, transactions."),
-    "completion": ("raftkv.cli.completion", "completion", "Print a script that completes all of this in a shell."),
-    "sim": ("raftkv.cli.verification", "sim", "Run the real daemons in a simulated world, one history a seed."),
-    "check": ("raftkv.cli.verification", "check", "Check a history of what clients saw: is it linearizable?"),
+    "coordinator": ("raftkv.cli.daemons", "coordinator", "Run one transaction coordinator replica."),
+    "health": ("raftkv.cli.daemon_health", "health", "Check the health of one daemon."),
+    "local": ("raftkv.cli.local.command", "local", "Start, stop and inspect a cluster on this machine."),
+    "bench": ("raftkv.cli.bench", "bench", "Benchmark a running cluster; report throughput and latency."),
+    "top": ("raftkv.cli.top.screen", "top", "Monitor leaders, lag, rates, shards, migrations and transactions."),
+    "completion": ("raftkv.cli.completion", "completion", "Print a shell completion script."),
+    "sim": ("raftkv.cli.verification", "sim", "Run the real daemons in a deterministic simulation, once per seed."),
+    "check": ("raftkv.cli.verification", "check", "Check a recorded client history for linearizability."),
     "ctl": ("", "", "Shard map and health: Join, Leave, Move, Query, Status (the same as raftkv-ctl)."),
     "kv": ("", "", "Keys and values: Put, Get, Append, Delete, Cas, Scan (the same as raftkv-kv)."),
 }
@@ -78,10 +77,10 @@ _COMMANDS = {  # name: module, its click command, summary; without a module, `ra
 _HELP = """A sharded, replicated, linearizable key-value store.
 
 \b
-  raftkv local up                         a whole cluster on this machine
+  raftkv local up                         start a cluster on this machine
   raftkv-kv put greeting hello            or raftkv kv put greeting hello
   raftkv-ctl status                       or raftkv ctl status
-  raftkv top                              watch it
+  raftkv top                              monitor the cluster
   raftkv bench --scenario put --clients 32
 """
 
@@ -116,7 +115,7 @@ def _root() -> click.Group:
         ) -> tuple[str | None, click.Command | None, list[str]]:
             if args[0] not in _COMMANDS and (program := _program_with(args[0])):
                 typed = shlex.join(["raftkv", program, *args])
-                ctx.fail(f"{args[0]} is a command of raftkv-{program}: type `{typed}`")
+                ctx.fail(f"{args[0]} is a command of raftkv-{program}: run `{typed}`")
             return super().resolve_command(ctx, args)
 
         def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

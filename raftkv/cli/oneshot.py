@@ -1,6 +1,6 @@
-"""Runs one command to its end, as in `raftkv-kv get k`. Scripts and the shell use parts of this for each command.
+"""Runs a one-shot command, such as `raftkv-kv get k`. Scripts and the shell reuse parts of this module.
 
-It must start fast, so it imports neither prompt_toolkit nor rich nor anything of the servers.
+Startup must be fast, so it must not import prompt_toolkit, rich or any server code.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ async def show(session: Session, printer: Printer, call: Call, result: Result) -
     except (OutputClosed, OutputFailed) as error:
         if not isinstance(result, Done) or not call.command.writes or session.in_transaction:
             raise
-        reason = str(error) or "nobody reads standard output"
-        raise Unreported(f"{call}: it is done, but {reason}", ExitCode.OUTCOME_UNKNOWN) from None
+        reason = str(error) or "standard output was closed by its reader"
+        raise Unreported(f"{call}: the change was applied, but {reason}", ExitCode.OUTCOME_UNKNOWN) from None
 
 
 async def run_one(session: Session, printer: Printer, call: Call) -> ExitCode:
@@ -84,13 +84,13 @@ def interrupted(session: Session, call: Call) -> str:
     if call.command.writes and made is not None:
         from raftkv.cli.commands.arrival import GO_ON
 
-        return f"{call}: interrupted; configuration {made} is made, and {GO_ON}"
+        return f"{call}: interrupted; configuration {made} was committed, and {GO_ON}"
     if call.command.writes and session.unsettled_at_interrupt:
         if call.command.name == "Commit":
             txid = session.unsettled_at_interrupt[0].split()[-1]
-            settle = f"`Txn resolve {txid}` settles it"
-            return f"{call}: interrupted; it was sent and may be committed, or may still be: {settle}"
-        return f"{call}: interrupted; it was sent and may have applied, or may still: read before you try again"
+            settle = f"run `Txn resolve {txid}` to determine the outcome"
+            return f"{call}: interrupted; the transaction may have committed or may still commit; {settle}"
+        return f"{call}: interrupted; the write may have been applied, or may still be; read before retrying"
     if call.command.name == "Commit":
         return f"{call}: interrupted; the transaction was aborted, nothing was written"
     return f"{call}: interrupted; nothing was changed"

@@ -1,4 +1,4 @@
-"""A command of a script whose quote is open at the end of a line: the next lines belong to it, as in the shell."""
+"""Multi-line commands in scripts: a quote that is open at the end of a line continues on the next, as in the shell."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Write results to standard output, and notices and errors to standard error (`note`).
+"""Writes results to standard output, and notices and errors to standard error (`note`).
 
 Standard output carries data only. Each result is flushed before the next command is read, so that another program can
-drive a script line by line. How a result looks is in `forms.py`.
+drive a script line by line. The output formats are in `forms.py`.
 """
 
 from __future__ import annotations

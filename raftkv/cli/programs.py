@@ -1,7 +1,7 @@
-"""`raftkv-kv` and `raftkv-ctl`: from an argument vector to an exit code.
+"""The main function of `raftkv-kv` and `raftkv-ctl`: parses the arguments and returns an exit code.
 
-Decides between a one-shot command, a script and the shell, and imports only what that needs. Whatever goes wrong
-becomes one line and an exit code, never a traceback.
+It selects the mode (one-shot command, script or shell) and imports only what that mode needs. Every error is reported
+as one line and an exit code, never as a traceback.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ WINDOW_MAX = 10_000
 OPTIONS = (
     Option(
         ("--controllers", "--ctrl-peers"),
-        "where the controllers are",
+        "controller addresses",
         parse_controllers,
         "HOST:PORT,…",
         "the cluster of `raftkv local up`",
@@ -50,7 +50,7 @@ OPTIONS = (
     ),
     Option(
         ("-o", "--output"),
-        "plain, json or table",
+        "output format: plain, json or table",
         parse_output,
         "FORM",
         "table on a terminal, plain elsewhere",
@@ -65,12 +65,12 @@ OPTIONS = (
     ),
     Option(
         ("--keep-going",),
-        "script: go on after errors; still ends with the first one's code",
+        "in a script, continue after errors; exit with the first error's code",
         program_only=True,
     ),
     Option(
         ("--pipeline",),
-        "script: that many commands on single keys in flight, output in order",
+        "in a script, keep up to N single-key commands in flight; output stays in order",
         partial(parse_count, most=WINDOW_MAX),
         "N",
         "1",
@@ -83,14 +83,14 @@ OPTIONS = (
 
 _ABOUT = {
     "raftkv-kv": (
-        "Keys and values of a RaftKV cluster.\n"
-        "With a COMMAND it runs that; without one it is a shell on a terminal, and otherwise runs\n"
-        "the commands on standard input, one a line, up to the first error or missing key."
+        "Read and write keys in a RaftKV cluster.\n"
+        "Runs COMMAND if one is given. Otherwise starts an interactive shell on a terminal, or runs\n"
+        "commands from standard input, one per line, and stops at the first error or missing key."
     ),
     "raftkv-ctl": (
-        "The shard map and the health of a RaftKV cluster.\n"
-        "With a COMMAND it runs that; without one it is a shell on a terminal, and otherwise runs\n"
-        "the commands on standard input, one a line, up to the first error."
+        "Manage the shard map and check the health of a RaftKV cluster.\n"
+        "Runs COMMAND if one is given. Otherwise starts an interactive shell on a terminal, or runs\n"
+        "commands from standard input, one per line, and stops at the first error."
     ),
 }
 
@@ -132,7 +132,7 @@ def command_table(program: str) -> CommandTable:
     common = (
         Command(
             "Help",
-            "this list, or help on COMMAND",
+            "list commands, or show help on COMMAND",
             show_help,
             (Argument("COMMAND", required=False, completes="commands"),),
             examples=("Help", f"Help {own[0].name}"),
@@ -141,7 +141,7 @@ def command_table(program: str) -> CommandTable:
         ),
         Command(
             "Exit",
-            "leave (as Ctrl-D does)",
+            "exit the shell (same as Ctrl-D)",
             leave,
             examples=("Exit",),
             in_transaction=InTransaction.BESIDE,
@@ -163,7 +163,7 @@ def _commands_of_the_other(program: str) -> Mapping[str, str]:
 def main(program: str, arguments: Sequence[str]) -> int:
     """Run the program, and return its exit status."""
     if sys.stdout is None:
-        note(f"{program}: standard output is closed; send it to /dev/null if it isn't wanted")
+        note(f"{program}: standard output is closed; redirect it to /dev/null to discard the output")
         return ExitCode.REFUSED
     try:
         return int(_run(program, arguments, os.environ))

@@ -1,9 +1,9 @@
 """The fast path of `raftkv-kv get`, `put`, `append`, `delete` and `incr`, for shell loops.
 
 Importing the command table and asyncio takes thirty times as long as a request. This module makes the first attempt
-without them (`client/direct.py`), and prints a plain success. Everything else is left to `programs.main`, which parses
-the arguments again and continues the attempt: other options, errors, retries and Ctrl-C. So nothing here reports an
-error of the cluster or of the user. It must import nothing slow; tests check that, and compare both paths' output.
+without them (`client/direct.py`) and prints the result if it succeeds. Other options, errors, retries and Ctrl-C fall
+back to `programs.main`, which parses the arguments again and resumes the attempt. This module therefore never reports
+cluster or usage errors. It must import nothing slow; tests check that, and compare the output of both paths.
 """
 
 from __future__ import annotations
@@ -213,6 +213,7 @@ def _print_and_exit(output: bytes, status: int, *, is_write: bool) -> None:
         if is_write or not isinstance(error, BrokenPipeError):
             from raftkv.cli.printers import note
 
-            note(f"raftkv-kv: {'it is done, but ' if is_write else ''}can't write to standard output: {error.strerror}")
+            applied = "the change was applied, but " if is_write else ""
+            note(f"raftkv-kv: {applied}can't write to standard output: {error.strerror}")
         status = OUTCOME_UNKNOWN if is_write else REFUSED
     os._exit(status)

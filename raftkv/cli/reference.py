@@ -1,6 +1,6 @@
-"""The reference page, made of the catalogue: `python -m raftkv.cli.reference > docs/commands.md`.
+"""Generates the command reference from the catalogue: `python -m raftkv.cli.reference > docs/commands.md`.
 
-A test fails if the page isn't what this module prints.
+A test fails if the page is out of date.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from raftkv.cli.exit_codes import EXIT_CODE_HELP
 from raftkv.cli.shell.backslash import SHELL_HELP
 
 _HEAD = """\
-# Every command and option
+# Command reference
 
-Made by `python -m raftkv.cli.reference > docs/commands.md` of what the programs themselves know; don't edit it. The
-[README](../README.md) is what to read first.
+This page is generated from the programs' help by `python -m raftkv.cli.reference > docs/commands.md`; don't edit it.
+For an introduction, see the [README](../README.md).
 
-An option may be given on the command line, in the environment variable beside it, or for most by a key of the
-configuration file; the command line wins over the environment, and that over the file.
+An option can be set on the command line or with the environment variable listed beside it. Most options can also be set
+in the configuration file. The command line overrides the environment, and the environment overrides the file.
 """
 
 
@@ -35,7 +35,7 @@ def _contents() -> Iterator[str]:
         commands = [row for row in program.all() if row is not program and _has_section(program, row)]
         links = ",\n  ".join(f"[{row.path.removeprefix(program.path + ' ')}](#{_anchor(row)})" for row in commands)
         yield f"- [{program.path}](#{_anchor(program)}): {links}"
-    yield "- [In the shells](#in-the-shells)"
+    yield "- [Interactive shell](#interactive-shell)"
     yield "- [Exit codes](#exit-codes)"
     yield ""
 
@@ -64,21 +64,22 @@ def _program(program: CommandRow) -> Iterator[str]:
 
 def _options(options: list[OptionRow], *, shared: bool) -> Iterator[str]:
     if options:
-        yield from ("| option | variable | default | |", "|---|---|---|---|")
+        yield from ("| Option | Environment variable | Default | Description |", "|---|---|---|---|")
         for option in options:
             variable = f"`{option.variable}`" if option.variable else ""
             yield f"| `{_cell(option.usage)}` | {variable} | {_cell(option.default)} | {_cell(option.help)} |"
         yield ""
     if shared:
-        yield "And the options of the program, on a line of a script or in the shell only `-o` and `--timeout`."
+        yield "The program's global options also apply (in a script or the shell, only `-o` and `--timeout`)."
         yield ""
 
 
 def _shells() -> Iterator[str]:
     yield from (
-        "## In the shells",
+        "## Interactive shell",
         "",
-        "raftkv-kv and raftkv-ctl without a COMMAND, on a terminal, have these too (\\e is about values: raftkv-kv's):",
+        "On a terminal, `raftkv-kv` and `raftkv-ctl` start an interactive shell if no COMMAND is given. The shell",
+        "adds the following commands. `\\e` is available only in `raftkv-kv`.",
         "",
     )
     for row in shell_rows():
@@ -87,7 +88,7 @@ def _shells() -> Iterator[str]:
 
 
 def _codes() -> Iterator[str]:
-    yield from ("## Exit codes", "", "| | |", "|---|---|")
+    yield from ("## Exit codes", "", "| Code | Meaning |", "|---|---|")
     for code, text in EXIT_CODE_HELP.items():
         yield f"| {int(code)} | {text} |"
     yield ""

@@ -1,6 +1,6 @@
-"""The results of commands: plain values that a printer turns into bytes.
+"""The result types of commands: plain values that a printer formats.
 
-Results hold data, never formatted output; what failed is an exception, not a result.
+Results hold data, never formatted output. Failures are raised as exceptions.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
-"""Run commands from standard input, one a line. The output of each is flushed before the next line is read.
+"""Script mode: runs commands from standard input, one per line.
 
-Another program can therefore drive a script as a co-process. The script stops at the first error or missing key, with
-the exit code of that. With `keep_going` it goes on, and still ends with the first such exit code.
-
-With `window` above 1, up to that many commands on single keys may be in flight: output stays in order, commands on the
-*same* key run in order, and any other command waits for those before it. A transaction may span lines. If one is open
-at the end, it is aborted.
+Each command's output is flushed before the next line is read, so another program can drive a script as a co-process.
+The script stops at the first error or missing key, unless `keep_going` is set; either way it returns the exit code of
+the first failure. Up to `window` single-key commands are pipelined: output stays in order, commands on the *same* key
+run in order, and any other command waits for all earlier ones. A transaction may span lines, and is aborted if it is
+still open at the end.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ def _check_text(first_line: bytes) -> None:
         raise UsageError("the script is UTF-16: save it as UTF-8")
     has_old_ends = not first_line.endswith(b"\n") and b"\r" in first_line.rstrip(b"\r")
     if has_old_ends and is_comment_or_blank(first_line):  # all commands would be part of the comment
-        raise UsageError("the lines end with carriage returns, as on old Macs: save the script with usual line ends")
+        raise UsageError("the script has CR (classic Mac OS) line endings: save it with LF or CRLF line endings")
 
 
 class _Stopped(Exception):
@@ -282,7 +281,7 @@ class Script:
             return
         txid = self._session.transaction.txid.hex()
         await self._session.end_transaction()
-        note(f"{self._table.program}: transaction {txid} was open at the end: aborted, nothing was written")
+        note(f"{self._table.program}: transaction {txid} was still open at the end: aborted, nothing was written")
         if self._code is ExitCode.DONE:
             self._code = ExitCode.USAGE
 
@@ -306,8 +305,8 @@ class Script:
             first, last = sent[0].line_number, sent[-1].line_number
             span = f"line {first}" if first == last else f"lines {first} to {last}"
             note(
-                f"{self._table.program}: of the lines after it, {count(len(sent), 'write')} ({span}) "
-                f"had been sent already; {applied} of them applied"
+                f"{self._table.program}: {count(len(sent), 'later write')} ({span}) "
+                f"had already been sent; {applied} applied"
             )
 
     def _note(self, line_number: int, text: str) -> None:

@@ -1,7 +1,7 @@
-"""What a running program of the command line shares between its commands: settings and connections.
+"""State shared by the commands of one running program: settings and connections.
 
-A session makes a client on first use, inside the running event loop, and keeps it. So a shell or script has one session
-with the servers, and `help` has none. Nothing here prints.
+A session creates each client on first use, inside the running event loop, and reuses it. A shell or script therefore
+has one session with the servers, and `help` opens none. This module never prints.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ OUTCOMES_KEPT = 1_000
 """A session remembers the outcomes of this many of its own transactions, for `Txn status`."""
 
 NO_CONTROLLERS = (
-    "no controllers: give --controllers HOST:PORT,… or RAFTKV_CONTROLLERS, "
+    "no controllers: specify --controllers HOST:PORT,… or RAFTKV_CONTROLLERS, "
     "or start a cluster on this machine with `raftkv local up`"
 )
 

@@ -1,6 +1,6 @@
-"""Make TLS settings from the files in `--tls-cert`, `--tls-key` and `--tls-ca`.
+"""Builds TLS settings from the files given with `--tls-cert`, `--tls-key` and `--tls-ca`.
 
-The modules for TLS are imported only if these options are given.
+The TLS modules are imported only if these options are given.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from raftkv.protocol.tls import Tls
 
 TLS_OPTIONS = {
-    "--tls-cert": "PEM: the certificate to show; with these three every connection is mutual TLS",
-    "--tls-key": "PEM: its private key",
-    "--tls-ca": "PEM: the CA of everybody's certificates",
+    "--tls-cert": "certificate to present (PEM); the three --tls options enable mutual TLS on all connections",
+    "--tls-key": "private key of the certificate (PEM)",
+    "--tls-ca": "CA certificate that signs all daemon and client certificates (PEM)",
 }
 
 
@@ -54,4 +54,4 @@ def _all_or_none(cert: str | None, key: str | None, ca: str | None) -> tuple[str
     missing = [name for name, path in zip(TLS_OPTIONS, (cert, key, ca), strict=True) if not path]
     if len(missing) == len(TLS_OPTIONS):
         return None
-    raise UsageError(f"{' and '.join(missing)} missing: --tls-cert, --tls-key and --tls-ca belong together")
+    raise UsageError(f"{' and '.join(missing)} missing: --tls-cert, --tls-key and --tls-ca must be given together")

@@ -1,6 +1,6 @@
-"""`raftkv sim` and `raftkv check`, which run the simulator and the checkers of histories.
+"""`raftkv sim` and `raftkv check`, which run the simulator and the history checkers.
 
-Both parse their own arguments, so that they work without click. The commands here only pass them on.
+Both parse their own arguments, so that they work without click. These commands only forward the arguments.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _PASS_ON = {"ignore_unknown_options": True, "help_option_names": []}
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.pass_context
 def sim(context: click.Context, arguments: tuple[str, ...]) -> None:
-    """Run the real daemons in a simulated world, one history a seed."""
+    """Run the real daemons in a deterministic simulation, once per seed."""
     from raftkv.sim.main import main
 
     interrupts.raise_once()
@@ -27,7 +27,7 @@ def sim(context: click.Context, arguments: tuple[str, ...]) -> None:
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.pass_context
 def check(context: click.Context, arguments: tuple[str, ...]) -> None:
-    """Check what clients saw: linearizability, unique appends, transactions."""
+    """Check a recorded client history: linearizability, unique appends, transactions."""
     from raftkv.sim.check.file import main
 
     interrupts.raise_once()

@@ -1,15 +1,14 @@
-"""The words of a command line: splitting a line of a script or the shell, quoting and escaping bytes.
+"""The tokenizer for script and shell lines, and the quoting and escaping of bytes.
 
-Pure functions over bytes. Never guesses: an unknown escape or an open quote is an error, because a
-value that silently becomes another value is worse than a script that stops.
+All functions are pure and work on bytes. An unknown escape or an unclosed quote is always an error, because stopping a
+script is better than silently changing a value.
 
     Put key value
-    Put "a key" 'back\\slash, as it stands'
+    Put "a key" 'back\\slash, taken literally'
     Put "\\x00\\xff" "two\\nlines"
 
-A word is quoted when its *first* byte is a quote; quotes inside a bare word are ordinary bytes, so that
-`{"json":1}` needs no quoting. In double quotes `\\\\ \\" \\n \\r \\t \\0 \\xHH` are escapes, in single
-quotes nothing is.
+A token (`Word`) is quoted only if its *first* byte is a quote. Other quotes are ordinary bytes, so `{"json":1}` needs
+no quoting. Double quotes support the escapes `\\\\ \\" \\n \\r \\t \\0 \\xHH`; single quotes support none.
 """
 
 from __future__ import annotations
@@ -90,7 +89,7 @@ def _quoted(line: bytes, start: int) -> tuple[bytes, int]:
         raise WordError(f"column {close + 1}: \\x needs two hexadecimal digits")
     shown = kind.decode("ascii", "backslashreplace")
     known = '\\\\ \\" \\n \\r \\t \\0 \\xHH'
-    raise WordError(f"column {close + 1}: unknown escape \\{shown}; there are {known}")
+    raise WordError(f"column {close + 1}: unknown escape \\{shown}; valid escapes are {known}")
 
 
 def quote_ends(line: bytes, quote: bytes) -> bool:
@@ -169,7 +168,7 @@ def unescape(field: bytes) -> bytes:
     """
     good = _after(_FIELD, field, 0)
     if good < len(field):
-        raise WordError(f"unknown escape at byte {good + 1} of {show_word(field)}; a backslash is \\\\")
+        raise WordError(f"unknown escape at byte {good + 1} of {show_word(field)}; write a literal backslash as \\\\")
     return _unescape(field)
 
 
