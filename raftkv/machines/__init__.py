@@ -1,42 +1,42 @@
-"""Deterministic state machines: the shard map, a group's shards of keys and values, the records of transactions.
+"""Deterministic state machines: the shard map, a group's key-value shards, and transaction records.
 
-A group that serves shards:
+Shard groups:
 
-    kv             its state machine: wires the following together, and dispatches commands
-    keyspace       the only reader and writer of value rows; expiry has its index of keys that expire
-    kv_writes      clients' writes outside transactions; counters has the arithmetic of INCR, clearing plans CLEAR
-    kv_reads       clients' reads and scans, and all pairs of a shard in a backup
-    records        what a read finds and what a write stores
-    shards         the shards that it has, and who owned each; shard_states has their states as a table
+    kv             the state machine: connects the following modules and dispatches commands
+    keyspace       the only reader and writer of value rows; expiry holds its index of expiring keys
+    kv_writes      client writes outside transactions; counters has the arithmetic of INCR, clearing plans CLEAR
+    kv_reads       client reads and scans, and reads of a whole shard for a backup
+    records        record types for read results and written values
+    shards         the group's shards and the ownership history; shard_states has the state transition table
     configs        applies the controllers' configurations
-    placement      where a shard is that isn't served here
-    imports        the side of a move that receives the shard
-    exports        the side that sends it
-    participants   transactions at this group; locks has their locks and rows
+    placement      locates shards that this group doesn't serve
+    imports        the destination side of a shard migration
+    exports        the source side of a shard migration
+    participants   the transaction participant; locks has its locks and their rows
 
-The other two groups:
+Controllers and coordinators:
 
-    controller     the numbered configurations; balance spreads the shards, drains lets the last group leave
-    directory      who founded each group, and where its members live
-    losses         what was given up with groups that are lost for ever
-    coordinator    the record of each transaction over several groups
+    controller     the numbered configurations; balance rebalances shards, drains lets the last group leave
+    directory      each group's initial members and current addresses
+    losses         records of groups that were declared lost
+    coordinator    the records of cross-group transactions
 
-What they share:
+Shared modules:
 
-    machine        what the runtime knows of a state machine
-    sessions       why a write that is sent again applies once
-    restores       how controllers and groups take in a backup
-    sweeps         drops the old outcomes and records of transactions
-    leveled        which commands the group's level has
-    commands       the table of all commands; header has the fields with which those of clients begin
-    addresses      what a group remembers of where others live
+    machine        the interface between the runtime and a state machine
+    sessions       deduplicates retried writes (exactly-once)
+    restores       restores a backup, at the controllers and at the groups
+    sweeps         garbage collection of old transaction outcomes and records
+    leveled        enables commands by cluster version
+    commands       the table of all commands; header has the leading fields of client commands
+    addresses      a group's stored addresses of the controllers and of other groups
     shapes, moves, txn_commands
                    validate the shape of commands
-    results        what a command answers
-    rows           how everything is stored in the engine
+    results        command results and their codes
+    rows           key and row formats in the storage engine
     formats        the table of all formats and limits
-    shard_map      a configuration as a value
-    slots          from a key to its shard
+    shard_map      a configuration as an immutable value
+    slots          maps a key to its shard
 
 Everything here is a pure function of the log: no I/O, clock, randomness or logging, and nothing that depends on hash
 order or on the process it runs in.

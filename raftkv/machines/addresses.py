@@ -1,7 +1,7 @@
-"""What a group remembers of where others live: the controllers, and the groups that have moved since they joined.
+"""A group's stored addresses of the controllers, and of groups whose addresses have changed since they joined.
 
-The group's leader hears it from the controllers and has it logged, so that every replica knows it, also after a restart
-whose options name only controllers that are gone.
+The group's leader gets the addresses from the controllers and writes them to the log. Every replica therefore knows
+them, even after a restart with options that list only former controllers.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ def _decoded(controllers: list[str], groups: list[Any]) -> tuple[tuple[str, ...]
 def located_problem(controllers: Any, groups: Any) -> str | None:
     """Return what is wrong with the fields of LOCATED, or None."""
     if not _are_addresses(controllers):
-        return "the controllers' addresses are not an array of texts"
+        return "the controllers' addresses are not an array of strings"
     if type(groups) is not list or not all(type(group) is list and len(group) == 2 for group in groups):
         return "the groups are not an array of [gid, addresses]"
     good = all(type(gid) is int and _are_addresses(addresses) for gid, addresses in groups)
-    return None if good else "a group is not a gid and addresses"
+    return None if good else "a group is not of the form [gid, addresses]"
 
 
 def _are_addresses(value: Any) -> bool:

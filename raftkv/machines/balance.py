@@ -1,6 +1,6 @@
-"""Spreads the shards evenly over the groups, with as few moves as possible.
+"""Rebalancing: distributes the shards evenly over the groups, with as few migrations as possible.
 
-The result must never depend on the order in which gids are given: all controllers have to compute the same map.
+The result must never depend on the order of the gids, because all controllers must compute the same shard map.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Plans the command CLEAR, which deletes all keys of a shard that have a prefix, in time independent of their number.
+"""Plans the CLEAR command, which deletes a shard's keys with a given prefix in time independent of their number.
 
-`Keyspace.clear` deletes few keys one by one, and many as ranges of the engine. The change list of a moving shard can't
-record ranges, so it is dropped then, and the next owner copies the shard again.
+`Keyspace.clear` deletes a few keys individually, and many keys with range deletes. The change list of a migrating shard
+can't record range deletes, so it is dropped in that case, and the destination group copies the shard again.
 
-A key that a transaction has locked must not change. The result names such keys, and the sender deletes them one by one.
-If the command waited until no key is locked, it could starve in a busy shard.
+A key that a transaction has locked must not change. The result lists such keys, and the sender deletes them one by one.
+Waiting until no key is locked could starve the command in a busy shard.
 """
 
 from __future__ import annotations

@@ -1,52 +1,52 @@
-"""Every command of every state machine: its number, its fields in order, who sends it, and its level.
+"""The command table of all state machines: each command's number, fields in order, sender and cluster version.
 
-A command is an array that begins with its number; the fields follow. Numbers are stored in logs: they never change
-and are never used again. A new command gets the level that is being made (`protocol/levels.py`): replicas of an
-earlier release stop at a number that they don't know, so none may get into the log before all of them know it. A
-command that needs one more field is a new command, too: an array of unknown length has no effect.
+A command is an array of its number followed by its fields. Numbers are stored in logs, so they are never changed or
+reused. A new command gets the cluster version in development (`protocol/levels.py`): replicas of an older release stop
+at an unknown number, so the command must not enter the log until all replicas know it. Adding a field also requires a
+new command, because an array of unexpected length has no effect.
 
-These fields mean more than their names tell. `_ms` stands for milliseconds, and a gid is the number of a group.
+The following fields need explanation. `_ms` stands for milliseconds, and a gid is a group ID.
 
     client_id          16 random bytes
-    seq                the request's number, counted from 1 for each client and shard
-    first_unacked      the lowest seq whose reply the client hasn't got yet
-    first_sent_ms      the map time at which the request was first sent; retries keep it
-    if_version         the version that the key must have, 0 if it must be absent; nil if any will do
-    ttl_ms             for how long the value lives; 0 if `expires_ms` is given
-    expires_ms         when the value expires by the shard's clock; 0 if `ttl_ms` is given
-    map_time_ms        a lower bound of the controllers' replicated time
-    rows_max           how many keys to look at, at most
+    seq                the request's sequence number, counted from 1 for each client and shard
+    first_unacked      the lowest sequence number whose reply the client hasn't received yet
+    first_sent_ms      the cluster time at which the request was first sent; retries keep it
+    if_version         the version that the key must have, 0 if it must be absent; nil for no condition
+    ttl_ms             the value's time to live; 0 if `expires_ms` is given
+    expires_ms         the value's expiry time on the shard's clock; 0 if `ttl_ms` is given
+    map_time_ms        a lower bound of cluster time (the controllers' clock)
+    rows_max           the maximum number of keys to examine
     by                 a signed 64-bit integer
-    spared             a longer prefix, whose keys stay; empty if none do
+    spared             a longer prefix whose keys are not deleted; empty for none
 
-    config_num         in a move: the configuration that gave the shard to the group that imports it
-    attempt            the number of this attempt at the import, from 1
-    list_id            names the list of changed keys that the source keeps: the log index of the entry that began it
-    chunk              how many chunks the import has taken before this one; IMPORT_ASK counts as one
-    rows               an array of [suffix, row, or nil if it was deleted]; a suffix is what follows a shard's prefix in
-                       a key of the engine
+    config_num         in a migration: the configuration that assigned the shard to the destination group
+    attempt            the number of this import attempt, from 1
+    list_id            identifies the source's change list: the log index of the entry that started the list
+    chunk              how many chunks the import has applied before this one; IMPORT_ASK counts as one
+    rows               an array of [suffix, row, or nil if it was deleted]; a suffix is the part of an engine key
+                       after the shard's prefix
     cursor             the suffix after which the next page begins; nil at the end of a pass
     source_index       the log index of the source's state that the page was read from
-    base_index         the log index of the source up to which its changes have been copied
+    base_index         the source's log index up to which its changes have been copied
     drain              the number of a drain (`drains.py`)
-    gids, shards, kept of a loss: `protocol/losses.py`
+    gids, shards, kept the fields of a loss record (`protocol/losses.py`)
     restore            the number of a restore; `protocol/restores.py` explains backup_id, floor_ms and mark
 
-    role               of a group: "shardkv" or "coordinator"
-    stores             the founders of a group: an array of [place, store id], ascending
+    role               a group's role: "shardkv" or "coordinator"
+    stores             a group's initial members: an array of [replica ID, store ID], ascending
     index              the log index of a group's membership
-    seats              where the members of a group live: an array of [place, address], ascending
+    seats              the addresses of a group's members: an array of [replica ID, address], ascending
 
-    txid               16 bytes: the map time at which the client made the transaction's id, and 8 random ones
-    age                when this transaction, or an earlier attempt at it, first asked for a lock; of the form of a txid
+    txid               the transaction ID, 16 bytes: the cluster time at which the client created it, and 8 random bytes
+    age                when this transaction, or an earlier attempt at it, first requested a lock; encoded like a txid
     parts              an array of [shard, reads, writes]; reads are [key, version], writes [key, value], each key once.
                        The value is nil to delete the key, and [value, ttl_ms, expires_ms] if it is to expire: the time
                        to live counts from the commit
-    coordinator        the gid of the coordinators' group
-    term               the term of its leader
-    shards             in TXN_VOTE: all shards of the transaction, also those of other groups
-    safe_ms            the safe point: no shard holds, or will hold, a vote for a txid from before this map time
-    digest             16 bytes that stand for the parts: one txid may be used for one content only
+    coordinator        the gid of the coordinator group
+    term               the term of that group's leader
+    shards             in TXN_VOTE: all shards of the transaction, including those of other groups
+    safe_ms            the safe point: no shard holds, or will hold, a vote for a txid older than this cluster time
+    digest             a 16-byte hash of the parts: a txid must not be reused with different parts
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Applies the controllers' configurations to a group that serves shards, in order.
+"""Applies the controllers' configurations to a shard group, in order.
 
-A shard that is served here stays so, whichever group owns it now, until its next owner requests it. Only a
-configuration that discards shards stops this group from serving them immediately.
+The group keeps serving a reassigned shard until the destination group requests the handoff. Only a configuration that
+discards shards stops this group from serving them immediately.
 """
 
 from __future__ import annotations
@@ -70,12 +70,12 @@ class Configs:
         if config.num <= shards.config_num:
             return [OK, shards.config_num]
         if config.num != shards.config_num + 1:
-            return bad_request("a configuration before this one is missing")
+            return bad_request("an earlier configuration is missing")
         if shards.count not in (0, config.shards):
-            return bad_request("the configuration has another number of shards")
+            return bad_request("the configuration has a different number of shards")
         lost = frozenset(loss.shards)
         if max([*lost, *(number for number, _ in loss.kept)], default=0) >= config.shards:
-            return bad_request("the configuration gives up a shard that there isn't")
+            return bad_request("the configuration declares a nonexistent shard lost")
         if self._refill.closed_for:  # the restore is over, and the leader has to log first how it has ended
             return [UNAVAILABLE, CLOSED]
         self._drain.config_taken(view)

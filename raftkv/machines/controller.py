@@ -1,8 +1,8 @@
-"""The state machine of the controllers: the numbered configurations of the shard map, and the commands that change it.
+"""The controllers' state machine: the numbered configurations of the shard map, and the commands that change it.
 
-Every configuration is kept. A change that is refused, for whatever reason, makes no configuration. The controllers also
-keep the addresses of the coordinators, which are no part of a configuration, and a `Directory` of who founded each
-group and where it lives. Nothing here may raise on a command from the log, unless it is of a later release.
+Every configuration is kept. A rejected change never creates one. Outside the configurations, the controllers also store
+the coordinators' addresses and a `Directory` of each group's initial members and current addresses. Applying a command
+from the log must never raise, unless the command is from a newer release.
 """
 
 from __future__ import annotations
@@ -253,7 +253,7 @@ class ShardMapMachine(SessionedMachine):
         if problem is not None:
             return bad_request(problem)
         if command[SHARD] != COMMAND_SHARD:
-            return bad_request("a command to the controllers names a shard in its header")
+            return bad_request("a controller command must not specify a shard in its header")
         _, _, _, _, _, _, *fields = command
         if number in BACKUP_OPS:
             return refuse_backup_fields(number, fields)
@@ -264,7 +264,7 @@ class ShardMapMachine(SessionedMachine):
             refusal = _refuse_gids(gids)
             if refusal is not None or all(type(field) is int for field in num):
                 return refusal
-            return bad_request("the number after the gids is not a number")
+            return bad_request("the field after the gids is not a number")
         if number == REGISTER:
             return _refuse_join([fields])
         if number == FOUND:
@@ -276,7 +276,7 @@ class ShardMapMachine(SessionedMachine):
         if all(type(field) is int for field in fields):
             return None
         return bad_request(
-            "the drain's number is not a number" if number == LIFT else "the shard or the gid is not a number"
+            "the drain number is not an integer" if number == LIFT else "the shard or the gid is not a number"
         )
 
     # ---- applying
@@ -312,7 +312,7 @@ class ShardMapMachine(SessionedMachine):
     def _execute(self, view: Overlay, where: None, command: Command) -> Result:
         number, _, _, _, _, _, *fields = command
         if self.restore.is_on and (number in self._changes or number in (DRAIN, LOSE)):
-            return bad_request(f"{CLOSED}: let that end, or end it by `raftkv-ctl Restore --cancel`")
+            return bad_request(f"{CLOSED}; wait for the restore, or run `raftkv-ctl Restore --cancel`")
         execute = self._others.get(number)
         return self._change(view, number, *fields) if execute is None else execute(view, *fields)
 
@@ -348,7 +348,7 @@ class ShardMapMachine(SessionedMachine):
 
     def _begin_restore(self, view: Overlay, backup_id: bytes, floor_ms: int) -> Result:
         if self._latest is None or not self._latest.groups:
-            return bad_request("the cluster has no group that could hold data: Join its groups first")
+            return bad_request("the cluster has no groups to restore into; add them with Join first")
         return self._restores.begin(view, backup_id, floor_ms, self._map_time_ms)
 
     def _end_restore(self, view: Overlay, restore: int, is_complete: bool) -> Result:
@@ -380,9 +380,9 @@ class ShardMapMachine(SessionedMachine):
     def _refuse_one_more(self, role: str, gid: int) -> Result | None:
         """Refuse a group that isn't known yet if there is no room for it."""
         if role == "coordinator" and gid not in self._coordinators and len(self._coordinators) >= COORDINATORS_MAX:
-            return bad_request(f"there would be more than {COORDINATORS_MAX} groups of coordinators")
+            return bad_request(f"the cluster can't have more than {COORDINATORS_MAX} coordinator groups")
         if self._directory.is_full(role, gid):
-            return bad_request(f"there would be more than {LISTINGS_MAX} groups, with those that have left")
+            return bad_request(f"the cluster can't have more than {LISTINGS_MAX} groups, including former ones")
         return None
 
     def _found_group(self, view: Overlay, role: str, gid: int, stores: list[Any]) -> Result:
@@ -417,7 +417,7 @@ class ShardMapMachine(SessionedMachine):
         if latest is None:
             return [UNAVAILABLE, _UNFORMED]
         if len({*self._losses.groups, *gids}) > GROUPS_MAX:
-            return bad_request(f"more than {GROUPS_MAX} groups would have been given up")
+            return bad_request(f"more than {GROUPS_MAX} groups would be declared lost in total")
         unknown = next((gid for gid in gids if not self._has_been(role, gid)), None)
         if unknown is not None:
             return [NO_SUCH_GROUP, unknown]
@@ -429,7 +429,7 @@ class ShardMapMachine(SessionedMachine):
             self._let_found_again(view, role, gids)
             return [OK, latest.num]
         if latest.num != config_num:
-            return bad_request("the shard map has changed since it was looked up what is lost: look again")
+            return bad_request("the shard map changed after the lost shards were determined; try again")
         groups = {gid: addresses for gid, addresses in latest.groups.items() if gid not in gids}
         if latest.groups and not groups:
             return [LAST_GROUP, gids[-1]]
@@ -486,7 +486,7 @@ class ShardMapMachine(SessionedMachine):
             self._recent.popitem(last=False)
 
 
-_UNFORMED: Final = "the cluster is not formed yet: wait until a majority of the controllers runs"
+_UNFORMED: Final = "the cluster is not bootstrapped yet; wait until a majority of the controllers is running"
 
 
 def _join(latest: ShardMap, groups: list[Any]) -> Result | ShardMap:
@@ -497,7 +497,7 @@ def _join(latest: ShardMap, groups: list[Any]) -> Result | ShardMap:
             return [GROUP_EXISTS, gid]
         known[gid] = tuple(addresses)
     if len(known) > GROUPS_MAX:
-        return bad_request(f"there would be more than {GROUPS_MAX} groups")
+        return bad_request(f"the cluster can't have more than {GROUPS_MAX} groups")
     return _rebalanced(latest, known)
 
 
@@ -532,7 +532,7 @@ def _refuse_init(command: Command) -> Result | None:
         return bad_request("wrong number of items in the command")
     _, cluster_id, shards = command
     if type(cluster_id) is not bytes or len(cluster_id) != ID_BYTES:
-        return bad_request("the cluster id is not 16 bytes")
+        return bad_request("the cluster ID is not 16 bytes")
     if type(shards) is not int or not 0 < shards <= SHARDS_MAX:
         return bad_request(f"the number of shards is not in 1 … {SHARDS_MAX}")
     return None
@@ -554,7 +554,7 @@ def _refuse_join(groups: Any) -> Result | None:
         if not all(type(address) is str and _is_address(address) for address in addresses):
             return bad_request(f"an address of group {gid} is not HOST:PORT")
         if len(set(addresses)) != len(addresses):
-            return bad_request(f"group {gid} has an address twice")
+            return bad_request(f"group {gid} has a duplicate address")
     return None
 
 
@@ -563,7 +563,7 @@ def _refuse_founding(role: Any, gid: Any, stores: Any) -> Result | None:
     if refusal is not None:
         return refusal
     if not all(type(store) is bytes and len(store) == ID_BYTES for _, store in stores):
-        return bad_request(f"a store id is not {ID_BYTES} bytes")
+        return bad_request(f"a store ID is not {ID_BYTES} bytes")
     return None
 
 
@@ -585,10 +585,10 @@ def _refuse_group(role: Any, gid: Any, members: Any) -> Result | None:
     if type(members) is not list or not 0 < len(members) <= ADDRESSES_MAX:
         return bad_request(f"group {gid} doesn't have 1 … {ADDRESSES_MAX} members")
     if not all(type(member) is list and len(member) == 2 and type(member[0]) is int for member in members):
-        return bad_request(f"a member of group {gid} has no place")
+        return bad_request(f"a member of group {gid} has no replica ID")
     places = [place for place, _ in members]
     if places != sorted(set(places)) or not 0 <= places[0] <= places[-1] <= NUMBER_MAX:
-        return bad_request(f"the places of group {gid} don't ascend")
+        return bad_request(f"the replica IDs of group {gid} are out of range or not in ascending order")
     return None
 
 
@@ -596,20 +596,20 @@ def _refuse_lose(role: Any, gids: Any, config_num: Any, shards: Any, kept: Any) 
     if role not in ("shardkv", "coordinator"):
         return bad_request("the role is neither shardkv nor coordinator")
     if type(config_num) is not int:
-        return bad_request("the number of the configuration is not a number")
+        return bad_request("the configuration number is not an integer")
     problem = loss_problem(0, gids, shards, kept)
     return _refuse_gids(gids) if problem is None else bad_request(problem)
 
 
 def _refuse_gids(gids: Any) -> Result | None:
     if type(gids) is not list or not gids:
-        return bad_request("no group is named")
+        return bad_request("no group is specified")
     if len(gids) > GROUPS_MAX:
-        return bad_request(f"more than {GROUPS_MAX} groups are named")
+        return bad_request(f"more than {GROUPS_MAX} groups are specified")
     if not all(type(gid) is int for gid in gids):
         return bad_request("a gid is not a number")
     if len(set(gids)) != len(gids):
-        return bad_request("a gid is named twice")
+        return bad_request("a gid is specified twice")
     return None
 
 

@@ -1,16 +1,16 @@
-"""The state machine of the coordinators: a record of each transaction over several groups. The first decision wins.
+"""The coordinators' state machine: one record for each cross-group transaction. The first decision wins.
 
-From level 2 on commits need no record (`participants.py`), and only fences make new ones.
+From cluster version 2 on, commits need no record (`participants.py`), and only fences create new records.
 
-A transaction is `BEGUN`, then `COMMITTED` or `ABORTED`. It has *ended* when every shard has heard the decision.
+A transaction is `BEGUN`, then `COMMITTED` or `ABORTED`. It has *ended* when every shard has received the decision.
 
-When a client asks what became of a transaction that has no record here, it is `FENCED` first: nobody can begin it any
-more, and what its shards know of it decides.
+When a client queries the outcome of a transaction that has no record, the transaction is first `FENCED`: it can no
+longer begin, and its state in its shards determines the outcome.
 
-The first command of a new leader is TAKE_OVER. It aborts every transaction that has begun and isn't decided. Fenced
-ones stay as they are, and the leader asks their shards again.
+A new leader's first command is TAKE_OVER, which aborts every transaction that has begun and is undecided. Fenced
+transactions stay fenced, and the leader queries their shards again.
 
-This module must never do I/O, nor know how votes are collected.
+This module must never do I/O, or depend on how votes are collected.
 """
 
 from __future__ import annotations
@@ -166,7 +166,7 @@ class CoordinatorMachine(Leveled):
                 return [EXPIRED, "the transaction is too old"]
             known = self._keep(view, txid, Record(TxnState.BEGUN, digest, tuple(shards), 0))
         elif known.digest not in (digest, b""):
-            return bad_request("another content was committed under this transaction id")
+            return bad_request("this transaction ID was already used to commit different reads or writes")
         return [OK, known.state]
 
     def _decide(self, view: Overlay, txid: bytes, commit: bool) -> Result:
@@ -274,12 +274,12 @@ def _shape_problem(command: Any) -> str | None:
         return located_problem(*fields)
     first, *others = fields
     if number == MAP_TIME:
-        return None if type(first) is int and 0 <= first <= NUMBER_MAX else "the map time is not a number"
+        return None if type(first) is int and 0 <= first <= NUMBER_MAX else "the cluster time is not a number"
     if number == END:
         good = type(first) is list and len(first) <= ARRAY_LEN_MAX and all(map(is_txid, first))
-        return None if good else "not an array of transaction ids"
+        return None if good else "not an array of transaction IDs"
     if not is_txid(first):
-        return "the transaction id is not 16 bytes that begin with a time"
+        return "the transaction ID is not 16 bytes that begin with a timestamp"
     if number == UNFENCE:
         return None
     if number in (DECIDE, SETTLE):

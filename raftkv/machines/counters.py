@@ -1,6 +1,6 @@
 """The arithmetic of INCR: counters are signed 64-bit integers in canonical decimal form, as in Redis.
 
-Clients apply the same rule inside transactions. It is part of the state machine: a change needs a new level.
+Clients apply the same rule in transactions. It is part of the state machine: a change requires a new cluster version.
 """
 
 from __future__ import annotations

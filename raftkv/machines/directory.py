@@ -1,10 +1,10 @@
-"""What the controllers know of each group beside the numbered configurations: who founded it, and where it lives.
+"""The controllers' group directory: each group's initial members and current addresses.
 
-A group is founded once. If all of its directories are lost, the same daemons could form it again, and would serve its
-shards as empty ones. So the controllers keep the stores that founded it, and refuse others.
+A group is bootstrapped only once. If it lost all its data directories, the same daemons could bootstrap it again and
+serve its shards as empty. The controllers therefore record the initial members' store IDs and reject any others.
 
-A configuration keeps the addresses with which its groups have joined, and never changes. Members move to other
-addresses, and their leader reports that. Only the latest configuration is shown with the present addresses.
+A configuration is immutable and keeps the addresses with which its groups joined. When members change their addresses,
+their leader reports the new ones. Only the latest configuration is shown with the current addresses.
 """
 
 from __future__ import annotations

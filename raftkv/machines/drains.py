@@ -1,15 +1,15 @@
-"""Lets the last group leave, whose shards have nowhere to go. It may leave only if they are empty and stay empty.
+"""Drains: the protocol by which the last group leaves. No group can take its shards, so they must be and stay empty.
 
-This is done by a *drain*:
+A *drain* has three steps:
 
-1. DRAIN, at the controllers, begins one. It has a number, and belongs to the latest configuration.
-2. STOP_SERVING, at the group, closes the shards, if the group is at that configuration and no shard has a key.
-3. LEAVE_DRAINED, at the controllers, lets the group leave, if that drain isn't over yet. The new configuration gives up
+1. DRAIN, at the controllers, starts the drain. It gets a number and is tied to the latest configuration.
+2. STOP_SERVING, at the group, closes the shards if the group is at that configuration and all shards are empty.
+3. LEAVE_DRAINED, at the controllers, removes the group if the drain is still active. The new configuration discards
    all shards.
 
-A drain is over when the map changes, when the client gives it up (LIFT), or after `DRAIN_MAX_MS`. A group that has
-closed its shards opens them again when it takes a later configuration, or when the controllers say that the drain is
-over. Numbers of drains only grow, so a late message can't be mistaken for one of the drain that is going on.
+A drain ends when the shard map changes, when the client cancels it (LIFT), or after `DRAIN_MAX_MS`. A group reopens its
+closed shards when it applies a later configuration, or when the controllers report that the drain has ended. Drain
+numbers only increase, so a delayed message can't be mistaken for one of the current drain.
 """
 
 from __future__ import annotations
@@ -113,12 +113,12 @@ class Drain:
         """
         shards = self._shards
         if config_num > shards.config_num:
-            return [UNAVAILABLE, f"group {shards.gid} does not know configuration {config_num} yet"]
+            return [UNAVAILABLE, f"group {shards.gid} has not applied configuration {config_num} yet"]
         if config_num < shards.config_num or num < self.num:
             return [DRAIN_OVER]
         if not self.num:
             if lists or not shards.ours == shards.here.keys() == shards.serving.keys():
-                return [UNAVAILABLE, f"shards are on their way to or from group {shards.gid}"]
+                return [UNAVAILABLE, f"shards are migrating to or from group {shards.gid}"]
             if any(holds_data(view, shard) for shard in shards.here.values()):
                 return [LAST_GROUP, shards.gid]
             for shard in list(shards.here.values()):

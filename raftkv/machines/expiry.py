@@ -1,12 +1,12 @@
-"""The expiry index, which tells PURGE when to check each key that expires. Only `Keyspace` changes it.
+"""The expiry index, which tells PURGE when to check each expiring key. Only `Keyspace` changes it.
 
-A value expires at a time of its shard's clock (see `Shards`), which the stamps of log entries advance; no other clock
-counts. From that time on every read finds the key absent, in the same applied state at every replica, whether or not
-its row has been purged.
+Expiry times refer only to the shard's clock (see `Shards`), which the timestamps of log entries advance. Once a key has
+expired, every read finds it absent, whether or not its row has been purged. This happens in the same applied state on
+every replica.
 
-Each key that expires has an index row that says when to check it, no later than its expiry. Writes never remove index
-rows. So a plain write costs nothing extra, and a key whose expiry is extended repeatedly has only one. PURGE deletes
-the due keys that have expired, and schedules another check for the others.
+Each expiring key has an index row with the time of its next check, which is no later than its expiry. Writes never
+remove index rows, so a plain write costs nothing extra. A key whose expiry is extended repeatedly has only one row.
+PURGE deletes the due keys that have expired, and schedules another check for the others.
 """
 
 from __future__ import annotations

@@ -1,19 +1,19 @@
-"""The source's side of a move: the commands and reads by which a group gives a shard to another one, the importer.
+"""The source side of a shard migration: the commands and reads that hand a shard to the destination group.
 
     Serving ── list ──> Serving, with a list ── ask ──> Exporting ── release ──> Absent
 
-1. EXPORT_LIST begins a *list* of the keys that change. From that entry on, every key of the shard that an entry changes
-   is noted in the list with the entry's index, rows of all kinds and deletes included. So an importer that has copied
-   the rows from a state at or after that entry can ask for all that has changed since.
-2. EXPORT_ASK freezes the shard. If the list is lost by then, the command is refused, and nothing is frozen.
-3. The shard is kept, frozen, until the importer has it durably, and says so with EXPORT_RELEASE.
+1. EXPORT_LIST starts a *change list*. From that entry on, the list records every changed key of the shard with the
+   index of the entry that changed it, including deletes and rows of all kinds. A destination that has copied the rows
+   from a state at or after that entry can therefore fetch all later changes.
+2. EXPORT_ASK, the handoff request, freezes the shard. If the list is lost by then, it is rejected and freezes nothing.
+3. The source keeps the frozen shard until the destination has stored it durably and confirms with EXPORT_RELEASE.
 
-Whether an importer may have the shard is decided when its command is applied, by the history of owners. As of the
-latest configuration that this group has logged, the importer must be the shard's last owner, and must have got the
-shard by the very configuration that its command names. Hence a shard that was frozen for one group can't be frozen for
-another one, and an EXPORT_ASK that was once refused as superseded is never granted.
+The source checks a destination's command against the ownership history when it applies the command. In the latest
+configuration that the source has logged, the destination must be the shard's last owner, and must have been assigned
+the shard by exactly the configuration that the command specifies. A shard that was frozen for one group therefore can't
+be frozen for another, and an EXPORT_ASK that was once rejected as superseded is never granted.
 
-Nothing here may freeze a shard by a configuration alone, or drop a frozen one without its importer's release.
+A configuration alone must never freeze a shard. A frozen shard must never be dropped without the destination's release.
 """
 
 from __future__ import annotations
@@ -222,17 +222,17 @@ class Exports:
         """
         shards = self._shards
         if shards.config_num < config_num:
-            return [UNAVAILABLE, f"group {shards.gid} has not taken configuration {config_num} yet"]
+            return [UNAVAILABLE, f"group {shards.gid} has not applied configuration {config_num} yet"]
         last, _, since = shards.owner(number)
         if since > config_num:
             return [SUPERSEDED, since]
         if (last, since) != (to_gid, config_num) or to_gid == shards.gid:
-            return bad_request(f"configuration {config_num} did not give shard {number} to group {to_gid}")
+            return bad_request(f"configuration {config_num} did not assign shard {number} to group {to_gid}")
         shard = shards.here.get(number)
         if shard is None:
             return [NOT_HOLDER, -1]
         if shard.state == ShardState.IMPORTING:
-            return [BUSY, f"shard {number} is still on its way to group {shards.gid}"]
+            return [BUSY, f"shard {number} is still migrating to group {shards.gid}"]
         if shard.state == ShardState.EXPORTING:
             return [NOT_HOLDER, self.lists[number].to_gid]
         return None

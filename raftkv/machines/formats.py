@@ -1,9 +1,9 @@
-"""A list of all formats and limits of replicated state, each with its value and the level that brought it.
+"""The table of all formats and limits of replicated state, with the value and cluster version of each.
 
-All replicas of a group have to agree on them, whatever release each one runs. Each stands here as the module and name
-of its constant; a test compares the values. To change one, add another constant and its row here, with the new level.
-The code then chooses by the group's level, and groups below that level keep the earlier one. Commands have a table of
-their own, in `commands.py`.
+All replicas of a group must agree on these values, whichever release they run. Each row gives the module and name of a
+constant, and a test compares the values. To change a value, add a new constant and a row with the new cluster version.
+The code then selects the constant by the group's cluster version, so groups below that version keep the old value.
+Commands have their own table in `commands.py`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""The positions of the fields with which every command of a client's session begins. `commands.py` says what they mean.
+"""Field positions in the header with which every client session command begins. `commands.py` explains the fields.
 
-This header is looked at several times for each write. So its fields are taken by their positions, which is quicker than
-to unpack the command each time.
+The header is read several times for each write, and indexing its fields is faster than unpacking the command each time.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ def header_problem(command: list[Any], items: int) -> str | None:
     client_id, seq, first_unacked = command[CLIENT_ID], command[SEQ], command[FIRST_UNACKED]
     first_sent_ms = command[FIRST_SENT]
     if type(client_id) is not bytes or len(client_id) != ID_BYTES:
-        return "the client id is not 16 bytes"
+        return "the client ID is not 16 bytes"
     if type(command[SHARD]) is not int or type(seq) is not int or type(first_unacked) is not int:
         return "a number in the command's header is not an integer"
     if not 0 < first_unacked <= seq <= NUMBER_MAX:
-        return "the first unacknowledged seq is not in 1 … seq"
+        return "the first unacknowledged sequence number is not between 1 and that of the request"
     if type(first_sent_ms) is not int or not 0 <= first_sent_ms <= NUMBER_MAX:
-        return "the command has no map time of its first sending"
+        return "the command has no timestamp (the cluster time at which it was first sent)"
     return None

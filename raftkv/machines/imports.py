@@ -1,21 +1,21 @@
-"""The importer's side of a move: the commands by which a group gets a shard from another one, the source.
+"""The destination side of a shard migration: the commands with which a group imports a shard from the source group.
 
     Absent ── start ──> Importing ── ask ──> Importing, asked ── install ──> Serving
                             └───────── drop ────────┘── drop ──> Absent
 
-While it copies, the import follows the map: a configuration that gives the shard to somebody else ends it, because
-nothing was frozen for it. IMPORT_ASK logs that this group is about to ask the source to freeze the shard. From then on
-the group is bound, whatever later configurations say, since the source may have frozen the shard for it. Only an answer
-of the source lets it go, and is logged as IMPORT_DROP: a later configuration supersedes the request, or the source has
-lost the list of changed keys on which the copy is based.
+During the copy nothing is frozen yet, so a configuration that assigns the shard to another group cancels the import.
+IMPORT_ASK records that this group is about to send the handoff request, which freezes the shard at the source. From
+then on the group must continue the import regardless of later configurations, because the source may have frozen the
+shard for it. Only a rejection by the source cancels the import, and is logged as IMPORT_DROP: either a later
+configuration supersedes the request, or the source has lost the change list on which the copy is based.
 
-Is it safe to drop an import because the list is lost, although the same request may still be under way to the source a
-second time? Yes. A request names its list by attempt and id, and a list that is gone never comes back: ids are indices
-of the source's log, and the list of a higher attempt is never replaced by that of a lower one. The answer comes from
-the source's log. So had an earlier request frozen the shard, the answer would have been yes, and a later one finds no
-such list and freezes nothing.
+Dropping an import because the change list is lost is safe, even if a duplicate of the request is still in flight. A
+request identifies its list by attempt and ID, and a lost list never returns: IDs are indices of the source's log, and
+the list of a higher attempt is never replaced by that of a lower one. The response comes from the source's log. If an
+earlier request had frozen the shard, the response would have been a success. A later request finds no such list and
+freezes nothing.
 
-Nothing here may serve a row before `install`, or forget a release that the source hasn't acknowledged.
+This module must never serve a row before `install`, or forget a release that the source hasn't acknowledged.
 """
 
 from __future__ import annotations

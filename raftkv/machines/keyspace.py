@@ -7,10 +7,10 @@ There is one method for each kind of change, and each maintains the shard's revi
 index. Callers check beforehand that the shard is served and that no lock forbids the change.
 
 A key's version is the revision of its last write. An absent key has the shard's last-delete revision. An expired key
-that isn't purged yet has its own version with a mark, so a transaction that has read the value detects the expiry.
+that isn't purged yet has its own version with a flag set, so a transaction that read the value detects the expiry.
 
-The keys of a prepared transaction must stay as they were at its vote. So an expired key that it holds isn't purged, and
-a read of that key is refused as `Locked` until the transaction ends.
+The keys of a prepared transaction must not change after its vote. An expired key that such a transaction has locked is
+therefore not purged, and reads of that key fail with `Locked` until the transaction ends.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The state machine of a group that serves shards: wires its components together, and dispatches commands to them.
+"""The state machine of a shard group: connects its components and dispatches commands to them.
 
-A command's effect is decided when it is applied. That includes whether the group serves the shard: a command that was
-logged just before the shard was frozen may still be refused. Nothing here may depend on anything but the rows and the
-log.
+A command's effect is determined when it is applied, including whether the group serves the shard. A command that was
+logged just before the shard was frozen may therefore still be rejected. This module must depend only on the rows and
+the log.
 """
 
 from __future__ import annotations

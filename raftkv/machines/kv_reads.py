@@ -1,7 +1,7 @@
-"""Clients' reads of a group's applied state, and a backup's reads of a copy. This module must never write.
+"""Client reads of a group's applied state, and backup reads of a copy of that state. This module must never write.
 
-`engine` must hold the state that was applied last. A client's read raises WrongGroup unless the shard is served here,
-and Locked while the outcome of a prepared transaction decides its result.
+`engine` must hold the latest applied state. A client read raises WrongGroup unless this group serves the shard, and
+Locked if its result depends on the outcome of a prepared transaction.
 """
 
 from __future__ import annotations

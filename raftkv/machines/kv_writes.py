@@ -1,6 +1,6 @@
-"""Executes clients' writes outside transactions: checks locks and conditions, and calls the keyspace.
+"""Executes client writes outside transactions: checks locks and conditions, and calls the keyspace.
 
-The commands are well-formed (`shapes.py`), their shard is served here, and their session has no reply yet.
+The caller has checked that the command is well-formed (`shapes.py`), its shard is served, and it has no recorded reply.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""Which commands a state machine carries out at its group's level.
+"""Version gating: which commands a state machine executes at its group's cluster version (`level` in the code).
 
-The level says what all replicas of a group understand, whatever release each of them runs (docs/upgrading.md). It is
-replicated state: the runtime reads it from the log's `LEVEL` entries and hands it to the machine. A command that the
-level doesn't have yet is refused before it gets into the log. If such a command stands in the log all the same:
+The cluster version defines what all replicas of a group support, whichever release each runs (docs/upgrading.md). It is
+replicated state: the runtime reads it from the log's `LEVEL` entries and passes it to the machine. A command that
+requires a higher version is rejected before it enters the log. If the log contains such a command anyway:
 
-- a replica that knows the command refuses it, without any effect;
-- a replica that doesn't know it stops before it applies anything of the entry. Only at level 0 it refuses the command,
-  too, since release 0.1.0 passes over what it doesn't know.
+- a replica that knows the command rejects it, without any effect;
+- a replica that doesn't know it stops before applying any part of the entry. At cluster version 0 it rejects the
+  command instead, because release 0.1.0 skips unknown commands.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class UnknownCommand(Exception):
     """The log has a command that this program doesn't know. Only a later release can go on from here."""
 
     def __init__(self, number: int) -> None:
-        super().__init__(f"command {number} is of a later release")
+        super().__init__(f"command {number} is from a newer release")
         self.number = number
 
 
@@ -46,8 +46,8 @@ class Leveled:
         """Return the refusal of a command that the group's level doesn't have yet (its number is in `above`)."""
         needed = self.table[number]
         return bad_request(
-            f"{needed.name} needs level {needed.level}, and this group is at level {self.level}: "
-            "`raftkv-ctl upgrade` raises it once all daemons run a release that knows it"
+            f"{needed.name} requires cluster version {needed.level}, but this group is at version {self.level}; "
+            "run `raftkv-ctl upgrade` once all daemons run a release that supports it"
         )
 
     def stop_if_unknown(self, command: Any) -> None:

@@ -1,17 +1,17 @@
-"""The locks of transactions in one shard, and the rows in which they are stored.
+"""Transaction locks in one shard, and the rows that store them.
 
 There are two kinds:
 
-- A *prepared* transaction locks the keys that it writes against everybody, and those that it has read against writers,
-  until it is decided.
-- An *explicit* lock is one that a client has asked for. It keeps writers and other transactions out, and lets plain
-  reads pass. It ends with its transaction, or `LOCK_MS` of map time after its client's last heartbeat.
+- A *prepared* transaction locks its write set against all other access, and its read set against writers, until it is
+  decided.
+- An *explicit* lock is requested by a client. It blocks writers and other transactions, but not plain reads. It is
+  released when its transaction ends, or `LOCK_MS` of cluster time after the client's last heartbeat.
 
-A *fence* is the term below which a group of coordinators can't prepare anything in the shard any more.
+A *fence* is the term below which a coordinator group can no longer prepare transactions in the shard.
 
-The rows are the truth, and move with the shard. `ShardLocks` is built from them (`load_locks`) and follows every
-change. Each explicit lock has a row with its own deadline. From level 1 on the latest deadline counts for all that its
-transaction holds in the shard, so a heartbeat rewrites one row, not one for each lock.
+The rows are authoritative and migrate with the shard. `ShardLocks` is built from them (`load_locks`) and tracks every
+change. Each explicit lock has a row with its own deadline. From cluster version 1 on, the latest deadline applies to
+all of a transaction's locks in the shard, so a heartbeat rewrites one row instead of one for each lock.
 """
 
 from __future__ import annotations

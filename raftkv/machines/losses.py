@@ -1,7 +1,7 @@
-"""What the controllers keep of groups that are lost with all their disks, and that an operator has given up.
+"""The controllers' records of groups that have lost all their disks and that an operator has declared lost.
 
-A configuration that gives groups up has a *loss* beside it, which says what is gone with them. It is no part of the
-encoded map, because clients of release 0.1.0 couldn't read that.
+A configuration that declares groups lost has a *loss* record, which lists what was lost with them. The record is stored
+outside the encoded shard map, because clients of release 0.1.0 couldn't decode a map that contained it.
 """
 
 from __future__ import annotations

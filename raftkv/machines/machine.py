@@ -1,10 +1,10 @@
-"""The interface between the replica runtime and a state machine, and the base of machines whose clients have sessions.
+"""The interface between the replica runtime and a state machine, and the base class of machines with client sessions.
 
-A machine is a function of the log. It never raises on what a client wrote, however malformed: a command that has
-reached the log gets an answer, the same on every replica. Only a command of a later release stops it. It never reads a
-clock, and keeps nothing in memory that `load` can't rebuild from the engine.
+A machine is a function of the log. It never raises on client input, however malformed: every command in the log gets a
+result, which is the same on every replica. Only a command from a newer release stops the machine. A machine never reads
+a clock, and keeps nothing in memory that `load` can't rebuild from the engine.
 
-Commands are msgpack arrays: a number, and the fields that `commands.py` lists.
+Commands are msgpack arrays: a number, followed by the fields that `commands.py` lists.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def decode_command(encoded: bytes) -> Command:
     try:
         command = msgpack.unpackb(encoded)
     except _CORRUPT:
-        raise errors.BadRequest("the command is not msgpack") from None
+        raise errors.BadRequest("the command is not valid msgpack") from None
     if type(command) is not list:
         raise errors.BadRequest("the command is not an array")
     return command

@@ -1,8 +1,7 @@
-"""Checks the shape of the commands that move a shard from one group to another.
+"""Validates the shape of shard migration commands.
 
-The commands and their fields are described in `commands.py`; `imports.py` and `exports.py` carry them out. Only the
-groups themselves send them. Should a malformed one get into a log all the same, it is refused when it is applied, like
-any other command.
+`commands.py` describes the commands and their fields; `imports.py` and `exports.py` execute them. Only groups send
+these commands. If a malformed one enters a log anyway, it is rejected when it is applied, like any other command.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ _Check = tuple[str, Callable[[Any], bool]]
 """How one field is checked: what a refusal calls the field, and a function that says whether a value is valid for
 it."""
 
-_COUNT: Final[_Check] = ("a number", _number_up_to(NUMBER_MAX))
+_COUNT: Final[_Check] = ("a numeric field", _number_up_to(NUMBER_MAX))
 _CHECKS: Final[dict[str, _Check]] = {
     "shard": ("the shard", _number_up_to(SHARDS_MAX - 1)),
     "config_num": ("the configuration number", _number_up_to(NUMBER_MAX)),
@@ -98,5 +97,5 @@ def shape_problem(command: list[Any]) -> str | None:
         return "wrong number of items in the command"
     for value, (name, good) in zip(fields, shape, strict=False):
         if not good(value):
-            return f"{name}: not what it must be"
+            return f"invalid value for {name}"
     return None

@@ -1,18 +1,18 @@
-"""Transactions at a group that serves shards: votes, decisions, commits at this group alone, explicit locks, outcomes.
+"""The transaction participant in a shard group: votes, decisions, single-group commits, explicit locks and outcomes.
 
-A vote looks at each shard when its command is applied: whether the group serves it, whether the keys are still at the
-versions that were read, and whether others have locked them. How a transaction ended in a shard is kept there as its
-*outcome*, and moves with the shard. A txid with an outcome never takes a lock again.
+A vote checks each shard when its command is applied: the group must serve the shard, the keys must still have the
+versions that were read, and no other transaction may have locked them. Each shard stores how a transaction ended as its
+*outcome*, which migrates with the shard. A txid that has an outcome never acquires a lock again.
 
-A transaction over several groups follows one of two commit rules (docs/decisions/0021-votes-are-the-commit.md):
+A cross-group transaction follows one of two commit rules (docs/decisions/0021-votes-are-the-commit.md):
 
 - TXN_PREPARE: the coordinators' log decides.
-- TXN_VOTE, from level 2 on: it is committed if all its shards have voted yes, and aborted if one has a tombstone. The
-  leader that asked for a vote may withdraw it, as long as it has not concluded that the transaction is committed. So
-  any other observer must *seal* a vote before relying on it.
+- TXN_VOTE, from cluster version 2 on: the transaction is committed if all its shards have voted yes, and aborted if one
+  has a tombstone. The leader that requested a vote may withdraw it until that leader concludes that the transaction is
+  committed. Any other observer must therefore *seal* a vote before relying on it.
 
-Outcomes are dropped after a while. So if a txid is older than the horizon and has no outcome, nobody knows how its
-transaction ended, or whether it did. Its commands are refused as `Expired`.
+Outcomes are eventually garbage-collected. If a txid is older than the horizon and has no outcome, it is unknown whether
+or how its transaction ended, and its commands are rejected as `Expired`.
 """
 
 from __future__ import annotations
@@ -109,9 +109,9 @@ FORGOTTEN: Final = -2
 Parts = list[list[Any]]
 """What a transaction has read and writes, by shard; `commands.py` describes it."""
 
-_GONE = "it was given up, or lost its locks"
+_GONE = "it was cancelled or lost its locks"
 _REPLACED = "its coordinator has been replaced"
-_OTHER_CONTENT = "another content was prepared under this transaction id"
+_OTHER_CONTENT = "this transaction ID was already used to prepare different reads or writes"
 _COORDINATOR = struct.Struct(">I")
 
 
@@ -298,7 +298,7 @@ class Participants:
         known = self._shards.serving[number].locks.explicit
         if self.explicit_locks + sum(1 for key in keys if key not in known) <= LOCKS_MAX:
             return None
-        return [BUSY, f"transactions hold all of the {LOCKS_MAX} locks that a group has"]
+        return [BUSY, f"the group's limit of {LOCKS_MAX} transaction locks is reached"]
 
     # ---- commands
 
@@ -314,7 +314,7 @@ class Participants:
         if known is not None:
             return known
         if any(txid in shard.locks.prepared for shard in shards.values()):
-            return bad_request("a coordinator has prepared this transaction: only that one ends it")
+            return bad_request("this transaction was prepared by a coordinator; only that coordinator can finish it")
         conflicts = self._conflicts(view, txid, parts)
         if conflicts:
             for shard in shards.values():
@@ -492,7 +492,7 @@ class Participants:
             return self._placement.refusal(number)
         known = self._known(view, txid, {number: shard})
         if known is not None:
-            return bad_request("the transaction is committed") if known[0] == OK else known
+            return bad_request("the transaction is already committed") if known[0] == OK else known
         locks = shard.locks
         refusal = self.refuse_locks(number, keys)
         if refusal is not None:

@@ -1,4 +1,4 @@
-"""Where shards are, as far as this group knows: served here, in transit, or at another group. It changes nothing."""
+"""Locates a shard from this group's state: served here, migrating, or at another group. This module is read-only."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Named records for what a read finds and what a write stores.
+"""Record types for read results and written values.
 
 Replies, commands and rows encode these as arrays whose meaning depends on their length or type. Only the conversions
-here, and shape validation, may tell those forms apart.
+here and shape validation may distinguish those forms.
 
 `Found` and `Item` are on the request path, so they are slotted classes, immutable by convention.
 """

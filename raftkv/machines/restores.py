@@ -1,14 +1,14 @@
-"""Fills an empty cluster with the pairs of a backup, so that clients see all of them or none.
+"""Restores a backup into an empty cluster atomically: clients see all of its keys or none.
 
-1. RESTORE_BEGIN, at the controllers, begins a restore. While it lasts the shard map can't change.
-2. RESTORE_CLOSE, at each group, closes its shards if they are empty. Their clocks stop.
-3. RESTORE_FILL stores pairs in them. It may be repeated, since all pairs get the same version. RESTORE_MARK has the
-   controllers keep how far that has got.
-4. RESTORE_END, at the controllers, is the one entry that decides: the restore is complete, or it is cancelled.
-5. Each leader hears of that, and logs RESTORE_OPEN: the shards are served, with the pairs or empty again.
+1. RESTORE_BEGIN, at the controllers, starts a restore. The shard map can't change while the restore is in progress.
+2. RESTORE_CLOSE, at each group, closes the group's shards if they are empty. The shards' clocks stop.
+3. RESTORE_FILL stores key-value pairs in the shards. It is idempotent, because all keys get the same version.
+   RESTORE_MARK records the progress at the controllers.
+4. RESTORE_END, at the controllers, is the single entry that decides whether the restore is complete or cancelled.
+5. Each leader learns the decision and logs RESTORE_OPEN. The shards are served again, either restored or empty.
 
-No number closes a group twice, so a late message can't close or overwrite what clients use. When a restore is complete,
-map time jumps to its `floor_ms`: all stamps, txids and versions of the cluster that was backed up lie below.
+A restore number never closes a group twice, so a delayed message can't close or overwrite shards in use. On completion,
+cluster time jumps to the restore's `floor_ms`, which exceeds all timestamps, txids and versions of the old cluster.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ MARK_BYTES_MAX: Final = 16_384
 BACKUP_OPS: Final = frozenset(
     (RESTORE_CLOSE, RESTORE_FILL, RESTORE_OPEN, RESTORE_BEGIN, RESTORE_MARK, RESTORE_END, BACKED_UP)
 )
-_OVER: Final = "the restore has been completed or cancelled by somebody else"
+_OVER: Final = "the restore has been completed or cancelled by another client"
 
 
 class RestoreBook:
@@ -77,7 +77,7 @@ class RestoreBook:
             self._keep(view, Restore(latest.number + 1, backup_id, b"", floor_ms, latest.completed))
         elif latest.backup_id != backup_id:
             return bad_request(
-                "another backup is being restored: go on with that one, or end it by `raftkv-ctl Restore --cancel`"
+                "another backup is being restored; resume that restore, or run `raftkv-ctl Restore --cancel`"
             )
         return [OK, self.latest.number]
 
@@ -142,9 +142,9 @@ class Refill:
         if restore == self.closed_for:
             return [OK, True]
         if config_num > shards.config_num or self.closed_for:
-            return [UNAVAILABLE, f"group {shards.gid} has not heard the latest of the controllers yet"]
+            return [UNAVAILABLE, f"group {shards.gid} has not caught up with the controllers yet"]
         if lists or not shards.ours == shards.here.keys() == shards.serving.keys():
-            return [UNAVAILABLE, f"shards are on their way to or from group {shards.gid}"]
+            return [UNAVAILABLE, f"shards are migrating to or from group {shards.gid}"]
         if any(holds_data(view, shard) for shard in shards.here.values()):
             return [OK, False]
         for shard in list(shards.here.values()):
@@ -160,7 +160,7 @@ class Refill:
         here, count = self._shards.here, self._shards.count
         numbers = [shard_of(pair[0], count) for pair in pairs]
         if not here.keys() >= set(numbers):
-            return bad_request("a key is not of this group")
+            return bad_request("a key does not belong to this group")
         version = revision_after(self._floor_ms)
         for position, (key, value, left_ms) in enumerate(pairs):
             self._keyspace.fill(view, here[numbers[position]], key, value, left_ms, version)
@@ -200,7 +200,7 @@ def refuse_backup_fields(op: int, fields: list[Any]) -> Result | None:
         good = type(last) is bytes and len(last) <= MARK_BYTES_MAX
     else:
         good = op == BACKED_UP or type(last) is bool
-    return None if good else bad_request("a field of the command is of another type, or too large")
+    return None if good else bad_request("a field of the command has the wrong type or is out of range")
 
 
 def _is_pair(pair: Any) -> bool:

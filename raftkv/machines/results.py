@@ -1,8 +1,7 @@
-"""The results of commands: arrays that begin with a code, which is 0 for success, else the code of an error.
+"""Command results: arrays that begin with 0 for success, or with an error code.
 
-The codes are those of the classes in `protocol/errors.py`. Only a result with one of `FINAL_CODES` is recorded in the
-session as the final reply to a request. Any other refusal is true of one attempt only: the same request may be sent
-again, and may succeed then.
+The codes are those of the classes in `protocol/errors.py`. The session records a result as the request's final reply
+only if its code is in `FINAL_CODES`. Other errors are not cached, so a retry may succeed.
 """
 
 from __future__ import annotations

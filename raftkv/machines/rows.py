@@ -1,36 +1,36 @@
-"""Keys and rows of the engine: how replicated state is stored on the disk.
+"""Key and row formats: how replicated state is stored in the storage engine.
 
-All integers are big-endian, so that keys sort by number. docs/decisions/0001-row-formats.md has the whole table, and
-the reasons. A format here must never change its meaning: a new one gets a new format number, kind byte or flag. When a
-shard moves, all rows under its own prefix (`s`) go with it but the list of changed keys (`d`).
+All integers are big-endian, so that keys sort numerically. docs/decisions/0001-row-formats.md has the full table and
+the rationale. A format must never change its meaning: a new format gets a new format number, kind byte or flag. A
+migration copies all rows under the shard's prefix (`s`) except the change list (`d`).
 
     \\x00…                                              the store's own rows
-    g r COORDINATOR                                    term below which this group of coordinators can't prepare
-                                                       anything here any more
-    g o | g p                                          where the sweep of outcomes goes on; its safe point
-    g k                                                the groups of coordinators, at the controllers
+    g r COORDINATOR                                    fence: the term below which this coordinator group can no longer
+                                                       prepare transactions here
+    g o | g p                                          cursor of the outcome sweep; safe point
+    g k                                                the coordinator groups, at the controllers
     g c NUM                                            configuration NUM, encoded
-    g h | g n | g s | g t | g i | g f | g d            history of owners, latest configuration's number, where the
-                                                       sweep of sessions goes on, map time, cluster's id and number of
-                                                       shards, stamp floor, drain
-    g e                                                replicated time, while keys expire here
-    g l GID ROLE                                       who founded a group, and where it lives, at the controllers
-    g a                                                where the controllers and other groups live, at all others
-    g x NUM | g y                                      what configuration NUM has given up as lost; the coordinators
-                                                       that were given up
-    g b                                                what of that a group has to remember
-    g z                                                the latest restore; at the controllers the last backup, too
+    g h | g n | g s | g t | g i | g f | g d            ownership history, latest configuration number, cursor of the
+                                                       session sweep, cluster time, cluster ID and number of shards,
+                                                       minimum timestamp, drain
+    g e                                                group time, while the group has expiring keys
+    g l GID ROLE                                       a group's initial members and addresses, at the controllers
+    g a                                                addresses of the controllers and other groups, at all others
+    g x NUM | g y                                      loss record of configuration NUM; the coordinator groups that
+                                                       were declared lost
+    g b                                                the part of the loss records that a group must keep
+    g z                                                the latest restore; at the controllers also the last backup
     m SHARD                                            the shard's meta row
-    m SHARD i | m SHARD x | m SHARD r CONFIG_NUM       progress of an import, an export's list of changed keys, a
-                                                       release that the source hasn't acknowledged
-    t TXID | u TXID                                    the coordinators' record of a transaction; an empty row, while
-                                                       not all shards have heard how it ended
+    m SHARD i | m SHARD x | m SHARD r CONFIG_NUM       progress of an import, an export's change list, a release that
+                                                       the source hasn't acknowledged
+    t TXID | u TXID                                    the coordinators' record of a transaction; an empty row until
+                                                       all shards have received the decision
     s SHARD CONFIG_NUM ATTEMPT kind …                  a shard's data, under its incarnation:
         k KEY        value row                             c CLIENT     session row
         l KEY        explicit lock                         p TXID       prepared transaction
         o TXID       outcome                               d LIST …     changed keys: index of the last change
         f COORDINATOR                                      as g r, for this shard
-        e TIME KEY   empty: when to look whether KEY has expired
+        e TIME KEY   empty: when to check whether KEY has expired
 """
 
 from __future__ import annotations

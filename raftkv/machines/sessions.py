@@ -1,18 +1,18 @@
-"""Sessions: a write that is sent again is applied once (after Ongaro's thesis §6.3, with a watermark as in LogCabin).
+"""Client sessions: exactly-once writes by deduplicating retries (Ongaro's thesis §6.3, with LogCabin's watermark).
 
 One row for each client and shard holds:
 
 - the replies that the client hasn't acknowledged,
-- the watermark: the client has acknowledged the replies to all requests with a lower seq,
-- the highest stamp of its requests: the map time at which the request was first sent.
+- the watermark: the client has acknowledged the replies to all requests with a lower sequence number,
+- the highest timestamp of the client's requests. A timestamp is the cluster time at which a request was first sent.
 
-Everything here is decided from replicated state. A command may only be executed after `Session.recall` has returned
+Every decision here depends only on replicated state. A command may be executed only after `Session.recall` has returned
 None, and its final reply is recorded in the same entry.
 
-Old rows are dropped, and a client whose row is gone must not be taken for a new one: its retries would be applied
-again. Therefore a row goes only when its highest stamp is behind the horizon, which is the map time less the lifetime
-of a session. Every request that the row knew has that stamp or a lower one, so a retry is refused as expired by its
-stamp alone. What else was weighed, and what map time is, stands in docs/decisions/0013-sent-again.md.
+Old rows are dropped, but a client whose row is gone must not be treated as new, or its retries would be applied again.
+A row is therefore dropped only when its highest timestamp is older than the horizon (cluster time minus the session
+lifetime). No request in the row has a later timestamp, so a retry is rejected as expired by its timestamp alone.
+docs/decisions/0013-sent-again.md explains cluster time and the alternatives that were considered.
 """
 
 from __future__ import annotations
@@ -97,9 +97,9 @@ class Session:
         acknowledged; or Busy, if the session is full. This method never changes the session.
         """
         if stamp_ms < horizon_ms:
-            return [EXPIRED, "first sent longer ago than a session lives"]
+            return [EXPIRED, "the request is older than the session lifetime"]
         if seq < self.first_unacked:
-            return [EXPIRED, "its reply was acknowledged before"]
+            return [EXPIRED, "the client has already acknowledged the reply to this request"]
         replies = self.replies
         if replies:
             recorded = replies.get(seq)
@@ -109,7 +109,7 @@ class Session:
             if len(replies) >= SESSION_REPLIES_MAX or self.reply_bytes >= SESSION_REPLY_BYTES_MAX:
                 kept = [len(reply) for known, reply in replies.items() if known >= first_unacked]
                 if len(kept) >= SESSION_REPLIES_MAX or sum(kept) >= SESSION_REPLY_BYTES_MAX:
-                    return [BUSY, "too many unacknowledged writes of one client in one shard"]
+                    return [BUSY, "too many unacknowledged writes from one client to one shard"]
         return None
 
     def record(self, seq: int, first_unacked: int, stamp_ms: int, result: Result) -> None:
@@ -217,7 +217,7 @@ class SessionTable:
         `ranges` are the key ranges of the rows, ascending. A sweep goes on where the last one stopped: that position is
         replicated state, like the sessions.
         """
-        assert not self._changed, "flush first: the sweep looks at rows"
+        assert not self._changed, "flush first: the sweep reads the stored rows"
         cursor = view.get(SWEEP_CURSOR_KEY) or b""
         stopped_at: bytes | None = None
         expired: list[bytes] = []

@@ -1,6 +1,6 @@
-"""Validates the shape of a group's commands, identically before they are logged and when they are applied.
+"""Validates the shape of a shard group's commands. The same checks run before logging and when applying.
 
-`moves.py`, `txn_commands.py` and `restores.py` have the checks of their own commands.
+`moves.py`, `txn_commands.py` and `restores.py` validate their own commands.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def refuse_shape(command: Command, shards: int, level: int) -> Result | None:
     if number == EXPIRE_IF:
         _, _, _, _, _, _, _, if_version, ttl_ms = command
         return _refuse_version(if_version) or (
-            None if is_number(ttl_ms) else bad_request("the remaining time is not a number")
+            None if is_number(ttl_ms) else bad_request("the time to live is not a number")
         )
     refusal = _refuse_value(command[_VALUE])
     if refusal is not None:
@@ -92,7 +92,7 @@ def refuse_shape(command: Command, shards: int, level: int) -> Result | None:
         if number == PUT_EXPIRING:
             _, _, _, _, _, _, _, _, _, ttl_ms, expires_ms = command
             if not is_term(ttl_ms, expires_ms):
-                return bad_request("the expiry is neither a remaining time nor a time")
+                return bad_request("the expiry is neither a time to live nor an absolute time")
     elif number == CAS:
         new = command[_NEW]
         if type(new) is not bytes:
@@ -108,7 +108,7 @@ def _refuse_set(command: Command, shards: int) -> Result | None:
     _, shard, key, value, ttl_ms, expires_ms = command
     is_persistent = type(ttl_ms) is int and type(expires_ms) is int and ttl_ms == expires_ms == 0
     if not is_persistent and not is_term(ttl_ms, expires_ms):
-        return bad_request("the expiry is neither a remaining time nor a time")
+        return bad_request("the expiry is neither a time to live nor an absolute time")
     return _refuse_key(shard, key, shards) or _refuse_value(value)
 
 
@@ -118,7 +118,7 @@ def _refuse_key(shard: Any, key: Any, shards: int) -> Result | None:
     if len(key) > KEY_BYTES_MAX:
         return [TOO_LARGE, "the key", KEY_BYTES_MAX]
     if type(shard) is not int or (shards and shard != shard_of(key, shards)):
-        return bad_request("the key is not of this shard")
+        return bad_request("the key does not belong to this shard")
     return None
 
 
@@ -149,7 +149,7 @@ def _refuse_system(number: int, command: Command, shards: int, level: int) -> Re
         problem = loss_problem(*loss)
         return None if problem is None else bad_request(problem)
     if number == MAP_TIME and not is_number(field):
-        return bad_request("the map time is not a number")
+        return bad_request("the cluster time is not a number")
     return None
 
 
@@ -165,7 +165,11 @@ def _refuse_clear(command: Command) -> Result | None:
         return bad_request("the shard is not a number, or a prefix is not bytes")
     if max(len(prefix), len(spared)) > KEY_BYTES_MAX:
         return [TOO_LARGE, "the prefix", KEY_BYTES_MAX]
-    return bad_request("the spared keys don't have the prefix") if spared and not spared.startswith(prefix) else None
+    return (
+        bad_request("the spared prefix does not extend the prefix")
+        if spared and not spared.startswith(prefix)
+        else None
+    )
 
 
 def _refuse_version(version: Any) -> Result | None:

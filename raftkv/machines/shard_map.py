@@ -1,6 +1,6 @@
-"""The shard map as a value: which group owns each shard, and where the groups are.
+"""The shard map as a value: the owner of each shard, and the addresses of each group.
 
-One `ShardMap` is one numbered configuration. It is never changed, only succeeded by the next number.
+A `ShardMap` is one numbered configuration. It is immutable: a change creates the next configuration.
 """
 
 from __future__ import annotations
@@ -99,9 +99,9 @@ def _problem(unpacked: Any) -> str | None:
             return "bad addresses"
         gids.append(group[0])
     if gids != sorted(set(gids)):
-        return "gids do not ascend"
+        return "gids are not in ascending order"
     if given_up and (gids or type(given_up[0]) is not int or given_up[0] <= 0):
-        return "shards are given up, though there are groups, or at no time"
+        return "shards are marked as discarded, but groups remain or the timestamp is invalid"
     allowed = set(gids) if gids else {NO_GROUP}
     if not all(type(owner) is int and owner in allowed for owner in owners):
         return "a shard's owner is not a group of the map"

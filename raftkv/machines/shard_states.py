@@ -1,7 +1,7 @@
-"""The states of a shard at one group, and the events that lead from one to the next, as a table.
+"""The state transition table of a shard at one group.
 
-Every group has each shard in one of these states, and reads and writes it only in `SERVING`. An event that the table
-doesn't have for a state is an error. `imports.py` and `exports.py` have the commands that move a shard.
+At every group, each shard is in one of these states, and is read and written only in `SERVING`. A transition that is
+not in the table is an error. `imports.py` and `exports.py` have the migration commands.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The shards that a group has, in whatever state, and the owners of all shards. All parts of its machine share this.
+"""A group's shards in all states, and the ownership of all shards. All components of the state machine share this.
 
-Every change goes into the entry's view and into memory at once. Nothing here decides anything.
+Every change is made both in the entry's view and in memory. This module only holds state and makes no decisions.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Finds the shard that a key belongs to.
+"""Maps a key to its hash slot and shard.
 
-The function from keys to slots is that of Redis Cluster (redis.io, "Redis cluster specification", key distribution
-model), so keys with the same `{tag}` are in the same slot. It must never change, since it decides where data lies.
+The slot function is that of Redis Cluster (redis.io, "Redis cluster specification", key distribution model), so keys
+with the same hash tag are in the same slot. The function must never change, because it determines where data is stored.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Garbage collection of the rows that record how transactions ended, at groups and at coordinators.
+"""Garbage collection of the rows that record transaction outcomes, at groups and at coordinators.
 
-Such a row's key is a prefix and a txid. A txid begins with its time, so the old rows of a prefix come first.
+The key of such a row is a prefix followed by a txid. A txid begins with its timestamp, so the oldest rows sort first.
 """
 
 from __future__ import annotations

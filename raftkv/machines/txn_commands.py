@@ -1,6 +1,6 @@
-"""Checks the shape of the commands with which transactions come to a group, and makes the ids of transactions.
+"""Validates the shape of a shard group's transaction commands, and creates transaction IDs.
 
-The commands and their fields are described in `commands.py`; `participants.py` carries them out.
+`commands.py` describes the commands and their fields; `participants.py` executes them.
 """
 
 from __future__ import annotations
@@ -74,25 +74,25 @@ def refuse_txn_shape(command: list[Any], shards: int, level: int) -> Result | No
         return bad_request("wrong number of items in the command")
     first, last = command[1], command[-1]
     if number == TXN_RESOLVE:
-        return None if _are_gid_and_term(first, last) else bad_request("no coordinator and term")
+        return None if _are_gid_and_term(first, last) else bad_request("invalid coordinator or term")
     if number == TXN_SWEEP:
         good = is_number(first) and (last == [] or are_shards(last))
-        return None if good else bad_request("no safe point and array of shards")
+        return None if good else bad_request("invalid safe point or array of shards")
     if not is_txid(first):
-        return bad_request("the transaction id is not 16 bytes that begin with a time")
+        return bad_request("the transaction ID is not 16 bytes that begin with a timestamp")
     if number in (TXN_PREPARE, TXN_VOTE, TXN_PROBE) and not _are_gid_and_term(command[2], command[3]):
-        return bad_request("no coordinator and term")
+        return bad_request("invalid coordinator or term")
     if number in (TXN_COMMIT, TXN_PREPARE):
         return refuse_parts(last, shards, level)
     if number == TXN_VOTE:
         return refuse_parts(last, shards, level) or _refuse_voters(command[4], last, shards)
     if number == TXN_LOCK:
         if not is_txid(command[2]):
-            return bad_request("the age is not a transaction id")
+            return bad_request("the age is not a transaction ID")
         return _refuse_lock(command[3], last, shards)
     if number == TXN_DECIDE and type(command[2]) is not bool:
         return bad_request("the outcome is neither true nor false")
-    return None if are_shards(last) else bad_request("the shards are not an array of shards, each once")
+    return None if are_shards(last) else bad_request("the shards are not an array of distinct shards")
 
 
 def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
@@ -103,15 +103,15 @@ def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
     if type(parts) is not list or not parts or not all(type(part) is list and len(part) == 3 for part in parts):
         return bad_request("the parts are not an array of [shard, reads, writes]")
     if not are_shards([part[0] for part in parts]):
-        return bad_request("the shards are not an array of shards, each once")
+        return bad_request("the shards are not an array of distinct shards")
     keys_left, bytes_left = TXN_KEYS_MAX, TXN_BYTES_MAX
     for shard, reads, writes in parts:
         read = _as_dict(reads)
         if read is None or not all(is_number(version) for version in read.values()):
-            return bad_request("the reads are not an array of [key, version], each key once")
+            return bad_request("the reads are not an array of [key, version] with distinct keys")
         written = _as_dict(writes)
         if written is None or not all(_is_write(item) for item in written.values()):
-            return bad_request("the writes are not an array of [key, value or nil], each key once")
+            return bad_request("the writes are not an array of [key, value or nil] with distinct keys")
         for key, item in written.items():
             size_bytes = len(value_of(item) or b"")
             if size_bytes > VALUE_BYTES_MAX:
@@ -139,7 +139,7 @@ def are_shards(value: Any) -> bool:
 
 def _refuse_voters(voters: Any, parts: list[Any], shards: int) -> Result | None:
     if not are_shards(voters) or 0 < shards <= max(voters) or not {part[0] for part in parts} <= set(voters):
-        return bad_request("the shards are not an array of the transaction's shards, each once")
+        return bad_request("the shards are not an array of the transaction's shards without duplicates")
     return None
 
 
@@ -147,7 +147,7 @@ def _refuse_lock(shard: Any, keys: Any, shards: int) -> Result | None:
     if not are_shards([shard]):
         return bad_request("the shard is not a number")
     if type(keys) is not list or not keys or not all(type(key) is bytes for key in keys) or len(set(keys)) < len(keys):
-        return bad_request("the keys are not an array of keys, each once")
+        return bad_request("the keys are not an array of distinct keys")
     if len(keys) > TXN_KEYS_MAX:
         return [TOO_LARGE, "the number of the transaction's keys", TXN_KEYS_MAX]
     return _refuse_keys(keys, shard, shards)
@@ -158,7 +158,7 @@ def _refuse_keys(keys: Iterable[bytes], shard: int, shards: int) -> Result | Non
         if len(key) > KEY_BYTES_MAX:
             return [TOO_LARGE, "the key", KEY_BYTES_MAX]
         if shards and shard_of(key, shards) != shard:
-            return bad_request("a key is not of its shard")
+            return bad_request("a key does not belong to the specified shard")
     return None
 
 

@@ -210,11 +210,11 @@ def refused(controllers: Controllers, op: int, *args: Any) -> list[Any]:
     [
         (JOIN, ([[1, ADDRESS]],), [19, 1]),
         (JOIN, ([[7, ADDRESS], [2, ADDRESS]],), [19, 2]),
-        (JOIN, ([[7, ADDRESS], [7, ADDRESS]],), [8, "a gid is named twice"]),
-        (JOIN, ([],), [8, "no group is named"]),
+        (JOIN, ([[7, ADDRESS], [7, ADDRESS]],), [8, "a gid is specified twice"]),
+        (JOIN, ([],), [8, "no group is specified"]),
         (JOIN, ([[7, []]],), [8, "group 7 has no addresses"]),
         (JOIN, ([[7, "h:1"]],), [8, "group 7 has no addresses"]),
-        (JOIN, ([[7, ["h:1", "h:1"]]],), [8, "group 7 has an address twice"]),
+        (JOIN, ([[7, ["h:1", "h:1"]]],), [8, "group 7 has a duplicate address"]),
         (JOIN, ([[7, [f"h:{port}" for port in range(1, 18)]]],), [8, "group 7 has more than 16 addresses"]),
         (JOIN, ([[0, ADDRESS]],), [8, "a gid must be in 1 … 2147483647"]),
         (JOIN, ([[-3, ADDRESS]],), [8, "a gid must be in 1 … 2147483647"]),
@@ -227,10 +227,10 @@ def refused(controllers: Controllers, op: int, *args: Any) -> list[Any]:
         (LEAVE, ([1, 9],), [18, 9]),
         (LEAVE, ([0],), [18, 0]),
         (LEAVE, ([-1],), [18, -1]),
-        (LEAVE, ([1, 1],), [8, "a gid is named twice"]),
-        (LEAVE, ([],), [8, "no group is named"]),
+        (LEAVE, ([1, 1],), [8, "a gid is specified twice"]),
+        (LEAVE, ([],), [8, "no group is specified"]),
         (LEAVE, (["1"],), [8, "a gid is not a number"]),
-        (LEAVE, (1,), [8, "no group is named"]),
+        (LEAVE, (1,), [8, "no group is specified"]),
         (MOVE, (99, 1), [20, 99, 10]),
         (MOVE, (10, 1), [20, 10, 10]),
         (MOVE, (-1, 1), [20, -1, 10]),
@@ -273,7 +273,7 @@ def test_there_are_only_so_many_groups_of_coordinators() -> None:
     controllers = Controllers()
     for gid in range(1, COORDINATORS_MAX + 1):
         assert controllers.run_one(controllers.client.command(REGISTER, gid, ADDRESS, shard=-1)) == [0, gid]
-    assert refused(controllers, REGISTER, 99, ADDRESS) == [8, "there would be more than 16 groups of coordinators"]
+    assert refused(controllers, REGISTER, 99, ADDRESS) == [8, "the cluster can't have more than 16 coordinator groups"]
     assert controllers.run_one(controllers.client.command(REGISTER, 3, ["g:9"], shard=-1)) == [0, 3]
 
 
@@ -298,7 +298,7 @@ def test_the_number_of_groups_is_bounded() -> None:
     controllers = Controllers()
     groups = [[gid, ADDRESS] for gid in range(1, 1025)]
     assert controllers.run_one(controllers.client.command(JOIN, groups, shard=-1)) == [0, 1]
-    assert refused(controllers, JOIN, [[2000, ADDRESS]]) == [8, "there would be more than 1024 groups"]
+    assert refused(controllers, JOIN, [[2000, ADDRESS]]) == [8, "the cluster can't have more than 1024 groups"]
     assert refused(controllers, JOIN, [[gid, ADDRESS] for gid in range(1, 1026)])[0] == 8
 
 

@@ -219,7 +219,7 @@ def test_a_group_below_level_2_refuses_it_and_records_nothing(group: Counters, l
     assert INCR in group.machine.above, "so the leader keeps it out of the log"
     command, rows = group.client.command(INCR, KEY, 1), dict(group.engine.rows)
     code, reason = group.run_one(command)
-    assert code == BAD_REQUEST and "INCR needs level 2" in reason
+    assert code == BAD_REQUEST and "INCR requires cluster version 2" in reason
     assert group.engine.rows == rows
     group.machine.set_level(INCR_LEVEL)
     assert group.run_one(command) == [0, 1, 1]

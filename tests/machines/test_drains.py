@@ -132,7 +132,7 @@ def test_the_group_and_the_drain_are_of_one_configuration() -> None:
 def test_shards_on_their_way_keep_the_group() -> None:
     group = kv_replica(config=one_group(2))
     assert group.run_one(config_command(one_group(1, num=2)))[0] == 0
-    assert drain(group, 1, 2) == [UNAVAILABLE, "shards are on their way to or from group 1"]
+    assert drain(group, 1, 2) == [UNAVAILABLE, "shards are migrating to or from group 1"]
     group = kv_replica()
     assert group.run_one(config_command(one_group(2, num=2)))[0] == 0
     assert drain(group, 1, 2)[0] == UNAVAILABLE, "it still serves what is another group's by now"

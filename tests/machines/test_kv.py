@@ -252,9 +252,9 @@ def test_shards_of_other_groups_are_refused_with_the_holder() -> None:
 def test_a_key_of_another_shard_is_refused_before_the_log_and_in_it() -> None:
     replica, client = kv_replica(), Client(1)
     command = client.command(PUT, b"k", b"v", None, shard=(shard_of(b"k", SHARDS) + 1) % SHARDS)
-    with pytest.raises(errors.BadRequest, match="not of this shard"):
+    with pytest.raises(errors.BadRequest, match="does not belong to this shard"):
         replica.machine.validate(command)
-    assert replica.run_one(command) == [8, "the key is not of this shard"]
+    assert replica.run_one(command) == [8, "the key does not belong to this shard"]
 
 
 def test_ownership_is_decided_at_apply() -> None:
@@ -281,7 +281,7 @@ def test_a_request_applied_after_its_shard_froze_is_refused() -> None:
 def test_configurations_in_strict_order() -> None:
     replica = Replica(KvMachine(1))
     first, second, third = two_groups(1, "1" * 10), two_groups(2, "1" * 10), two_groups(3, "1" * 10)
-    assert replica.run_one(config_command(second)) == [8, "a configuration before this one is missing"]
+    assert replica.run_one(config_command(second)) == [8, "an earlier configuration is missing"]
     assert not replica.engine.rows
     assert replica.run_one(config_command(first)) == [0, 1]
     rows = dict(replica.engine.rows)

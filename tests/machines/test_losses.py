@@ -101,7 +101,7 @@ def test_what_can_not_be_given_up() -> None:
         assert controllers.lose(*bad)[0] == 8, bad
     assert controllers.latest.num == 1
     old = Controllers()
-    assert "needs level 1" in old.run_one(old.client.command(LOSE, "shardkv", [2], 0, [], [], shard=-1))[1]
+    assert "requires cluster version 1" in old.run_one(old.client.command(LOSE, "shardkv", [2], 0, [], [], shard=-1))[1]
 
 
 def test_lost_coordinators_are_no_longer_named() -> None:

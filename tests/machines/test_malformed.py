@@ -133,7 +133,7 @@ def check_refusal(replica: Replica[Any], command: Any) -> None:
     assert type(result) is list
     assert type(result[0]) is int
     if refusal is None:
-        assert result[0] != 8 or "did not give shard" in result[1], (command, result)
+        assert result[0] != 8 or "did not assign shard" in result[1], (command, result)
     elif refusal[1] != "clients may not send this command":
         assert result == refusal
         assert replica.engine.rows == rows
@@ -178,7 +178,7 @@ def test_commands_of_votes_need_level_2(command: list[Any]) -> None:
     rows = dict(replica.engine.rows)
     for level in range(VOTES_LEVEL):
         replica.machine.set_level(level)
-        assert "needs level 2" in replica.run_one(command)[1]
+        assert "requires cluster version 2" in replica.run_one(command)[1]
         assert replica.engine.rows == rows
     replica.machine.set_level(VOTES_LEVEL)
     assert replica.run_one(command)[0] == 0

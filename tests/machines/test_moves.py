@@ -82,7 +82,7 @@ def test_a_configuration_alone_freezes_nothing() -> None:
 
 def test_who_gets_a_list_and_who_does_not() -> None:
     group = Group(1, 1, 2)
-    assert group.open_list(2, 3) == [UNAVAILABLE, "group 1 has not taken configuration 3 yet"]
+    assert group.open_list(2, 3) == [UNAVAILABLE, "group 1 has not applied configuration 3 yet"]
     assert group.open_list(3, 2)[0] == 8, "another group than that configuration's"
     assert group.open_list(1, 1) == [SUPERSEDED, 2]
     assert group.open_list(2, 1) == [SUPERSEDED, 2]
@@ -95,7 +95,7 @@ def test_who_gets_a_list_and_who_does_not() -> None:
     importing.chunk(2, 0, [], None)
     importing.bind(2)
     importing.take(3, 4)
-    assert importing.open_list(4, 3) == [BUSY, "shard 3 is still on its way to group 2"]
+    assert importing.open_list(4, 3) == [BUSY, "shard 3 is still migrating to group 2"]
     with pytest.raises(errors.BadRequest):
         group.machine.validate([op.EXPORT_LIST, SHARD, 2, 2, 1])
 
@@ -437,8 +437,8 @@ def test_configurations_are_not_decoded_again_for_each_shard(monkeypatch: pytest
 def test_every_command_has_a_shape() -> None:
     for command in sorted(op.MOVE_OPS):
         assert shape_problem([command]) == "wrong number of items in the command"
-    assert shape_problem([op.IMPORT_RELEASED, -1, 1]) == "the shard: not what it must be"
-    assert shape_problem([op.IMPORT_CHUNK, 3, 1, 1, 7, 0, [[b"d1", b""]], None, 1]) == "the rows: not what it must be"
+    assert shape_problem([op.IMPORT_RELEASED, -1, 1]) == "invalid value for the shard"
+    assert shape_problem([op.IMPORT_CHUNK, 3, 1, 1, 7, 0, [[b"d1", b""]], None, 1]) == "invalid value for the rows"
     assert shape_problem([op.IMPORT_CHUNK, 3, 1, 1, 7, 0, [[b"", b""]], None, 1]) is not None
     assert shape_problem([op.IMPORT_CHUNK, 3, 1, 1, 7, 0, [[b"k", b""]], None, 1]) is None
 

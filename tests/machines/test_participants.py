@@ -311,7 +311,7 @@ def test_a_group_holds_so_many_locks_from_level_1_on(monkeypatch: pytest.MonkeyP
     replica.machine.set_level(1)
     assert replica.run_one([TXN_LOCK, B, B, S2, [TWO]])[0] == OK, "just below it"
     refusal = replica.run_one([TXN_LOCK, A, A, S1, keys[:4]])
-    assert refusal[0] == BUSY and "4 locks" in refusal[1]
+    assert refusal[0] == BUSY and "4 transaction locks" in refusal[1]
     assert replica.run_one([TXN_LOCK, A, A, S1, keys[:3]])[0] == OK, "held already"
     with pytest.raises(Busy):
         raise_if_refused(replica.machine.participants.refuse_locks(S1, keys[3:4]))

@@ -95,7 +95,7 @@ def test_a_group_waits_for_its_shards_and_takes_no_keys_of_others() -> None:
     elsewhere = ShardMap(1, (2,) * 10, {1: ("a:1",), 2: ("b:1",)})
     awaiting = group(config_command(one_group(num=2)), config=elsewhere)
     assert awaiting.run_one([op.RESTORE_CLOSE, 1, 2, FLOOR_MS])[0] == UNAVAILABLE
-    assert group(CLOSE, config=elsewhere).run_one(FILL) == [BAD_REQUEST, "a key is not of this group"]
+    assert group(CLOSE, config=elsewhere).run_one(FILL) == [BAD_REQUEST, "a key does not belong to this group"]
 
 
 class Restoring(Controllers):

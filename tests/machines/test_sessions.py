@@ -33,8 +33,8 @@ HOUR_MS = 3_600_000
 KEY = b"k"
 SHARD = shard_of(KEY, 10)
 
-ACKNOWLEDGED = [9, "its reply was acknowledged before"]
-TOO_OLD = [9, "first sent longer ago than a session lives"]
+ACKNOWLEDGED = [9, "the client has already acknowledged the reply to this request"]
+TOO_OLD = [9, "the request is older than the session lifetime"]
 
 
 def value_of(replica: Replica[KvMachine], key: bytes = KEY) -> bytes | None:
