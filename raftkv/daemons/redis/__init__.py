@@ -1,4 +1,4 @@
-"""The Redis gateway of a shardkv: `--redis-listen`. It is imported only if that option is given.
+"""The Redis gateway of a shardkv daemon. It is imported only if `--redis-listen` is given.
 
 A module imports only from those listed below it:
 
@@ -7,13 +7,13 @@ A module imports only from those listed below it:
     pipeline      one client's commands, started and answered in order
     worker/       the process that runs scripts
     admission     the checks that every command passes
-    table         one row for each command
+    table         the command table
     commands/     one function for each command
-    gateway       what the sessions of one node share
+    gateway       state shared by the sessions of one node
     nodes         the other nodes' listeners, for CLUSTER and MOVED
     scripting/    the daemon's side of scripts
-    session/      a client's state
-    pubsub/       subscriptions, and the delivery of messages between nodes
-    execution/    executes commands on keys: on this replica, or through the SDK
+    session/      per-client state
+    pubsub/       Pub/Sub subscriptions, and message delivery between nodes
+    execution/    executes commands on keys, on this replica or through the SDK
     wire/         RESP, and the error policy
 """

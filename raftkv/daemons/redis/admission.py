@@ -1,6 +1,6 @@
-"""The one point that every command passes before it is executed: from a pipeline, into a MULTI, or from a script.
+"""Admission: the checks that every command passes before execution, whether from a pipeline, a MULTI or a script.
 
-`admit` has no effects. A pipeline looks ahead with it, and admits a command again if it didn't join the run.
+`admit` has no side effects. A pipeline uses it to look ahead, and admits a command again if it didn't join the run.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ def _spec_for_client(session: Session, request: Request) -> Spec:
         raise wrong_arity(spec.name)
     if session.refused_database is not None and (spec.kind <= Kind.SCAN or spec.name == "watch"):
         raise Refusal(
-            f"ERR SELECT {session.refused_database} was refused, so this connection has no database until another "
-            "SELECT chooses one"
+            f"ERR SELECT {session.refused_database} was refused, so this connection has no database; "
+            "run SELECT again to choose one"
         )
     if session.subscriber is not None and not session.resp3:
         check_for_subscriber(spec.name)

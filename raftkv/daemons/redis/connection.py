@@ -1,6 +1,6 @@
 """One Redis client's socket: feeds its pipeline, writes the replies, and applies backpressure in both directions.
 
-Reading pauses while too many requests wait, or while the client doesn't read its replies.
+Reading pauses while too many requests are queued, or while the client doesn't read its replies.
 """
 
 from __future__ import annotations
@@ -194,7 +194,7 @@ class RedisConnection(asyncio.Protocol):
         self._flush()
         if self._is_writing_paused:
             if self.session.subscriber is not None and self.unsent_bytes > UNREAD_BYTES_MAX:
-                self.cut_off(Busy("it reads its messages too slowly"))
+                self.cut_off(Busy("the subscriber reads its Pub/Sub messages too slowly"))
             else:
                 self.account_memory()
 

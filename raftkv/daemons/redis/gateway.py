@@ -1,4 +1,4 @@
-"""`Gateway`: what the sessions of one node share, and the call of a command's function with its part of that."""
+"""`Gateway`: the state shared by one node's sessions. It calls each command handler with the state that it needs."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ BROADCAST_TIMEOUT_S = 1.0
 ID_BITS = 48
 """Session IDs begin at a random number of this size, so that they differ from those of other nodes."""
 
-_TOO_EARLY = f"before the cluster is at level {GATEWAY_LEVEL}: see `raftkv-ctl Upgrade`"
+_TOO_EARLY = f"below cluster version {GATEWAY_LEVEL}; see `raftkv-ctl Upgrade`"
 
 
 class Gateway:

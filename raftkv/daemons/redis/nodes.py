@@ -1,7 +1,7 @@
-"""The other nodes' Redis listeners, and which node leads which group: for CLUSTER and MOVED.
+"""Cluster topology for CLUSTER and MOVED: the other nodes' Redis addresses, and the leader of each group.
 
-This is for cluster mode only. Each node keeps asking all others for their status; the leader of its own group it knows
-from Raft. What a node knows may be outdated. A client may then be sent to the wrong node, which sends it on.
+Only cluster mode uses this. Each node polls the status of all other nodes, and learns its own group's leader from Raft.
+The information may be stale, in which case a client is redirected to the wrong node, which redirects it again.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""One client's commands: admits them, starts them in order, and encodes their replies in that order. No socket here.
+"""One client's command pipeline: admits commands, starts them in order, and encodes the replies in order. No I/O.
 
-Consecutive commands with the same route form a run, and the next run begins when that one has ended.
+Consecutive commands with the same route form a run. A run starts when the previous run has finished.
 
-Clients time out after a few seconds and resend their command. So that it doesn't apply twice, a command that has not
-entered a log by its deadline never does. Neither does one whose client has disconnected, unless its batch has run.
+Clients time out and resend after a few seconds. To avoid applying a command twice, it is dropped if it hasn't entered a
+log by its deadline. It is also dropped if its client has disconnected, unless its batch has already run.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class Pipeline:
                 self._start_other(command)
         except Refusal as refusal:
             if request[0].lower() in HTTP_LINES:
-                log.warning("%s sent the head of an HTTP request to the Redis port: closed", session.peername)
+                log.warning("%s sent an HTTP request to the Redis port; closed the connection", session.peername)
                 session.close()
             else:
                 self._finish(None, [transactions.note_refusal(session, request, refusal)])

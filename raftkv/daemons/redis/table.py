@@ -1,4 +1,4 @@
-"""The table of all Redis commands, and COMMAND and HELP, which describe it. CONTRIBUTING.md shows how to add a row."""
+"""The Redis command table, and COMMAND and HELP, which describe it. CONTRIBUTING.md shows how to add a command."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ def test_every_error_of_ours_is_one_of_redis() -> None:
 
 
 UNKNOWN = "ERR outcome unknown:"
-LOADING = "LOADING nothing was done, try again"
+LOADING = "LOADING nothing was applied; try again"
 
 POLICY = [
     # error, is it forwarded, reply to a command, reply to a script

@@ -324,7 +324,7 @@ def test_a_late_job_is_answered_without_running(job: str) -> None:
         timely = rig.send(*JOBS[job])
         rig.remote.answer(Busy("full"))
         await rig.settle()
-        assert "waited too long" in last(late) and sizes(rig) == [1]
+        assert "timed out in the queue" in last(late) and sizes(rig) == [1]
         await serve(rig)
         assert last(timely) == 1
 
@@ -365,7 +365,7 @@ def test_a_job_that_becomes_late_while_its_batch_loads_does_not_run(job: str) ->
         clients = await batch_of_three(rig, job)
         clients[1].connection.session.timeout.deadline_s = now()
         await serve(rig)
-        assert (last(clients[0]), last(clients[2])) == (2, 3) and "waited too long" in last(clients[1])
+        assert (last(clients[0]), last(clients[2])) == (2, 3) and "timed out in the queue" in last(clients[1])
 
     check(script, leads=False)
 

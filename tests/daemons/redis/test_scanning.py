@@ -70,11 +70,11 @@ def test_a_cursor_can_be_used_twice_and_a_strange_one_is_refused(monkeypatch: py
         assert first == [b"a0", b"a1"]
         for _ in range(5):  # each makes a new one; this stays the youngest but one
             assert (await scanner.scan([b"scan", cursor, b"count", b"2"]))[1] == [b"a2", b"a3"]
-        with pytest.raises(Refusal, match="isn't known"):
+        with pytest.raises(Refusal, match="unknown or expired cursor"):
             await scanner.scan([b"scan", b"12345"])
         for _ in range(3):
             await scanner.scan([b"scan", b"0", b"count", b"2"])
-        with pytest.raises(Refusal, match="isn't known"):
+        with pytest.raises(Refusal, match="unknown or expired cursor"):
             await scanner.scan([b"scan", cursor])
 
     run(script())

@@ -39,7 +39,7 @@ def test_all_who_wait_hear_why_no_worker_starts_and_the_next_one_tries_again() -
         for reason in ("no memory", "too many open files"):
             for error in await asyncio.gather(pool.borrow(), pool.borrow(), return_exceptions=True):
                 assert isinstance(error, Busy)
-                assert f"no process for scripts can be started: {reason}" in str(error)
+                assert f"can't start a script worker process: {reason}" in str(error)
 
     asyncio.run(run())
 

@@ -1,6 +1,6 @@
-"""One function for each command. `Kind` in `execution/command.py` says which arguments it gets.
+"""Command handlers, one function for each command. `Kind` in `execution/command.py` defines a handler's arguments.
 
-strings       GET, SET, INCR; ranges, floats, lcs and dumps have the rarer string commands
+strings       GET, SET, INCR; ranges, floats, lcs and dumps have the less common string commands
 expiry        EXPIRE, TTL, and the expiry options
 keys          RENAME, COPY, MOVE, OBJECT
 scans         SCAN, KEYS, DBSIZE, RANDOMKEY, FLUSHDB

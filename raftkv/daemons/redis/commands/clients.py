@@ -1,6 +1,6 @@
-"""CLIENT: what a connection says of itself, and how an operator lists, closes and pauses connections.
+"""The CLIENT command: sets a connection's name and attributes, and lists, closes and pauses connections.
 
-Outside of cluster mode all nodes stand for one server, so KILL and PAUSE act on all of them.
+Outside cluster mode all nodes appear as one server, so KILL and PAUSE act on every node.
 """
 
 from __future__ import annotations
@@ -96,7 +96,9 @@ async def _pause(gateway: Gateway, args: Request) -> Status:
 
 def _check_all_answered(silent: list[str]) -> None:
     if silent:
-        raise Refusal(f"ERR done, except at the nodes that don't answer: {', '.join(silent)}")
+        raise Refusal(
+            f"ERR the command was executed, except on these nodes, which are not responding: {', '.join(silent)}"
+        )
 
 
 async def _kill(gateway: Gateway, session: Session, filters: Request) -> Any:

@@ -120,4 +120,4 @@ def time(session: Session, args: Request) -> Any:
 
 
 def swapdb(session: Session, args: Request) -> Any:
-    raise Refusal("ERR SWAPDB is not possible: a database is a prefix of its keys, so each key would have to move")
+    raise Refusal("ERR SWAPDB is not supported: databases are key prefixes, so every key would have to be moved")

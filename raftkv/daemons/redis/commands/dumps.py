@@ -1,7 +1,7 @@
-"""DUMP and RESTORE of strings, in the form that Redis reads and writes, so that tools can carry keys to and fro.
+"""DUMP and RESTORE of strings in Redis' serialization format, so that tools can copy keys to and from Redis.
 
-A payload is the type (0 for a string), the value as in an RDB file, that format's version in 2 bytes, and a CRC-64 of
-all this. The checksum of a large value takes a tenth of a second, so both commands run in a worker process.
+A payload consists of the type (0 for a string), the RDB-encoded value, the RDB version in 2 bytes, and a CRC-64 of
+these. The checksum of a large value takes a tenth of a second, so both commands run in a worker process.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def _value_in(payload: bytes) -> bytes:
         raise Refusal("ERR DUMP payload version or checksum are wrong")
     source = BytesIO(body[: -len(_VERSION)])
     if _take(source, 1) != _STRING:
-        raise Refusal("ERR the payload holds another type than a string, and only strings can be stored")
+        raise Refusal("ERR the payload is not a string; only strings can be stored")
     (form,) = _take(source, 1)
     if form in _INTEGER_BYTES:
         return b"%d" % int.from_bytes(_take(source, _INTEGER_BYTES[form]), "little", signed=True)

@@ -1,7 +1,7 @@
-"""The expiry of keys as Redis clients see it: the options of SET and GETEX, and commands such as EXPIRE and TTL.
+"""Key expiry for Redis clients: the options of SET and GETEX, and commands such as EXPIRE and TTL.
 
-The log holds a remaining time, which the shard's clock counts down. A client may also name a time of day (EXPIREAT), or
-ask for one (EXPIRETIME). This node's wall clock converts such times; nothing else in the store depends on a wall clock.
+The log stores a time to live, which the shard's clock counts down. A client may also set (EXPIREAT) or query
+(EXPIRETIME) an absolute time. This node converts those with its wall clock; nothing else in the store depends on one.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""INCRBYFLOAT, with the results of Redis on x86, where 0.1 + 0.2 is 0.3.
+"""INCRBYFLOAT, with the same results as Redis on x86, where 0.1 + 0.2 is 0.3.
 
-Redis adds in C's `long double`, which has 64 binary digits there, and prints 17 decimals. Python's float has 53, so
-fractions are rounded here as that type would round them.
+Redis adds in C's `long double`, which has a 64-bit significand on x86, and prints 17 decimals. Python's float has only
+53 bits, so this module uses fractions and rounds them as `long double` would.
 """
 
 from __future__ import annotations

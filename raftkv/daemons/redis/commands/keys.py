@@ -1,6 +1,6 @@
-"""The commands that take a key as a whole, whatever it holds: RENAME, COPY, MOVE and OBJECT.
+"""Generic key commands, which don't depend on the value: RENAME, COPY, MOVE and OBJECT.
 
-They are functions of a view, like those of `strings.py`. Only `View.copy` knows what a key consists of.
+Like the commands in `strings.py`, they are functions of a view. Only `View.copy` knows what is stored for a key.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ def object_(view: View, args: Request) -> Any:
     if subcommand == b"refcount":
         return 1
     if subcommand != b"encoding":
-        raise Refusal("ERR nobody keeps track of when and how often a key is used, since no key is ever evicted")
+        raise Refusal("ERR key access time and frequency are not tracked, because keys are never evicted")
     if len(value) > _EMBEDDED_BYTES_MAX:
         return b"raw"
     return b"embstr" if parse_int(value) is None else b"int"

@@ -1,7 +1,7 @@
 """LCS: the longest common subsequence of two strings. It may take a second, so it runs in a worker process.
 
-A row of the usual table is one integer, with a zero bit wherever the length grows (Crochemore, Iliopoulos, Pinzon and
-Reid, "A fast and practical bit-vector algorithm for the longest common subsequence problem", 2001).
+Each row of the dynamic programming table is one integer, with a zero bit where the length grows (Crochemore,
+Iliopoulos, Pinzon, Reid, "A fast and practical bit-vector algorithm for the longest common subsequence problem", 2001).
 """
 
 from __future__ import annotations

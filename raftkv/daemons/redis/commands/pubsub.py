@@ -1,4 +1,4 @@
-"""The commands for messages: SUBSCRIBE, PUBLISH, PUBSUB and their relatives. `bus.py` carries the messages."""
+"""Pub/Sub commands: SUBSCRIBE, PUBLISH, PUBSUB and their variants. `bus.py` sends the messages between nodes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def subscribe(gateway: Gateway, session: Session, args: Request) -> Encoded:
     command, names, bus = args[0].lower(), args[1:], gateway.bus
     gateway.check_level(args)
     if not bus.is_member:
-        raise Refusal("CLUSTERDOWN this node's group is not part of the cluster, so no messages come here")
+        raise Refusal("CLUSTERDOWN this node's group is not part of the cluster, so it receives no Pub/Sub messages")
     for name in names:
         _check_channel(name)
     subscriber = session.subscriber or Subscriber(session)
@@ -96,7 +96,7 @@ async def count_receivers(gateway: Gateway, args: Request) -> int:
 def check_publish(gateway: Gateway, args: Request) -> None:
     gateway.check_level(args)
     if gateway.role.machine.config is None:
-        raise Refusal("LOADING this node doesn't know the other nodes yet")
+        raise Refusal("LOADING this node has not received the shard map yet")
     _check_channel(args[1])
     if len(args[2]) > MESSAGE_BYTES_MAX:
         raise Refusal(f"ERR the message is longer than {MESSAGE_BYTES_MAX} bytes")
@@ -104,16 +104,16 @@ def check_publish(gateway: Gateway, args: Request) -> None:
 
 def _check_channel(name: bytes) -> None:
     if len(name) > CHANNEL_BYTES_MAX:
-        raise Refusal(f"ERR the channel's name is longer than {CHANNEL_BYTES_MAX} bytes")
+        raise Refusal(f"ERR the channel name is longer than {CHANNEL_BYTES_MAX} bytes")
 
 
 async def pubsub(gateway: Gateway, session: Session, args: Request) -> Any:
     subcommand = args[1].lower()
     if _listed(args) is None:
-        raise Refusal("ERR too many channels for one PUBSUB")
+        raise Refusal("ERR too many channels for one PUBSUB command")
     answers, _ = await gateway.broadcast(args)
     if None in answers:
-        raise Refusal("ERR there are too many channels to list: name a narrower pattern")
+        raise Refusal("ERR too many channels to list; use a narrower pattern")
     if subcommand.endswith(b"numsub"):
         return [item for name, *counts in zip(args[2:], *answers, strict=True) for item in (name, sum(counts))]
     names = list(dict.fromkeys(name for answer in answers for name in answer))

@@ -1,6 +1,6 @@
-"""The commands on parts of a string: its bytes from one place to another, and its bits.
+"""Commands on byte ranges and bits of a string.
 
-They are functions of a view, like those of `strings.py`. A length is checked before any memory is taken for it.
+Like the commands in `strings.py`, they are functions of a view. Lengths are checked before memory is allocated.
 """
 
 from __future__ import annotations

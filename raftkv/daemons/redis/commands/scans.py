@@ -1,4 +1,4 @@
-"""The commands that go through all shards, with the `Scanner` of `execution/scanning.py`."""
+"""Commands that iterate over all shards, using the `Scanner` of `execution/scanning.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""EVAL, EVALSHA and SCRIPT: turns commands into jobs for a worker, and their effects into replies."""
+"""EVAL, EVALSHA and SCRIPT: converts commands into worker jobs, and the jobs' effects into replies."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def script(gateway: Gateway, session: Session, args: Request) -> Any:
 
 async def _kill(gateway: Gateway, args: Request) -> Any:
     counts, silent = await gateway.broadcast(args)
-    unknown = f" But these nodes don't answer: {', '.join(silent)}" if silent else ""
+    unknown = f" These nodes are not responding: {', '.join(silent)}" if silent else ""
     return OK if any(counts) else Refusal(f"NOTBUSY No scripts in execution right now.{unknown}")
 
 

@@ -1,4 +1,4 @@
-"""INFO, CONFIG and CLUSTER: a node's state, under the names that Redis tools read."""
+"""INFO, CONFIG and CLUSTER: report a node's state, using the field names that Redis tools expect."""
 
 from __future__ import annotations
 

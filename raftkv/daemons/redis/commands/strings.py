@@ -1,8 +1,8 @@
-"""What the Redis commands on strings do: each is a function of a view of its keys and its arguments.
+"""Redis string commands. Each is a function of its arguments and a view of its keys.
 
-The function reads and writes the view and returns the reply. It never waits and knows nothing of groups, so the same
-function serves commands on this replica, through the SDK, and inside EXEC. The caller makes it atomic. The function
-raises Refusal for a wrong command, and then has written nothing to the view.
+A function reads and writes the view and returns the reply. It never blocks and is unaware of groups, so the same
+function works on this replica, through the SDK, and inside EXEC. The caller provides atomicity. For an invalid command
+the function raises Refusal without having written to the view.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""MULTI, EXEC, DISCARD, WATCH and UNWATCH.
+"""Redis transactions: MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 
 EXEC runs the queued commands as one job, so it is atomic, and serializable with native transactions. It is retried on
-conflict, and fails only if a watched key has been written, even one that was absent and is absent again. Commands
-without keys, such as PUBLISH and SELECT, take effect after the commit: once, however often the job has run.
+conflict, and fails only if a watched key has been written, even if that key was created and deleted again. Commands
+without keys, such as PUBLISH and SELECT, take effect once, after the commit, however often the job was retried.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ def enqueue(gateway: Gateway, session: Session, command: Command) -> Status:
     """Queue a command. Raise Refusal if it would fail for certain: EXEC would still execute the others."""
     name, args, multi = command.spec.name, command.args, session.multi
     if name in pubsub.SUBSCRIBING or (command.kind is Kind.SCAN and command.spec.may_write):
-        raise Refusal(f"ERR {name.upper()} is not possible inside MULTI")
+        raise Refusal(f"ERR {name.upper()} is not allowed inside MULTI")
     if name == "client" and args[1].upper() == b"REPLY" and args[2].upper() != b"ON":
-        raise Refusal("ERR CLIENT REPLY is not possible inside MULTI")
+        raise Refusal("ERR CLIENT REPLY is not allowed inside MULTI")
     if name == "swapdb":
         command.spec.run(session, args)
     elif name in pubsub.PUBLISHING:
@@ -121,7 +121,7 @@ def exec_(gateway: Gateway, session: Session, args: Request) -> Any:
         raise Refusal("ERR EXEC without MULTI")
     if multi.has_failed or multi.is_unguarded:
         session.end_transaction()
-        reason = "of previous errors" if multi.has_failed else "a WATCH before it was refused"
+        reason = "of previous errors" if multi.has_failed else "a preceding WATCH was refused"
         raise Refusal(f"EXECABORT Transaction discarded because {reason}.")
     reply: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     done = partial(_executed, gateway, session, reply)

@@ -1,13 +1,13 @@
-"""Executes commands on keys. Nothing here knows a session or a particular command.
+"""Executes commands on keys. This package is independent of sessions and of specific commands.
 
-router        decides where a pipeline's commands run, and keeps their order
-executor      attempts a batch of jobs on a store, and retries it after a conflict
+router        decides where a pipeline's commands run, and preserves their order
+executor      executes a batch of jobs on a store, and retries it after a conflict
 local         the store on this replica
-remote        the store behind the SDK
+remote        the store that is reached through the SDK
 queues        per-key queues, which combine jobs into batches
 jobs          the units of atomic work
-command       a row of the command table, and one use of it
+command       a row of the command table, and one invocation of it
 view          the keys that a command reads and writes
 databases     the key prefixes of databases
-scanning      goes through all shards, for SCAN and FLUSHDB; census counts keys for INFO
+scanning      iterates over all shards, for SCAN and FLUSHDB; census counts keys for INFO
 """

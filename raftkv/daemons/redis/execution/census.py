@@ -1,7 +1,7 @@
 """Counts the keys of each database for INFO, in the background.
 
-An exact counter would make each SET read its key first. So the keys are gone through on request, and the longer
-that takes, the more rarely it is done. INFO says how old its numbers are.
+An exact counter would force each SET to read its key first. Instead, the keys are scanned on demand, and the longer a
+scan takes, the less often it runs. INFO reports the age of its counts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`Spec` is a row of the command table. `Command` is a request that has been admitted, with its keys located."""
+"""`Spec` is a row of the command table. `Command` is an admitted request whose keys have been identified."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Redis' databases. Database 0 is the store itself, and a key of another one is an ordinary key behind a prefix.
+"""Redis' numbered databases. Database 0 is the store itself; keys of other databases are ordinary keys with a prefix.
 
-A command's keys get their prefix once, before it is executed, so nothing behind that knows of databases. The prefix
-has no braces: keys are spread over the shards by their whole names, or by their own {tags}.
+The prefix is added once, before a command is executed, so lower layers are unaware of databases. It contains no braces,
+so keys are distributed over the shards by their full names or by their own hash tags.
 """
 
 from __future__ import annotations

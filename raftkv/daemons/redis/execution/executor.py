@@ -1,11 +1,11 @@
-"""The one executor: queues jobs, attempts each batch on a store, and decides what follows an error.
+"""The job executor: queues jobs, executes each batch on a store, and handles errors and retries.
 
-A store loads the batch's keys, runs it, and commits on condition that no loaded key has changed.
+A store loads the batch's keys, runs the batch, and commits only if no loaded key has changed.
 
     conflict                        retried after a short pause; after OPTIMISTIC_S with the SDK's locks
     local error without effect      forwarded to the remote store; in cluster mode a command is redirected instead
-    caused by the batch's size      each job is retried alone
-    any other                       delivered. A write whose outcome is unknown is never sent again.
+    caused by the batch's size      each job is retried separately
+    any other                       returned to the client. A write whose outcome is unknown is never retried.
 """
 
 from __future__ import annotations

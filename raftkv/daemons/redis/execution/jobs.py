@@ -1,4 +1,4 @@
-"""A job is work that takes effect atomically: a command, part of a pipeline, an EXEC, or a script."""
+"""Jobs, the units of atomic work: a command, part of a pipeline, an EXEC, or a script."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The local store: this replica, for the shards of its group. It uses callbacks, since a task would double the cost.
+"""The local store: executes commands on this replica. It uses callbacks, because a task would double the cost.
 
-Commands reach the replica as native requests do, through `Replica.submit` and `Replica.read`. A write is submitted
-once and never resent, so a SET needs no session. Each other write acknowledges all earlier ones, so the session never
-holds more than one reply. After a `definite` error the write had no effect; after any other its outcome is unknown.
+Like native requests, commands use `Replica.submit` and `Replica.read`, and reach only this group's shards. A write is
+never resent, so a SET needs no session. Every other write acknowledges all earlier ones, so the session holds at most
+one reply. After a `definite` error the write had no effect; after any other error its outcome is unknown.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class LocalStore:
         deadline_s = self._now_s() + timeout_s
         while await self._until_readable() is not None:
             if self._now_s() >= deadline_s:
-                raise Unavailable("this group has no leader: what it serves isn't known")
+                raise Unavailable("this group has no leader, so the shards that it serves can't be determined")
             await asyncio.sleep(LEADER_POLL_S)
         serving = leaving = 0
         for shard, state in self._machine.shards.states():
@@ -248,7 +248,7 @@ class LocalStore:
         try:
             return self.load(keys)
         except TooMuchToLoad:
-            raise Busy("others write these keys all the time") from None
+            raise Busy("other clients keep changing these keys") from None
 
     # ---- writes: `deliver` gets the log's result array or an error, possibly before the call returns
 

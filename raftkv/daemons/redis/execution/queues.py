@@ -1,8 +1,8 @@
-"""Per-key queues. While a batch is in flight, the jobs on its keys wait; then they form the next batch.
+"""Per-key queues. While a batch is in flight, other jobs on its keys wait, and then form the next batch.
 
 A batch has one commit, so its jobs never conflict with each other: a counter that a thousand clients increment costs
-one conditional write per round. Queues only save work: atomicity never depends on them. The jobs of a batch share its
-fate, so one whose client disconnects after the batch has run is committed with the others.
+one conditional write per batch. Queues are only an optimization; atomicity never depends on them. The jobs of a batch
+commit together, so a job is still committed if its client disconnects after the batch has run.
 """
 
 from __future__ import annotations

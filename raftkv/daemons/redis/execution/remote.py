@@ -1,6 +1,6 @@
-"""The remote store: the SDK, which reaches any key, and waits for leaders and locks until the client's deadline.
+"""The remote store: reaches any key through the SDK, and waits for leaders and locks until the client's deadline.
 
-Each request is a task. It is delivered only after the method that started it has returned.
+Each request runs as a task. Its result is never delivered before the method that started it has returned.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class RemoteStore:
         if self._is_closed:
             error = ShuttingDown()
         elif self._in_flight >= IN_FLIGHT_MAX:
-            error = Busy("too many commands are on their way to other nodes")
+            error = Busy("too many commands are in flight to other nodes")
         elif self._loop.time() >= timeout.deadline_s:
             error = timed_out()
         else:

@@ -1,7 +1,7 @@
-"""Decides where plain commands run, and executes consecutive commands of a pipeline together: as one *run*.
+"""Routes plain commands to a store, and executes consecutive commands of a pipeline together as one *run*.
 
-Local reads and blind writes can't conflict, and neither can a lone forwarded GET, SET or DEL. They go straight to their
-store. All else becomes a job for the executor.
+Local reads, blind writes and a single forwarded GET, SET or DEL can't conflict, so they go directly to their store.
+Every other command becomes a job for the executor.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""The commands that go through the shards, one by one: SCAN, KEYS, DBSIZE, RANDOMKEY, FLUSHDB and FLUSHALL.
+"""Commands that iterate over the shards: SCAN, KEYS, DBSIZE, RANDOMKEY, FLUSHDB and FLUSHALL.
 
-To a Redis client a cursor is a number. Here it stands for a place: a shard, and a key in it. This daemon remembers the
-places of the latest cursors that it gave out. A cursor that it doesn't know (any more), or that another node made, is
-refused, so that a SCAN never skips keys silently.
+A Redis cursor is a number. Here it identifies a position: a shard and a key in that shard. The daemon stores the
+positions of its most recent cursors. It rejects a cursor that is unknown, evicted or from another node, so that a SCAN
+never silently skips keys.
 
-In cluster mode each node answers for the shards of its group. Shards may move away, and others come, during a SCAN. It
-follows those that have left, wherever they are, and ends when it has been through every shard that was here at any of
-its steps. KEYS and DBSIZE answer for the shards that are here at one moment, or with TRYAGAIN.
+In cluster mode each node scans the shards of its own group. Shards may migrate in or out during a SCAN. The SCAN
+follows shards that have left, and ends when it has covered every shard that was in the group at any of its steps. KEYS
+and DBSIZE cover the shards that the group serves at a single point in time, or fail with TRYAGAIN.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ KEYS_BYTES_MAX = 16 * 1024 * 1024
 RANDOM_AMONG = 100
 """Among how many keys RANDOMKEY picks one."""
 
-_TOO_MANY = f"ERR there are more than {KEYS_MAX} keys to go through: use SCAN"
+_TOO_MANY = f"ERR there are more than {KEYS_MAX} keys to examine; use SCAN"
 
 MOVES_TIMEOUT_S = 4.0
 """For how long KEYS and DBSIZE try again if shards come or go while they look. They and SCAN also wait so long for a
@@ -131,7 +131,7 @@ class Scanner:
             place = self._places.pop(cursor)
             self._places[cursor] = place  # now it is the last to be forgotten
         else:
-            raise Refusal("ERR the cursor isn't known here (any more): begin again with 0, and go on at the same node")
+            raise Refusal("ERR unknown or expired cursor; restart the scan with cursor 0 and stay on the same node")
         place, found = await self._step(scope, place, Glob(pattern), count)
         return [b"%d" % (self._remember(place) if place.left else 0), found if kind in (None, b"string") else []]
 
@@ -179,7 +179,7 @@ class Scanner:
             clearing = (self._kv.clear_shard(shard, scope.prefix, spared=scope.hidden) for shard in shards)
             await gather_ordered(clearing, AHEAD_MAX)
         except RaftKVError as error:
-            raise Refusal(f"ERR some shards may have been emptied, and others not ({refusal_of(error)})") from None
+            raise Refusal(f"ERR the flush failed; some shards may have been emptied ({refusal_of(error)})") from None
         return OK
 
     async def shards(self) -> int:
@@ -257,7 +257,7 @@ class Scanner:
                 if await self._here(MOVES_TIMEOUT_S) == (serving, 0):
                     return found
             if loop.time() >= deadline_s:
-                raise Refusal("TRYAGAIN shards are moving to this node, or away from it")
+                raise Refusal("TRYAGAIN shards are migrating to or from this node")
             await asyncio.sleep(MOVES_PAUSE_S)
 
     async def _all(self, shards: int, scope: Scope, prefix: bytes) -> AsyncIterator[bytes]:

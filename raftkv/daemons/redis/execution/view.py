@@ -1,7 +1,7 @@
 """`View`: a consistent snapshot of a command's keys, and the writes that the command buffers on top of it.
 
-A command on keys reads and writes only its view. A store then commits `changes`, on condition that no loaded key has
-been written since.
+A command on keys reads and writes only its view. A store then commits `changes`, provided that no loaded key has been
+written in the meantime.
 """
 
 from __future__ import annotations
@@ -188,7 +188,7 @@ def check_key(key: bytes) -> None:
     """Raise Refusal if the key is too long."""
     if len(key) > KEY_BYTES_MAX:
         database, name = split(key)
-        room = f": database {database} takes {len(key) - len(name)} of them for its prefix" if database else ""
+        room = f"; the prefix of database {database} uses {len(key) - len(name)} of those bytes" if database else ""
         raise Refusal(KEY_TOO_LONG + room)
 
 

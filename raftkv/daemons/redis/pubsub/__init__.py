@@ -1,6 +1,6 @@
-"""Pub/Sub. Messages don't enter any log.
+"""Pub/Sub. Messages are not written to any log.
 
 subscriptions the subscribers at this node
 bus           sends messages and broadcast commands to the other nodes
-senders       receives their messages, and detects gaps
+senders       receives messages from the other nodes, and detects gaps
 """

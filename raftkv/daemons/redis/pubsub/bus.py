@@ -1,14 +1,14 @@
-"""Carries published messages from this node to all other nodes, and questions that all have to answer.
+"""The Pub/Sub bus: broadcasts published messages to all other nodes, and queries that every node must answer.
 
-No node knows who listens elsewhere: that knowledge would come too late for a client that has just subscribed. A node
-numbers its messages, and sends each once. Without messages it sends a beat. `senders.py` is the receiving end.
+Nodes don't track remote subscribers, because that information would be stale for a client that has just subscribed. A
+node numbers its messages and sends each once. When idle, it sends heartbeats. `senders.py` is the receiving side.
 
-The bodies of a GATEWAY request, where `boot` is a random number for the sender's process:
+The bodies of a GATEWAY request, where `boot` is a random number that identifies the sender's process:
 
     [address, boot, MESSAGES, before, age_ms, [[topic, channel, message] …], is_last] → [address, boot, [receivers …]]
-    [address, boot, QUESTION, [word …]]                                               → the answer
+    [address, boot, QUESTION, [argument …]]                                           → the answer
 
-`before` is the number of the message that precedes these, and `age_ms` says how long ago that one was published.
+`before` is the number of the message that precedes these, and `age_ms` is the time since that message was published.
 """
 
 from __future__ import annotations
@@ -187,7 +187,7 @@ class Bus:
         """Return the answer to another node's request. Raise Malformed or BadRequest."""
         match body:
             case [_, self._boot, *_]:
-                raise BadRequest("this node has reached itself, by another name")
+                raise BadRequest("this node has connected to itself through a different address")
             case [str(address), int(boot), op, int(before), int(age_ms), list(messages), bool(is_last), *_] if (
                 op == MESSAGES
             ):
@@ -198,7 +198,7 @@ class Bus:
                 return [self._options.address, self._boot, receivers]
             case [_, _, op, list(words), *_] if op == QUESTION and all(type(word) is bytes for word in words):
                 return self._answer(words)
-        raise Malformed("not the body of a GATEWAY request")
+        raise Malformed("invalid body in a GATEWAY request")
 
     async def watch(self) -> None:
         """Keep a link to each node of the map, and notice nodes that have fallen silent, until cancelled."""
@@ -235,7 +235,7 @@ class Bus:
             link = Link(address)
             self._links[link] = self._tasks.start(self._keep(link), "redis-link")
         if not self.is_member:
-            self.subscriptions.close("their node's group has left the cluster")
+            self.subscriptions.close("this node's group has left the cluster")
 
     def _try_again(self) -> None:
         """Use the links that are down again, at once: some node has started, or is back."""
@@ -297,4 +297,4 @@ def _message(fields: Any) -> tuple[Topic, bytes, bytes]:
     match fields:
         case [Topic.CHANNEL | Topic.SHARDED as topic, bytes(channel), bytes(message)]:
             return Topic(topic), channel, message
-    raise Malformed("not a published message")
+    raise Malformed("invalid Pub/Sub message")

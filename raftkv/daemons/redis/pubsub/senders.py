@@ -1,7 +1,7 @@
-"""Takes the messages of other nodes, and closes the subscribers that may have missed one.
+"""Receives Pub/Sub messages from other nodes, and disconnects subscribers that may have missed a message.
 
-That is so if a node's numbers have a gap, if it falls silent, and if its process has ended without saying so. A gap
-that is older than a subscription doesn't affect it.
+A message may be lost if a node's message numbers have a gap, if the node stops responding, or if its process exits
+without notice. A gap doesn't affect subscriptions that were created after it.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Senders:
         sender = self._at.get(address)
         if sender is None or sender.boot != boot:
             if sender is not None and sender.standing is not Standing.ENDED:
-                self._subscriptions.close(f"the node at {address} is back, and its last messages may be lost")
+                self._subscriptions.close(f"the node at {address} has restarted; its last messages may be lost")
             sender = self._at[address] = Sender(boot, self._loop.time())
         return sender
 
@@ -72,7 +72,7 @@ class Senders:
         if before < sender.number:  # they were held up on a connection that the sender has abandoned
             return [0] * len(messages)
         if before > sender.number:
-            self._subscriptions.close(f"messages of the node at {address} were lost", sender.heard_s - age_s)
+            self._subscriptions.close(f"messages from the node at {address} were lost", sender.heard_s - age_s)
         sender.number = before + len(messages)
         return [self._subscriptions.deliver(*message) for message in messages]
 
@@ -81,7 +81,7 @@ class Senders:
             is_awaited = sender.standing in (Standing.EXPECTED, Standing.HEARD)
             if is_awaited and self._loop.time() > sender.heard_s + silence_s:
                 sender.standing = Standing.SILENT
-                self._subscriptions.close(f"the node at {address} is silent, and its messages may be lost")
+                self._subscriptions.close(f"the node at {address} is not responding; its messages may be lost")
 
     def out_of_reach(self, address: str) -> None:
         """Note that nobody answers at `address`. A process that this node has never heard of may publish there."""
@@ -91,4 +91,4 @@ class Senders:
         """Note that a node has left the map. If it is silent, nobody will ever say what it has published."""
         if address in self._at and self._at[address].standing is Standing.SILENT:
             del self._at[address]
-            self._subscriptions.close(f"the node at {address} has left, and its last messages may be lost")
+            self._subscriptions.close(f"the node at {address} has left; its last messages may be lost")

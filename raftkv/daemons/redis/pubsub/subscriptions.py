@@ -66,7 +66,7 @@ class Subscriptions:
         if topic is Topic.PATTERN:
             new = [name for name in dict.fromkeys(names) if name not in self._globs]
             if len(self._globs) + len(new) > PATTERNS_MAX:
-                raise Refusal(f"ERR the clients of one node may listen to {PATTERNS_MAX} patterns at most")
+                raise Refusal(f"ERR the clients of one node can subscribe to at most {PATTERNS_MAX} patterns")
             self._globs |= {name: Glob(name) for name in new}
         counts = []
         for name in names:

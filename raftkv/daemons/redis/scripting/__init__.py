@@ -1,7 +1,7 @@
 """The daemon's side of scripts, and of other work that would block the event loop.
 
 runner        runs a batch in a worker, and serves its reads
-pool          starts, lends and stops workers
+pool          the pool of worker processes
 sources       the script cache
 messages      the protocol between daemon and worker
 """

@@ -1,7 +1,7 @@
 """The protocol between a daemon and its worker. Each message is a length-prefixed pickle.
 
-The daemon sends an `Assignment`. The worker may send any number of `Began` and `Logged`, and of `Read`, `Claim` and
-`Ask`, for whose answers it waits. It ends with `Done` or `Failed`.
+The daemon sends an `Assignment`. The worker may send any number of notifications (`Began`, `Logged`) and blocking
+requests (`Read`, `Claim`, `Ask`). Its last message is `Done` or `Failed`.
 """
 
 from __future__ import annotations

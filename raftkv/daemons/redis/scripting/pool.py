@@ -1,4 +1,4 @@
-"""The worker processes of a daemon. There is none until a job needs one, and there are more only while jobs wait."""
+"""A daemon's pool of worker processes. The first starts on demand, and the pool grows only while jobs are waiting."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class ProcessWorker:
         worker = cls(process, *await asyncio.open_unix_connection(sock=ours))
         if isinstance(greeting := await worker.receive(), Failed):
             worker.kill()
-            raise OSError(greeting.reason + ("" if greeting.is_transient else "; is the package lupa installed?"))
+            raise OSError(greeting.reason + ("" if greeting.is_transient else "; is the lupa package installed?"))
         return worker
 
     @property
@@ -96,8 +96,8 @@ class ProcessWorker:
             while (status := self._process.poll()) is None:  # noqa: ASYNC110 - rare, and short
                 await asyncio.sleep(POLL_S)
             if status == -signal.SIGPROF:
-                return Failed(f"it has computed for more than {CPU_S_MAX:g} s")
-            return Failed(f"its process ended with status {status}", is_transient=-status in EXTERNAL_SIGNALS)
+                return Failed(f"it used more than {CPU_S_MAX:g} s of CPU time")
+            return Failed(f"its worker process exited with status {status}", is_transient=-status in EXTERNAL_SIGNALS)
 
     def kill(self) -> None:
         self._process.kill()
@@ -177,7 +177,7 @@ class Pool:
                 worker = await self._launch()
             except OSError as error:
                 while not self._workers and (turn := self._first_waiting()) is not None:
-                    turn.set_exception(Busy(f"no process for scripts can be started: {error}"))
+                    turn.set_exception(Busy(f"can't start a script worker process: {error}"))
             else:
                 self._workers.append(worker)
                 self.give_back(worker)

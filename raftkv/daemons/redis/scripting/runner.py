@@ -1,7 +1,7 @@
-"""Runs a batch in a worker and serves its reads. The remote store then commits the view that it returns.
+"""Runs a batch in a worker and serves its reads. The remote store then commits the resulting view.
 
-No client sees a result before the commit has validated the run's reads. That includes a run that only reads, fails or
-is killed: it may have done so only because it saw half of another transaction.
+No client sees a result before the commit has validated the run's reads. This also applies to a run that is read-only,
+fails or is killed, because its behavior may be the result of seeing only part of another transaction.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Run:
     def count_read(self, found: dict[bytes, Found]) -> None:
         self.read_bytes += sum(len(one.value or b"") for one in found.values())
         if self.read_bytes > READ_BYTES_MAX:
-            raise Refusal(f"ERR the script reads more than {READ_BYTES_MAX} bytes; nothing of it was written")
+            raise Refusal(f"ERR the script reads more than {READ_BYTES_MAX} bytes; nothing was written")
 
 
 class Runner:
@@ -97,7 +97,7 @@ class Runner:
                 return View({})
             last, end = await self._run_once(jobs, found, load)
         if isinstance(end, Failed):
-            text = f"Script killed, and nothing of it was written: {end.reason}"
+            text = f"Script killed, and nothing was written: {end.reason}"
             # A transient failure reveals nothing that was read, and there may be no time left to validate the reads.
             batch.results[last] = Busy(text) if end.is_transient else Refusal(f"ERR {text}")
             return View({} if end.is_transient else watched | found)
@@ -123,10 +123,10 @@ class Runner:
             async with asyncio.timeout_at(max(deadlines_s)):
                 worker = await self._pool.borrow()
         except TimeoutError:
-            raise Busy("all processes for scripts are in use") from None
+            raise Busy("all script worker processes are in use") from None
         run = Run(worker, jobs[0], self._loop.time(), found)
         self._runs.append(run)
-        end: Done | Failed = Failed("it has taken longer than its client waits", is_transient=True)
+        end: Done | Failed = Failed("it ran past its client's deadline", is_transient=True)
         try:
             run.count_read(found)
             programs = [job.payload for job in jobs]
@@ -146,12 +146,12 @@ class Runner:
             if isinstance(end, Failed):
                 worker.kill()
             self._pool.give_back(worker)
-        return run.job, Failed("somebody has sent SCRIPT KILL") if run.is_killed else run.stalled_at or end
+        return run.job, Failed("a client sent SCRIPT KILL") if run.is_killed else run.stalled_at or end
 
     async def _serve(self, run: Run, message: Logged | Read | Claim | Ask, load: Load) -> None:
         match message:
             case Logged(level, text):
-                log.log(_LOG_LEVELS[level], "a Redis script says %r", text.decode(errors="replace"))
+                log.log(_LOG_LEVELS[level], "a Redis script logged %r", text.decode(errors="replace"))
             case Read(keys):
                 try:
                     async with asyncio.timeout(STALL_S):

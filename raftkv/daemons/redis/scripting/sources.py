@@ -1,7 +1,7 @@
-"""The scripts that a node knows, by their hashes. They are in its memory only, as in Redis.
+"""A node's script cache, keyed by hash. As in Redis, it is in memory only.
 
-A script that came by SCRIPT LOAD stays, because an EVALSHA inside a MULTI has no second try. Of those that came by EVAL
-the least recently used are dropped.
+Scripts added by SCRIPT LOAD are never evicted, because an EVALSHA inside a MULTI can't be retried. Scripts added by
+EVAL are evicted in least recently used order.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Sources:
         sha = sha_of(source)
         if sha not in self._loaded:
             if self._loaded_bytes + len(source) + COST_BYTES > LOADED_BYTES_MAX:
-                raise Refusal(f"ERR the loaded scripts would take more than {LOADED_BYTES_MAX} bytes: use SCRIPT FLUSH")
+                raise Refusal(f"ERR the loaded scripts would exceed {LOADED_BYTES_MAX} bytes; use SCRIPT FLUSH")
             self._loaded[sha] = source
             self._loaded_bytes += len(source) + COST_BYTES
 

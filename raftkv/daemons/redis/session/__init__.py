@@ -1,6 +1,6 @@
-"""What the gateway remembers about a client, apart from its socket.
+"""The gateway's per-client state, apart from the socket.
 
 state         the session: protocol version, database, name, subscriptions
-multi         its queued commands and watched keys
+multi         the session's queued commands and watched keys
 pauses        the sessions that CLIENT PAUSE suspends
 """

@@ -1,4 +1,4 @@
-"""Holds the commands of this node's Redis clients back, for CLIENT PAUSE. Native clients go on, and keys expire."""
+"""CLIENT PAUSE: suspends the commands of this node's Redis clients. Native clients and key expiry are unaffected."""
 
 from __future__ import annotations
 

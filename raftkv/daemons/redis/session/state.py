@@ -1,4 +1,4 @@
-"""`Session`: all that a client has set for itself. Commands see this, and never the socket."""
+"""`Session`: a client's per-connection settings and state. Commands access the session, never the socket."""
 
 from __future__ import annotations
 

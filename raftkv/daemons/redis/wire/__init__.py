@@ -2,6 +2,6 @@
 
 parser        decodes requests
 replies       encodes replies
-errors        the error policy: what is forwarded, and what a client is told
-globs         patterns for keys and channels
+errors        the error policy: when a command is forwarded, and which error reply the client gets
+globs         glob patterns for keys and channels
 """

@@ -1,4 +1,4 @@
-"""The error policy: which of the store's errors are forwarded, and what a Redis client is told about the others."""
+"""The error policy: after which store errors a command is forwarded, and how the others map to Redis replies."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def can_forward(result: Any) -> bool:
 
 def timed_out() -> RaftKVError:
     """Return the error for a command that missed its deadline before it was sent to a log. It is never sent."""
-    return errors.Timeout("the command has waited too long for its turn")
+    return errors.Timeout("the command timed out in the queue and was not executed")
 
 
 def refusal_of(error: RaftKVError) -> Refusal:
@@ -32,7 +32,7 @@ def refusal_of(error: RaftKVError) -> Refusal:
     text = _DATABASE_PREFIX.sub("", str(error))
     if not error.definite:
         return Refusal(
-            f"ERR outcome unknown: it may have been done, or may still be; read before a second try ({text})"
+            f"ERR outcome unknown: the command may have been applied or may still be; read before retrying ({text})"
         )
     if isinstance(error, errors.Busy):
         return Refusal(f"BUSY {text}")
@@ -53,7 +53,7 @@ def reply_to_script(error: RaftKVError) -> Any:
         return DISCONNECT
     if isinstance(error, errors.TooLarge):
         return refusal_of(error)
-    return Refusal(f"LOADING nothing was done, try again ({refusal_of(error)})")
+    return Refusal(f"LOADING nothing was applied; try again ({refusal_of(error)})")
 
 
 async def resolve(reply: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Redis' patterns for the names of keys and channels, and the options by which a SCAN picks its keys."""
+"""Redis glob patterns for key and channel names, and the options with which SCAN filters keys."""
 
 from __future__ import annotations
 
@@ -117,7 +117,9 @@ def _parts(pattern: bytes) -> list[Part]:
 
     def end_part() -> None:
         if not is_literal and len(expressions) > WILD_BYTES_MAX:
-            raise Refusal(f"ERR a pattern with ? or [ has at most {WILD_BYTES_MAX} characters between two stars")
+            raise Refusal(
+                f"ERR a pattern with ? or [ can have at most {WILD_BYTES_MAX} characters between two asterisks"
+            )
         compiled = None if is_literal else re.compile(b"".join(expressions), re.DOTALL)
         parts.append(Part(len(expressions), bytes(literal), compiled))
 

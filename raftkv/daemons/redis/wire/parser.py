@@ -1,12 +1,12 @@
-"""Parses requests out of bytes: RESP arrays of bulk strings, and inline commands, as Redis reads them.
+"""The request parser: reads RESP arrays of bulk strings and inline commands in the same way as Redis.
 
-There are three ways to parse them, which give the same commands:
+There are three parsing paths, which produce the same commands:
 
-- `_strict` understands everything, and decides what is an error.
-- `_quick` is for chunks that are whole, small and plain. It uses hiredis, which is several times as fast. hiredis was
-  made for replies: it would take requests that Redis refuses, and allocate memory for as many items as a stranger
-  announces. So it gets no chunk that looks odd, and `_strict` parses those that are cut off.
-- `_lone` is for the most frequent chunk of all: a single short request, in exactly the form in which clients write it.
+- `_strict` handles all input, and decides what is an error.
+- `_quick` handles complete, small and ordinary chunks with hiredis, which is several times as fast. hiredis is designed
+  for replies: it accepts requests that Redis rejects, and allocates memory for as many items as an untrusted client
+  declares. Unusual chunks are therefore never passed to it, and `_strict` parses incomplete ones.
+- `_lone` handles the most common chunk: a single short request in the canonical form that clients send.
 """
 
 from __future__ import annotations
@@ -82,12 +82,6 @@ class Parser:
     def held_bytes(self) -> int:
         """The memory that an unfinished request takes."""
         return self._held + (REQUEST_BYTES_MAX - self._budget if self._missing else 0)
-
-    def forget(self) -> None:
-        """Drop the unfinished request, because nothing more will come."""
-        self._pieces.clear()
-        self._arguments = []
-        self._held = self._missing = 0
 
     def feed(self, data: bytes) -> list[Request]:
         """Take in `data`, and return the requests that it completes, without empty ones: Redis ignores those, too."""

@@ -1,7 +1,7 @@
 """Encodes replies and errors, in RESP2 and RESP3.
 
 A reply is a Python value: bytes (a bulk string), Status (a simple string), int, None (nil), a list, NO_ARRAY (the nil
-of EXEC), a Refusal, or bytes that are Encoded already. A dict is a map, and a Push is an out-of-band message;
+of EXEC), a Refusal, or Encoded (pre-encoded bytes). A dict is a map, and a Push is an out-of-band message;
 in RESP2 both are flat arrays.
 """
 
@@ -75,7 +75,7 @@ def _encode(value: Any, resp3: bool, put: Any) -> None:
     elif value is NO_ARRAY:
         put(b"_\r\n" if resp3 else b"*-1\r\n")
     else:
-        raise TypeError(f"{value!r} is no reply")
+        raise TypeError(f"{value!r} is not a valid reply")
 
 
 def error_line(text: str) -> bytes:

@@ -1,7 +1,7 @@
 """Executes a batch in a worker: the commands of its jobs, and those that their scripts call.
 
-All run on one `View`, which fetches a key from the daemon when a command first reads it. Nothing here has an effect:
-the daemon commits the view's changes, and publishes the messages afterwards.
+All commands run on one `View`, which fetches a key from the daemon on first read. This module has no side effects: the
+daemon commits the view's changes, and then publishes the Pub/Sub messages.
 """
 
 from __future__ import annotations

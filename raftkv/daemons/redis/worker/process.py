@@ -1,7 +1,7 @@
-"""The process in which scripts run. Its standard input is a socket to its daemon, and it ends when that is closed.
+"""The worker process that runs scripts. Its standard input is a socket to the daemon; it exits when that closes.
 
-Nothing inside a process can stop every loop of Lua. So the kernel ends this one when a job has used up its processor
-time, even if the daemon has died meanwhile.
+Not every Lua loop can be interrupted from inside the process. The kernel therefore terminates the worker when a job
+exceeds its CPU time limit, even if the daemon has died.
 
 The worker ignores the signals that its daemon handles. A supervisor may send them to every process of the service, and
 the daemon still needs its workers while it shuts down.

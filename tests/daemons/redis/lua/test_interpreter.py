@@ -120,7 +120,7 @@ def test_neither_garbage_nor_cached_scripts_pile_up() -> None:
 
 def test_a_reply_has_a_limit() -> None:
     rig = Rig()
-    assert rig.run("local t = {('x'):rep(1e6)} t[2] = t return t").startswith(b"-ERR the reply of the script is larger")
+    assert rig.run("local t = {('x'):rep(1e6)} t[2] = t return t").startswith(b"-ERR the script's reply is larger")
     assert rig.run("return 1") == b":1\r\n"
 
 

@@ -1,11 +1,11 @@
-"""Keeps the line of `return redis.call(...)` known, so that an error can name it.
+"""Patches bytecode so that an error in `return redis.call(...)` reports the correct line number.
 
-Such a statement is a tail call. Lua keeps the caller's frame if the called function is written in C, as Redis' are, and
-drops it if the function is written in Lua, as ours are. So the tail calls of a script's outermost function become plain
-calls. Inner functions keep theirs, since they may recurse without bound. An error in one of those tail calls names the
-line that called the inner function.
+Such a statement is a tail call. Lua keeps the caller's frame if the callee is a C function, as in Redis, but drops it
+if the callee is a Lua function, as here. This module therefore converts the tail calls of a script's outermost function
+into plain calls. Inner functions keep their tail calls, because they may recurse without bound. An error in one of
+those reports the line that called the inner function.
 
-The layout is that of Lua 5.1's ldump.c and lopcodes.h, in the machine's own byte order.
+The bytecode layout is that of Lua 5.1's ldump.c and lopcodes.h, in native byte order.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
--- The functions with which a script catches errors. None of them lets a void run go on.
+-- The functions with which a script catches errors. None of them lets a void (aborted) run continue.
 local import = ...
 local checks, run = import "checks", import "run"
 local catching = {}

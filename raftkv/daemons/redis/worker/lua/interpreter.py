@@ -1,6 +1,6 @@
 """Compiles and runs scripts in one sandboxed Lua runtime.
 
-Nothing here limits a script's time, so an interpreter belongs in a process that can be killed. Only strings and numbers
+This module doesn't limit a script's run time, so it must run in a process that can be killed. Only strings and numbers
 pass between a script and Python: no Python object, not even an exception, may ever reach a script.
 """
 
@@ -94,7 +94,7 @@ class Interpreter:
         try:
             if self._enter(self._run, encode([keys, args], False), script.function, sha, resp3):
                 return b"".join(self._reply)
-            return error_line(f"ERR the reply of the script is larger than {REPLY_BYTES_MAX} bytes")
+            return error_line(f"ERR the script's reply is larger than {REPLY_BYTES_MAX} bytes")
         finally:
             self._call = None
             self._reply.clear()
@@ -166,4 +166,4 @@ class Interpreter:
 
 
 def _refuse_attribute(owner: object, name: object, is_setting: bool) -> NoReturn:
-    raise AttributeError("Python's attributes are closed to Lua")
+    raise AttributeError("Python attributes are not accessible from Lua")

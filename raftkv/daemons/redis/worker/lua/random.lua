@@ -1,7 +1,7 @@
 -- math.random and math.randomseed, with POSIX's generator lrand48, so that a seed gives the same numbers as in Redis.
 --
--- A run that sets no seed starts at a random state. Redis goes on from the previous script's state instead, but then
--- all our workers would give out the same numbers.
+-- A run that sets no seed starts at a random state. Redis continues from the previous script's state, but then
+-- all our workers would produce the same numbers.
 local import = ...
 local checks, run = import "checks", import "run"
 local floor = math.floor

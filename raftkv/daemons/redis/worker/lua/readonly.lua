@@ -1,4 +1,4 @@
--- Makes tables read-only, for which Redis has changed Lua itself.
+-- Read-only tables. Redis implements these by patching Lua; this module uses proxies.
 --
 -- A script gets an empty proxy in place of such a table. The built-in functions that ignore metatables are replaced by
 -- ones that know the proxies. None of them may ever return the table behind a proxy.

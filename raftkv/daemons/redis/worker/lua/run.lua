@@ -1,6 +1,6 @@
--- Holds the state of the current run, and is the only way to Python.
+-- Holds the state of the current run. All calls into Python go through this module.
 --
--- A run is void once Python has raised an exception or memory has run out. Every function that catches errors calls
+-- A run is void (aborted) once Python raises an exception or memory runs out. Every function that catches errors calls
 -- `check_caught`, so that a void run ends whatever the script does.
 local import = ...
 local host = import "host"
@@ -8,7 +8,7 @@ local host = import "host"
 -- Everything that a script can set is kept in `state`, which is replaced after each run.
 local run = {state = {}}
 
-local VOID = "the run is void"
+local VOID = "the script run was aborted"
 
 -- Calls one of Python's services, and returns its result.
 function run.ask(service, ...)

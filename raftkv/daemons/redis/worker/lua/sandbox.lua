@@ -1,6 +1,6 @@
--- Builds the globals that a script sees. What isn't listed here is out of its reach.
+-- Builds the globals that a script sees. A script can access only what is listed here.
 --
--- getfenv, setfenv and newproxy are missing, as in Redis since the fix of CVE-2025-46818. So no script can get at the
+-- getfenv, setfenv and newproxy are missing, as in Redis since the fix of CVE-2025-46818. So no script can access the
 -- real globals, change a cached script, or leave a finalizer behind that runs during another script.
 local import = ...
 local checks, run, readonly, catching = import "checks", import "run", import "readonly", import "catching"

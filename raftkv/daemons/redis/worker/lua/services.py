@@ -1,4 +1,4 @@
-"""The small functions that the Lua modules leave to Python. They call them by name, through `run.ask`."""
+"""Python helper functions that the Lua modules call by name, through `run.ask`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads the line `#!lua flags=...` with which a script may begin."""
+"""Parses a script's optional shebang line, `#!lua flags=...`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
--- Converts a script's result into a reply. Tables are read raw, so no code of the script runs any more.
+-- Converts a script's result into a reply. Tables are read raw, so no script code runs during the conversion.
 --
 -- The reply goes to Python in chunks, so that a large one doesn't count against the script's memory.
 local import = ...
