@@ -6,7 +6,7 @@
         kv.put("greeting", "hello")
         print(kv.get("greeting").text)
 
-All public names are here. Each is imported when it is first used, because every command imports this package.
+This package exports all public names. They are imported lazily, because every command imports the package.
 """
 
 __version__ = "0.3.0"

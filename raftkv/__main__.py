@@ -1,4 +1,4 @@
-"""`python -m raftkv` is the `raftkv` binary."""
+"""`python -m raftkv` runs the `raftkv` command."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Wait until the new owners serve the shards that a Join, Leave or Move has moved; for Wait, until all are served.
+"""Waits for shard migrations to finish: those started by a Join, Leave or Move, or all of them for Wait.
 
-Waiting only asks the groups' leaders for their status. The groups move the shards whether anybody waits or not, so
-ending the wait early never undoes anything.
+Waiting only polls the status of the group leaders. Migrations run independently of the client, so interrupting the
+wait never undoes anything.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ POLL_S_MAX = 0.5
 LOOK_TIMEOUT_S = 2.0
 LEVEL_PATIENCE_S = 10.0
 
-GO_ON = "the shards go on moving: `raftkv-ctl Status` shows how, `raftkv-ctl Wait` waits for them"
+GO_ON = "the migration continues: `raftkv-ctl Status` shows its progress, `raftkv-ctl Wait` waits for it"
 """What the user is told if the waiting ends before all shards have arrived."""
 
 
@@ -50,7 +50,7 @@ async def wait_for_change(
         moved = await _moved_by(client, config_num) if shard is None else [shard]
         await _wait(client, what, sorted({*moved, *also}), timeout_s, f"{made}, but ")
     except RaftKVError as error:
-        raise LocalFailure(f"{what}: {made}; then: {error}; {GO_ON}", exit_code_of(error)) from None
+        raise LocalFailure(f"{what}: {made}, but waiting failed: {error}; {GO_ON}", exit_code_of(error)) from None
 
 
 async def wait_for_all(client: ControllersClient, what: str, timeout_s: float) -> None:
@@ -83,7 +83,7 @@ async def wait_for_level(
             continue
         reasons = (members[address].get("level_waits_for") for address in behind)
         reason = next(filter(None, reasons), f"{behind[0]} is behind")
-        return f"a group isn't at the cluster's level yet, and follows by itself: {reason}"
+        return f"a group has not reached the cluster version yet and will catch up automatically: {reason}"
 
 
 async def _moved_by(client: ControllersClient, config_num: int) -> list[int]:
@@ -116,8 +116,8 @@ async def _wait(client: ControllersClient, what: str, shards: Sequence[int], tim
             elif loop.time() > deadline_s:
                 have = "has" if len(waiting) == 1 else "have"
                 raise LocalFailure(
-                    f"{what}: {made}{count(len(waiting), 'shard')} of {len(shards)} {have} not arrived, without "
-                    f"progress for {timeout_s:g} s: {reason}; {GO_ON}",
+                    f"{what}: {made}{count(len(waiting), 'shard')} of {len(shards)} {have} not migrated; no progress "
+                    f"for {timeout_s:g} s: {reason}; {GO_ON}",
                     ExitCode.UNAVAILABLE,
                 )
             await asyncio.sleep(pause_s)
@@ -155,12 +155,12 @@ def _reason(
     shard = waiting[0]
     gid = latest.owner(shard)
     if gid not in leaders:
-        return f"group {gid} has no leader that answers"
+        return f"group {gid} has no reachable leader"
     if [shard, "restoring"] in leaders[gid]["shards"]:
         return f"group {gid} is closed while a backup is restored"
     row = moving.get(shard)
     if row is None:
-        return f"group {gid} has not begun to fetch shard {shard}"
+        return f"group {gid} has not started fetching shard {shard}"
     return (
         f"shard {shard} from group {row['from']} to {gid}: {row['waits_for'] or row.get('slowed_by') or row['phase']}"
     )

@@ -1,4 +1,4 @@
-"""Carries out `raftkv-ctl Backup`. `Restore` shares the way in which it shows progress and errors."""
+"""Implements `raftkv-ctl Backup`, and the progress and error reporting that `Restore` shares."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def _to_directory(session: Session, call: Call, client: BackupClient, thro
     with explained(session, call, str(directory.path)) as stand, directory.writing():
         async with take(client, time.time, directory.stores()) as instant:
             directory.check_cluster(instant.manifest.cluster_id)
-            stand("no backup was made; the same command goes on with the files that are missing")
+            stand("no backup was made; run the same command again to fetch the remaining files")
             fetcher = Fetcher(client, instant, throttle)
             with bytes_bar("Backup", instant.manifest.size_bytes) as advance:
                 await directory.fetch(fetcher, advance)
@@ -67,9 +67,9 @@ async def _to_directory(session: Session, call: Call, client: BackupClient, thro
             removed = directory.prune(call.options.get("keep"), also_needed=instant.manifest.files)
         except BackupError as error:
             if "keep" in call.options and not isinstance(error, RestoreInProgress):
-                stand(f"{path} is complete, but --keep has removed nothing")
+                stand(f"{path} is complete, but --keep removed nothing")
                 raise
-            note(f"{session.settings.program}: {call}: nothing old is removed: {error}")
+            note(f"{session.settings.program}: {call}: old backups were not removed: {error}")
             removed = 0
     fields = _fields(instant, fetcher)
     summary = f"{shown(path)}: {count(keys, 'key')} {fields['summary']}"
@@ -79,11 +79,11 @@ async def _to_directory(session: Session, call: Call, client: BackupClient, thro
 
 async def _to_stream(session: Session, call: Call, client: BackupClient, throttle: Throttle) -> Result:
     if "keep" in call.options:
-        raise UsageError("Backup: --keep is for a directory, and - is standard output")
+        raise UsageError("Backup: --keep requires a directory; it can't be used with - (standard output)")
     descriptor = pipe_of(session, call, sys.stdout, "standard output")
     with explained(session, call, "standard output") as stand:
         async with take(client, time.time) as instant:
-            stand("what was written is no backup: begin again")
+            stand("the output is not a usable backup: start again")
             fetcher = Fetcher(client, instant, throttle)
             with bytes_bar("Backup", instant.manifest.size_bytes) as advance:
                 await write_stream(fetcher, descriptor, advance)
@@ -99,7 +99,10 @@ async def _tell_controllers(session: Session, call: Call, client: BackupClient, 
     try:
         await client.backed_up(instant.manifest.map_time_ms)
     except RaftKVError as error:
-        note(f"{session.settings.program}: {call}: it is complete, but the controllers don't know: {describe(error)}")
+        note(
+            f"{session.settings.program}: {call}: the backup is complete, but the controllers could not be notified: "
+            f"{describe(error)}"
+        )
 
 
 def _fields(instant: Instant, fetcher: Fetcher) -> dict[str, object]:
@@ -126,9 +129,12 @@ def path_in(call: Call) -> Path:
     """Return the path that is the command's argument. Raises UsageError."""
     name = os.fsdecode(call.words[0])
     if not name or "\0" in name:
-        raise UsageError(f"{call.command.name}: that is no name of a directory; is a variable not set?")
+        raise UsageError(f"{call.command.name}: empty or invalid directory name; is a shell variable unset?")
     if "://" in name:
-        raise UsageError(f"{call}: name a directory, or - for a pipe to or from a program that reaches that storage")
+        raise UsageError(
+            f"{call}: URLs are not supported; specify a directory, or use - and a pipe to or from a client for that "
+            "storage"
+        )
     return Path(os.path.expanduser(name))  # noqa: PTH111 - Path's own fails for a user that there isn't
 
 
@@ -139,9 +145,9 @@ def shown(path: Path) -> str:
 def pipe_of(session: Session, call: Call, stream: TextIO | None, name: str) -> int:
     """Return the descriptor of a standard stream that is to carry a backup. Raises UsageError if it can't."""
     if not session.one_shot:
-        raise UsageError(f"{call}: - is {name}, which other commands use, too: name a directory")
+        raise UsageError(f"{call}: - ({name}) can't be used in a script or the shell: specify a directory")
     if stream is None or stream.isatty():
-        raise UsageError(f"{call}: - is {name}, which has to be a pipe or a file, and no terminal")
+        raise UsageError(f"{call}: - ({name}) must be a pipe or a file, not a terminal")
     return stream.fileno()
 
 
@@ -169,11 +175,11 @@ def explained(session: Session, call: Call, where: str) -> Iterator[Stand]:
     except (BackupError, StorageError, OSError, RaftKVError) as error:
         text, code = str(error), exit_code_of(error)
         if isinstance(error, OutcomeUnknown):  # all of it may be repeated
-            text, code = f"no answer to the {error.request}", ExitCode.UNAVAILABLE
+            text, code = f"no response to the {error.request}", ExitCode.UNAVAILABLE
         elif isinstance(error, RaftKVError):
             text = describe(error, controllers=session.settings.controllers, command=call.command.name)
         elif isinstance(error, OSError) and error.strerror:
-            advice = ": make room there" if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
+            advice = ": free some disk space" if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
             text = f"{error.filename or where}: {error.strerror}{advice}"
         raise LocalFailure(f"{call}: {'; '.join(filter(None, (text, standing)))}", code) from None
     finally:

@@ -1,4 +1,4 @@
-"""The rows of `Backup` and `Restore` in the command table. Their handlers load RocksDB, so they are imported late."""
+"""The command table entries of `Backup` and `Restore`. Their handlers load RocksDB, so they are imported lazily."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ def parse_rate(text: str) -> int:
     found = _RATE.fullmatch(text)
     rate = float(found[1]) * _UNITS[(found[2] or "").lower()] if found else -1
     if rate != 0 and rate < RATE_MIN:
-        raise ValueError(f"{text!r} is no rate; write bytes a second from 64k on, such as 20M, or 0 for no limit")
+        raise ValueError(
+            f"{text!r} is not a valid rate; use bytes per second (at least 64k), such as 20M, or 0 for no limit"
+        )
     return int(rate)
 
 
@@ -46,7 +48,12 @@ async def _restore(session: Session, call: Call) -> Result:
 
 def _rate(default: str) -> Option:
     return Option(
-        ("--rate",), "bytes a second, such as 20M; 0 for no limit", parse_rate, "RATE", default, variable=False
+        ("--rate",),
+        "rate limit in bytes per second, such as 20M; 0 for no limit",
+        parse_rate,
+        "RATE",
+        default,
+        variable=False,
     )
 
 
@@ -56,12 +63,13 @@ BACKUP = Command(
     _back_up,
     (Argument("DIR", completes="files"),),
     (
-        Option(("--keep",), "afterwards remove all backups in DIR but the last N", parse_count, "N", variable=False),
+        Option(("--keep",), "retention: keep only the last N backups in DIR", parse_count, "N", variable=False),
         _rate("64M"),
     ),
     "DIR is a directory, or - for standard output.\n"
-    "Reads go on, and writes wait for a moment. Only files that DIR doesn't have are sent, so the same command goes\n"
-    "on after a break. A stream is always whole: set -o pipefail; raftkv-ctl backup - | zstd > all.tar.zst",
+    "The backup is online: reads continue, and writes pause briefly. Backups to a directory are incremental: only\n"
+    "files that DIR lacks are transferred, so the same command also resumes an interrupted backup.\n"
+    "A stream is always a full backup: set -o pipefail; raftkv-ctl backup - | zstd > all.tar.zst",
     ("Backup /backups/kv", "Backup /backups/kv --keep 7 --rate 20M"),
     forms=_SUMMARY,
     topic="Maintenance",
@@ -73,25 +81,25 @@ RESTORE = Command(
     _restore,
     (Argument("BACKUP", required=False, completes="files"),),
     (
-        Option(("--check",), "only read all of the backup, and say what is in it; needs no cluster", variable=False),
+        Option(("--check",), "only verify the backup and summarise its contents; needs no cluster", variable=False),
         Option(
             ("--only",),
-            "store only keys that begin with PREFIX, by ordinary writes",
+            "restore only keys that begin with PREFIX, using ordinary writes",
             parse_bytes,
             "PREFIX",
             variable=False,
         ),
-        Option(
-            ("--into",), "with --only: put this PREFIX in the place of that one", parse_bytes, "PREFIX", variable=False
-        ),
-        Option(("--overwrite",), "with --only: replace keys that are there; otherwise they stay", variable=False),
-        Option(("--cancel",), "give up a restore that isn't complete, and open the cluster, empty", variable=False),
+        Option(("--into",), "with --only: replace that prefix with this PREFIX", parse_bytes, "PREFIX", variable=False),
+        Option(("--overwrite",), "with --only: overwrite existing keys instead of skipping them", variable=False),
+        Option(("--cancel",), "cancel an unfinished restore and reopen the cluster, empty", variable=False),
         _rate("0"),
     ),
-    "Fills an empty cluster of any shape; with --only, restores some keys into a cluster that is in use.\n"
-    "BACKUP is a directory, for its latest backup; a backup-NUMBER.json in one; a file that `Backup -` has written;\n"
-    "or - for standard input. The cluster is closed until all is there, and the same command goes on after a break.\n"
-    "A stream is unpacked in $TMPDIR first.",
+    "Restores into an empty cluster with any number of groups, replicas and shards. With --only, restores selected\n"
+    "keys into a cluster that is in use.\n"
+    "BACKUP is a backup directory (its latest backup is used), a backup-NUMBER.json in such a directory, a file\n"
+    "written by `Backup -`, or - for standard input. A stream is unpacked in $TMPDIR first.\n"
+    "The cluster is closed to clients until a full restore completes. Run the same command to resume an\n"
+    "interrupted restore.",
     (
         "Restore /backups/kv",
         "Restore /backups/kv/backup-000007.json --check",

@@ -1,4 +1,4 @@
-"""The commands of `raftkv-ctl`: one handler each, and their rows of the command table."""
+"""The commands of `raftkv-ctl`: their handlers and command table entries."""
 
 from __future__ import annotations
 
@@ -33,11 +33,12 @@ async def join(session: Session, call: Call) -> Result:
     config = await client.join(groups)
     if unnamed:
         note(
-            f"{session.settings.program}: joined, but the map lacks {', '.join(unnamed)}, which the others know: "
-            "if the group is to be found when only those are up, Leave and Join it again with all of its replicas"
+            f"{session.settings.program}: joined, but the shard map omits the group's replicas at "
+            f"{', '.join(unnamed)}; clients can't find the group while only those are up; to fix this, Leave and Join "
+            "it again with all of its replicas"
         )
     if silent:
-        note(f"{session.settings.program}: joined, but no answer yet from {', '.join(silent)}: are they right?")
+        note(f"{session.settings.program}: joined, but no response yet from {', '.join(silent)}; check the addresses")
     return await _done(session, call, config, joined=[address for group in groups.values() for address in group])
 
 
@@ -48,7 +49,9 @@ async def leave(session: Session, call: Call) -> Result:
     """
     if call.options.get("lost"):
         if call.options.get("force"):
-            raise UsageError("Leave: --lost is for groups that are lost while others stay, --force for the last one")
+            raise UsageError(
+                "Leave: use --lost for lost groups while other groups remain, or --force for the last group, not both"
+            )
         from raftkv.cli.commands.losses import give_up
 
         config, shards = await give_up(session, call)
@@ -64,11 +67,11 @@ async def leave(session: Session, call: Call) -> Result:
         if error.gid <= 0:
             raise
         raise LocalFailure(
-            f"Leave: {error}; `Wait` waits for shards that are still on their way from one that has left"
+            f"Leave: {error}; if the group has already left, `Wait` waits for its shards to finish migrating"
         ) from None
     if before is not None and not before.groups.keys() - set(gids):
         lost = ranges([shard for shard, gid in enumerate(before.owners) if gid])
-        note(f"{session.settings.program}: shards {lost} are given up with all that was in them")
+        note(f"{session.settings.program}: shards {lost} were declared lost, with all their data")
     return await _done(session, call, config)
 
 
@@ -78,7 +81,7 @@ async def move(session: Session, call: Call) -> Result:
     client = session.controllers(call.options)
     before = await client.query()
     config_num = await client.move(shard, gid)
-    made = "" if config_num > before.num else f"shard {shard} is group {gid}'s already"
+    made = "" if config_num > before.num else f"shard {shard} already belongs to group {gid}"
     return await _done(session, call, config_num, shard, made)
 
 
@@ -102,14 +105,14 @@ async def _done(
     """End a Join, Leave or Move: wait until the shards that it moves have arrived, unless --no-wait is given.
 
     `made` is empty if there is a new configuration. If nothing had to be changed, it says what holds already:
-    `shard 3 is group 2's already`. `also` are further shards to wait for, `joined` the addresses of new groups.
+    `shard 3 already belongs to group 2`. `also` are further shards to wait for, `joined` the addresses of new groups.
     """
     if not call.options.get("no_wait"):
         from raftkv.cli.commands.arrival import wait_for_change, wait_for_level
 
         client = session.controllers(call.options)
         session.config_made = None if made else config_num
-        made = made or f"configuration {config_num} is made"
+        made = made or f"configuration {config_num} is committed"
         timeout_s = session.timeout_s(call.options)
         try:
             await wait_for_change(client, str(call), config_num, made, timeout_s, shard, also)
@@ -218,7 +221,7 @@ def parse_groups(words: Sequence[bytes]) -> dict[int, list[str]]:
     for word in words:
         gid, addresses = parse_group(word)
         if gid in groups:
-            raise UsageError(f"Join: group {gid} stands there twice")
+            raise UsageError(f"Join: group {gid} is listed twice")
         groups[gid] = addresses
     return groups
 
@@ -227,7 +230,7 @@ def parse_gids(words: Sequence[bytes]) -> list[int]:
     """Parse gids with spaces or commas between them, such as `1 2,3`. Raises UsageError."""
     gids = [_integer("GID", part) for word in words for part in word.split(b",")]
     if len(set(gids)) != len(gids):
-        raise UsageError("Leave: a group stands there twice")
+        raise UsageError("Leave: a group is listed twice")
     return gids
 
 
@@ -244,7 +247,7 @@ def parse_group(word: bytes) -> tuple[int, list[str]]:
         except ValueError as error:
             raise UsageError(f"Join: group {gid}: {error}") from None
     if len(set(addresses)) != len(addresses):
-        raise UsageError(f"Join: group {gid} has an address twice")
+        raise UsageError(f"Join: group {gid} lists an address twice")
     return gid, addresses
 
 
@@ -259,14 +262,18 @@ def _integer(name: str, word: bytes, least: int = -_INTEGER_MAX) -> int:
         raise UsageError(f"{name}: {error}") from None
 
 
-_NO_WAIT = Option(("--no-wait",), "return once the configuration is made, before the shards have moved", variable=False)
+_NO_WAIT = Option(
+    ("--no-wait",),
+    "return once the new configuration is committed, without waiting for shards to migrate",
+    variable=False,
+)
 _FORCE = Option(
     ("--force",),
-    "give up the last group, which is lost with all data; asks on a terminal, and needs --yes elsewhere",
+    "remove the last group after it was lost, abandoning all data; prompts on a terminal, otherwise requires --yes",
     variable=False,
-    danger="if no other group is left, all data is given up",
+    danger="if no other group remains, all data is lost",
 )
-_YES = Option(("--yes",), "don't ask whether --force or --lost is meant", variable=False)
+_YES = Option(("--yes",), "skip the confirmation prompt of --force and --lost", variable=False)
 
 
 async def _show_loss(session: Session, call: Call) -> Result:
@@ -277,18 +284,20 @@ async def _show_loss(session: Session, call: Call) -> Result:
 
 _LOST = Option(
     ("--lost",),
-    "give up groups whose disks are all gone, while others stay; says what is lost, and asks as --force does",
+    "declare groups lost when all their disks are gone and other groups remain; reports the data loss, then prompts "
+    "like --force",
     variable=False,
-    danger="what only these groups had is lost for ever",
+    danger="data held only by these groups is permanently lost",
     preview=_show_loss,
 )
-_BEGIN_ONLY = Option(("--no-wait",), "return once the group has begun with it", variable=False)
+_BEGIN_ONLY = Option(("--no-wait",), "return once the membership change has started", variable=False)
 _PLACE = Argument("GROUP/ID", completes="places")
 _MEMBERS = (
-    "GROUP is a number, controller or coordinator. Refused if the group might not be able to go on. The group goes on\n"
-    "with it by itself, whoever leads; the same command takes it up again. --timeout counts from the last progress."
+    "GROUP is a group ID, controller or coordinator; ID is the replica ID. The membership change is refused if it\n"
+    "could leave the group without a quorum. Once started, it continues automatically, even if the leader changes.\n"
+    "Run the same command to resume waiting. --timeout limits the time without progress."
 )
-_WAITS = "Waits until the shards that it moves are served by their new owners; --timeout counts from the last progress."
+_WAITS = "Waits until the migrated shards are served by their new owners. --timeout limits the time without progress."
 
 COMMANDS = (
     Command(
@@ -297,7 +306,7 @@ COMMANDS = (
         join,
         (Argument("GID:ADDR,ADDR,…", many=True),),
         (_NO_WAIT,),
-        "Moves as few shards as an even distribution needs. Each address is checked first; a daemon of another group\n"
+        "Rebalancing migrates as few shards as possible. Each address is checked first; a daemon of another group\n"
         "or cluster is refused.\n"
         f"{_WAITS}\n"
         "Then waits up to 10 s for the new groups to reach the cluster version (`level` in output and JSON). If they\n"
@@ -308,25 +317,26 @@ COMMANDS = (
     ),
     Command(
         "Leave",
-        "remove groups; their shards move to the others",
+        "decommission groups and rebalance their shards",
         leave,
         (Argument("GID[,GID…]", many=True, completes="gids"),),
         (_NO_WAIT, _FORCE, _LOST, _YES),
         _WAITS
-        + "\nThe last group leaves if it is empty; by --force if it is lost, with all data: not while it answers."
-        + "\nWith --lost, coordinator stands for the coordinators, and coordinator-3 for one group of several.",
+        + "\nThe last group can leave only if it is empty. If it is lost, --force removes it and abandons all data;"
+        + "\nthis is refused while any of its replicas responds."
+        + "\nWith --lost, GID may also be coordinator, or coordinator-3 for one of several coordinator groups.",
         ("Leave 2", "Leave 2,3", "Leave 2 --lost", "Leave coordinator --lost", "Leave 2 --force --yes"),
-        danger="stop a group's replicas only when Leave has returned: until then they hold its data",
+        danger="don't stop a group's replicas before Leave returns: until then they hold its data",
         writes=True,
         topic="Groups and shards",
     ),
     Command(
         "Move",
-        "move SHARD to group GID",
+        "migrate SHARD to group GID",
         move,
         (Argument("SHARD", completes="shards"), Argument("GID", completes="gids")),
         (_NO_WAIT,),
-        "The next Join or Leave may move the shard again.\n" + _WAITS,
+        "The next Join or Leave rebalances, and may migrate the shard again.\n" + _WAITS,
         ("Move 3 2",),
         writes=True,
         topic="Groups and shards",
@@ -336,19 +346,19 @@ COMMANDS = (
         "wait until every shard is served by its owner",
         wait,
         details=(
-            "For after a Join, Leave or Move that was interrupted, or had --no-wait. Returns at once if nothing is on\n"
-            "its way. --timeout counts from the last progress."
+            "Use it after a Join, Leave or Move that was interrupted or run with --no-wait. Returns immediately if no\n"
+            "shard is migrating. --timeout limits the time without progress."
         ),
         examples=("Wait", "Wait --timeout 60"),
         topic="Groups and shards",
     ),
     Command(
         "Plan",
-        "print the shards that a Join or Leave would move",
+        "preview the rebalancing of a Join or Leave",
         plan,
         (Argument("Join|Leave", choices=("Join", "Leave")), Argument("GROUP", many=True, completes="gids")),
         (),
-        "Prints SHARD, source group and target group for each move. Changes nothing.",
+        "A dry run: prints the shard, source group and destination group of each migration. Changes nothing.",
         ("Plan Join 3:10.0.0.7:7001", "Plan Leave 2"),
         forms=MOVES,
         topic="Groups and shards",
@@ -359,11 +369,11 @@ COMMANDS = (
         replace,
         (_PLACE, Argument("HOST:PORT", required=False)),
         (_BEGIN_ONLY,),
-        "For a disk that is lost, and for a move to another machine: first start the daemon there, with the replica's\n"
-        "id. Without HOST:PORT it is the one that waits for this place. An old replica that lives serves meanwhile.\n"
-        + _MEMBERS,
+        "Use it after a disk failure, or to move a replica to another machine. First start the new daemon with the\n"
+        "replica's ID and an empty data directory. HOST:PORT defaults to the daemon that is waiting with this ID.\n"
+        "If the old replica is still running, it keeps serving during the replacement.\n" + _MEMBERS,
         ("Replace 1/2", "Replace 1/2 10.0.0.9:7100", "Replace controller/0"),
-        danger="never start a replaced replica again on its old directory",
+        danger="never restart a replaced replica with its old data directory",
         writes=True,
         topic="Replicas",
     ),
@@ -386,7 +396,7 @@ COMMANDS = (
         (_BEGIN_ONLY,),
         "Idempotent: removing a replica that isn't a member succeeds and changes nothing.\n" + _MEMBERS,
         ("Remove 1/3", "Remove coordinator/2"),
-        danger="with fewer replicas the group survives fewer losses",
+        danger="a group with fewer replicas tolerates fewer failures",
         writes=True,
         topic="Replicas",
     ),
@@ -401,7 +411,7 @@ COMMANDS = (
     ),
     Command(
         "Query",
-        "print shard configuration NUM, or the latest",
+        "print shard map configuration NUM, or the latest",
         query,
         (Argument("NUM", required=False),),
         examples=("Query", "Query 0", "Query -o json"),
@@ -410,7 +420,7 @@ COMMANDS = (
     ),
     Command(
         "Status",
-        "print the health of replicas, shards and moves",
+        "print replica, shard and migration health",
         status,
         details="Shows leaders, terms, commit and applied indexes, and lag. Exit code 5 if anything is unhealthy.",
         examples=("Status", "Status -o json"),
@@ -419,25 +429,28 @@ COMMANDS = (
     ),
     Command(
         "Upgrade",
-        "raise the cluster version after a new release",
+        "raise the cluster version (finalise an upgrade)",
         upgrade,
         (),
         (
             Option(
                 ("--dry-run",),
-                "only show what each daemon runs, and what the upgrade would change",
+                "only show each daemon's release and what the upgrade would change",
                 variable=False,
                 forms=RELEASES,
             ),
             Option(
-                ("--no-wait",), "return once the controllers are there, before the groups have followed", variable=False
+                ("--no-wait",),
+                "return once the controllers have the new cluster version, without waiting for the groups",
+                variable=False,
             ),
         ),
-        "Enables the features of a new release once every daemon runs it. Output calls the cluster version `level`.\n"
-        "Refused while a daemon is silent or of an earlier release. Earlier releases can't open the data afterwards;\n"
-        "their clients go on working. --timeout counts from the last progress.",
+        "The last step of a rolling upgrade: enables the features of a new release once every daemon runs it.\n"
+        "Output calls the cluster version `level`. Refused while a daemon is not responding or runs an earlier\n"
+        "release. Earlier releases can't open the data afterwards, but their clients keep working.\n"
+        "--timeout limits the time without progress.",
         ("Upgrade --dry-run", "Upgrade"),
-        danger="there is no way back to the earlier release",
+        danger="rollback to the earlier release is impossible afterwards",
         writes=True,
         topic="Maintenance",
     ),
@@ -448,8 +461,8 @@ COMMANDS = (
         "list open cross-group transactions, and locks",
         txns,
         details=(
-            "Coordinators show what they have not ended; groups show what is prepared there and explicit locks, with\n"
-            "keys. Exit code 5 if one of them has no leader that answers."
+            "Lists the coordinators' unfinished transactions, and each group's prepared transactions and explicit\n"
+            "locks with their keys. Exit code 5 if a group or the coordinators have no reachable leader."
         ),
         examples=("Txns", "Txns -o json"),
         forms=TRANSACTIONS,

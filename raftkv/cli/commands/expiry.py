@@ -1,7 +1,7 @@
-"""The commands of `raftkv-kv` about how long a key lives: Ttl, Expire, Persist.
+"""The `raftkv-kv` commands for key expiry (TTL): Ttl, Expire, Persist.
 
-What the commands that write values share is here, too: `expiry_of` keeps the expiry of the value that was there, and
-`in_one_transaction` reads and writes a key without anybody in between.
+The commands that write values share two helpers from here: `expiry_of` preserves a key's existing expiry, and
+`in_one_transaction` runs a read-modify-write atomically.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ _KEY = Argument("KEY", completes="keys")
 EXPIRY_COMMANDS = (
     Command(
         "Ttl",
-        "print the seconds until KEY expires, or - for never",
+        "print the TTL of KEY in seconds, or - if it has none",
         ttl,
         (_KEY,),
         examples=("Ttl session:17",),
@@ -93,10 +93,10 @@ EXPIRY_COMMANDS = (
     ),
     Command(
         "Expire",
-        "let KEY expire TIME from now",
+        "set the TTL (time to live) of KEY to TIME",
         expire,
         (_KEY, Argument("TIME")),
-        details="TIME is 30 or 30s, 10m, 1h or 7d. A missing key ends with exit code 4.",
+        details="TIME is a duration such as 30 (seconds), 30s, 10m, 1h or 7d. Exit code 4 if the key doesn't exist.",
         examples=("Expire session:17 30m",),
         writes=True,
         pipelines=True,
@@ -106,10 +106,10 @@ EXPIRY_COMMANDS = (
     ),
     Command(
         "Persist",
-        "remove the expiry of KEY",
+        "remove the TTL of KEY, so that it never expires",
         persist,
         (_KEY,),
-        details="A missing key ends with exit code 4.",
+        details="Exit code 4 if the key doesn't exist.",
         examples=("Persist session:17",),
         writes=True,
         pipelines=True,

@@ -1,4 +1,4 @@
-"""`Export` prints pairs as lines that Import reads. Scan prints the same with `--format text`."""
+"""`Export` prints key-value pairs in a format that Import reads. `Scan --format text` shares its text format."""
 
 from __future__ import annotations
 
@@ -64,8 +64,8 @@ async def _exported(session: Session, call: Call, prefix: bytes, form: str) -> A
             raise LocalFailure(f"{call}: {text}; {_go_on_after(last)}", exit_code_of(error)) from None
     if expiring and form == "tsv":
         note(
-            f"{session.settings.program}: {call}: {count(expiring, 'key')} will expire, and a tsv can't say when; "
-            "--format text or jsonl does"
+            f"{session.settings.program}: {call}: the TTL of {count(expiring, 'key')} was omitted, because tsv can't "
+            "store it; use --format text or jsonl"
         )
 
 
@@ -89,9 +89,9 @@ def _go_on_after(last: bytes | None) -> str:
     import shlex
 
     if last is None:
-        return "no pair was read: start again"
+        return "no key was read: start again"
     after = shlex.quote(escape_exactly(last).decode("ascii").replace("'", "\\x27"))
-    return f"the same command with --after {after}, its output appended (>>), goes on"
+    return f"to resume, run the same command with --after {after} and append its output (>>)"
 
 
 def _parse_key(text: str) -> bytes:
@@ -106,19 +106,20 @@ EXPORT = Command(
     (
         Option(
             ("--format",),
-            "tsv (if nothing is said), text or jsonl",
+            "output format: tsv (the default), text or jsonl",
             partial(parse_choice, choices=tuple(ENCODERS)),
             "FORM",
             variable=False,
             choices=tuple(ENCODERS),
         ),
-        Option(("--after",), "only keys after KEY, written as in a tsv", _parse_key, "KEY", variable=False),
+        Option(("--after",), "export only keys after KEY, which uses tsv escapes", _parse_key, "KEY", variable=False),
     ),
-    "All formats are exact for any bytes:\n"
-    "tsv is KEY<TAB>VALUE in ASCII, where \\\\ \\n \\r \\t \\0 \\xHH stand for other bytes.\n"
-    "text is the same, but letters of every language stay readable; it also says when keys expire, and so does\n"
-    'jsonl: {"key": …, "value": …}, where what isn\'t UTF-8 is {"b64": "…"}.\n'
-    "In key order over all shards, streamed; each shard is read linearizably, not all at one instant.\n"
+    "All formats are lossless for binary data:\n"
+    "tsv is KEY<TAB>VALUE in ASCII, with the escapes \\\\ \\n \\r \\t \\0 \\xHH for other bytes.\n"
+    "text is like tsv, but leaves non-ASCII letters unescaped and includes expiry times.\n"
+    'jsonl is {"key": …, "value": …}, with {"b64": "…"} for non-UTF-8 data, and includes expiry times.\n'
+    "Output is streamed in key order across all shards. Each shard is read linearizably, but the export is not a\n"
+    "consistent snapshot (use `raftkv-ctl Backup` for that).\n"
     "From a shell: raftkv-kv export --format text > all.txt",
     ("Export", "Export user: --format text", "Export --after user:4711"),
     forms=LINES,

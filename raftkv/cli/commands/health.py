@@ -1,6 +1,6 @@
-"""`raftkv-ctl Status`: ask every replica of the cluster, and say what isn't well.
+"""`raftkv-ctl Status`: polls every replica of the cluster and reports health problems.
 
-Read-only: it changes nothing, and one replica that doesn't answer never hides the others.
+It is read-only, and an unresponsive replica never prevents the others from being reported.
 """
 
 from __future__ import annotations

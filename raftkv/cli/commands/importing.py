@@ -1,8 +1,8 @@
-"""`Import` stores the key-value pairs in a file.
+"""`Import` bulk-loads key-value pairs from a file.
 
-Nothing is stored before the first part of the file has made sense. An import ends at the first line that can't be read
-or written, and says how many lines from the start of the file are stored. The next one can continue behind these lines.
-It may also begin anew, since each line just stores its value again. Every skipped record is reported with its line.
+Nothing is stored until the start of the file has been parsed successfully. An import stops at the first line that can't
+be read or written, and reports how many leading lines are stored. The user can resume after those lines, or start over,
+since each line just stores its value again. Every skipped record is reported with its line number.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Import:
                     self._show(self._file.position_of(self.writes.last), count(self.pairs, "pair"))
             await self.writes.finish()
             if self._file.line < self._from_line - 1:
-                raise UsageError(f"--from-line {self._from_line}: the file has {count(self._file.line, 'line')} only")
+                raise UsageError(f"--from-line {self._from_line}: the file has only {count(self._file.line, 'line')}")
         except Unreadable:
             await self.writes.finish()  # those before it; an error of theirs is the first one
             raise
@@ -181,18 +181,20 @@ def _open(session: Session, name: bytes) -> int:
     """
     if name == b"-":
         if not session.one_shot:
-            raise UsageError("Import: - is standard input, where this line came from: give a file")
+            raise UsageError("Import: - (standard input) can't be used in a script or the shell: specify a file")
         if sys.stdin is None:
-            raise UsageError("Import: standard input is closed: give a file")
+            raise UsageError("Import: standard input is closed: specify a file")
         return STDIN
     try:
         descriptor = os.open(os.fsdecode(name), os.O_RDONLY | os.O_CLOEXEC)
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
-        raise UsageError(f"Import: can't read {show_word(name, PATH_MAX)}: {reason}; - is standard input") from None
+        raise UsageError(
+            f"Import: can't read {show_word(name, PATH_MAX)}: {reason}; use - for standard input"
+        ) from None
     if stat.S_ISDIR(os.fstat(descriptor).st_mode):
         os.close(descriptor)
-        raise UsageError(f"Import: {show_word(name, PATH_MAX)} is a directory: give a file, or - for standard input")
+        raise UsageError(f"Import: {show_word(name, PATH_MAX)} is a directory: specify a file, or - for standard input")
     return descriptor
 
 
@@ -210,7 +212,7 @@ def _failure(session: Session, call: Call, run: Import, error: Exception) -> Loc
 
 def _unreadable(call: Call, error: Unreadable | OSError, rest: str) -> LocalFailure:
     if isinstance(error, OSError):
-        return LocalFailure(f"{call}: can't read it: {error.strerror}; {rest}")
+        return LocalFailure(f"{call}: can't read the file: {error.strerror}; {rest}")
     where = f"{call}: line {error.line}" if error.line else str(call)
     return LocalFailure(f"{where}: {error}; {rest}", ExitCode.USAGE)
 
@@ -224,17 +226,20 @@ def _go_on(run: Import) -> str:
         return "nothing was stored"
     lines = run.writes.lines
     if lines == 0:
-        return "no line is known to be in: start again"
-    return f"the lines up to {lines} are in, others may be: the same command with --from-line {lines + 1} goes on"
+        return "no line is known to be stored: start again"
+    return (
+        f"lines up to {lines} are stored, later ones may be; to resume, run the same command with --from-line "
+        f"{lines + 1}"
+    )
 
 
 def _summary(run: Import) -> str:
     """Return what an import has done with the pairs of its file."""
     parts = [f"{count(run.pairs, 'pair')} stored: {run.writes.new} new, {run.writes.replaced} replaced"]
     if run.remarks.absent:
-        parts.append(f"{run.remarks.absent} without a value left out")
+        parts.append(f"{run.remarks.absent} skipped (no value)")
     if run.remarks.expired:
-        parts.append(f"{run.remarks.expired} that have expired left out")
+        parts.append(f"{run.remarks.expired} skipped (expired)")
     return "; ".join(parts)
 
 
@@ -249,28 +254,35 @@ _SPACES = ("keep", "strip")
 
 IMPORT = Command(
     "Import",
-    "store the pairs of FILE (- is standard input)",
+    "load keys and values from FILE (- is standard input)",
     import_file,
     (Argument("FILE", completes="files"),),
     (
-        Option(("--dry-run",), "print the first pairs, count them all, and store nothing", variable=False, forms=PAIRS),
+        Option(
+            ("--dry-run",),
+            "print the first key-value pairs and the total count; store nothing",
+            variable=False,
+            forms=PAIRS,
+        ),
         Option(
             ("--format",),
-            "what the file is: " + ", ".join(FORMATS),
+            "input format: " + ", ".join(FORMATS),
             partial(parse_choice, choices=FORMATS),
             "FORM",
-            "recognised",
+            "auto-detected",
             variable=False,
             choices=FORMATS,
         ),
-        Option(("--key",), "the column or JSON member with the keys", str, "NAME", variable=False),
-        Option(("--value",), "the one with the values", str, "NAME", variable=False),
-        Option(("--header",), "the first row of a table names its columns", variable=False),
-        Option(("--no-header",), "it is a pair", variable=False),
-        Option(("--separator",), "what ends the fields of a table", _parse_separator, "CHAR", variable=False),
+        Option(("--key",), "the column or JSON member that holds the keys", str, "NAME", variable=False),
+        Option(("--value",), "the column or JSON member that holds the values", str, "NAME", variable=False),
+        Option(("--header",), "the first row of a table is a header", variable=False),
+        Option(("--no-header",), "the first row of a table is data", variable=False),
+        Option(
+            ("--separator",), "field delimiter: comma, semicolon, tab or pipe", _parse_separator, "CHAR", variable=False
+        ),
         Option(
             ("--spaces",),
-            "keep or strip the spaces at the start of a table's fields",
+            "keep or strip leading spaces in a table's fields",
             partial(parse_choice, choices=_SPACES),
             "HOW",
             variable=False,
@@ -278,18 +290,19 @@ IMPORT = Command(
         ),
         Option(
             ("--encoding",),
-            "such as windows-1252; raw takes all bytes as they are",
+            "character encoding, such as windows-1252; raw leaves the bytes unchanged",
             check_encoding,
             "NAME",
             "utf-8",
             variable=False,
         ),
-        Option(("--from-line",), "begin there: the first is 1", parse_count, "N", variable=False),
+        Option(("--from-line",), "start at line N (the first line is 1)", parse_count, "N", variable=False),
     ),
     "Reads the output of Export, Scan, `etcdctl get -w json` and `consul kv export`, CSV and tab-separated tables,\n"
-    "JSON lines, and a JSON object or array; also compressed with gzip or zstd. It says how it reads the file,\n"
-    "refuses an ambiguous one, and reports each skipped record with its line number. Existing keys are overwritten,\n"
-    "in file order. If it stops early it says how to resume; repeating lines is safe unless another client wrote.",
+    "JSON lines, and a JSON object or array, optionally compressed with gzip or zstd. Import reports the detected\n"
+    "format, refuses an ambiguous file, and reports each skipped record with its line number. Existing keys are\n"
+    "overwritten, in file order. If Import stops early, it prints how to resume. Importing a line again is safe\n"
+    "unless another client has written that key since.",
     ("Import pairs.tsv", "Import users.csv --key id --value email", "Import dump.jsonl.gz --dry-run", "Import -"),
     writes=True,
     in_transaction=InTransaction.REFUSED,

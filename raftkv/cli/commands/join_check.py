@@ -1,7 +1,7 @@
-"""Check who answers at the addresses of a Join: a wrong address can't be taken back once shards depend on it.
+"""Validates the addresses of a Join before it is sent: a wrong address can't be withdrawn once shards depend on it.
 
-All addresses are asked at once, and not for long. One where nobody answers is no error, because its daemon may not have
-been started yet.
+All addresses are queried concurrently, with a short timeout. An address that doesn't respond is not an error, because
+its daemon may not have started yet.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def _too_old(answer: Mapping[str, Any], controller: Mapping[str, Any]) -> str | 
     if len(answer.get("levels", [""])) > level:  # release 0.1.0 says nothing of them, and knows level 0
         return None
     needed = controller["levels"][level]
-    return f"it runs release {answer['version']}, and the cluster is at level {level}: it needs {needed} or a later one"
+    return f"it runs release {answer['version']}, but cluster version {level} requires release {needed} or later"
 
 
 def _wrong(gid: int, answer: Mapping[str, Any], cluster_id: str) -> str | None:

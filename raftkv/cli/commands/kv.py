@@ -1,4 +1,4 @@
-"""The commands of `raftkv-kv`: the handlers of those on keys by their names, and all rows of the command table."""
+"""The commands of `raftkv-kv`: the handlers for individual keys, and the list of all command table entries."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ async def put(session: Session, call: Call) -> Result:
         raise UsageError("Put takes --ttl or --keep-ttl, not both")
     txn = session.open_transaction(call.options)
     if txn is not None and if_version is not None:
-        raise UsageError("Put --if-version is not allowed inside a transaction: Get the key, and Commit checks it")
+        raise UsageError(
+            "Put --if-version is not allowed inside a transaction: Get the key instead, and Commit checks that it is "
+            "unchanged"
+        )
     if keeps_ttl and if_version is None:
 
         async def replace(txn: TransactionClient) -> Result:
@@ -55,7 +58,7 @@ async def get(session: Session, call: Call) -> Result:
     """Read a value, or several."""
     txn, for_update = session.open_transaction(call.options), bool(call.options.get("for_update"))
     if txn is None and for_update:
-        raise UsageError("Get --for-update belongs between Begin and Commit")
+        raise UsageError("Get --for-update is only allowed between Begin and Commit")
     if txn is not None and for_update:
         await txn.lock(*call.words)
     if len(call.words) > 1:
@@ -155,11 +158,11 @@ async def incr(session: Session, call: Call) -> Result:
 _KEY = Argument("KEY", completes="keys")
 _KEYS = Argument("KEY", many=True, completes="keys")
 _VALUE_HELP = (
-    'A value `-` is read from standard input (one-shot only; on a line "-" in quotes is a dash), `@FILE` from\n'
-    "a file; `@@` is a literal @.\n"
+    "`@FILE` reads a value from a file; `@@` is a literal @. `-` reads it from standard input, but only on the\n"
+    'command line; in scripts and the shell, "-" in quotes is a literal dash.\n'
     "In scripts and the shell, quote spaces and special bytes: \"a b\\n\\x00\" or 'a b'."
 )
-_KEEP_TTL = Option(("--keep-ttl",), "let the new value expire when the old one would have", variable=False)
+_KEEP_TTL = Option(("--keep-ttl",), "keep the key's existing TTL", variable=False)
 
 COMMANDS = (
     Command(
@@ -170,14 +173,14 @@ COMMANDS = (
         (
             Option(
                 ("--if-version",),
-                "only if the key has this version (0: only if it is absent)",
+                "conditional write: only if the key has version N (0: only if it is absent)",
                 partial(parse_count, least=0),
                 "N",
                 variable=False,
             ),
             Option(
                 ("--ttl",),
-                "let the key expire after TIME: 30, 30s, 10m, 1h or 7d",
+                "set a TTL: expire the key after TIME, such as 30, 30s, 10m, 1h or 7d",
                 parse_lifetime,
                 "TIME",
                 variable=False,
@@ -203,9 +206,9 @@ COMMANDS = (
         get,
         (_KEYS,),
         (Option(("--for-update",), "in a transaction: lock the key first, as Lock does", variable=False),),
-        "A missing key prints nothing and ends with exit code 4; `-o json` shows the version too (0: written by the\n"
-        "open transaction itself). Several keys print KEY<TAB>VALUE a line, as Scan does, and missing ones nothing;\n"
-        "outside a transaction each is read by itself.",
+        "For a missing key, prints nothing and exits with code 4. `-o json` also shows the version (0 if the open\n"
+        "transaction wrote the value). With several keys, prints one KEY<TAB>VALUE line per existing key, as Scan\n"
+        "does. Outside a transaction, reading several keys is not atomic.",
         ("Get greeting", "Get greeting -o json", "Get user:1 user:2", "Get account --for-update"),
         pipelines=True,
         forms=VALUE,
@@ -218,7 +221,7 @@ COMMANDS = (
         "print how many of the KEYs exist",
         exists,
         (_KEYS,),
-        details="Ends with exit code 4 unless all do.",
+        details="Exit code 4 unless all of them exist.",
         examples=("Exists greeting", "Exists user:1 user:2"),
         pipelines=True,
         forms=EXISTENCE,
@@ -243,7 +246,7 @@ COMMANDS = (
         "add N (default 1) to a counter and print the result",
         incr,
         (_KEY, Argument("N", required=False)),
-        details="N may be negative. A missing key counts as 0. The key keeps its expiry.",
+        details="An atomic increment; a negative N decrements. A missing key counts as 0. The key keeps its TTL.",
         examples=("Incr visits", "Incr stock:4711 -3"),
         writes=True,
         pipelines=True,
@@ -268,11 +271,11 @@ COMMANDS = (
     ),
     Command(
         "Cas",
-        "set KEY to NEW if its value is EXPECTED",
+        "compare-and-swap: set KEY to NEW if it is EXPECTED",
         cas,
         (_KEY, Argument("EXPECTED", is_value=True), Argument("NEW", is_value=True)),
         (_KEEP_TTL,),
-        "Anything else, a missing key included, is refused: exit code 1.\n" + _VALUE_HELP,
+        "Atomic. Fails with exit code 1 if the key has another value or doesn't exist.\n" + _VALUE_HELP,
         ("Cas counter 41 42",),
         writes=True,
         pipelines=True,

@@ -1,4 +1,4 @@
-"""`Leave --lost`: give up groups whose disks are all gone. The user is told first what is lost with them."""
+"""`Leave --lost`: declares groups lost after all their disks are gone. It reports the data loss first."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ async def give_up(session: Session, call: Call) -> tuple[int, list[int] | None]:
     if seen is None:
         _tell(session, forecast)
     elif seen._replace(in_doubt=0) != forecast._replace(in_doubt=0):
-        raise LocalFailure(f"{call}: what is lost has changed since it was shown; nothing was given up: type it again")
+        raise LocalFailure(
+            f"{call}: the expected loss has changed since it was shown; nothing was declared lost; run the command "
+            "again"
+        )
     config_num = await session.controllers(call.options).give_up_lost(forecast)
     if forecast.role == "coordinator":
         return config_num, None
@@ -60,10 +63,13 @@ async def _coordinators(client: ControllersClient, names: Sequence[str]) -> list
     for name in names:
         found = re.fullmatch(r"coordinator(?:-([1-9][0-9]{0,9}))?", name, re.ASCII)
         if found is None:
-            raise UsageError(f"Leave: {name!r} is neither coordinator nor coordinator-3; give others up by themselves")
+            raise UsageError(
+                f"Leave: {name!r} is neither coordinator nor coordinator-3; declare other groups lost in a separate "
+                "command"
+            )
         registered = sorted(await client.coordinators()) if found[1] is None else []
         if len(registered) > 1:
-            raise UsageError(f"Leave: which one is lost: {', '.join(f'coordinator-{gid}' for gid in registered)}?")
+            raise UsageError(f"Leave: specify the lost group: {', '.join(f'coordinator-{gid}' for gid in registered)}")
         gids.append(int(found[1]) if found[1] else registered[0] if registered else 1)
     return gids
 
@@ -81,16 +87,14 @@ def lines_of(forecast: Forecast) -> list[str]:
         return _coordinator_lines(forecast)
     lines = []
     if forecast.shards:
-        lines.append(f"shards {ranges(forecast.shards)} begin again, empty: what was in them is lost with {groups}")
+        lines.append(f"shards {ranges(forecast.shards)} restart empty: their data is lost with {groups}")
     for gid in sorted({gid for _, gid in forecast.kept}):
         shards = ranges([shard for shard, keeper in forecast.kept if keeper == gid])
-        lines.append(
-            f"shards {shards} go on with what group {gid} had when it handed them over: what was written since is lost"
-        )
+        lines.append(f"shards {shards} revert to the copy that group {gid} had at the handoff: later writes are lost")
     if forecast.silent:
         silent = ", ".join(map(str, forecast.silent))
-        lines.append(f"what groups that have left may still have of them is lost, too; silent: {silent}")
-    return lines or [f"nothing is lost with {groups}: others have all shards"]
+        lines.append(f"any copies of these shards on former groups that are not responding are also lost: {silent}")
+    return lines or [f"no data is lost with {groups}: other groups hold all shards"]
 
 
 def _coordinator_lines(forecast: Forecast) -> list[str]:
@@ -101,11 +105,11 @@ def _coordinator_lines(forecast: Forecast) -> list[str]:
         )
     if forecast.silent:
         silent = ", ".join(f"group {gid}" for gid in forecast.silent)
-        lines.append(f"transactions in doubt could not be counted in {silent}: no leader answers")
+        lines.append(f"transactions in doubt could not be counted in {silent}: no leader responds")
     if not lines:
-        return ["no transaction waits for a decision of these coordinators"]
+        return ["no transaction is waiting for a decision from these coordinators"]
     return [
         *lines,
-        "each is committed if one of its shards has committed it, or from level 2 on if all have voted yes; "
-        "below level 2 the others are aborted, whatever their clients were told",
+        "each is committed if one of its shards has committed it or, from cluster version 2, if all its shards voted "
+        "yes; below cluster version 2 the rest are aborted, regardless of what their clients were told",
     ]

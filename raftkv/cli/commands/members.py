@@ -1,7 +1,7 @@
-"""`Replace`, `Add`, `Remove` and `Lead`: change who belongs to a group, and who leads it.
+"""`Replace`, `Add`, `Remove` and `Lead`: membership changes and leadership transfer.
 
-The group's leader carries a change out, and the plan is in the group's log. So the next leader goes on with it, ending
-the wait early never undoes anything, and whoever types the command again takes part in the change.
+The group's leader executes a membership change, whose plan is stored in the Raft log. So a new leader continues it,
+interrupting the wait never undoes anything, and running the command again attaches to the change in progress.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def parse_place(command: str, word: bytes) -> Place:
         shown = show_word(word)
         raise UsageError(f"{command}: {shown} is not GROUP/ID, such as 1/2, controller/0 or coordinator/2")
     if int(found[2]) > REPLICA_MAX:
-        raise UsageError(f"{command}: {show_word(word)}: the id of a replica is at most {REPLICA_MAX}")
+        raise UsageError(f"{command}: {show_word(word)}: a replica ID is at most {REPLICA_MAX}")
     return Place(found[1], int(found[2]))
 
 
@@ -118,12 +118,15 @@ async def _lead(session: Session, what: str, place: Place, options: Mapping[str,
             if loop.time() > deadline_s:
                 if leader is None:
                     raise _without_leader(what, group, view)
-                reason = refusal or f"{_named(group, leader)} goes on leading; look at the log of {place}"
+                reason = refusal or f"{_named(group, leader)} is still the leader; check the log of {place}"
                 raise LocalFailure(f"{what}: {reason}", ExitCode.UNAVAILABLE)
             if view.leader_address is not None and leader is not None and loop.time() - asked_s > HANDOVER_S:
                 if session.go_on is None:
-                    note(f"{session.settings.program}: {_named(group, leader)} hands the lead of {group} to {place}")
-                    session.go_on = "the lead may have changed hands: `raftkv-ctl Status` shows who leads"
+                    note(
+                        f"{session.settings.program}: transferring leadership of {group} from {_named(group, leader)} "
+                        f"to {place}"
+                    )
+                    session.go_on = "leadership may have been transferred: `raftkv-ctl Status` shows the current leader"
                 try:
                     await client.transfer(view.leader_address, place.id)
                     asked_s = loop.time()
@@ -151,8 +154,8 @@ async def change(
         address = _who_waits(what, place, view, members)
     note(f"{session.settings.program}: {_announcement(op, group, place, address, view, members)}")
     session.go_on = (
-        "if the group has begun with it, it goes on by itself: `raftkv-ctl Status` shows how it stands, and the same "
-        "command takes it up again"
+        "if the membership change has started, it continues automatically: `raftkv-ctl Status` shows its progress, "
+        "and the same command resumes waiting"
     )
     try:
         try:
@@ -197,7 +200,7 @@ async def _wait(
         while True:
             view = await look(client, group.addresses)
             leader, members = view.leader, view.members
-            reason = f"no leader of {group} answers"
+            reason = f"no leader of {group} responds"
             if leader is not None and members is not None:
                 reason = members.plan.waits_for if members.plan is not None else ""
                 member, is_over = members.numbered(number), members.plan is None
@@ -205,7 +208,9 @@ async def _wait(
                     if is_over and (member is None if op is MemberOp.REMOVE else member is not None and member.votes):
                         return
                     if member is None and op is not MemberOp.REMOVE:
-                        raise LocalFailure(f"{what}: somebody has ended it; {_roll(group, members)}")
+                        raise LocalFailure(
+                            f"{what}: another command cancelled the membership change; {_roll(group, members)}"
+                        )
             show(0, reason)
             joining = members.numbered(number) if members is not None else None
             newest = view.answer_of(joining) if joining is not None else None
@@ -214,8 +219,9 @@ async def _wait(
                 deadline_s, before = loop.time() + timeout_s, state
             elif loop.time() > deadline_s:
                 raise LocalFailure(
-                    f"{what}: it has begun, and makes no progress for {timeout_s:g} s: {reason or 'nobody says why'}; "
-                    f"it goes on as soon as it can. The same command waits for it, `raftkv-ctl Remove {place}` ends it",
+                    f"{what}: the membership change has started, but made no progress for {timeout_s:g} s: "
+                    f"{reason or 'no reason reported'}; it continues as soon as it can; run the same command to wait "
+                    f"for it, or `raftkv-ctl Remove {place}` to cancel it",
                     ExitCode.UNAVAILABLE,
                 )
             await asyncio.sleep(POLL_S)
@@ -233,7 +239,9 @@ async def find_group(client: ControllersClient, controllers: tuple[str, ...], wh
         if place.group in (group.name, f"{group.role}-{group.gid}"):
             return group
     known = ", ".join(group.name for group in groups)
-    raise LocalFailure(f"{what}: there is no group {place.group}, but {known}; a new one comes with `raftkv-ctl Join`")
+    raise LocalFailure(
+        f"{what}: there is no group {place.group} (the groups are {known}); add a new group with `raftkv-ctl Join`"
+    )
 
 
 async def _with_leader(client: ControllersClient, what: str, group: Group, timeout_s: float) -> View:
@@ -261,7 +269,7 @@ def _who_waits(what: str, place: Place, view: View, members: Members) -> str | N
     if not waiting or any(member.address in waiting for member in present):
         return None
     if len(waiting) > 1:
-        raise LocalFailure(f"{what}: several daemons wait for this place: say which, {' or '.join(waiting)}")
+        raise LocalFailure(f"{what}: several daemons are waiting with this replica ID: specify {' or '.join(waiting)}")
     return waiting[0]
 
 
@@ -285,8 +293,8 @@ def _roll(group: Group, members: Members) -> str:
 def endurance(voters: int) -> str:
     """Return what a group with so many replicas can lose, as the end of a line about a change that leads there."""
     if voters == 1:
-        return "then the disk of the last replica must not be lost"
-    return f"then {(voters - 1) // 2 or 'none'} of the {voters} replicas may be down"
+        return "afterwards the only replica's disk must not be lost"
+    return f"afterwards {(voters - 1) // 2 or 'none'} of the {voters} replicas may be down"
 
 
 def _announcement(op: MemberOp, group: Group, place: Place, address: str | None, view: View, members: Members) -> str:
@@ -301,37 +309,43 @@ def _announcement(op: MemberOp, group: Group, place: Place, address: str | None,
     old, new = present[0], present[-1]
     if op is MemberOp.REMOVE:
         if len(present) > 1:
-            return f"{place} isn't replaced any more: it stays at {old.address}, and the one at {new.address} goes"
+            return (
+                f"cancelling the replacement of {place}: it stays at {old.address}, and the new replica at "
+                f"{new.address} is removed"
+            )
         after = members.voters - old.votes
         return f"{place} at {old.address} leaves {group}" + (f": {endurance(after)}" if after else "")
     if address not in (None, new.address):
         if op is MemberOp.ADD:
-            return f"there is a {place} already, at {new.address}"
-        return f"the daemon at {address} takes the place of {place}, which is at {old.address}"
+            return f"{place} already exists, at {new.address}"
+        return f"the daemon at {address} replaces {place}, which is at {old.address}"
     if new is not old:
-        return f"{place} is being replaced by the daemon at {new.address} already"
+        return f"{place} is already being replaced by the daemon at {new.address}"
     if view.answer_of(old) is not None:
         mistake = f"; {mistake_text(old.address)}" if old.address in view.mistaken else ""
-        return f"{place} at {old.address} is a member of {group} already{mistake}"
-    return f"the daemon at {old.address}, whose directory is empty, takes the place of {place}"
+        return f"{place} at {old.address} is already a member of {group}{mistake}"
+    return f"the daemon at {old.address}, whose data directory is empty, replaces {place}"
 
 
 def _check_release(what: str, op: MemberOp, group: Group, place: Place, view: View, leader: Answer) -> None:
     """Raise LocalFailure if the group can't do this yet: its leader, or its level, is that of an earlier release."""
     if "membership" not in leader:
         newer = next((answer for answer in view.answers.values() if "membership" in answer), None)
-        advice = "restart its replicas with a later release, and type it once more"
+        advice = "restart its replicas with a later release, then run the command again"
         if newer is not None:
-            advice = f"`raftkv-ctl Lead {_named(group, newer)}` lets a later one lead; then type it once more"
+            advice = (
+                f"transfer leadership to a newer replica with `raftkv-ctl Lead {_named(group, newer)}`, then run the "
+                "command again"
+            )
         raise LocalFailure(
-            f"{what}: {_named(group, leader)} leads {group} and runs release {leader['version']}, which can't change "
-            f"members: {advice}"
+            f"{what}: {_named(group, leader)} leads {group} and runs release {leader['version']}, which doesn't "
+            f"support membership changes: {advice}"
         )
     if op is not MemberOp.REMOVE and int(leader["level"]) < MEMBERS_LEVEL:
         raise LocalFailure(
-            f"{what}: a group takes in new replicas from level {MEMBERS_LEVEL} on, and the level of {group} is "
-            f"{leader['level']}: type `raftkv-ctl Upgrade` first. If a dead replica is in its way, `raftkv-ctl Remove "
-            f"{place}`, then Upgrade, then `raftkv-ctl Add {place}=HOST:PORT`"
+            f"{what}: adding a replica requires cluster version {MEMBERS_LEVEL}, and {group} has version "
+            f"{leader['level']}: run `raftkv-ctl Upgrade` first; if a dead replica blocks the upgrade, run "
+            f"`raftkv-ctl Remove {place}`, then Upgrade, then `raftkv-ctl Add {place}=HOST:PORT`"
         )
 
 
@@ -339,41 +353,41 @@ def _without_leader(what: str, group: Group, view: View) -> LocalFailure:
     """Return the error for a group that can't change anything, because it has no leader. It says what is left to do."""
     members = view.members
     if members is None:
-        text = f"no replica of {group} answers at {', '.join(group.addresses)}"
+        text = f"no replica of {group} responds at {', '.join(group.addresses)}"
         if group.role == "controller":
             return LocalFailure(
-                f"{what}: {text}: start them again, with their own directories; if they have moved, --controllers says "
-                "where they are",
+                f"{what}: {text}: restart them with their existing data directories; if they have moved, specify "
+                "their addresses with --controllers",
                 ExitCode.UNAVAILABLE,
             )
     elif all(answer["state"] == UNFORMED for answer in view.answers.values()):
         reasons = [str(answer["admission"]) for answer in view.answers.values() if answer.get("admission")]
         if not reasons or all(address in view.answers for address in group.addresses):
-            reason = next(iter(reasons), "a new group begins when all its replicas have started")
+            reason = next(iter(reasons), "a new group bootstraps once all its replicas have started")
             return LocalFailure(f"{what}: no replica of {group} has data: {reason}", ExitCode.UNAVAILABLE)
         # What they were told while others answered is no way any more.
-        text = f"of {group} only daemons with empty directories answer, and nobody can admit them"
+        text = f"in {group}, only daemons with empty data directories respond, and no member is available to admit them"
     else:
         names = " and ".join(f"{group.name}/{member.place}" for member in view.living)
         if len(view.living) >= members.quorum:
             return LocalFailure(
-                f"{what}: no replica of {group} leads, although a majority answers ({names}): look at their logs",
+                f"{what}: there is no leader of {group}, although a majority responds ({names}): check their logs",
                 ExitCode.UNAVAILABLE,
             )
         who = f"only {names}" if names else "none"
-        answer = "answer" if len(view.living) > 1 else "answers"
-        text = f"of the {count(members.voters, 'replica')} of {group} that have a vote, {who} {answer}"
-        text += f", and without a majority, which is {members.quorum}, nothing can be changed"
-    text += ": start the others again, with their own directories"
+        answer = "respond" if len(view.living) > 1 else "responds"
+        text = f"of the {count(members.voters, 'voting replica')} of {group}, {who} {answer}"
+        text += f", and a membership change needs a quorum of {members.quorum}"
+    text += ": restart the others with their existing data directories"
     if group.role == "shardkv":
         text += (
-            f". If their disks are lost for ever and other groups stay, stop what is left of it, and `raftkv-ctl Leave "
-            f"{group.name} --lost` gives up what it held"
+            ". If their disks are permanently lost and other groups remain, stop the group's remaining replicas and "
+            f"run `raftkv-ctl Leave {group.name} --lost`, which abandons its data"
         )
     elif group.role == "coordinator":
         text += (
-            ". If their disks are lost for ever, start all of them with empty directories, and type `raftkv-ctl Leave "
-            f"{group.name} --lost`"
+            ". If their disks are permanently lost, start all coordinators of the group with empty data directories "
+            f"and run `raftkv-ctl Leave {group.name} --lost`"
         )
     return LocalFailure(f"{what}: {text}", ExitCode.UNAVAILABLE)
 
@@ -396,7 +410,10 @@ async def _unanswered(
     if view.leader is None:
         failure = _without_leader(what, group, view)
         return LocalFailure(str(failure), exit_code_of(error))
-    text = f"{what}: {error}; `raftkv-ctl Status` shows whether it has begun, and it may be typed again"
+    text = (
+        f"{what}: {error}; `raftkv-ctl Status` shows whether the change has started; it is safe to run the command "
+        "again"
+    )
     return LocalFailure(text, exit_code_of(error))
 
 

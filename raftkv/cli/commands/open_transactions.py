@@ -1,8 +1,7 @@
-"""`raftkv-ctl Txns`: the transactions that are open, and the locks that they hold, as the leaders say.
+"""`raftkv-ctl Txns`: lists open transactions and their locks, as reported by the leaders.
 
-The leaders list them in their status: those of coordinators under `transactions`, as maps {txid, state, shards,
-age_ms}, and those of groups under `locks`, as maps {txid, shard, keys, kind, age_ms}. A leader that only sends counts
-is named in `unlisted`.
+A coordinator's status lists `transactions` as maps {txid, state, shards, age_ms}. A group's status lists `locks` as
+maps {txid, shard, keys, kind, age_ms}. A leader that reports only counts appears in `unlisted`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Find out for `Status` which groups still hold the shards that their owners don't have yet.
+"""Finds, for `Status`, the former owners that still hold the data of migrating shards.
 
-A new owner that is dead can't say where its shards are, so the earlier configurations are read to know which groups to
-ask (`raftkv/client/past_owners.py`).
+A destination group that is down can't report where its shards are, so earlier configurations determine which groups to
+query (`raftkv/client/past_owners.py`).
 """
 
 from __future__ import annotations

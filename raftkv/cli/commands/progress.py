@@ -1,4 +1,4 @@
-"""A progress bar on standard error, where that is a terminal; elsewhere nothing is shown."""
+"""A progress bar on standard error, shown only if that is a terminal."""
 
 from __future__ import annotations
 

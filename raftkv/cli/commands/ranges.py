@@ -1,4 +1,4 @@
-"""The commands of `raftkv-kv` over all keys that begin with a prefix: Scan, Count, and `Delete --prefix`."""
+"""The `raftkv-kv` commands on key prefixes: Scan, Count and `Delete --prefix`."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ async def delete_prefix(session: Session, call: Call) -> Result:
     client, deleted = session.kv(call.options), 0
 
     def how_to_go_on() -> str:
-        return f"{count(deleted, 'key')} or more are deleted; the same command deletes the others"
+        return f"at least {count(deleted, 'key')} deleted; run the same command again to delete the rest"
 
     with progress(str(call), None) as show:
 
@@ -156,14 +156,14 @@ _PREFIX = Argument("PREFIX", required=False, completes="keys")
 PREFIX_OPTIONS = (
     Option(
         ("--prefix",),
-        "all keys that begin with P; says how many, asks on a terminal, and needs --yes elsewhere",
+        "delete all keys that begin with P; reports their number and prompts on a terminal, otherwise requires --yes",
         parse_bytes,
         "P",
         variable=False,
-        danger="these keys are deleted for ever",
+        danger="these keys will be permanently deleted",
         preview=show_prefix,
     ),
-    Option(("--yes",), "don't ask whether --prefix is meant", variable=False),
+    Option(("--yes",), "skip the confirmation prompt of --prefix", variable=False),
 )
 
 RANGE_COMMANDS = (
@@ -176,19 +176,20 @@ RANGE_COMMANDS = (
             Option(("--limit",), "at most N pairs", parse_count, "N", variable=False),
             Option(
                 ("--format",),
-                "text: as Export prints it, exact and readable in every language",
+                "text: Export's lossless text format, which leaves non-ASCII letters unescaped",
                 partial(parse_choice, choices=("text",)),
                 "FORM",
                 variable=False,
                 choices=("text",),
                 forms=LINES,
             ),
-            Option(("--keys",), "only the keys", variable=False, forms=KEYS),
-            Option(("--from",), "begin with KEY, or with the next one", parse_bytes, "KEY", variable=False),
-            Option(("--to",), "end before KEY", parse_bytes, "KEY", variable=False),
+            Option(("--keys",), "print only the keys", variable=False, forms=KEYS),
+            Option(("--from",), "start of the key range (inclusive)", parse_bytes, "KEY", variable=False),
+            Option(("--to",), "end of the key range (exclusive)", parse_bytes, "KEY", variable=False),
         ),
-        "KEY<TAB>VALUE a line, in key order over all shards, streamed; bytes outside printable ASCII as \\xHH.\n"
-        "`--format text` and `-o json` are exact. Each shard is read linearizably, not all at one instant.",
+        "Streams one KEY<TAB>VALUE line per key, in key order across all shards. Bytes outside printable ASCII are\n"
+        "escaped as \\xHH; `--format text` and `-o json` are lossless.\n"
+        "Each shard is read linearizably, but the scan is not a consistent snapshot.",
         ("Scan user: --limit 10", "Scan --keys --from user:100 --to user:200", "Scan -o json"),
         forms=PAIRS,
         in_transaction=InTransaction.REFUSED,
@@ -199,7 +200,7 @@ RANGE_COMMANDS = (
         "print how many keys begin with PREFIX",
         count_keys,
         (_PREFIX,),
-        details="It scans the keys without their values. The count is not atomic.",
+        details="Scans the keys without their values. The count is not atomic.",
         examples=("Count", "Count user:"),
         forms=one_line_of("{count}"),
         in_transaction=InTransaction.REFUSED,

@@ -1,4 +1,4 @@
-"""Carries out `raftkv-ctl Restore`: of the whole cluster, of some keys (`--only`), or just a check of the backup."""
+"""Implements `raftkv-ctl Restore`: a full restore, a partial restore (`--only`), or verification (`--check`)."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ from raftkv.protocol.errors import BadRequest
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
-CLOSED = "the cluster stays closed: the same command goes on, and `raftkv-ctl Restore --cancel` opens it, empty"
-OPENING = "the restore is over, and each group opens when it hears of that"
+CLOSED = "the cluster stays closed: run the same command to resume, or `raftkv-ctl Restore --cancel` to reopen it empty"
+OPENING = "the restore has ended, and each group reopens once the controllers notify it"
 
 
 class _Source(NamedTuple):
@@ -55,7 +55,7 @@ class _Source(NamedTuple):
 
 async def restore(session: Session, call: Call) -> Result:
     _check_options(call)
-    with explained(session, call, "the directory of $TMPDIR") as stand:
+    with explained(session, call, "the temporary directory ($TMPDIR)") as stand:
         if call.options.get("cancel"):
             return await _cancel(session, call, stand)
         async with AsyncExitStack() as cleanup:
@@ -70,11 +70,11 @@ async def restore(session: Session, call: Call) -> Result:
 def _check_options(call: Call) -> None:
     given = {option.key for option in call.command.options} & call.options.keys()
     if "cancel" in given and len(given) > 1:
-        raise UsageError("Restore: --cancel goes with no other option")
+        raise UsageError("Restore: --cancel can't be combined with other options")
     if "cancel" not in given and not call.words:
-        raise UsageError("Restore: name the backup: its directory, or - for standard input")
+        raise UsageError("Restore: specify the backup: its directory, or - for standard input")
     if given & {"into", "overwrite"} and "only" not in given:
-        raise UsageError('Restore: --into and --overwrite need --only PREFIX; --only "" stands for all keys')
+        raise UsageError('Restore: --into and --overwrite need --only PREFIX; --only "" selects all keys')
 
 
 async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Source:
@@ -99,8 +99,8 @@ async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Sourc
     unpacked = Directory(cleanup.enter_context(scratch_directory()))
     if unpacked.free_bytes < manifest.size_bytes:
         raise BackupError(
-            f"a stream is unpacked first, and {unpacked.path.parent} has no room for {size_text(manifest.size_bytes)}: "
-            "name another directory by TMPDIR"
+            f"not enough disk space in {unpacked.path.parent} to unpack the stream "
+            f"({size_text(manifest.size_bytes)}): set TMPDIR to another directory"
         )
     return _Source(manifest, unpacked, stream, cleanup)
 
@@ -131,13 +131,13 @@ async def _whole(session: Session, call: Call, source: _Source, stand: Stand) ->
         contents = verified or await source.open()
         shard, key, before = restoring.mark
         if before:
-            note(f"{session.settings.program}: {call}: goes on behind {count(before, 'key')}")
+            note(f"{session.settings.program}: {call}: resuming after {count(before, 'key')}")
         throttle = Throttle(call.options.get("rate", 0))
         try:
             with progress("Restore", len(manifest.places), counted=False) as show:
                 pairs = contents.pairs(start=(shard, key))
                 await restoring.fill(pairs, throttle, lambda mark: show(mark.shard, count(mark.pairs, "key")))
-            stand("all keys are there; if `raftkv-ctl Status` says that the cluster is closed, type the command again")
+            stand("all keys are restored; if `raftkv-ctl Status` reports the cluster as closed, run the command again")
             await restoring.complete()
         except (BackupError, BadRequest):  # somebody else has ended it
             stand("")
@@ -153,7 +153,7 @@ async def _some_keys(session: Session, call: Call, contents: Contents, stand: St
     into: bytes = call.options.get("into", only)
     pairs = (pair._replace(key=into + pair.key[len(only) :]) for _, pair in contents.pairs(only))
     stored: Counter[bool] = Counter()
-    stand("some keys may be stored, and the command may be repeated")
+    stand("some keys may have been restored; it is safe to run the command again")
     with progress("Restore", None, counted=False) as show:
 
         def done(is_stored: bool) -> None:
@@ -164,7 +164,7 @@ async def _some_keys(session: Session, call: Call, contents: Contents, stand: St
         await bring_back(_kv(session, call), pairs, throttle, done, overwrite="overwrite" in call.options)
     made = contents.manifest.made
     if not stored:
-        raise LocalFailure(f"{call}: no key of the backup of {made} begins with {show_word(only)}", ExitCode.NOT_FOUND)
+        raise LocalFailure(f"{call}: no key in the backup of {made} begins with {show_word(only)}", ExitCode.NOT_FOUND)
     kept = f"; {count(stored[False], 'key')} left as found, which --overwrite replaces" if stored[False] else ""
     summary = f"{count(stored[True], 'key')} as of {made}{kept}"
     return Done({"summary": summary, "made": made, "keys": stored[True], "kept": stored[False]})

@@ -1,7 +1,7 @@
-"""The commands of `raftkv-kv` around a transaction: Begin, Commit, Abort, Lock, Txn.
+"""The `raftkv-kv` commands for transactions: Begin, Commit, Abort, Lock, Txn.
 
-Every command between Begin and Commit belongs to the session's transaction. That holds even if the transaction has been
-aborted meanwhile: none of these commands may ever be carried out by itself. Only Commit and Abort end the transaction.
+Every command between Begin and Commit belongs to the session's transaction, even if the transaction has already been
+aborted: such a command must never run outside it. Only Commit and Abort end the transaction.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ async def begin(session: Session, call: Call) -> Result:
     """Open a transaction, to which the session's next commands then belong."""
     if session.one_shot:
         raise UsageError(
-            "Begin: a transaction is several commands; type them in the shell, or give them on standard input"
+            "Begin: a transaction spans several commands; run them in the shell, or pass them on standard input"
         )
     txn = session.kv(call.options).transaction()
     txn.timeout_s = session.timeout_s(call.options)
@@ -69,13 +69,13 @@ async def txn(session: Session, call: Call) -> Result:
     word, text = call.words
     question = word.decode("utf-8", "replace").lower()
     if question not in ("status", "resolve"):
-        raise UsageError(f"Txn {show_word(word)}: there are Txn status TXID and Txn resolve TXID")
+        raise UsageError(f"Txn {show_word(word)}: expected Txn status TXID or Txn resolve TXID")
     try:
         txid = bytes.fromhex(text.decode("ascii"))
     except ValueError:
         txid = b""
     if len(txid) != 16 or len(text) != 32:
-        what = f"{show_word(text)} is not a TXID: 32 hexadecimal digits, as Begin prints them"
+        what = f"{show_word(text)} is not a TXID: expected 32 hexadecimal digits, as printed by Begin"
         raise UsageError(f"Txn {question}: {what}")
     state = session.outcome_of(txid)
     if state is None:
@@ -90,8 +90,9 @@ TRANSACTION_COMMANDS = (
         "start a transaction",
         begin,
         details=(
-            "Put, Get, Append and Delete belong to it until Commit or Abort.\n"
-            "Prints OK TXID. Writes wait until Commit; Get shows them already. In the shell and in scripts."
+            "Put, Get, Append and Delete are part of the transaction until Commit or Abort.\n"
+            "Prints OK TXID. Writes are buffered until Commit, but Get sees them (read-your-writes).\n"
+            "Available only in the shell and in scripts."
         ),
         examples=("Begin",),
         forms=one_line_of("OK {txid}"),
@@ -103,8 +104,9 @@ TRANSACTION_COMMANDS = (
         "apply the transaction's writes atomically",
         commit,
         details=(
-            "Exit code 7: somebody else was first with a key that it used; nothing was written, run it again.\n"
-            "Exit code 6: nobody could say; `Txn resolve TXID` settles it; it must not be run again before."
+            "Exit code 7: conflict. Another client changed or locked a key that the transaction used. Nothing was\n"
+            "written; retry the transaction.\n"
+            "Exit code 6: outcome unknown. Don't retry until `Txn resolve TXID` has determined the outcome."
         ),
         examples=("Commit",),
         writes=True,
@@ -113,7 +115,7 @@ TRANSACTION_COMMANDS = (
     ),
     Command(
         "Abort",
-        "discard the transaction",
+        "roll back the transaction, discarding its writes",
         abort,
         examples=("Abort",),
         in_transaction=InTransaction.NEEDED,
@@ -125,9 +127,10 @@ TRANSACTION_COMMANDS = (
         lock,
         (Argument("KEY", many=True, completes="keys"),),
         details=(
-            "Others may still read them. Waits for whoever holds them, but takes them from a transaction that asked\n"
-            "for its first lock later: that one ends with exit code 7, and is to be run again.\n"
-            "The locks of a client that dies end within seconds, as long as a majority of the controllers is up."
+            "Takes pessimistic write locks; other clients can still read the keys. Waits for the current holder,\n"
+            "unless that transaction is younger (it requested its first lock later). The younger one is then aborted\n"
+            "with exit code 7 and should be retried (wound-wait deadlock prevention).\n"
+            "A dead client's locks are released within seconds, provided that a majority of the controllers is up."
         ),
         examples=("Lock account:1 account:2",),
         in_transaction=InTransaction.NEEDED,
@@ -135,15 +138,15 @@ TRANSACTION_COMMANDS = (
     ),
     Command(
         "Txn",
-        "print or settle the outcome of a transaction",
+        "print or resolve the outcome of a transaction",
         txn,
         (Argument("status|resolve", choices=("status", "resolve")), Argument("TXID", completes="txids")),
         details=(
-            "The outcome is committed, aborted, pending, expired or unknown.\n"
-            "status only asks. pending: not decided yet. expired: over an hour old, and maybe forgotten.\n"
-            "unknown: no server has heard of it: it is open still, or has ended without writing anything.\n"
-            "resolve, after exit code 6: committed or aborted, from now on for ever. What nobody has committed is\n"
-            "given up, also while its client is alive; of one that only read, aborted says nothing."
+            "status is read-only. It prints committed, aborted, pending (not decided yet), expired (over an hour old\n"
+            "and possibly forgotten) or unknown (no server has a record: it is still open, or ended without writing).\n"
+            "resolve makes the outcome final and prints committed or aborted; use it after exit code 6. It aborts a\n"
+            "transaction that isn't committed yet, even if its client is alive. For a read-only transaction,\n"
+            "aborted carries no information."
         ),
         examples=(
             "Txn status 0000000002faf080c2ce6f447ed4d57b",

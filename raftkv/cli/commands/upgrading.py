@@ -1,7 +1,7 @@
-"""`raftkv-ctl Upgrade`: raise the cluster's level, and wait until every daemon has reached it.
+"""`raftkv-ctl Upgrade`: raises the cluster version (`level`) and waits until every daemon has reached it.
 
-The level says which commands, limits and formats all daemons know. The controllers reach it first, and each group
-follows by itself, so ending the wait early never undoes anything.
+The cluster version determines the commands, limits and formats that all daemons support. The controllers reach it first
+and each group follows automatically, so interrupting the wait never undoes anything.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from raftkv.raft.level import Level
 
 POLL_S = 0.2
-GO_ON = "the groups follow by themselves: `raftkv-ctl Upgrade` shows how far they are"
+GO_ON = "the groups follow automatically: `raftkv-ctl Upgrade` shows their progress"
 
 
 async def look(session: Session, controllers: Sequence[str], options: Mapping[str, Any]) -> ClusterReleases:
@@ -50,7 +50,7 @@ async def _prefix_refusals(session: Session, options: Mapping[str, Any]) -> list
         pairs = session.kv(options).scan(DATABASES_PREFIX, limit=1)
         return [f"{rule}, and there are such keys: give them other names" async for _ in pairs]
     except RaftKVError:
-        note(f"{session.settings.program}: {rule}; such keys could not be looked for, since a shard doesn't answer")
+        note(f"{session.settings.program}: {rule}; could not check for such keys, because a shard is not responding")
         return []
 
 
@@ -87,10 +87,13 @@ async def upgrade(session: Session, controllers: Sequence[str], options: Mapping
     seen = await look(session, controllers, options)
     level = seen.found.highest
     if seen.refusals:
-        raise LocalFailure(f"Upgrade: {'; '.join(seen.refusals)}; then type it once more. Nothing was changed")
+        raise LocalFailure(f"Upgrade: {'; '.join(seen.refusals)}; then run the command again. Nothing was changed")
     note(f"{session.settings.program}: {seen.consequences}")
     if seen.found.behind(level):
-        session.go_on = f"the controllers are at {level}, or may be soon, and then there is no way back; {GO_ON}"
+        session.go_on = (
+            f"the controllers have reached cluster version {level.number} or may soon, after which rollback is "
+            f"impossible; {GO_ON}"
+        )
         try:
             await client.raise_level(level.number)
             if not options.get("no_wait"):
@@ -117,14 +120,15 @@ async def _wait(client: ControllersClient, controllers: Sequence[str], level: Le
             show(len(found.daemons) - len(behind), reason)
             if not behind:
                 for daemon in found.silent():
-                    note(f"{daemon} is silent, and follows when it is started again")
+                    note(f"{daemon} is not responding, and will catch up when it is restarted")
                 return
             if len(behind) != before:
                 deadline_s, before = loop.time() + timeout_s, len(behind)
             elif loop.time() > deadline_s:
                 raise LocalFailure(
-                    f"Upgrade: the controllers are at {level}, and {count(len(behind), 'daemon')} of "
-                    f"{len(found.daemons)} not yet, first {behind[0]}: {reason or 'no answer'}; {GO_ON}",
+                    f"Upgrade: the controllers have reached cluster version {level.number}; still behind: "
+                    f"{count(len(behind), 'daemon')} of {len(found.daemons)}, including {behind[0]}: "
+                    f"{reason or 'no response'}; {GO_ON}",
                     ExitCode.UNAVAILABLE,
                 )
             await asyncio.sleep(POLL_S)

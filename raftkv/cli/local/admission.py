@@ -1,6 +1,6 @@
-"""Has a group of the local cluster take in a daemon that waits with an empty directory, or lets a replica leave.
+"""Membership changes in a local cluster: admits a daemon with an empty data directory, or removes a replica.
 
-It does what `raftkv-ctl Replace`, `Add` and `Remove` do, and starts and stops nothing.
+It is the equivalent of `raftkv-ctl Replace`, `Add` and `Remove`, and never starts or stops a process.
 """
 
 from __future__ import annotations

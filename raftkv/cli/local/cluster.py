@@ -1,7 +1,7 @@
-"""A whole cluster on this machine: start what isn't running, wait until it serves, stop it, say how it is.
+"""The lifecycle of a local cluster: starts missing processes, waits for readiness, stops them, reports status.
 
-Everything is found by the data directory. A process gets a signal only after a check that it is one of this cluster,
-and only files that `up` has made are removed.
+The data directory identifies the cluster. A process is signalled only after a check that it belongs to this cluster,
+and only files that `up` created are removed.
 """
 
 from __future__ import annotations
@@ -55,7 +55,9 @@ def locked(data_dir: Path, timeout_s: float) -> Iterator[None]:
                 break
             except BlockingIOError:
                 if time.monotonic() > deadline:
-                    raise LocalFailure(f"another `raftkv local` is at work on {data_dir}; wait for it") from None
+                    raise LocalFailure(
+                        f"another `raftkv local` command is running on {data_dir}; wait for it to finish"
+                    ) from None
             time.sleep(_POLL_S)
         yield
 
@@ -74,7 +76,8 @@ def claimed(base_port: int) -> Iterator[None]:
         except OSError:
             raise LocalFailure(
                 f"port {port} is in use: another `raftkv local up` is starting a cluster on ports {base_port} to "
-                f"{base_port + local_state.PORTS - 1}, or another program has it; choose others with --base-port"
+                f"{base_port + local_state.PORTS - 1}, or another program is using it; choose other ports with "
+                "--base-port"
             ) from None
         yield
 
@@ -101,7 +104,7 @@ def _way_on(data_dir: Path, error: ValueError) -> str:
     processes = local_traces.find_processes(data_dir)
     has_running = any(process.pid is not None for process in processes)
     stop = f"stop the cluster with `raftkv local down {option}`, " if has_running else ""
-    result = "goes on with the data" if processes else "starts a new cluster"
+    result = "restarts the cluster with its data" if processes else "starts a new cluster"
     return f"{stop}remove the file, and `raftkv local up {option}` {result}"
 
 
@@ -124,13 +127,15 @@ def up(
     and UsageError if an option doesn't fit the cluster.
     """
     if (data_dir / "wal").exists():
-        raise LocalFailure(f"{data_dir} is the data directory of one daemon; give that of a cluster, or a new one")
+        raise LocalFailure(
+            f"{data_dir} is the data directory of a single daemon; specify a cluster's directory, or a new one"
+        )
     try:
         data_dir.mkdir(mode=PRIVATE, parents=True, exist_ok=True)
         (data_dir / LOG_DIRECTORY).mkdir(mode=PRIVATE, exist_ok=True)
     except OSError as error:
         raise LocalFailure(
-            f"can't make the data directory {data_dir}: {error.strerror}; name another with --data-dir"
+            f"can't create the data directory {data_dir}: {error.strerror}; choose another with --data-dir"
         ) from None
     with locked(data_dir, timeout_s):
         state = load_state(data_dir)
@@ -173,8 +178,8 @@ def _left_behind(data_dir: Path) -> local_traces.Shape | None:
     processes = local_traces.find_processes(data_dir)
     if any(process.pid is not None for process in processes):
         raise LocalFailure(
-            f"{data_dir / local_state.STATE_FILE} is gone, and its cluster runs; "
-            f"stop that with `raftkv local down --data-dir {shlex.quote(str(data_dir))}`, then start it again"
+            f"{data_dir / local_state.STATE_FILE} is missing, but its cluster is running; stop it with `raftkv local "
+            f"down --data-dir {shlex.quote(str(data_dir))}`, then start it again"
         )
     return local_traces.shape_of(processes) if processes else None
 
@@ -216,8 +221,8 @@ def start_dead_and_wait(data_dir: Path, state: LocalState, is_new: bool, timeout
         raise
     except KeyboardInterrupt:
         raise LocalFailure(
-            f"interrupted; {count(len(started), 'process')} started by it go on: "
-            f"`raftkv local down --data-dir {shlex.quote(str(data_dir))}` stops the cluster",
+            f"interrupted; {count(len(started), 'process')} started and left running: `raftkv local down --data-dir "
+            f"{shlex.quote(str(data_dir))}` stops the cluster",
             ExitCode.INTERRUPTED,
         ) from None
     finally:
@@ -318,7 +323,7 @@ def _add_groups(data_dir: Path, state: LocalState, groups: int, say: Say) -> Non
         added = local_state.add_groups(state, groups)
     except ValueError as error:
         raise UsageError(f"local up: {error}") from None
-    say(f"adding {count(len(added), 'group')}, which get their share of the data")
+    say(f"adding {count(len(added), 'group')} and rebalancing the shards")
     with _notes(data_dir) as notes:
         notes[local_notes.JOINING] = [*notes.get(local_notes.JOINING, []), *added]
 
@@ -350,8 +355,8 @@ def _check_shape(data_dir: Path, state: LocalState, **given: int | None) -> None
         if wanted is not None and wanted != present:
             option = "--" + name.replace("_", "-")
             raise UsageError(
-                f"local up: the cluster in {data_dir} has {option} {present}, not {wanted}; "
-                "leave the option out, or begin anew after `raftkv local down --wipe`"
+                f"local up: the cluster in {data_dir} has {option} {present}, not {wanted}; omit the option, or start "
+                "over after `raftkv local down --wipe`"
             )
 
 
@@ -373,8 +378,8 @@ def _check_ports(dead: list[LocalProcess]) -> None:
         for address in _addresses([process]):
             if port_in_use(address):
                 raise LocalFailure(
-                    f"the port of {process.title}, {address}, is in use by another program; "
-                    "stop that, or choose other ports for a new cluster with --base-port"
+                    f"the port of {process.title}, {address}, is in use by another program; stop that program, or "
+                    "choose other ports for a new cluster with --base-port"
                 )
 
 
@@ -466,16 +471,16 @@ def stop_processes(data_dir: Path, processes: list[LocalProcess], timeout_s: flo
     """Send SIGTERM to all processes, and SIGKILL to those that still run after `timeout_s`."""
     running = [process for process in processes if is_running(data_dir, process)]
     if not running:
-        say(f"nothing runs in {data_dir}")
+        say(f"nothing is running in {data_dir}")
         return
     _signal(data_dir, running, signal.SIGTERM)
     left = _wait_for_end(data_dir, running, timeout_s)
     if left:
-        say(f"{', '.join(process.title for process in left)} didn't end in {timeout_s:g} s: killed")
+        say(f"{', '.join(process.title for process in left)} didn't exit within {timeout_s:g} s: killed")
         _signal(data_dir, left, signal.SIGKILL)
         left = _wait_for_end(data_dir, left, STOP_TIMEOUT_S)
         if left:
-            raise LocalFailure(f"{left[0].title} (pid {left[0].pid}) can't be killed; look at it with ps")
+            raise LocalFailure(f"{left[0].title} (pid {left[0].pid}) can't be killed; inspect it with ps")
     say(f"stopped {count(len(running), 'process')}")
 
 

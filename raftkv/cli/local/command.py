@@ -1,4 +1,4 @@
-"""`raftkv local up | status | add | remove | down`: the click commands over `cluster` and `members`."""
+"""The click commands of `raftkv local` (up, status, add, remove, down), built on `cluster` and `members`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _data_dir = option(
     "--data-dir",
     metavar="DIR",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Where the cluster lives, and how it is found again.  [default: $XDG_DATA_HOME/raftkv/local]",
+    help="Data directory, which also identifies the cluster.  [default: $XDG_DATA_HOME/raftkv/local]",
 )
 
 
@@ -41,20 +41,21 @@ def _directory(given: Path | None) -> Path:
     except RuntimeError:
         whose = given.parts[0] if given else "~"
         raise UsageError(
-            f"local: the home directory {whose} isn't known; say with --data-dir where the cluster lives, or set HOME"
+            f"local: can't determine the home directory {whose}; specify the cluster's directory with --data-dir, or "
+            "set HOME"
         ) from None
     return Path(os.path.realpath(directory))  # Path.resolve() fails where links go in a circle
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def local() -> None:
-    """A whole cluster on this machine: controllers, some groups, coordinators; one process each.
+    """Run a complete cluster on this machine: controllers, groups and coordinators, one process per replica.
 
     \b
-      raftkv local up                         2 groups of 3 replicas; says how to connect
+      raftkv local up                         2 groups of 3 replicas; prints how to connect
       raftkv local status
-      raftkv local add 1/3                    a fourth replica of group 1; `remove` takes it away
-      raftkv local down --wipe                stop it, and remove its data
+      raftkv local add 1/3                    add a fourth replica to group 1
+      raftkv local down --wipe                stop the cluster and delete its data
     """
     interrupts.raise_once()
 
@@ -63,26 +64,32 @@ def local() -> None:
 @option(
     "--groups",
     type=click.IntRange(1, 20),
-    help="Groups that serve shards. A greater number than before adds some.  [default: 2]",
+    help="Number of groups. A higher number adds groups to an existing cluster.  [default: 2]",
 )
-@option("--replicas", type=click.IntRange(1, 9), help="Replicas of each group.  [default: 3]")
-@option("--shards", type=click.IntRange(1, 16384), help="Shards of a new cluster.  [default: 10]")
+@option("--replicas", type=click.IntRange(1, 9), help="Replicas per group.  [default: 3]")
+@option("--shards", type=click.IntRange(1, 16384), help="Number of shards in a new cluster.  [default: 10]")
 @option(
     "--coordinators",
     type=click.IntRange(0, COORDINATORS_MAX),
-    help=f"Replicas of those that decide transactions over several groups.  [default: {COORDINATORS}]",
+    help=f"Number of coordinator replicas, which commit cross-group transactions.  [default: {COORDINATORS}]",
 )
 @_data_dir
-@option("--metrics", is_flag=True, help="Serve /metrics, /livez and /readyz of each process: see `local status`.")
-@option("--redis", is_flag=True, help="Listen to Redis clients at each replica of a group: see `local status`.")
-@option("--base-port", type=click.IntRange(1024, 65336), help="First of 200 ports.  [default: a free block]")
+@option(
+    "--metrics",
+    is_flag=True,
+    help="Serve /metrics, /livez and /readyz on each process; `local status` lists the addresses.",
+)
+@option("--redis", is_flag=True, help="Accept Redis clients on each group replica; `local status` lists the addresses.")
+@option(
+    "--base-port", type=click.IntRange(1024, 65336), help="First of 200 consecutive ports.  [default: a free block]"
+)
 @option(
     "--timeout",
     "timeout_s",
     variable="RAFTKV_UP_TIMEOUT",  # RAFTKV_TIMEOUT is for single operations: too short for this
     type=Seconds(),
     default=UP_TIMEOUT_S,
-    help="How long it may take.",
+    help="How long to wait for the command to complete.",
 )
 def up(
     groups: int | None,
@@ -95,14 +102,14 @@ def up(
     base_port: int | None,
     timeout_s: float,
 ) -> None:
-    """Start a cluster, or what is dead of it, and return when it serves.
+    """Start a cluster, or restart its stopped processes, and wait until it is ready.
 
     \b
       raftkv local up
       raftkv local up --groups 3 --replicas 5 --data-dir /tmp/five --metrics
       raftkv local up --base-port 20000 --timeout 120
 
-    Prints the line to connect with. The processes go on until `down`.
+    Prints the command for connecting to the cluster. The processes run in the background until `down`.
     """
     directory = _directory(data_dir)
     state = local_cluster.up(
@@ -127,14 +134,14 @@ def up(
     "--output",
     type=click.Choice(["plain", "json", "table"], case_sensitive=False),
     default="plain",
-    help="json is one object; the others are a table.",
+    help="json prints one object; plain and table print a table.",
 )
 @option(
     "--timeout",
     "timeout_s",
     type=Seconds(),
     default=f"{STATUS_TIMEOUT_S:g}",
-    help="How long a process may take to say whether it leads.",
+    help="How long to wait for each process to report its state.",
 )
 def status(data_dir: Path | None, output: str, timeout_s: float) -> None:
     """Show the cluster's processes.
@@ -161,7 +168,7 @@ _change_timeout = option(
     variable="RAFTKV_UP_TIMEOUT",
     type=Seconds(),
     default=UP_TIMEOUT_S,
-    help="How long it may take.",
+    help="How long to wait for the command to complete.",
 )
 
 
@@ -170,13 +177,13 @@ _change_timeout = option(
 @_data_dir
 @_change_timeout
 def add(place: str, data_dir: Path | None, timeout_s: float) -> None:
-    """Start one more replica of a group, and return when it has the data.
+    """Add a replica to a group and wait until it has caught up.
 
     \b
-      raftkv local add 1/3                    a fourth replica of group 1, whose first is 1/0
+      raftkv local add 1/3                    a fourth replica of group 1 (IDs start at 0)
       raftkv local add controller/3
 
-    It does what one does on several machines: start a daemon with an empty directory, and type `raftkv-ctl Add`.
+    Equivalent to starting a daemon with an empty data directory and running `raftkv-ctl Add`.
     """
     local_members.add(_directory(data_dir), parse_place("local add", place.encode()), timeout_s, note)
 
@@ -186,7 +193,7 @@ def add(place: str, data_dir: Path | None, timeout_s: float) -> None:
 @_data_dir
 @_change_timeout
 def remove(place: str, data_dir: Path | None, timeout_s: float) -> None:
-    """Let a replica leave its group, stop it, and remove its data.
+    """Remove a replica from its group, stop it, and delete its data.
 
     \b
       raftkv local remove 1/3
@@ -197,17 +204,17 @@ def remove(place: str, data_dir: Path | None, timeout_s: float) -> None:
 
 @local.command()
 @_data_dir
-@click.option("--wipe", is_flag=True, help="Remove the data too.")  # never by a variable
+@click.option("--wipe", is_flag=True, help="Also delete the cluster's data.")  # never by a variable
 @option(
     "--timeout",
     "timeout_s",
     variable="RAFTKV_DOWN_TIMEOUT",  # as for `up`
     type=Seconds(),
     default=f"{local_cluster.STOP_TIMEOUT_S:g}",
-    help="How long it may take them to end; then they are killed.",
+    help="How long to wait for the processes to exit before killing them.",
 )
 def down(data_dir: Path | None, wipe: bool, timeout_s: float) -> None:
-    """Stop the cluster: SIGTERM, and SIGKILL to what doesn't end.
+    """Stop the cluster with SIGTERM, then SIGKILL after --timeout.
 
     \b
       raftkv local down

@@ -1,4 +1,4 @@
-"""`raftkv local add` and `remove`: one replica more or less, with its process, its ports and its data."""
+"""`raftkv local add` and `remove`: add or remove one replica, including its process, ports and data."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def add(data_dir: Path, place: Place, timeout_s: float, say: Say) -> None:
         state = _changeable(data_dir)
         if _process_at(state, place) is None:
             process = new_process(state, place)
-            say(f"{process.title} begins at {process.addr}")
+            say(f"starting {process.title} at {process.addr}")
         with cluster.claimed(state.base_port):
             cluster.start_dead_and_wait(data_dir, state, False, timeout_s, say)
 
@@ -41,7 +41,7 @@ def remove(data_dir: Path, place: Place, timeout_s: float, say: Say) -> None:
         state = _changeable(data_dir)
         process = _process_at(state, place)
         if process is None:
-            raise UsageError(f"local remove: there is no {place}; `raftkv local status` shows all")
+            raise UsageError(f"local remove: there is no {place}; `raftkv local status` lists the replicas")
         try:
             interrupts.run(dismiss(state, process, CHANGE_TIMEOUT_S))
         except RaftKVError as error:
@@ -50,14 +50,14 @@ def remove(data_dir: Path, place: Place, timeout_s: float, say: Say) -> None:
         state.processes.remove(process)
         local_state.save(data_dir, state)
         wipe_daemons(data_dir, [process])
-        say(f"{process.title} has left its group, and its data is removed")
+        say(f"{process.title} has left its group, and its data was deleted")
 
 
 def new_process(state: LocalState, place: Place) -> LocalProcess:
     """Add a process for one more replica of a group to `state`, on ports that no other has. Raises UsageError."""
     group = [process for process in state.processes if place_of(process).group == place.group]
     if not group:
-        raise UsageError(f"local add: there is no group {place.group}; `raftkv local up --groups N` makes more")
+        raise UsageError(f"local add: there is no group {place.group}; `raftkv local up --groups N` adds groups")
     try:
         return local_state.add_process(state, group[-1], group[-1].gid, place.id)
     except ValueError as error:
@@ -79,8 +79,11 @@ def _changeable(data_dir: Path) -> LocalState:
     level = interrupts.run(level_of(state, CHANGE_TIMEOUT_S))
     if level is None:
         raise LocalFailure(
-            f"no controller answers: `raftkv local up --data-dir {shlex.quote(str(data_dir))}` starts it"
+            f"no controller responds: start the cluster with `raftkv local up --data-dir {shlex.quote(str(data_dir))}`"
         )
     if level < MEMBERS_LEVEL:
-        raise LocalFailure(f"the cluster is at level {level}, and needs {MEMBERS_LEVEL}: `raftkv-ctl Upgrade` first")
+        raise LocalFailure(
+            f"this requires cluster version {MEMBERS_LEVEL}, and the cluster has version {level}: run `raftkv-ctl "
+            "Upgrade` first"
+        )
     return state

@@ -1,6 +1,6 @@
-"""What `raftkv local` remembers about its cluster in a second file, because no field can be added to `cluster.json`.
+"""A second state file for `raftkv local`, because no field can be added to `cluster.json`.
 
-Fields that this release doesn't know come from a later one. They are kept when the notes are changed.
+Unknown fields were written by a later release, and are preserved when the file is updated.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Wait until a cluster of `raftkv local` serves: every process is alive, and every shard can be read.
+"""Waits until a local cluster is ready: every process is alive and every shard can be read.
 
-An answer counts only from the very process that the state file names, since another cluster may have the address.
-Nothing here starts or stops a process.
+A response counts only if it comes from the process recorded in the state file, since another cluster may be using the
+address. This module never starts or stops a process.
 """
 
 from __future__ import annotations
@@ -89,8 +89,8 @@ async def wait_until_served(
         for process in unadmitted:
             if not await can_admit(controllers, state, process):
                 raise LocalFailure(
-                    f"{process.title} ({process.addr}) has lost its data, and too few others of its group have theirs: "
-                    "bring its own directory back, or begin anew after `raftkv local down --wipe`"
+                    f"{process.title} ({process.addr}) has lost its data, and too few other replicas of its group "
+                    "still have theirs: restore its data directory, or start over after `raftkv local down --wipe`"
                 )
         try:
             await _join_and_read(state, joining, max(2.0, deadline - time.monotonic()))
@@ -99,7 +99,7 @@ async def wait_until_served(
             failures |= _ended(data_dir, state, started)
             why = "; ".join([*map(str, failures.values()), str(error)])
             raise LocalFailure(
-                f"the cluster doesn't serve after {timeout_s:g} s: {why}; logs: {data_dir / LOG_DIRECTORY}",
+                f"the cluster is not ready after {timeout_s:g} s: {why}; logs: {data_dir / LOG_DIRECTORY}",
                 ExitCode.UNAVAILABLE,
             ) from None
         if is_new or joining:
@@ -115,7 +115,7 @@ async def wait_until_served(
         await _wait_for_catch_up(children, controllers, deadline)
         failures |= await _look_again(data_dir, state, started, controllers)
     if failures:
-        raise LocalFailure(f"the cluster serves, but {'; '.join(map(str, failures.values()))}")
+        raise LocalFailure(f"the cluster is serving, but {'; '.join(map(str, failures.values()))}")
 
 
 async def _wait_for_catch_up(children: Children, controllers: ControllersClient, deadline: float) -> None:
@@ -133,7 +133,7 @@ async def _wait_for_catch_up(children: Children, controllers: ControllersClient,
             and (answer is None or {"leader", "caught_up"} & dict(answer.get("not_ready", ())).keys())
         ]
         if addresses and time.monotonic() > deadline:
-            note(f"raftkv: still catching up: {', '.join(addresses)}; `raftkv-ctl status` shows how far they are")
+            note(f"raftkv: still catching up: {', '.join(addresses)}; `raftkv-ctl status` shows their progress")
             return
         await asyncio.sleep(_POLL_S if addresses else 0)
 
@@ -205,7 +205,7 @@ async def _wait_for_coordinators(state: LocalState, controllers: ControllersClie
             if any(answer is not None and answer["state"] == "leader" for answer in found):
                 return
         if time.monotonic() > deadline:
-            raise Unavailable("the coordinators haven't made themselves known to the controllers, or have no leader")
+            raise Unavailable("the coordinators have not registered with the controllers, or have no leader")
         await asyncio.sleep(_POLL_S)
 
 
@@ -240,7 +240,7 @@ async def _wait_for_process(
             if other.name in started and started[other.name].poll() is not None:
                 raise _end_of(data_dir, other, started[other.name], "at")
         if time.monotonic() > deadline:
-            what = "doesn't answer" if answer is None else "waits for the other replicas"
+            what = "is not responding" if answer is None else "is waiting for the other replicas"
             raise _failure(data_dir, process, what, ExitCode.UNAVAILABLE)
         await asyncio.sleep(_POLL_S)
 
@@ -249,19 +249,19 @@ def _check_identity(process: LocalProcess, answer: Mapping[str, Any] | None) -> 
     """Raise NotOurs if another process than `process` has given the `answer` from its address."""
     if answer is not None and answer["pid"] != process.pid:
         raise NotOurs(
-            f"at the address of {process.title}, {process.addr}, process {answer['pid']} of another cluster answers; "
-            "choose other ports for a new cluster with --base-port"
+            f"the address of {process.title}, {process.addr}, is in use by process {answer['pid']} of another "
+            "cluster; choose other ports for a new cluster with --base-port"
         )
 
 
 def _end_of(data_dir: Path, process: LocalProcess, child: subprocess.Popen[bytes], when: str) -> LocalFailure:
     """Return the failure for a process that has ended `at` or `after` its start."""
-    failure = _failure(data_dir, process, f"ended {when} its start", ExitCode.REFUSED)
+    failure = _failure(data_dir, process, f"exited {when} startup", ExitCode.REFUSED)
     if child.returncode != ExitCode.REFUSED_FOR_GOOD:
         return failure
     # As after a `raftkv-ctl remove`.
     place = place_of(process)
-    return LocalFailure(f"{failure}; if it isn't to come back, `raftkv local remove {place}` removes it, with its data")
+    return LocalFailure(f"{failure}; if it is no longer needed, `raftkv local remove {place}` removes it and its data")
 
 
 def _failure(data_dir: Path, process: LocalProcess, what: str, exit_code: ExitCode) -> LocalFailure:

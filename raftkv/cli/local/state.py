@@ -1,7 +1,7 @@
-"""The state file of `raftkv local`, in the cluster's data directory, and the layout of the cluster's ports.
+"""The state file of `raftkv local`, stored in the cluster's data directory, and the cluster's port layout.
 
-Clients read the controllers' addresses from the file (`client/settings.py`). A pid in it isn't trusted: the process
-belongs to the cluster only if its command line says so.
+Clients read the controller addresses from this file (`client/settings.py`). A recorded pid is not trusted: the process
+belongs to the cluster only if its command line matches.
 """
 
 from __future__ import annotations
@@ -176,7 +176,7 @@ def _free_address(state: LocalState, first: int, number: int) -> str:
     for port in range(state.base_port + first, state.base_port + first + number):
         if (address := f"{HOST}:{port}") not in taken:
             return address
-    raise ValueError(f"all {number} ports that such replicas can have are taken")
+    raise ValueError(f"all {number} ports reserved for this kind of replica are in use")
 
 
 def base_ports(data_dir: Path) -> Iterator[int]:

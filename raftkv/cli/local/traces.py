@@ -1,7 +1,7 @@
-"""Find the processes and the shape of a cluster of `raftkv local` whose state file can't be read.
+"""Recovers the processes and topology of a local cluster whose state file can't be read.
 
-Each daemon has a log in the directory of the cluster. A running process belongs to the cluster only if it is a daemon
-whose data directory is there, too.
+Each daemon has a log file in the cluster's directory. A running process belongs to the cluster only if it is a daemon
+whose data directory is also there.
 """
 
 from __future__ import annotations
