@@ -1,22 +1,22 @@
-"""Backups of a whole cluster at one instant, and their restore. All of this runs in the client.
+"""Consistent backups of a whole cluster, and restoring them. All of this code runs in the client.
 
-With the cluster:
+Talking to the cluster:
 
-    requests    what backups and restores ask of the daemons
-    instant     halts all groups for a moment, at which one replica of each copies its state
-    fetching    reads the files of these copies
-    restoring   closes an empty cluster, fills it, and opens it; or brings some keys back into a running one
-    throttle    limits the rate of both
+    requests    the backup and restore requests sent to daemons
+    instant     takes a consistent snapshot: a write barrier on all groups, and a checkpoint of each
+    fetching    downloads the checkpoint files
+    restoring   a full restore into an empty cluster, or a partial one into a live cluster
+    throttle    the rate limiter for backups and restores
 
-With files:
+Files:
 
-    manifest    what a backup consists of
-    catalog     which backups a directory has, and which of them retention may delete
-    directory   the backups in a directory, which share their files
-    stream      one backup as a tar archive in a pipe
-    contents    what the copies hold together: every key once, with transactions whole
+    manifest    the description of one backup
+    catalog     lists the backups in a directory, and applies the retention rule
+    directory   incremental backups in a directory, which share unchanged files
+    stream      one backup as a tar stream
+    contents    reads every key once from the checkpoints, keeping transactions atomic
     scratch     temporary directories that do not outlive the process
-    errors      why a backup can't be written or read
+    errors      the exceptions
 
-`raftkv/raft/halt.py` says what a halt is, and `raftkv/machines/restores.py` has the steps of a restore.
+`raftkv/raft/halt.py` defines the write barrier ("halt"), and `raftkv/machines/restores.py` the steps of a restore.
 """

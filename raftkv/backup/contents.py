@@ -1,8 +1,8 @@
-"""What the copies of all groups hold together: each key of the cluster once, with transactions whole.
+"""Reads a backup's key-value pairs from the checkpoints of all groups: each key once, each transaction atomically.
 
-A prepared transaction is resolved by the rule that the cluster applies to it. It is committed if some shard has
-committed it, if the coordinators have logged the commit, or if its votes decide and all its shards have voted yes. The
-write barrier has sealed those votes, so the cluster can't abort it afterwards.
+A prepared transaction is resolved by the same rule as in the cluster. It is committed if any shard has committed it, if
+the coordinators have logged the commit, or if it is decided by its votes and all its shards have voted yes. The write
+barrier sealed those votes, so the cluster can't abort it afterwards.
 """
 
 from __future__ import annotations

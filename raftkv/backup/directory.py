@@ -1,11 +1,11 @@
-"""The backups of one cluster in a directory. They share the files that haven't changed between them.
+"""A directory of incremental backups of one cluster. The backups share unchanged files.
 
-    backup-000007.json    the manifest of a backup, which is written last: without it there is no backup
-    files/STORE/NAME      the files of the groups' copies (`GroupFiles.path_of`)
-    writing.lock          held by the one backup that is being made
-    reading.lock          shared by all restores; nothing is removed while one of them has it
+    backup-000007.json    a backup's manifest; it is written last, and the backup doesn't exist without it
+    files/STORE/NAME      the checkpoint files of the groups (`GroupFiles.path_of`)
+    writing.lock          held exclusively by the backup in progress
+    reading.lock          shared by all restores; nothing is deleted while a restore holds it
 
-Methods raise BackupError and OSError. Nothing here may remove a file that a manifest names, or that isn't ours.
+Methods raise BackupError and OSError. They must never delete a file that a manifest references, or a foreign file.
 """
 
 from __future__ import annotations
@@ -68,11 +68,13 @@ class Directory:
         try:
             manifests = list(self.manifests().values())
         except BackupError as error:
-            raise BackupError(f"{error}; name the manifest of another backup instead of the directory") from None
+            raise BackupError(f"{error}; specify the manifest of another backup instead of the directory") from None
         if not manifests:
             raise BackupError(f"{self.path} has no manifest: no backup into this directory has been completed")
         if len({manifest.cluster_id for manifest in manifests}) > 1:
-            raise BackupError(f"{self.path} has backups of several clusters: name a manifest instead of the directory")
+            raise BackupError(
+                f"{self.path} has backups of several clusters: specify a manifest instead of the directory"
+            )
         return manifests[-1]
 
     def _catalog(self) -> Catalog:
@@ -101,11 +103,11 @@ class Directory:
                 raise
             reason = "not a directory" if error.errno == errno.EEXIST else error.strerror
             raise BackupError(
-                f"{error.filename}: {reason}; name another directory, or write one file with `backup - > FILE`"
+                f"{error.filename}: {reason}; choose another directory, or write a single file with `backup - > FILE`"
             ) from None
         with self._lock_file("writing.lock", os.O_RDWR) as lock, self._lock_file(READING_LOCK, os.O_RDWR):
             if not _try_lock(lock, fcntl.LOCK_EX):
-                raise BackupError(f"another backup is being written into {self.path}: wait until it has ended")
+                raise BackupError(f"another backup is being written into {self.path}: wait for it to finish")
             yield
 
     def stores(self) -> list[str]:
@@ -187,7 +189,7 @@ class Directory:
     def check_cluster(self, cluster_id: str) -> None:
         """Refuse another cluster's directory: backups of a new, empty cluster must not push out those of a lost one."""
         for other in Catalog(self.path, _names_in(self.path)).cluster_ids - {cluster_id}:
-            raise BackupError(f"{self.path} has the backups of another cluster, {other}: name another directory")
+            raise BackupError(f"{self.path} has the backups of another cluster, {other}: choose another directory")
 
     # ---- reading one
 
@@ -206,7 +208,7 @@ class Directory:
         for name, part in manifest.files.items():
             problem = await self._problem(name, part, advance)
             if problem is not None:
-                raise BackupError(f"{self.path / name} {problem}: bring that file back, or name another backup")
+                raise BackupError(f"{self.path / name} {problem}: recover that file, or use another backup")
 
     @contextmanager
     def contents(self, manifest: Manifest) -> Iterator[Contents]:
@@ -223,7 +225,7 @@ class Directory:
                     ) from None
                 group = groups[Path(error.path)]
                 raise BackupError(
-                    f"the files of {group.role} {group.gid} can't be read as replica {group.replica} has sent them "
+                    f"the files of {group.role} {group.gid} received from replica {group.replica} are corrupt "
                     f"({error.reason.replace(f'{error.path}/', '')}): replace that replica, whose disk has damaged "
                     "them, and rely on earlier backups until then"
                 ) from None
@@ -250,7 +252,7 @@ class Directory:
             return "is missing"
         if size_bytes != part.size_bytes:
             return f"has {size_bytes} bytes instead of {part.size_bytes}"
-        return None if crc == part.crc else "has been changed"
+        return None if crc == part.crc else "has been changed (checksum mismatch)"
 
     @contextmanager
     def _lock_file(self, name: str, mode: int) -> Iterator[int]:

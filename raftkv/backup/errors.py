@@ -1,4 +1,4 @@
-"""The error of a backup that can't be written, read or restored, for another reason than a daemon's answer."""
+"""Exceptions for a backup that can't be written, read or restored. Errors returned by daemons are RaftKVError."""
 
 
 class BackupError(Exception):

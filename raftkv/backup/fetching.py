@@ -1,4 +1,4 @@
-"""Reads the files of the groups' copies from the replicas that have them."""
+"""Downloads the checkpoint files of each group from the replica that created them."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Fetcher:
             self.sent_bytes += length
             yield chunk
         if crc != part.crc:
-            raise Unavailable(f"{part.name} has come from {copy.address} with another checksum than it had there")
+            raise Unavailable(f"checksum mismatch in {part.name} received from {copy.address}")
 
     async def _read(self, copy: Copy, offset: int, length: int) -> bytes:
         loop = asyncio.get_running_loop()

@@ -1,8 +1,8 @@
-"""Halts all groups of a cluster for a moment, and has one replica of each copy its state as it was then.
+"""Takes a consistent snapshot of the cluster: under a write barrier on all groups, one replica of each checkpoints.
 
-Between the last answer to a HALT and the first GO_ON no group changes. So the copies are the whole cluster at that
-instant, without any clock. It counts only if every GO_ON finds its group still halted. Otherwise all begins again,
-after a rest in which applications work. The controllers are halted, too, so that no group joins; they aren't copied.
+No group changes between the last HALT response and the first GO_ON, so the checkpoints are consistent without relying
+on clocks. The snapshot is valid only if every GO_ON finds its barrier still in place; otherwise it is retried after a
+backoff that lets applications run. The controllers get a barrier too, so that no group joins, but aren't copied.
 """
 
 from __future__ import annotations
@@ -86,18 +86,21 @@ async def take(client: BackupClient, clock: Callable[[], float], stores: Sequenc
             await attempt.drop_copies()
         if number < TRIES_MAX:
             await asyncio.sleep(max(REST * attempt.halted_s, REST_S_MIN * number))
-    raise Unavailable(f"the groups could not be copied at one instant, in {TRIES_MAX} tries: {reason}")
+    raise Unavailable(f"could not take a consistent snapshot in {TRIES_MAX} attempts: {reason}")
 
 
 def check_level(standing: ConfigReply) -> None:
     """Raise BackupError unless the cluster's level has backups, and this release knows that level."""
     if standing.level.number < BACKUP_LEVEL:
         raise BackupError(
-            f"the cluster is at level {standing.level.number}, and backups need level {BACKUP_LEVEL}: "
-            "`raftkv-ctl Upgrade` raises it once all daemons run a release that knows it"
+            f"backups require cluster version {BACKUP_LEVEL}, and the cluster has version {standing.level.number}: "
+            "run `raftkv-ctl Upgrade` once all daemons run a release that supports it"
         )
     if standing.level.number > PRESENT.highest:
-        raise BackupError(f"the cluster is at {standing.level}: use release {standing.level.release} or a later one")
+        raise BackupError(
+            f"cluster version {standing.level.number} is too new for this client: use release "
+            f"{standing.level.release} or later"
+        )
 
 
 class _Attempt:
@@ -136,7 +139,7 @@ class _Attempt:
         finally:
             were_halted = await self._go_on()
         if not were_halted:
-            raise Unavailable("a group has lost its leader, or has gone on before all were halted")
+            raise Unavailable("a group lost its leader, or released its write barrier before all groups were paused")
         copies = tuple(await gather_ordered([self._described(group, views[group]) for group in others], len(views)))
         places = await self._places(ShardMap.decode(standing.encoded_map), copies)
         cluster_id = views[controllers].answers[self._leaders[controllers]]["cluster_id"]
@@ -175,7 +178,7 @@ class _Attempt:
             if view.leader_address is not None:
                 views[group], self._leaders[group] = view, view.leader_address
             elif group in needed:
-                raise Unavailable(f"no leader of {group} answers")
+                raise Unavailable(f"no leader of {group} responds")
         return views
 
     async def _halt_all(self, controllers: Group, others: Sequence[Group]) -> ConfigReply:
@@ -183,12 +186,12 @@ class _Attempt:
         await self._halt(controllers)
         standing = await self._client.standing()
         if standing.restore.is_on:
-            raise BackupError(f"{CLOSED}: back it up when that is complete")
+            raise BackupError(f"{CLOSED}: back it up after the restore completes")
         present = {group.gid for group in others if group.role == "shardkv"}
         deciding = {group.gid for group in others if group.role == "coordinator"}
         joined = ShardMap.decode(standing.encoded_map).groups
         if not present >= joined.keys() or not deciding >= standing.coordinators.keys():
-            raise Unavailable("groups have just joined")
+            raise Unavailable("groups joined while the backup was starting")
         self._halted_since_s = self._loop.time()
         await gather_ordered(map(self._halt, others), len(others))
         return standing
@@ -199,9 +202,9 @@ class _Attempt:
             async with asyncio.timeout(ANSWER_S):
                 answer = await self._ask(self._leaders[group], BackupOp.HALT)
         except TimeoutError:
-            raise Unavailable(f"{group} did not halt within {ANSWER_S:g} s") from None
+            raise Unavailable(f"{group} did not set the write barrier within {ANSWER_S:g} s") from None
         if answer != [0, True]:
-            raise Unavailable(f"another backup has halted {group}")
+            raise Unavailable(f"another backup holds the write barrier of {group}")
 
     async def _go_on(self) -> bool:
         """Let all groups go on. Return whether all were halted until then."""
@@ -215,7 +218,7 @@ class _Attempt:
         address, deadline_s = self._copiers[group], self._loop.time() + MAKING_S_MAX
         while not (answer := await self._ask(address, BackupOp.DESCRIBE)):
             if self._loop.time() > deadline_s:
-                raise Unavailable(f"the copy of {group} at {address} is not made after {MAKING_S_MAX:g} s")
+                raise Unavailable(f"the checkpoint of {group} at {address} is not ready after {MAKING_S_MAX:g} s")
         try:
             held, store_id, total_bytes, rows, *_ = answer
             files = GroupFiles(
@@ -224,7 +227,7 @@ class _Attempt:
             offset = total_bytes - sum(part.size_bytes for part in files.parts)
             return Copy(files, address, offset, {shard: (state, gid) for shard, state, gid, _ in held})
         except (ValueError, TypeError):
-            raise bad_reply("a question for its copy") from None
+            raise bad_reply("a checkpoint status request") from None
 
     async def _places(self, latest: ShardMap, copies: Sequence[Copy]) -> tuple[int, ...]:
         places = places_of({copy.files.gid: copy.held for copy in copies if copy.files.role == "shardkv"})
@@ -232,7 +235,7 @@ class _Attempt:
         if missing:
             self._left |= (await look_back(self._client, latest, missing)).addresses
             self._left |= await self._client.moved_away()
-            raise Unavailable(f"shard {missing[0]} is at none of the groups that answer")
+            raise Unavailable(f"none of the responding groups holds shard {missing[0]}")
         return tuple(places.get(shard, NO_GROUP) for shard in range(latest.shards))
 
     async def _ask(self, address: str, op: BackupOp) -> list[Any]:

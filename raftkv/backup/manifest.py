@@ -1,7 +1,7 @@
-"""What a backup consists of: the files of each group's copy, and which copy has which shard.
+"""The backup manifest: the checkpoint files of each group, and which checkpoint holds each shard.
 
-A manifest is a JSON object with `format`, `release`, `sha256` and `backup`. The checksum is that of `backup`, written
-with sorted names and without blanks, so that line ends and indentation don't matter. Every later release reads it.
+A manifest is a JSON object with `format`, `release`, `sha256` and `backup`. The checksum covers `backup`, serialised
+with sorted keys and no whitespace, so line endings and indentation don't matter. Every later release can read it.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def decode_manifest(encoded: bytes, where: str) -> Manifest:
             )
         backup = document["backup"]
         if checksum_of(backup) != document["sha256"]:
-            raise BackupError(f"{where} has been changed: its checksum doesn't fit")
+            raise BackupError(f"{where} has been changed (checksum mismatch)")
         return Manifest(
             str(backup["cluster_id"]),
             int(backup["level"]),

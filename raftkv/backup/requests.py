@@ -1,4 +1,4 @@
-"""The requests that only backups and restores make. `machines/restores.py` says what those of a restore do."""
+"""The client requests used only by backups and restores. `machines/restores.py` describes the restore commands."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ class BackupClient(Controllers):
 
     async def backed_up(self, map_time_ms: int) -> None:
         """Tell the controllers that the backup of this map time is complete."""
-        await self._change("note of the backup", BACKED_UP, map_time_ms=map_time_ms)
+        await self._change("backup completion record", BACKED_UP, map_time_ms=map_time_ms)
 
     async def begin_restore(self, backup_id: bytes, floor_ms: int) -> int:
         return await self._change("start of the restore", RESTORE_BEGIN, backup_id=backup_id, floor_ms=floor_ms)
 
     async def mark_restore(self, number: int, mark: bytes) -> None:
-        await self._change("note of the restore's progress", RESTORE_MARK, restore=number, mark=mark)
+        await self._change("restore progress update", RESTORE_MARK, restore=number, mark=mark)
 
     async def end_restore(self, number: int, *, is_complete: bool) -> bool:
         """Complete or cancel a restore, unless it is over. Return whether it is complete."""

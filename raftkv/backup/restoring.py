@@ -1,7 +1,7 @@
-"""Puts the pairs of a backup into a cluster: all of them into an empty one, or some into one that is in use.
+"""Restores a backup: all keys into an empty cluster, or selected keys into a cluster that is in use.
 
-`raftkv/machines/restores.py` has the steps of a whole restore. Each may be repeated, by anybody who has the backup, so
-a restore that was interrupted is simply begun again. Errors are BackupError and RaftKVError.
+`raftkv/machines/restores.py` defines the steps of a full restore. Each is idempotent, and any client with the backup
+may run it, so an interrupted restore is simply started again. Raises BackupError and RaftKVError.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ MARK_S = 1.0
 OPEN_POLL_S = 0.05
 PUTS_AT_ONCE = 64
 NOT_EMPTY = (
-    "the cluster is not empty, and nothing was changed: restore into a new one, or bring keys back into this one with "
-    "--only PREFIX"
+    "the cluster is not empty, and nothing was changed: restore into a new cluster, or restore selected keys into "
+    "this one with --only PREFIX"
 )
 
 
@@ -76,7 +76,7 @@ class Restoring:
         standing = await client.standing()
         shard_map, restore = ShardMap.decode(standing.encoded_map), standing.restore
         if restore.is_over(number):
-            raise BackupError("somebody else has just completed or cancelled the restore")
+            raise BackupError("another client has just completed or cancelled the restore")
         closing = [client.close_group(shard_map, gid, restore) for gid in shard_map.groups]
         if not all(await gather_ordered(closing, len(closing))):
             await client.end_restore(number, is_complete=False)
@@ -109,7 +109,7 @@ class Restoring:
     async def complete(self) -> None:
         """Tell the controllers that all pairs are there. The groups then open by themselves."""
         if not await self._client.end_restore(self._restore.number, is_complete=True):
-            raise BackupError("somebody else has cancelled the restore")
+            raise BackupError("another client has cancelled the restore")
 
     async def _store(self, batch: list[Pair], mark: Mark) -> Mark:
         owners = self._map.owners
@@ -152,7 +152,7 @@ async def cancel(client: BackupClient) -> None:
     """End the restore that is under way. The groups then drop what they have of it, and open by themselves."""
     restore = (await client.standing()).restore
     if not restore.is_on or await client.end_restore(restore.number, is_complete=False):
-        raise BackupError("no restore is under way, and nothing was changed")
+        raise BackupError("no restore is in progress, and nothing was changed")
 
 
 async def wait_until_open(client: BackupClient) -> None:
@@ -162,7 +162,7 @@ async def wait_until_open(client: BackupClient) -> None:
     for gid, addresses in (await client.query()).groups.items():
         while any(held.state is ShardState.RESTORING for held in (await client.held_shards(gid, addresses)).shards):
             if loop.time() > deadline_s:
-                raise Unavailable(f"group {gid} has not heard of the controllers for {client.timeout_s:g} s")
+                raise Unavailable(f"group {gid} has not heard from the controllers for {client.timeout_s:g} s")
             await asyncio.sleep(OPEN_POLL_S)
 
 

@@ -1,9 +1,9 @@
-"""One whole backup in a pipe. It is a tar archive, so `tar x` makes a directory of backups of it.
+"""A full backup as a stream. It is a tar archive, so `tar x` turns it into a backup directory.
 
-The first member announces the manifest, so that a restore can refuse or close the cluster before the files come. Then
-come the files in the manifest's order, and the manifest itself is last: a stream without it is torn.
+The first member is a copy of the manifest, so a restore can refuse or close the cluster before the files arrive. The
+files follow in manifest order, and the manifest itself comes last: a stream without it is truncated.
 
-Pipes are read and written in a thread, since the other end may wait for a password. Errors are BackupError and OSError.
+Pipes are read and written in a thread, since the other end may wait for a password. Raises BackupError and OSError.
 """
 
 from __future__ import annotations
@@ -82,9 +82,11 @@ class StreamReader:
             raise BackupError(f"{self._where} is empty: the program that should have written the backup has failed")
         for magic, command in _WRAPPERS.items():
             if block.startswith(magic):
-                raise BackupError(f"{self._where} is compressed or encrypted: `{command} FILE | raftkv-ctl restore -`")
+                raise BackupError(
+                    f"{self._where} is compressed or encrypted: use `{command} FILE | raftkv-ctl restore -`"
+                )
         if not block.startswith(ANNOUNCEMENT.encode() + b"\0"):
-            raise BackupError(f"{self._where} is not what `raftkv-ctl backup -` writes")
+            raise BackupError(f"{self._where} is not a backup stream written by `raftkv-ctl backup -`")
         return await self._manifest(block + await self._read(tarfile.BLOCKSIZE - len(block)), ANNOUNCEMENT)
 
     async def unpack(self, manifest: Manifest, directory: Directory, advance: Advance) -> None:
@@ -98,7 +100,8 @@ class StreamReader:
         while rest := await _worker.run(_read_up_to, self._descriptor, FILL_BYTES):
             if rest.strip(b"\0"):  # tapes add zeros
                 raise BackupError(
-                    f"{self._where} goes on behind the backup, at byte {self._offset}: give one at a time"
+                    f"{self._where} has trailing data after the backup, at byte {self._offset}: restore one backup at "
+                    "a time"
                 )
 
     async def _chunks(self, part: Part) -> AsyncIterator[bytes]:
@@ -132,13 +135,15 @@ class StreamReader:
         data: bytes = await _worker.run(_read_up_to, self._descriptor, length)
         self._offset += len(data)
         if len(data) < length:
-            raise BackupError(f"{self._where} ends after {self._offset} bytes, in the middle of the backup: it is torn")
+            raise BackupError(
+                f"{self._where} is truncated: it ends after {self._offset} bytes, in the middle of the backup"
+            )
         return data
 
     def _damaged(self) -> BackupError:
         return BackupError(
-            f"{self._where} has been changed before byte {self._offset}; a terminal on its way does that, as with "
-            "`docker exec -t` or `ssh -t`"
+            f"{self._where} is corrupt before byte {self._offset}; passing it through a terminal, as with `docker "
+            "exec -t` or `ssh -t`, can cause this"
         )
 
 

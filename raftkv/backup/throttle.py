@@ -1,4 +1,4 @@
-"""Limits the rate at which several tasks move bytes together."""
+"""A rate limiter, in bytes per second, that several tasks can share."""
 
 from __future__ import annotations
 

@@ -111,7 +111,7 @@ def test_nothing_goes_under_a_restore_or_beside_a_damaged_manifest(directory: Di
     with pytest.raises(BackupError, match="damaged"):
         directory.prune(2)
     assert names(directory) == [*"abc"]
-    with pytest.raises(BackupError, match="name the manifest of another backup"):
+    with pytest.raises(BackupError, match="specify the manifest of another backup"):
         directory.latest()
 
 
@@ -286,13 +286,13 @@ def test_a_stream_is_a_directory_in_a_tar_archive(stream: Path, directory: Direc
 
 def test_a_stream_that_is_torn_anywhere_or_changed_is_refused(stream: Path, directory: Directory) -> None:
     whole = stream.read_bytes()
-    bad = {whole[:length]: "it is torn" for length in range(256, len(whole), 256)}
+    bad = {whole[:length]: "is truncated" for length in range(256, len(whole), 256)}
     bad |= {
         b"": "is empty",
-        b"key\tvalue\n": "is not what",
+        b"key\tvalue\n": "is not a backup stream",
         b"\x28\xb5\x2f\xfd" + whole: "zstd -dc",
-        whole + whole: "one at a time",
-        whole.replace(b"b" * 99, b"c" * 99, 1): "has been changed",
+        whole + whole: "one backup at a time",
+        whole.replace(b"b" * 99, b"c" * 99, 1): "is corrupt before byte",
         whole.replace(b"\n", b"\r\n"): "docker exec -t",
     }
     for content, text in bad.items():
