@@ -46,7 +46,7 @@ _DATA = (
         2,
     ),
     Limit("protocol.limits.SHARDS_MAX", "shards per cluster; fixed when the cluster is created", "--shards"),
-    Limit("machines.controller.GROUPS_MAX", "groups that serve shards", "there would be more than"),
+    Limit("machines.controller.GROUPS_MAX", "groups that serve shards", "the cluster can't have more than"),
 )
 _TRANSACTIONS = (
     Limit(
@@ -62,7 +62,7 @@ _TRANSACTIONS = (
     Limit(
         "machines.locks.LOCKS_MAX",
         "explicitly locked keys per group",
-        "*busy:* transactions hold all of the",
+        "*busy:* the group's limit of",
         1,
     ),
     Limit(
@@ -102,14 +102,14 @@ _DAEMON = (
     Limit(
         "daemons.replica.writes.PENDING_COMMANDS_MAX",
         "pending writes (commands waiting for the Raft log)",
-        "*busy:* too many commands wait for the log",
+        "*busy:* too many commands are queued for the log",
     ),
     Limit(
         "daemons.replica.writes.PENDING_BYTES_MAX",
         "total size of pending writes",
-        "*busy:* too many commands wait for the log",
+        "*busy:* too many commands are queued for the log",
     ),
-    Limit("daemons.replica.reads.PENDING_READS_MAX", "pending reads", "*busy:* too many reads wait"),
+    Limit("daemons.replica.reads.PENDING_READS_MAX", "pending reads", "*busy:* too many reads are queued"),
 )
 _REDIS = (
     Limit("daemons.redis.wire.parser.ARGUMENTS_MAX", "arguments per command", "invalid multibulk length"),
@@ -128,12 +128,12 @@ _REDIS = (
     Limit(
         "daemons.redis.wire.globs.WILD_BYTES_MAX",
         "characters between two `*` in a pattern that contains `?` or `[`",
-        "characters between two stars",
+        "characters between two asterisks",
     ),
     Limit(
         "daemons.redis.execution.scanning.KEYS_MAX",
         "keys scanned by KEYS or DBSIZE",
-        "keys to go through: use SCAN",
+        "keys to examine; use SCAN",
     ),
     Limit("daemons.redis.session.multi.QUEUED_MAX", "commands in a MULTI", "a MULTI holds at most"),
     Limit("daemons.redis.session.multi.QUEUED_ARGUMENTS_MAX", "arguments in a MULTI", "a MULTI holds at most"),
@@ -143,19 +143,19 @@ _REDIS = (
     Limit(
         "daemons.redis.scripting.sources.LOADED_BYTES_MAX",
         "total size of loaded scripts",
-        "the loaded scripts would take",
+        "the loaded scripts would exceed",
     ),
     Limit(
         "daemons.redis.scripting.messages.CPU_S_MAX",
         "CPU time per script run, in seconds",
-        "it has computed for more than",
+        "it used more than",
     ),
     Limit("daemons.redis.scripting.messages.MEMORY_BYTES_MAX", "memory per script run", "it needs more than"),
     Limit("daemons.redis.scripting.runner.READ_BYTES_MAX", "data read per script run", "the script reads more than"),
     Limit(
         "daemons.redis.scripting.pool.WORKERS_MAX",
         "concurrent scripts per node",
-        "all processes for scripts are in use",
+        "all script worker processes are in use",
     ),
     Limit(
         "daemons.redis.commands.lcs.CELLS_MAX",
@@ -165,18 +165,18 @@ _REDIS = (
     Limit(
         "daemons.redis.commands.pubsub.CHANNEL_BYTES_MAX",
         "size of a Pub/Sub channel name",
-        "the channel's name is longer than",
+        "the channel name is longer than",
     ),
     Limit("daemons.redis.commands.pubsub.MESSAGE_BYTES_MAX", "size of a Pub/Sub message", "the message is longer than"),
     Limit(
         "daemons.redis.pubsub.subscriptions.PATTERNS_MAX",
         "subscribed Pub/Sub patterns per node",
-        "the clients of one node may listen to",
+        "the clients of one node can subscribe to at most",
     ),
     Limit(
         "daemons.redis.connection.UNREAD_BYTES_MAX",
         "unread Pub/Sub messages per subscriber",
-        "reads its messages too slowly",
+        "reads its Pub/Sub messages too slowly",
     ),
 )
 SECTIONS = {

@@ -349,13 +349,15 @@ async def _liveness(
 
 
 def _elections(cluster: ChaosCluster) -> str:
-    """From the logs, which outlive the processes."""
+    """From the logs, which outlive the processes. Old releases word some of these lines differently."""
     logs = [daemon.log() for daemon in cluster.daemons]
     starts = sum(log.count(" is ready on ") for log in logs)
     won = sum(log.count(": leader in term ") for log in logs)
-    installed = sum(len(re.findall(r"snapshot at index \d+ is installed", log)) for log in logs)
-    arrived = sum(log.count(" has arrived from group ") for log in logs)
-    dropped = sum(len(re.findall(r": the copy of shard \d+ from group \d+ ends", log)) for log in logs)
+    installed = sum(
+        len(re.findall(r"installed snapshot at index|snapshot at index \d+ is installed", log)) for log in logs
+    )
+    arrived = sum(log.count(": migrated shard ") + log.count(" has arrived from group ") for log in logs)
+    dropped = sum(len(re.findall(r": (?:discarding )?the (?:partial )?copy of shard \d+ from", log)) for log in logs)
     return (
         f"daemons became ready {starts} times, {won} elections were won, {installed} snapshots installed; shards "
         f"arrived {arrived} times, and {dropped} copies of one were given up"

@@ -86,7 +86,7 @@ def wait_until_gone(pids: list[int]) -> None:
 def test_a_scenario_measures_something(reports: dict[str, Ran], scenario: str) -> None:
     ran = reports[scenario]
     assert ran.code == 0, ran.err
-    assert ran.err == "raftkv bench: the keys bench:… are left for the next run; --cleanup deletes them\n"
+    assert ran.err == "raftkv bench: the keys bench:… are kept for the next run; --cleanup deletes them\n"
     assert ran.out.count(b"\n") == 1
     report: dict[str, Any] = json.loads(ran.out)
     assert report["scenario"] == scenario
@@ -140,7 +140,7 @@ def test_an_interrupt_ends_it_with_the_report(controllers: str, shared_cluster: 
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=HANG_S)
     assert process.returncode == 130, err
-    assert err.endswith("raftkv bench: interrupted; the report is of what was measured until then\n")
+    assert err.endswith("raftkv bench: interrupted; the report covers only the time until the interrupt\n")
     report = json.loads(out)
     assert report["interrupted"] is True
     assert 0 < report["measured_s"] < 600
@@ -155,7 +155,7 @@ def test_an_interrupt_before_anything_is_measured(controllers: str, shared_clust
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=HANG_S)
     assert (process.returncode, out) == (130, "")
-    assert err == "raftkv: bench: interrupted before anything was measured; keys that were loaded stay\n"
+    assert err == "raftkv: bench: interrupted before anything was measured; the loaded keys were kept\n"
     wait_until_gone(children)
 
 
@@ -184,7 +184,7 @@ def test_a_loading_process_that_dies_fails_the_whole(controllers: str, shared_cl
     os.kill(children[1], signal.SIGKILL)
     out, err = process.communicate(timeout=HANG_S)
     assert (process.returncode, out) == (1, "")
-    assert err.startswith(f"raftkv: bench: loading process 2 of 2 (pid {children[1]}) was killed by SIGKILL: ")
+    assert err.startswith(f"raftkv: bench: load generator process 2 of 2 (pid {children[1]}) was killed by SIGKILL; ")
     assert err.count("\n") == 1
     wait_until_gone(children)
 
@@ -203,9 +203,9 @@ def test_loading_processes_end_with_whoever_started_them(controllers: str) -> No
         (("--scenario", "nothing"), 2, "raftkv bench: Invalid value for '--scenario'"),
         (("--rate", "inf"), 2, "raftkv bench: Invalid value for '--rate'"),
         (("--rate", "nan"), 2, "raftkv bench: Invalid value for '--rate'"),
-        (("--scenario", "get", "--conflict", "5"), 2, "--conflict is for get-hot, get-lock, txn, not for get"),
-        (("--scenario", "put", "--groups", "2"), 2, "--groups is for txn, batch, "),
-        (("--clients", "2", "--processes", "3"), 2, "--processes 3: there are only 2 clients"),
+        (("--scenario", "get", "--conflict", "5"), 2, "--conflict applies to get-hot, get-lock, txn, not to get"),
+        (("--scenario", "put", "--groups", "2"), 2, "--groups applies to txn, batch, "),
+        (("--clients", "2", "--processes", "3"), 2, "--processes 3 exceeds the number of clients (2)"),
         (("--chart", "/nowhere/at/all.png"), 2, "--chart: there is no directory /nowhere/at"),
         (("--scenario", "fanout", "--groups", "3"), 1, "only 2 of the cluster's groups serve shards"),
         (("--scenario", "txn", "--keys", "20"), 1, "--keys 20: "),

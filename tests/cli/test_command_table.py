@@ -70,19 +70,19 @@ def test_words_that_only_look_like_options(line: str, words: tuple[bytes, ...]) 
     [
         ("gte k", "unknown command gte; did you mean Get?"),
         ("frobnicate", "unknown command frobnicate; `help` lists the commands"),
-        ("keys", "unknown command keys; type Scan --keys PREFIX"),
-        ("status", "unknown command status; it is one of raftkv-ctl"),
+        ("keys", "unknown command keys; use Scan --keys PREFIX"),
+        ("status", "unknown command status; it is a raftkv-ctl command"),
         ("get", "Get needs more arguments: usage: Get KEY … [--for-update]"),
         ("ttl a b", "Ttl got too many arguments: usage: Ttl KEY"),
         ("put k", "Put needs more arguments: usage: Put KEY VALUE [--if-version N] [--ttl TIME] [--keep-ttl]"),
-        ("put k v --ttl 0", "--ttl: '0' is no time to live; write 30, 30s, 10m, 1h or 7d, at most 100 years"),
-        ("put k v --ttl 1y", "--ttl: '1y' is no time to live"),
+        ("put k v --ttl 0", "--ttl: '0' is not a valid TTL; use 30, 30s, 10m, 1h or 7d, at most 100 years"),
+        ("put k v --ttl 1y", "--ttl: '1y' is not a valid TTL"),
         ("get k --controllers http://h:1/", "--controllers: 'http://h:1/': write it without http://, as in h:1"),
-        ("get k --limit 5", "Get takes no --limit; `help Get` shows what it takes"),
-        ("get k --frobnicate", 'unknown option "--frobnicate"; put `--` before words that begin with a dash'),
+        ("get k --limit 5", "Get has no option --limit; `help Get` lists its options"),
+        ("get k --frobnicate", 'unknown option "--frobnicate"; put `--` before arguments that begin with a dash'),
         (
             "get k --timeot 5",
-            'unknown option "--timeot"; did you mean --timeout? put `--` before words that begin with a dash',
+            'unknown option "--timeot"; did you mean --timeout? put `--` before arguments that begin with a dash',
         ),
         ("scan --limit", "--limit needs a value: --limit N"),
         ("scan --limit five", "--limit: 'five' is not a whole number"),
@@ -92,7 +92,7 @@ def test_words_that_only_look_like_options(line: str, words: tuple[bytes, ...]) 
         ("get k --timeout 0", "--timeout: '0' is not a time that is more than 0 and at most 86400 seconds"),
         ("get k --timeout nan", "--timeout: 'nan' is not a time that is more than 0 and at most 86400 seconds"),
         ("get k --controllers h", "--controllers: address 'h' is not HOST:PORT"),
-        ("--limit 5", "raftkv-kv takes no --limit; `raftkv-kv --help` shows what it takes"),
+        ("--limit 5", "raftkv-kv has no option --limit; `raftkv-kv --help` lists its options"),
         ("get k --keep-going=maybe", "--keep-going takes no value other than yes or no"),
     ],
 )
@@ -108,7 +108,7 @@ def test_unknown_commands_in_any_bytes() -> None:
 
 
 def test_options_of_the_program_do_not_stand_on_a_line() -> None:
-    with pytest.raises(UsageError, match="--pipeline belongs on the command line"):
+    with pytest.raises(UsageError, match="--pipeline is allowed only on the command line"):
         parse_line("get k --pipeline 4", on_a_line=True)
     assert parse_line("get k --timeout 2 -o json", on_a_line=True).options == {"timeout": 2.0, "output": "json"}
 

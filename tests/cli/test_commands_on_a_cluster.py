@@ -146,7 +146,7 @@ def test_the_shell(shared_cluster: Cluster, tmp_path: Path) -> None:
         ("get shell-missing", "(nil)"),
         ("frobnicate", "unknown command frobnicate; `help` lists the commands"),
         ("get", "Get needs more arguments: usage: Get KEY … [--for-update]"),
-        ('put "\\q"', 'column 6: unknown escape \\q; there are \\\\ \\" \\n \\r \\t \\0 \\xHH'),
+        ('put "\\q"', 'column 6: unknown escape \\q; valid escapes are \\\\ \\" \\n \\r \\t \\0 \\xHH'),
         ('put escaped "\\x1b[31m"', "OK"),
         ("get escaped", "\\x1b[31m"),
         ("get shell -o plain", "a b"),
@@ -209,8 +209,8 @@ def test_ctrl_c_ends_a_script_with_130_and_says_whether_the_write_was_sent(share
             print("put", key, large, file=script.stdin, flush=True)
             wait_until(lambda: any(socket.unread_bytes > len(large) for socket in sockets_of(daemon.pid)))
             assert interrupt(script) == (
-                f"raftkv-kv: line 2: Put {key}: interrupted; it was sent and may have applied, or may still: "
-                "read before you try again\n"
+                f"raftkv-kv: line 2: Put {key}: interrupted; the write may have been applied, or may still be; "
+                "read before retrying\n"
             )
             wait_until(lambda: any(socket.remote_port == port for socket in sockets_of(one_shot.pid)))
             assert interrupt(one_shot) == f"raftkv-kv: Put {key}: interrupted; nothing was changed\n"

@@ -37,9 +37,9 @@ def test_what_loses_nothing_goes_on(line: str) -> None:
 
 def test_force_loses_data() -> None:
     assert question_about(call("leave 1 --force")) == (
-        "Leave 1 --force: if no other group is left, all data is given up. Go on? (y/N) "
+        "Leave 1 --force: if no other group remains, all data is lost. Continue? (y/N) "
     )
-    with pytest.raises(UsageError, match="if that is meant, say so with --yes"):
+    with pytest.raises(UsageError, match="pass --yes to confirm"):
         require_yes(call("leave 1 --force"))
 
 
@@ -60,7 +60,7 @@ def test_a_program_that_cannot_ask_refuses(stdin: bytes) -> None:
     ran = run("raftkv-ctl", "--controllers", NOBODY, "leave", "1", "--force", stdin=stdin)
     assert (ran.code, ran.out) == (2, b"")
     assert ran.err.startswith("raftkv-ctl: Leave 1 --force: ")
-    assert ran.err.endswith("say so with --yes\n")
+    assert ran.err.endswith("pass --yes to confirm\n")
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_one_shot_on_a_terminal_asks(answer: str, code: int, said: str) -> None:
         dimensions=(24, 200),
         timeout=HANG_S,
     )
-    child.expect_exact("Go on? (y/N) ")
+    child.expect_exact("Continue? (y/N) ")
     child.sendline(answer)
     child.expect(pexpect.EOF)
     child.close()
@@ -146,5 +146,5 @@ def test_an_empty_prefix_range_needs_no_question_and_nothing_is_deleted_unconfir
     monkeypatch.setenv("RAFTKV_CONFIG", "")
     assert programs.main("raftkv-kv", ["--controllers", NOBODY, "-o", "json", "delete", "--prefix", "p:"]) == code
     out, err = capsys.readouterr()
-    assert (out, "Go on?" in err) == (printed, asks)
+    assert (out, "Continue?" in err) == (printed, asks)
     assert list(kv.data) == [*keys, b"p:new"]

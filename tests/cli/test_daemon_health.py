@@ -38,7 +38,7 @@ def test_a_daemon_without_its_group_is_not(tmp_path: Path) -> None:
     with controller(tmp_path, f"127.0.0.1:{free_port()}", NOBODY) as address:
         health = run("raftkv", "health", "--listen", address)
     assert (health.code, health.out, health.err.count("\n")) == (5, b"", 1)
-    assert "replica 0 of the controllers, unformed: knows no leader" in health.err
+    assert "replica 0 of the controllers, unformed: no known leader" in health.err
 
 
 def test_a_group_that_was_never_joined_is_well(tmp_path: Path) -> None:

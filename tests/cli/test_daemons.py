@@ -91,8 +91,8 @@ def test_everything_from_the_environment(started: list[DaemonOptions], monkeypat
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
-        ([*CONTROLLER, "--id", "5"], "--id 5 is not among the --peers (they name 0, 1, 2)"),
-        ([*CONTROLLER, "--peers", "0=h:1,0=h:2"], "replica 0 stands there twice"),
+        ([*CONTROLLER, "--id", "5"], "--id 5 is not in --peers (which lists 0, 1, 2)"),
+        ([*CONTROLLER, "--peers", "0=h:1,0=h:2"], "replica 0 is listed twice"),
         ([*CONTROLLER, "--peers", "h:1"], "'h:1' is not ID=HOST:PORT"),
         ([*CONTROLLER, "--peers", "1=h"], "--peers: address 'h' is not HOST:PORT"),
         ([*CONTROLLER, "--peers", "0=h:1,1=h:1"], "two of the --peers have the same address"),

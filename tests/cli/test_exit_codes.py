@@ -69,8 +69,7 @@ def test_every_error_is_one_line_that_says_something(error: BaseException) -> No
 def test_an_error_says_where_and_what_to_do() -> None:
     text = describe(errors.Timeout("no leader of group 1 answered in 10 s"), controllers=("c:1", "c:2"))
     assert text == (
-        "no leader of group 1 answered in 10 s (controllers c:1, c:2); "
-        "look at `raftkv-ctl Status`, or allow more time with --timeout"
+        "no leader of group 1 answered in 10 s (controllers c:1, c:2); check `raftkv-ctl Status`, or increase --timeout"
     )
 
 
@@ -82,32 +81,32 @@ def test_who_was_tried_is_where_not_the_controllers_too() -> None:
     error = errors.Timeout(text, details=Details(tried=(Tried("a:1", "no answer"),), sought="replicas"))
     assert describe(error, controllers=("c:1",)) == (
         "no leader of group 1 answered within 3 s; tried a:1 (no answer); "
-        "look at `raftkv-ctl Status`, or allow more time with --timeout"
+        "check `raftkv-ctl Status`, or increase --timeout"
     )
 
 
 def test_where_nothing_listens_it_says_what_to_start() -> None:
     details = Details(tried=REFUSED, sought="controllers")
     assert describe(errors.Timeout("nobody answered", details=details)) == (
-        "nobody answered; nothing runs there: `raftkv local up` starts the cluster of this machine, "
-        "--controllers names another"
+        "nobody answered; no controller is listening; start a local cluster with `raftkv local up`, "
+        "or specify --controllers"
     )
     details = Details(tried=REFUSED, sought="replicas")
     assert describe(errors.Timeout("nobody answered", details=details)) == (
-        "nobody answered; none of them runs: start a majority again; `raftkv-ctl Status` shows all"
+        "nobody answered; none of these replicas is running: restart a majority; `raftkv-ctl Status` lists all replicas"
     )
     assert describe(errors.Timeout("nobody answered", details=details._replace(advises_majority=True))) == (
-        "nobody answered; none of them runs; `raftkv-ctl Status` shows all"
+        "nobody answered; none of these replicas is running; `raftkv-ctl Status` lists all replicas"
     )
     details = Details(tried=(*REFUSED, Tried("c:1", "no answer")), sought="replicas")
     assert describe(errors.Timeout("nobody answered", details=details)) == (
-        "nobody answered; look at `raftkv-ctl Status`, or allow more time with --timeout"
+        "nobody answered; check `raftkv-ctl Status`, or increase --timeout"
     )
 
 
 def test_words_in_a_key_are_no_advice() -> None:
     error = errors.CasMismatch(b"of the controllers; tried a (connection refused), b (connection refused)", 3)
-    assert describe(error).endswith("nothing was written; read the key and decide again")
+    assert describe(error).endswith("nothing was written; read the key again before retrying")
 
 
 def test_all_codes_are_documented() -> None:

@@ -34,7 +34,7 @@ def refused(cluster: LocalCluster, role: str, *arguments: str, stdin: bytes = b"
     """The one line of a command that nobody carried out."""
     ran = in_time(cluster, *arguments, stdin=stdin)
     assert ran.code == 3, ran.err
-    assert len([line for line in ran.err.splitlines() if "a line (tsv)" not in line]) == 1
+    assert len([line for line in ran.err.splitlines() if "per line (tsv)" not in line]) == 1
     assert f"no leader of {role} answered within" in ran.err
     assert "(connection refused)" in ran.err  # who was tried, and what came of it
     return ran.err
@@ -57,11 +57,11 @@ def test_a_group_without_majority(cluster: LocalCluster) -> None:
     without_leader(cluster, "group 1")
     line = refused(cluster, "group 1", "raftkv-kv", "get", "k")
     assert line.startswith("raftkv-kv: Get k: no leader of group 1 answered within 2 s; tried 127.0.0.1:")
-    assert line.endswith("; look at `raftkv-ctl Status`, or allow more time with --timeout\n")
+    assert line.endswith("; check `raftkv-ctl Status`, or increase --timeout\n")
     refused(cluster, "group 1", "raftkv-kv", "put", "k", "w")  # it can't have been logged: not exit 6
     refused(cluster, "group 1", "raftkv-kv", "scan")
     refused(cluster, "group 1", "raftkv-kv", stdin=b"put k w\n")
-    assert refused(cluster, "group 1", "raftkv-kv", "export").endswith("; no pair was read: start again\n")
+    assert refused(cluster, "group 1", "raftkv-kv", "export").endswith("; no key was read: start again\n")
     refused(cluster, "group 1", "raftkv-kv", "import", "-", stdin=b"k\tw\n")
 
     assert cluster.ctl("query").code == 0
@@ -116,5 +116,6 @@ def test_controllers_without_majority(cluster: LocalCluster) -> None:
     )
     assert health.code == 3
     assert re.fullmatch(
-        r"raftkv: health: no good answer from \S+: connection refused; is it running, .*\?\n", health.err
+        r"raftkv: health: no valid response from \S+: connection refused; check that the daemon is .*address\n",
+        health.err,
     )

@@ -49,8 +49,8 @@ def one_error_line(done: subprocess.CompletedProcess[bytes], code: int) -> str:
     [
         (("raftkv-kv", "frobnicate"), "raftkv-kv: unknown command frobnicate"),
         (("raftkv-kv", "get"), "raftkv-kv: Get needs more arguments: usage: Get KEY … [--for-update]"),
-        (("raftkv-kv", "put", "k", "@/no/such/file"), "can't read the value's file /no/such/file"),
-        (("raftkv-kv", "get", "k"), "Get k: no controllers: give --controllers HOST:PORT,… or RAFTKV_CONTROLLERS"),
+        (("raftkv-kv", "put", "k", "@/no/such/file"), "can't read the value from file /no/such/file"),
+        (("raftkv-kv", "get", "k"), "Get k: no controllers: specify --controllers HOST:PORT,… or RAFTKV_CONTROLLERS"),
         (("raftkv-kv", "--controllers", "x", "get", "k"), "--controllers: address 'x' is not HOST:PORT"),
         (("raftkv-kv", "--pipeline", "0"), "--pipeline: 0 is out of range: it must be between 1 and 10000"),
         (("raftkv-ctl", "join", "1"), "Join: 1 is not GID:HOST:PORT,HOST:PORT,…"),
@@ -58,7 +58,7 @@ def one_error_line(done: subprocess.CompletedProcess[bytes], code: int) -> str:
         (("raftkv", "kv", "put", "k"), "raftkv-kv: Put needs more arguments"),
         (("raftkv", "ctl", "frobnicate"), "raftkv-ctl: unknown command frobnicate"),
         (("raftkv", "frobnicate"), "raftkv: No such command 'frobnicate'"),
-        (("raftkv", "put", "a", "b c"), "raftkv: put is a command of raftkv-kv: type `raftkv kv put a 'b c'`"),
+        (("raftkv", "put", "a", "b c"), "raftkv: put is a command of raftkv-kv: run `raftkv kv put a 'b c'`"),
         (("raftkv", "local", "frobnicate"), "raftkv local: No such command 'frobnicate'"),
         (("raftkv", "controller"), "raftkv controller: Missing option '--id'"),
         (("raftkv", "shardkv", "--id", "x"), "raftkv shardkv: Invalid value for '--id'"),
@@ -159,4 +159,4 @@ def test_the_version(program: str) -> None:
 def test_a_value_on_standard_input_that_is_closed() -> None:
     command = f"{BIN / 'raftkv-kv'} --controllers {NOBODY} put k - <&-"
     done = subprocess.run(["sh", "-c", command], capture_output=True, timeout=HANG_S, check=False)
-    assert one_error_line(done, 2) == "raftkv-kv: Put: the value - is standard input, which is closed"
+    assert one_error_line(done, 2) == "raftkv-kv: Put: can't read the value -: standard input is closed"

@@ -333,7 +333,7 @@ def test_output_that_fails(served: Served, trouble: str, line: str, expected: in
     code, _, err = kv(served, *line.split(), before=before, stdout=stdout)
     os.close(stdout)
     is_write = expected == ExitCode.OUTCOME_UNKNOWN
-    assert (code, len(served.cluster.applied), "it is done" in err) == (expected, is_write, is_write)
+    assert (code, len(served.cluster.applied), "the change was applied" in err) == (expected, is_write, is_write)
     assert err.count("\n") <= 1
 
 
@@ -464,7 +464,7 @@ def test_incr_is_not_sent_below_its_level(served: Served, extras: list[Any]) -> 
 @pytest.mark.parametrize(
     ("line", "verb", "message"),
     [
-        ("put k v", Verb.WRITE, "Put k: interrupted; it was sent and may have applied"),
+        ("put k v", Verb.WRITE, "Put k: interrupted; the write may have been applied"),
         pytest.param("get k", Verb.READ, "Get k: interrupted; nothing was changed", marks=pytest.mark.long),
     ],
 )
@@ -561,6 +561,6 @@ def test_ctrl_c_at_every_line_of_a_write(served: Served) -> None:
         if "OK" in output:
             assert code in ("0", "130") and found, line
         else:
-            assert code == "130" and (found is None or "may have applied" in output), line
-        outcomes |= {text for text in ("OK", "may have applied", "nothing was changed") if text in output}
+            assert code == "130" and (found is None or "may have been applied" in output), line
+        outcomes |= {text for text in ("OK", "may have been applied", "nothing was changed") if text in output}
     assert len(outcomes) == 3

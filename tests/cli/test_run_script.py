@@ -32,7 +32,7 @@ def test_it_opens_its_own_cluster_though_a_replica_is_lost(tmp_path: Path) -> No
         shutil.rmtree(data_dir / "group-1-0")
         again = run("get a\n")
         assert (again.returncode, again.stdout) == (0, "1\n"), again.stderr
-        assert "takes the place of 1/0" in again.stderr
+        assert "replaces 1/0" in again.stderr
     finally:
         run("", "--stop")
     file = tmp_path / "file"

@@ -40,7 +40,7 @@ def run(
     ("text", "why"),
     [
         ("put a 1\n".encode("utf-16"), "the script is UTF-16: save it as UTF-8"),
-        (b"# a comment\rput a 1\r", "the lines end with carriage returns, as on old Macs"),
+        (b"# a comment\rput a 1\r", "the script has CR (classic Mac OS) line endings"),
     ],
 )
 def test_scripts_that_can_not_be_read_rightly(
@@ -81,15 +81,15 @@ def test_the_first_missing_key_stops_it(tmp_path: Path, window: int, capsys: pyt
          "[--ttl TIME] [--keep-ttl]"),
         (b'put a "', ExitCode.USAGE, "line 2: column 7: this quote is never closed"),
         (b"-o json", ExitCode.USAGE, "line 2: no command on the line: \"-o json\""),
-        (b"put a @/no/such", ExitCode.USAGE, "line 2: can't read the value's file /no/such: "
-         "No such file or directory; @@ is a literal @"),
+        (b"put a @/no/such", ExitCode.USAGE, "line 2: can't read the value from file /no/such: "
+         "No such file or directory; write @@ for a literal @"),
         (b"get bad", ExitCode.REFUSED, "line 2: Get bad: the server is busy: queue; try again later"),
         (b"put late 1", ExitCode.UNAVAILABLE, "line 2: Put late: no leader (controllers c:1); "
-         "look at `raftkv-ctl Status`, or allow more time with --timeout"),
+         "check `raftkv-ctl Status`, or increase --timeout"),
         (b"put lost 1", ExitCode.OUTCOME_UNKNOWN, "line 2: Put lost: outcome unknown: put may have applied or "
          "may still; read before you try again"),
         (b"cas x 1 2", ExitCode.REFUSED, "line 2: Cas x: compare failed: the key does not exist; nothing was "
-         "written; read the key and decide again"),
+         "written; read the key again before retrying"),
     ],
 )  # fmt: skip
 def test_errors_stop_it_with_their_exit_code(
@@ -211,7 +211,7 @@ def test_after_an_error_it_says_what_was_in_flight(tmp_path: Path, capsys: pytes
     assert client.order.count(("put", b"bad")) == 1  # the second one was never sent
     assert capsys.readouterr().err.splitlines() == [
         "raftkv-kv: line 2: Put bad: the server is busy: queue; try again later",
-        "raftkv-kv: of the lines after it, 1 write (line 3) had been sent already; 1 of them applied",
+        "raftkv-kv: 1 later write (line 3) had already been sent; 1 applied",
     ]
 
 
@@ -241,9 +241,9 @@ def test_ctrl_c_says_what_was_done_behind_what_it_ended(capsys: pytest.CaptureFi
 
     asyncio.run(interrupt())
     assert capsys.readouterr().err.splitlines() == [
-        "raftkv-kv: line 1: Put stuck: interrupted; it was sent and may have applied, or may still: read before you "
-        "try again",
-        "raftkv-kv: of the lines after it, 2 writes (lines 2 to 3) had been sent already; 2 of them applied",
+        "raftkv-kv: line 1: Put stuck: interrupted; the write may have been applied, or may still be; read before "
+        "retrying",
+        "raftkv-kv: 2 later writes (lines 2 to 3) had already been sent; 2 applied",
     ]
 
 
@@ -290,7 +290,7 @@ def test_nothing_is_printed_after_the_line_that_stopped_it(tmp_path: Path, capsy
     assert (code, out) == (ExitCode.NOT_FOUND, b"OK\n")
     assert capsys.readouterr().err.splitlines() == [
         "raftkv-kv: line 2: Get nope: key not found",
-        "raftkv-kv: of the lines after it, 2 writes (lines 3 to 4) had been sent already; 2 of them applied",
+        "raftkv-kv: 2 later writes (lines 3 to 4) had already been sent; 2 applied",
     ]
 
 
@@ -359,8 +359,8 @@ def test_ctrl_c_says_what_may_still_apply(capsys: pytest.CaptureFixture[str]) ->
     asyncio.run(interrupted())
     assert shell.out.getvalue() == b"OK\n"
     assert capsys.readouterr().err == (
-        "raftkv-kv: line 2: Put stuck: interrupted; it was sent and may have applied, or may still: "
-        "read before you try again\n"
+        "raftkv-kv: line 2: Put stuck: interrupted; the write may have been applied, or may still be; "
+        "read before retrying\n"
     )
     assert shell.fakes.kv_client.closed
 
@@ -374,7 +374,10 @@ def test_it_ends_when_nobody_reads_its_output(tmp_path: Path, capsys: pytest.Cap
     shell.printer = Printer("plain", ClosedPipe())
     code, _ = run(shell, b"put a 1\nput b 1\n", tmp_path, keep_going=True)
     assert code is ExitCode.OUTCOME_UNKNOWN
-    assert capsys.readouterr().err == "raftkv-kv: line 1: Put a: it is done, but nobody reads standard output\n"
+    assert (
+        capsys.readouterr().err
+        == "raftkv-kv: line 1: Put a: the change was applied, but standard output was closed by its reader\n"
+    )
     assert set(shell.fakes.kv_client.data) == {b"a"}
     with pytest.raises(OutputClosed):
         run(shell, b"get a\nput b 1\n", tmp_path)

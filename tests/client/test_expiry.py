@@ -47,7 +47,7 @@ def test_another_expiry_for_a_value_that_is_there() -> None:
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv:
             version = await kv.put(A, b"1")
-            with pytest.raises(BadRequest, match="needs level 1"):
+            with pytest.raises(BadRequest, match="requires cluster version 1"):
                 await kv.expire(A, 1.5)
             for machine in cluster.machines.values():
                 machine.machine.set_level(1)

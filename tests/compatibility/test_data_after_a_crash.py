@@ -47,7 +47,8 @@ def test_the_move_is_completed(cluster: OpenedCluster) -> None:
 def test_it_is_backed_up_after_an_upgrade_and_restores(cluster: OpenedCluster, tmp_path: Path) -> None:
     """From here on the cluster is at the highest level."""
     backups = str(tmp_path / "backups")
-    assert "backups need level 1: `raftkv-ctl Upgrade`" in cluster.ctl("backup", backups).err
+    refused = "backups require cluster version 1, and the cluster has version 0: run `raftkv-ctl Upgrade`"
+    assert refused in cluster.ctl("backup", backups).err
     assert cluster.ctl("upgrade", "--timeout", "120").code == 0
     assert cluster.ctl("backup", backups).code == 0
     with running(Cluster(tmp_path / "new", replicas=1, controllers=1, shards=3)) as new, new.client() as kv:

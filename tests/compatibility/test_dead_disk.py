@@ -43,7 +43,7 @@ def test_a_disk_that_died_before_the_upgrade(tmp_path: Path) -> None:
                 process.wait_ready()
         victim.start()
         with cluster.admin() as admin:
-            refused = "the group is at level 0, and members can be admitted from level 1 on: remove dead ones"
+            refused = "is at cluster version 0, but adding members requires cluster version 1; remove dead members"
             with pytest.raises(BadRequest, match=refused):
                 admin.change_members("shardkv", 1, MemberOp.REPLACE, place)
         ctl(cluster, "remove", f"1/{place}")

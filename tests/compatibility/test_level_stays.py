@@ -39,7 +39,7 @@ def test_databases_and_messages_wait_for_the_upgrade_which_waits_for_their_prefi
         upgrade = ("raftkv-ctl", "--controllers", cluster.controller_addresses[0], "upgrade")
         with Resp(cluster.leader(1).redis_port) as resp:
             for line in ("publish a b", "subscribe a", "flushdb", "move k 1", "select 1"):
-                assert "before the cluster is at level 1" in str(resp.ask(*line.split()))
+                assert "below cluster version 1" in str(resp.ask(*line.split()))
             resp.ask("select", 0)
             assert resp.ask("keys", "*") == [by_chance]
             assert "give them other names" in run(*upgrade).err
@@ -60,4 +60,4 @@ def test_shards_of_a_lost_group_do_not_prevent_the_upgrade_that_giving_them_up_n
             admin.leave([2])
         ran = run("raftkv-ctl", "--controllers", cluster.controller_addresses[0], "upgrade")
         assert ran.code == 0, ran.err
-        assert "could not be looked for" in ran.err
+        assert "could not check for such keys" in ran.err

@@ -18,8 +18,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, role: shardkv, gid: "1"}
             exp_annotations:
-              summary: "shardkv group 1 has no leader: it serves nothing"
-              action: "See which of its replicas are down or apart: raftkv-ctl status"
+              summary: "shardkv group 1 has no leader and is unavailable"
+              action: "Run raftkv-ctl status to see which replicas are down or partitioned"
 
   - interval: 10s
     name: a group whose replicas are all down, and one of which a replica is
@@ -45,8 +45,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, role: shardkv, gid: "1"}
             exp_annotations:
-              summary: "shardkv group 1 has no leader: it serves nothing"
-              action: "See which of its replicas are down or apart: raftkv-ctl status"
+              summary: "shardkv group 1 has no leader and is unavailable"
+              action: "Run raftkv-ctl status to see which replicas are down or partitioned"
 
   - interval: 10s
     name: a group that has lost its targets, because the names of its containers are gone
@@ -70,8 +70,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, role: shardkv, gid: "3"}
             exp_annotations:
-              summary: "shardkv group 3 has no leader: it serves nothing"
-              action: "See which of its replicas are down or apart: raftkv-ctl status"
+              summary: "shardkv group 3 has no leader and is unavailable"
+              action: "Run raftkv-ctl status to see which replicas are down or partitioned"
 
   - interval: 10s
     name: a member that is down, and one that isn't ready
@@ -88,15 +88,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: raftkv, role: controller, gid: "0", instance: "controller-1:9000"}
             exp_annotations:
-              summary: "controller-1:9000 (controller, group 0) doesn't answer"
-              action: "Its group goes on while a majority is up. Read the end of its log, and start it again on its data"
+              summary: "controller-1:9000 (controller, group 0) is not responding"
+              action: "The group stays available while a majority is up. Check the daemon's log, then restart it with the same data directory"
       - eval_time: 6m
         alertname: RaftKVNotReady
         exp_alerts:
           - exp_labels: {severity: warning, job: raftkv, role: shardkv, gid: "2", instance: "shardkv2-1:9000"}
             exp_annotations:
               summary: "shardkv2-1:9000 (shardkv, group 2) is not ready"
-              action: "Its /readyz?verbose says why"
+              action: "Request /readyz?verbose from the daemon to see which check fails"
 
   - interval: 10s
     name: one disk is slow, another isn't
@@ -117,8 +117,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, role: shardkv, gid: "1", instance: "slow:9000"}
             exp_annotations:
-              summary: "syncs of the log take 198.9ms at slow:9000"
-              action: "Every write waits for them. See what else uses the disk"
+              summary: "p99 WAL fsync latency is 198.9ms at slow:9000"
+              action: "Every write waits for an fsync. Check for other I/O on the disk"
 
   - interval: 10s
     name: a move that can't go on
@@ -134,8 +134,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, gid: "2"}
             exp_annotations:
-              summary: "shards on their way to group 2 can't go on"
-              action: "raftkv-ctl status says what they wait for"
+              summary: "shard migration to group 2 is stuck"
+              action: "Run raftkv-ctl status to see what the migration is waiting for"
 
   - interval: 1m
     name: a backup that grows old, beside a controller that hasn't heard of it
@@ -152,7 +152,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "the last backup is 1d 2h 10m 0s old"
-              action: "Read the last line of the job that makes backups, or type raftkv-ctl backup"
+              action: "Check the last line of the backup job's output, or run raftkv-ctl backup"
 
   - interval: 1m
     name: a partitioned controller doesn't hide an old backup
@@ -168,7 +168,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "the last backup is 1d 2h 10m 0s old"
-              action: "Read the last line of the job that makes backups, or type raftkv-ctl backup"
+              action: "Check the last line of the backup job's output, or run raftkv-ctl backup"
 
   - interval: 1m
     name: a partitioned controller has missed a new backup
@@ -193,7 +193,7 @@ tests:
           - exp_labels: {severity: warning, instance: "a:9000"}
             exp_annotations:
               summary: "the TLS certificate of a:9000, or its CA, has 29d 23h 50m 0s left"
-              action: "raftkv-ctl status names the file. Renew it, and restart the daemons one at a time"
+              action: "Run raftkv-ctl status to see which file expires. Renew the certificate, and restart the daemons one at a time"
 
   - interval: 4m
     name: no backup for a day
@@ -208,4 +208,4 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "the cluster has never been backed up"
-              action: "Have raftkv-ctl backup run every night"
+              action: "Schedule a nightly raftkv-ctl backup"

@@ -51,7 +51,7 @@ def test_a_daemon_without_its_group_is_unhealthy() -> None:
     options = ("--rm", "--label", stack.LABEL, "--network", "none", "--entrypoint", "sh")
     waits = stack.run("docker", "run", *options, stack.NAME, "-c", alone)
     assert waits.returncode == 5
-    assert "replica 0 of the controllers, unformed: knows no leader" in waits.stderr
+    assert "replica 0 of the controllers, unformed: no known leader" in waits.stderr
 
 
 @pytest.mark.parametrize("files", [(), stack.WITH_THIRD_GROUP], ids=["as it is", "-f"])

@@ -81,7 +81,9 @@ def test_a_leader_that_is_stopped_hands_over() -> None:
         before = stack.leader(*GROUP_1)
         stack.out("docker", "stop", "--time", "120", before["container"])
         assert stack.out("docker", "inspect", "--format", "{{.State.ExitCode}}", before["container"]) == "0\n"
-        log = stack.run("docker", "logs", before["container"]).stderr.split("hands over and stops")[-1]
+        log = stack.run("docker", "logs", before["container"]).stderr.split(
+            "transferring leadership and shutting down"
+        )[-1]
         after = stack.leader(*GROUP_1)
         stack.out("docker", "start", before["container"])
         stack.wait_healthy()

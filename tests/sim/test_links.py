@@ -85,6 +85,6 @@ def test_a_replica_whose_peers_are_swapped_says_so() -> None:
 
     run_seed(1, replace(load("calm").with_seconds(3), liveness_seconds=1), prepare=prepare, show=show)
     expected = (
-        "no link with replica 1 at g1r2:7000: wrong peer: replica 1 should be there, and it is replica 2: check --peers"
+        "can't connect to replica 1 at g1r2:7000: wrong peer: replica ID mismatch: expected 1, found 2; check --peers"
     )
     assert any(expected in text for text in warnings), warnings

@@ -129,7 +129,7 @@ def test_an_interrupted_restore_leaves_no_unpacked_data(tmp_path: Path, number: 
 def test_keep_fails_if_it_can_not_remove_old_backups(source: Cluster, tmp_path: Path) -> None:
     (tmp_path / "golden.json").write_text('{"format": 1, "rel')
     ran = ctl(source, "backup", tmp_path, "--keep", 1)
-    assert ran.code == 1 and "golden.json" in ran.err and "000001.json is complete, but --keep has" in ran.err
+    assert ran.code == 1 and "golden.json" in ran.err and "000001.json is complete, but --keep removed" in ran.err
     assert ctl(source, "backup", tmp_path).code == 0
 
 
@@ -159,7 +159,7 @@ def test_an_interrupted_restore_keeps_the_cluster_closed_and_goes_on(backup: Pat
     wait_until(lambda: ctl(target, "status").out.count(b"UNHEALTHY") == 1)
     assert "Restore --cancel" in ctl(target, "leave", 1).err
     resumed = ctl(target, "restore", backup)
-    assert resumed.out.startswith(b"OK 103 keys") and "goes on behind" in resumed.err
+    assert resumed.out.startswith(b"OK 103 keys") and "resuming after" in resumed.err
     assert stored(target) == PAIRS
 
 
@@ -167,7 +167,8 @@ def test_an_interrupted_restore_keeps_the_cluster_closed_and_goes_on(backup: Pat
 def test_a_torn_stream_opens_nothing(source: Cluster, backup: Path, target: Cluster) -> None:
     stream = ctl(source, "backup", "-").out
     torn = ctl(target, "restore", "-", stdin=stream[:-1_100])
-    assert torn.code == 1 and "it is torn; the cluster stays closed" in torn.err
+    assert torn.code == 1 and "is truncated" in torn.err
+    assert "in the middle of the backup; the cluster stays closed" in torn.err
     assert "another backup is being restored" in ctl(target, "restore", backup).err
     assert "closed while a backup is restored" in ctl(target, "backup", "-").err
     assert ctl(target, "restore", "--cancel") == Ran(0, b"OK\n", "")
@@ -196,7 +197,7 @@ def test_backups_beside_each_other_and_after_a_break(source: Cluster, tmp_path: 
 def test_a_group_that_is_down_holds_nobody_up(target: Cluster, tmp_path: Path) -> None:
     target.groups[2][0].kill()
     ran = ctl(target, "backup", tmp_path / "backups")
-    assert ran.code == 3 and "in 5 tries: no leader of group 2 answers" in ran.err
+    assert ran.code == 3 and "in 5 attempts: no leader of group 2 responds" in ran.err
     assert target.leader(1).status()["halt"] == 0
     assert target.leader(0).status()["backup_age_ms"] is None
 

@@ -217,7 +217,7 @@ def test_a_copy_of_a_directory_that_is_in_use_is_refused(folder: Path) -> None:
         try:
             assert twin.wait() == os.EX_CONFIG
             last_line = twin.last_words()
-            assert f"its data directory is a copy of one that is in use: the process at {victim.address}" in last_line
+            assert f"its data directory is a copy of the one in use by the process at {victim.address}" in last_line
             assert victim.running
         finally:
             twin.kill()
@@ -289,4 +289,4 @@ def test_a_second_sigterm_ends_at_once(folder: Path) -> None:
         last.signal(signal.SIGINT)
         last.signal(signal.SIGCONT)
         last.wait()
-        assert "second signal: ends at once" in last.log()
+        assert "second signal; exiting immediately" in last.log()

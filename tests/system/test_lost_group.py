@@ -22,8 +22,8 @@ def leave_on_a_terminal(cluster: Cluster, answer: str) -> int | None:
     """Return the exit status."""
     arguments = ["--controllers", ",".join(cluster.controller_addresses), "leave", "2", "--lost"]
     child = pexpect.spawn(str(BIN / "raftkv-ctl"), arguments, env=clean_environment(), encoding="utf-8", timeout=HANG_S)
-    child.expect("begin again, empty")
-    child.expect_exact("Go on? (y/N) ")
+    child.expect("restart empty")
+    child.expect_exact("Continue? (y/N) ")
     child.sendline(answer)
     child.expect("OK" if answer == "y" else "nothing was changed")
     child.expect(pexpect.EOF)
@@ -57,7 +57,7 @@ def test_a_lost_group_is_given_up_and_founded_anew(folder: Path) -> None:
 
         warned = ctl("Leave", "2", "--lost")
         assert warned.code == 2 and admin.query().num == 1
-        assert f"shards {lost[0]}-{lost[-1]} begin again, empty" in warned.err and "--yes" in warned.err
+        assert f"shards {lost[0]}-{lost[-1]} restart empty" in warned.err and "--yes" in warned.err
         assert leave_on_a_terminal(cluster, "n") == 1 and admin.query().num == 1
         assert leave_on_a_terminal(cluster, "y") == 0
         for key in KEYS:

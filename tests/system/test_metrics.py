@@ -179,7 +179,7 @@ def test_without_a_quorum_a_replica_lives_and_is_not_ready(cluster: Cluster) -> 
         assert fetch(one, "/livez") == (200, "ok\n")
         assert total([one], "raftkv_raft_has_leader") == total([one], "raftkv_ready") == 0
         health = run("raftkv", "health", RAFTKV_LISTEN=one.address)
-        assert health.code == 5 and "knows no leader" in health.err
+        assert health.code == 5 and "no known leader" in health.err
     finally:
         for process in others:
             process.signal(signal.SIGCONT)

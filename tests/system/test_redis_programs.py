@@ -23,7 +23,9 @@ from tests.waiting import HANG_S, wait_until
 pytestmark = pytest.mark.long
 
 Connect = Callable[[int], Resp]
-TOO_LATE = re.compile("LOADING nothing was done.*(waited too long|longer than its client waits|processes .* in use)")
+TOO_LATE = re.compile(
+    "LOADING nothing was applied.*(timed out in the queue|past its client's deadline|processes .* in use)"
+)
 INCR = "return redis.call('incr', KEYS[1])"
 ENDLESS = "redis.call('set', KEYS[1], 'spoilt') while true do pcall(function() while true do end end) end"
 
@@ -76,7 +78,7 @@ def test_a_script_past_a_limit_writes_nothing_and_holds_nobody_up(at: Connect, s
     greedy.send(packed("eval", script, 1, "n"))
     assert other.ask("incr", "n") == 1
     assert script != ENDLESS or is_silent(greedy)
-    assert "Script killed, and nothing of it was written" in str(greedy.reply())
+    assert "Script killed, and nothing was written" in str(greedy.reply())
     wait_until(lambda: greedy.ask("eval", "return redis.call('mget', 'n', 1)", 0) == [b"1", None])
 
 
@@ -159,7 +161,7 @@ def test_while_a_group_is_away_its_scripts_fail_as_with_a_redis_that_is_and_othe
             resp.send(packed("eval", "return redis.call('get', ARGV[1])", 0, far))
         assert healthy.ask("eval", INCR, 1, near) == 1
         assert all(map(is_silent, readers))
-        assert all(str(resp.reply()).startswith("LOADING nothing was done") for resp in readers)
+        assert all(str(resp.reply()).startswith("LOADING nothing was applied") for resp in readers)
         assert writer.rest() == b""
         assert cluster.groups[2][0].address in str(healthy.ask("script", "kill"))
         assert "some shards may have been emptied" in str(healthy.ask("flushdb"))
@@ -167,7 +169,7 @@ def test_while_a_group_is_away_its_scripts_fail_as_with_a_redis_that_is_and_othe
 
 def test_an_exec_that_would_fill_the_memory_does_so_in_a_worker(at: Connect) -> None:
     many = "; ".join(f"setrange s{number} 1048575 x" for number in range(50))
-    assert "nothing of it was written" in str(ask(at(1), f"multi; {many}; exec")[-1])
+    assert "Script killed, and nothing was written" in str(ask(at(1), f"multi; {many}; exec")[-1])
 
 
 def test_a_worker_that_gets_no_processor_is_not_taken_for_a_group_without_leader(
@@ -178,7 +180,7 @@ def test_a_worker_that_gets_no_processor_is_not_taken_for_a_group_without_leader
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     try:
-        assert "longer than its client waits" in str(at(1).ask("eval", INCR, 2, *keys))
+        assert "past its client's deadline" in str(at(1).ask("eval", INCR, 2, *keys))
     finally:
         for pid in pids:
             with suppress(ProcessLookupError):
@@ -244,8 +246,8 @@ MIB = 1024 * 1024
 PAST_A_LIMIT: dict[str, Callable[[], list[Any]]] = {
     "the script is longer than": lambda: ["eval", "-" * (MIB + 1), 0],
     "the message is longer than": lambda: ["publish", "c", "x" * (8 * MIB + 1)],
-    "the channel's name is longer than": lambda: ["subscribe", "fine", "x" * 8_193],
-    "1000 patterns at most": lambda: ["psubscribe", *range(1_001)],
+    "the channel name is longer than": lambda: ["subscribe", "fine", "x" * 8_193],
+    "at most 1000 patterns": lambda: ["psubscribe", *range(1_001)],
     "too many channels for one PUBSUB": lambda: ["pubsub", "numsub", *["x" * 8_000] * 1_100],
 }
 
@@ -261,7 +263,7 @@ def test_too_many_channels_are_not_listed(at: Connect) -> None:
     listener = at(1)
     for number in range(1_100):
         listener.ask("subscribe", f"{number:04}".ljust(8_000, "x"))
-    assert "name a narrower pattern" in str(at(1).ask("pubsub", "channels"))
+    assert "use a narrower pattern" in str(at(1).ask("pubsub", "channels"))
     assert len(at(1).ask("pubsub", "channels", "000*")) == 10
 
 
@@ -273,7 +275,7 @@ def test_databases_are_apart_and_their_prefix_shows_only_natively(at: Connect, s
     ask(resp, "set zero 0; select 1; set one 1 ex 1000; select 10; set ten 10; select 1")
     assert ask(resp, "keys *; scan 0; randomkey; dbsize") == [[b"one"], [b"0", [b"one"]], b"one", 1]
     assert ask(at(2), "keys *; randomkey") == [[b"zero"], b"zero"]
-    assert "database 1 takes 11 of them" in str(resp.ask("set", "k" * 8192, 1))
+    assert "database 1 uses 11 of those bytes" in str(resp.ask("set", "k" * 8192, 1))
     wait_until(lambda: b"db1:keys=1,expires=1," in resp.ask("info"))
     with shared_cluster.client() as native:
         assert [key for key, _ in native.scan()] == [b"zero", b"\xffredis-db10:ten", b"\xffredis-db1:one"]

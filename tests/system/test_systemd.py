@@ -168,7 +168,7 @@ def test_a_lost_disk(services: dict[tuple[int, str], Service]) -> None:
         pass
     assert type_in("raftkv-ctl replace 1/2") == "OK"
     assert type_in("raftkv-ctl status") == "healthy"
-    while again.hear()["STATUS"] != "does its part":
+    while again.hear()["STATUS"] != "ready":
         pass
 
 

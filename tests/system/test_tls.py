@@ -226,15 +226,17 @@ def test_peers_of_which_one_speaks_no_tls(secured: Secured, tmp_path: Path) -> N
     ]
     daemons[0].start(extra=node.options)
     daemons[1].start()
-    wait_for(daemons[0], f"no link with replica 1 at {addresses[1]}: it does not speak TLS; leave the --tls- options")
+    wait_for(
+        daemons[0], f"can't connect to replica 1 at {addresses[1]}: it does not speak TLS; leave the --tls- options"
+    )
     wait_for(daemons[0], "refused: it does not speak TLS; it needs --tls-cert, --tls-key and --tls-ca")
-    wait_for(daemons[1], f"no link with replica 0 at {addresses[0]}: it speaks TLS; give --tls-cert, --tls-key")
+    wait_for(daemons[1], f"can't connect to replica 0 at {addresses[0]}: it speaks TLS; give --tls-cert, --tls-key")
     wait_for(daemons[1], "TLS, which this end doesn't speak (--tls-cert, --tls-key, --tls-ca)")
     time.sleep(1.5)
     assert [daemon.terminate() for daemon in daemons] == [0, 0]
     for daemon in daemons:
         assert "Traceback" not in daemon.log()
-        assert daemon.log().count("no link") == daemon.log().count("refused:") == 1, daemon.log()
+        assert daemon.log().count("can't connect to replica") == daemon.log().count("refused:") == 1, daemon.log()
 
 
 @pytest.mark.parametrize("program", ["kv", "ctl", "health", "shardkv"])
@@ -248,7 +250,10 @@ def test_options_that_do_not_belong_together(program: str, secured: Secured, tmp
                     "--data-dir", str(tmp_path / "data")],
     }[program]  # fmt: skip
     for given, complaint in (
-        (["--tls-cert", cert], "--tls-key and --tls-ca missing: --tls-cert, --tls-key and --tls-ca belong together"),
+        (
+            ["--tls-cert", cert],
+            "--tls-key and --tls-ca missing: --tls-cert, --tls-key and --tls-ca must be given together",
+        ),
         (["--tls-cert", cert, "--tls-key", f"{key}x", "--tls-ca", ca], f"--tls-key {key}x: No such file or directory"),
     ):
         refused = run("raftkv", *words, *given)

@@ -87,7 +87,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def wait(client: FakeControllers, timeout_s: float = HANG_S) -> None:
-    asyncio.run(wait_for_change(client, "Join 2", 2, "configuration 2 is made", timeout_s))
+    asyncio.run(wait_for_change(client, "Join 2", 2, "configuration 2 is committed", timeout_s))
 
 
 def test_it_returns_when_all_that_moves_is_served() -> None:
@@ -111,8 +111,8 @@ def test_the_timeout_counts_from_the_last_progress() -> None:
 @pytest.mark.parametrize(
     ("picture", "reason"),
     [
-        (None, "group 2 has no leader that answers"),
-        (leader(2, []), "group 2 has not begun to fetch shard 2"),
+        (None, "group 2 has no reachable leader"),
+        (leader(2, []), "group 2 has not started fetching shard 2"),
         (leader(2, [], [moving(2)]), "shard 2 from group 1 to 2: copy"),
         (leader(2, [], [moving(2, waits_for="group 1 is away")]), "shard 2 from group 1 to 2: group 1 is away"),
     ],
@@ -121,7 +121,7 @@ def test_no_progress_ends_it_with_the_reason(picture: dict[str, Any] | None, rea
     with pytest.raises(LocalFailure) as caught:
         wait(Moving(picture), timeout_s=0.05)
     assert caught.value.exit_code is ExitCode.UNAVAILABLE
-    assert "configuration 2 is made, but 2 shards of 2 have not arrived" in str(caught.value)
+    assert "configuration 2 is committed, but 2 shards of 2 have not migrated" in str(caught.value)
     assert reason in str(caught.value)
 
 
@@ -129,7 +129,7 @@ def test_a_join_waits_unless_told_not_to() -> None:
     shell = Shell("raftkv-ctl")
     client = shell.fakes.controllers_client = Moving(leader(2, []))
     client.shard_map = BEFORE  # Join makes number 2
-    with pytest.raises(LocalFailure, match="have not arrived"):
+    with pytest.raises(LocalFailure, match="have not migrated"):
         run(shell, "join 2:g2:1 --timeout 50ms")
     assert run(shell, "move 2 2 --no-wait") == (ExitCode.DONE, "OK\n")
     client.pictures = [leader(2, [2, 3])]
@@ -159,12 +159,12 @@ def test_a_join_waits_until_its_group_is_at_the_level(capsys: pytest.CaptureFixt
 def test_a_join_says_why_its_group_stays_behind(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     shell, client = joining(BEHIND)
     assert run(shell, line) == (ExitCode.DONE, "OK\n")
-    assert "level yet, and follows by itself: 2/1 at g2:2 is silent" in capsys.readouterr().err
+    assert "cluster version yet and will catch up automatically: 2/1 at g2:2 is silent" in capsys.readouterr().err
     assert client.looks == 3 or "--timeout" in line
 
 
-GO_ON = "the shards go on moving: `raftkv-ctl Status` shows how, `raftkv-ctl Wait` waits for them\n"
-INTERRUPTED = f"interrupted; configuration 2 is made, and {GO_ON}"
+GO_ON = "the migration continues: `raftkv-ctl Status` shows its progress, `raftkv-ctl Wait` waits for it\n"
+INTERRUPTED = f"interrupted; configuration 2 was committed, and {GO_ON}"
 
 
 def waiting_shell() -> Shell:
@@ -242,7 +242,9 @@ def test_a_shard_that_is_its_groups_already_is_not_said_to_be_moved_now() -> Non
         shell.fakes.controllers_client.shard_map = replace(AFTER, num=3)  # what Move answers is 3, too
         with mock.patch.object(Moving, "move", return_value=3), pytest.raises(LocalFailure) as caught:
             run(shell, "move 2 2 --timeout 50ms")
-        assert str(caught.value).startswith("Move 2: shard 2 is group 2's already, but 1 shard of 1 has not arrived")
+        assert str(caught.value).startswith(
+            "Move 2: shard 2 already belongs to group 2, but 1 shard of 1 has not migrated"
+        )
         assert shell.session.config_made is None
 
 
@@ -269,15 +271,16 @@ def test_controllers_that_are_lost_while_it_waits_do_not_hide_that_the_configura
         wait(client)
     assert caught.value.exit_code is ExitCode.UNAVAILABLE
     assert str(caught.value) == (
-        "Join 2: configuration 2 is made; then: query: no leader of the controllers answered within 10 s; " + GO_ON[:-1]
+        "Join 2: configuration 2 is committed, but waiting failed: "
+        "query: no leader of the controllers answered within 10 s; " + GO_ON[:-1]
     )
 
 
 def test_a_repeated_move_waits_for_its_shard_whatever_the_latest_configuration_moved() -> None:
     client = Moving(leader(2, [3], [moving(2)]))
-    with pytest.raises(LocalFailure, match="1 shard of 1 has not arrived"):
-        asyncio.run(wait_for_change(client, "Move 2", 1, "configuration 1 is made", 0.05, 2))
-    asyncio.run(wait_for_change(client, "Move 3", 1, "configuration 1 is made", 0.05, 3))
+    with pytest.raises(LocalFailure, match="1 shard of 1 has not migrated"):
+        asyncio.run(wait_for_change(client, "Move 2", 1, "configuration 1 is committed", 0.05, 2))
+    asyncio.run(wait_for_change(client, "Move 3", 1, "configuration 1 is committed", 0.05, 3))
 
 
 def test_wait_waits_for_whatever_is_on_its_way() -> None:
@@ -295,7 +298,7 @@ def test_wait_gives_up_without_progress_and_says_why() -> None:
         run(shell, "wait --timeout 50ms")
     assert caught.value.exit_code is ExitCode.UNAVAILABLE
     assert str(caught.value) == (
-        "Wait: 1 shard of 4 has not arrived, without progress for 0.05 s: "
+        "Wait: 1 shard of 4 has not migrated; no progress for 0.05 s: "
         "shard 2 from group 1 to 2: group 1 is away; " + GO_ON[:-1]
     )
 

@@ -48,7 +48,7 @@ def test_the_last_leave_by_force_says_what_is_lost(capsys: pytest.CaptureFixture
     assert run(shell, "leave 1 --force --no-wait") == (ExitCode.DONE, "OK\n")
     assert capsys.readouterr().err == ""
     assert run(shell, "leave 1,2 --force --no-wait")[0] is ExitCode.DONE
-    assert capsys.readouterr().err == "raftkv-ctl: shards 0-3 are given up with all that was in them\n"
+    assert capsys.readouterr().err == "raftkv-ctl: shards 0-3 were declared lost, with all their data\n"
     assert [call for call in client.calls if call[0] != "query"] == [
         ("leave by force", [1]),
         ("leave by force", [1, 2]),
@@ -71,10 +71,10 @@ def test_query() -> None:
         ("join 1:h", "Join: group 1: address 'h' is not HOST:PORT"),
         ("join 1:h:1,", "Join: group 1: address '' is not HOST:PORT"),
         ("join x:h:1", "GID: 'x' is not a whole number"),
-        ("join 1:h:1,h:1", "Join: group 1 has an address twice"),
-        ("join 1:h:1 1:h:2", "Join: group 1 stands there twice"),
+        ("join 1:h:1,h:1", "Join: group 1 lists an address twice"),
+        ("join 1:h:1 1:h:2", "Join: group 1 is listed twice"),
         ("leave 1,", "GID: '' is not a whole number"),
-        ("leave 1,1", "Leave: a group stands there twice"),
+        ("leave 1,1", "Leave: a group is listed twice"),
         (
             "move 1 99999999999999999999",
             f"GID: 99999999999999999999 is out of range: it must be between {-INTEGER_MAX} and {INTEGER_MAX}",

@@ -105,7 +105,10 @@ def test_a_tsv_says_that_it_leaves_expiries_out(capsys: pytest.CaptureFixture[st
     shell.fakes.kv_client.data = {b"b": FakeValue(b"2", 2, 1000.0, 7)}
     run(shell, "export")
     assert shell.out.getvalue() == b"b\t2\n"
-    assert "1 key will expire, and a tsv can't say when; --format text or jsonl does" in capsys.readouterr().err
+    assert (
+        "the TTL of 1 key was omitted, because tsv can't store it; use --format text or jsonl"
+        in capsys.readouterr().err
+    )
 
 
 def test_exports_in_json_are_jsonl_and_those_of_a_table_tsv() -> None:
@@ -124,13 +127,13 @@ def test_an_export_ends_at_an_error_and_goes_on_after_it(capsys: pytest.CaptureF
     client.errors = {b"it's 11\n": Timeout("no leader")}
     assert run(shell, "export", "it") is ExitCode.UNAVAILABLE
     said = capsys.readouterr().err
-    assert "goes on" in said and r"the same command with --after 'it\x27s 10\n', its output appended" in said
+    assert "to resume" in said and r"the same command with --after 'it\x27s 10\n' and append its output" in said
     del client.errors[b"it's 11\n"]
     assert run(shell, "export", "it", "--after", r"it\x27s 10\n") is ExitCode.DONE
     assert shell.out.getvalue() == whole.out.getvalue()
     client.errors = {b"it's 00\n": Timeout("no leader")}
     assert run(shell, "export") is ExitCode.UNAVAILABLE
-    assert "no pair was read: start again" in capsys.readouterr().err
+    assert "no key was read: start again" in capsys.readouterr().err
 
 
 def test_an_interrupted_export_says_how_it_goes_on(capsys: pytest.CaptureFixture[str]) -> None:
@@ -147,5 +150,7 @@ def test_an_interrupted_export_says_how_it_goes_on(capsys: pytest.CaptureFixture
 
     asyncio.run(interrupted())
     assert shell.out.getvalue() == b"k0\tv\nk1\tv\nk2\tv\n"
-    expected = "raftkv-kv: Export: interrupted; the same command with --after k2, its output appended (>>), goes on\n"
+    expected = (
+        "raftkv-kv: Export: interrupted; to resume, run the same command with --after k2 and append its output (>>)\n"
+    )
     assert capsys.readouterr().err == expected

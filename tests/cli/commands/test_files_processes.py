@@ -42,8 +42,8 @@ def test_pairs_go_in_and_out_and_an_interrupted_import_goes_on(shared_cluster: C
         assert screen.wait_for_end() == 130
     said = screen.text.strip()
     found = re.search(
-        r"^raftkv-kv: Import pairs.tsv: interrupted; the lines up to (\d+) are in, others may be: "
-        r"the same command with --from-line (\d+) goes on\Z",
+        r"^raftkv-kv: Import pairs.tsv: interrupted; lines up to (\d+) are stored, later ones may be; to resume, run "
+        r"the same command with --from-line (\d+)\Z",
         said,
         re.MULTILINE,
     )

@@ -99,7 +99,7 @@ def test_many_go_together_and_those_of_one_key_in_order(tmp_path: Path) -> None:
     [
         (b"no tab", 'there is no tab between key and value in "no tab"'),
         (b"a\tb\tc", 'there is more than one tab between key and value in "a\\tb\\tc"'),
-        (b"k\t\xff", "column 3: the byte 0xff is no UTF-8"),
+        (b"k\t\xff", "column 3: the byte 0xff is not valid UTF-8"),
         (b"k\t" + b"x" * (LINE_BYTES_MAX + 100_000), f"a line is longer than {LINE_BYTES_MAX} bytes"),
     ],
 )
@@ -121,7 +121,7 @@ def test_a_line_that_is_no_pair(bad: bytes, why: str, tmp_path: Path, capsys: py
     said = capsys.readouterr().err
     assert f"raftkv-kv: Import pairs: line 2002: {why}" in said
     assert said.endswith(
-        "; the lines up to 2000 are in, others may be: the same command with --from-line 2001 goes on\n"
+        "; lines up to 2000 are stored, later ones may be; to resume, run the same command with --from-line 2001\n"
     )
 
 
@@ -129,7 +129,7 @@ def test_a_line_that_is_no_pair(bad: bytes, why: str, tmp_path: Path, capsys: py
     ("first", "why"),
     [
         (b"just text", 'there is no tab between key and value in "just text"'),
-        (b'{"key": "a"', "it is not JSON: Expecting ',' delimiter"),
+        (b'{"key": "a"', "invalid JSON: Expecting ',' delimiter"),
     ],
 )
 def test_the_form_is_that_of_the_first_line(
@@ -147,9 +147,9 @@ def test_it_says_how_it_reads_and_what_it_has_done(tmp_path: Path, capsys: pytes
     assert run(shell, "import", path, "--key", "id", "--value", "mail") is ExitCode.DONE
     assert stored(shell) == {b"1": b"a", b"2": b"b", b"3": b"c"}
     assert capsys.readouterr().err == (
-        "raftkv-kv: Import pairs: one JSON object a pair (jsonl)\n"
+        "raftkv-kv: Import pairs: one JSON object per key (jsonl)\n"
         "raftkv-kv: Import pairs: line 4: skipped: the value is null\n"
-        "raftkv-kv: Import pairs: 3 pairs stored: 1 new, 2 replaced; 1 without a value left out\n"
+        "raftkv-kv: Import pairs: 3 pairs stored: 1 new, 2 replaced; 1 skipped (no value)\n"
     )
 
 
@@ -191,10 +191,11 @@ def test_a_write_that_fails_ends_it_and_it_goes_on_there(
     assert run(shell, "import", path) is code
     said = capsys.readouterr().err
     assert f"line 2501: {error}" in said
-    lines = int(said.split("the lines up to ")[1].split()[0])
+    lines = int(said.split("lines up to ")[1].split()[0])
     assert 500 < lines <= 2500
     assert said.endswith(
-        f"; the lines up to {lines} are in, others may be: the same command with --from-line {lines + 1} goes on\n"
+        f"; lines up to {lines} are stored, later ones may be; "
+        f"to resume, run the same command with --from-line {lines + 1}\n"
     )
     assert all(b"k%d" % n in client.data for n in range(lines))
     assert b"k2500" not in client.data
@@ -228,9 +229,9 @@ def test_ctrl_c_says_where_it_goes_on(tmp_path: Path, capsys: pytest.CaptureFixt
 
     asyncio.run(interrupted())
     said = capsys.readouterr().err
-    lines = int(said.split("interrupted; the lines up to ")[1].split()[0])
+    lines = int(said.split("interrupted; lines up to ")[1].split()[0])
     assert 500 < lines <= 2500
-    assert f"others may be: the same command with --from-line {lines + 1} goes on" in said
+    assert f"later ones may be; to resume, run the same command with --from-line {lines + 1}\n" in said
     client.gates = {}
     assert run(shell, "import", path, "--from-line", str(lines + 1)) is ExitCode.DONE
     assert stored(shell) == {b"k%d" % n: b"%d" % n for n in range(5000)}
@@ -266,7 +267,7 @@ def test_from_line_may_be_one_after_the_last_but_not_more(tmp_path: Path, capsys
     path = file_of(tmp_path, b"a\t1\nb\t2\n")
     assert run(shell, "import", path, "--from-line", "3") is ExitCode.DONE
     assert run(shell, "import", path, "--from-line", "4") is ExitCode.USAGE
-    assert capsys.readouterr().err.endswith("raftkv-kv: Import pairs: --from-line 4: the file has 2 lines only\n")
+    assert capsys.readouterr().err.endswith("raftkv-kv: Import pairs: --from-line 4: the file has only 2 lines\n")
     assert stored(shell) == {}
 
 
@@ -278,10 +279,13 @@ def test_standard_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys:
         os.fstat(file.fileno())  # not closed: it isn't its own
     assert stored(shell) == {b"a": b"1", b"b": b"2"}
     assert run_script(Shell(), b"import -\n", tmp_path)[0] is ExitCode.USAGE
-    assert "line 1: Import: - is standard input, where this line came from: give a file" in capsys.readouterr().err
+    assert (
+        "line 1: Import: - (standard input) can't be used in a script or the shell: specify a file"
+        in capsys.readouterr().err
+    )
     monkeypatch.setattr("sys.stdin", None)
     assert run(Shell(), "import", "-") is ExitCode.USAGE
-    assert capsys.readouterr().err == "raftkv-kv: Import: standard input is closed: give a file\n"
+    assert capsys.readouterr().err == "raftkv-kv: Import: standard input is closed: specify a file\n"
 
 
 def test_a_pipe_is_read_as_it_comes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -333,16 +337,16 @@ def test_a_write_that_fails_ends_it_though_the_pipe_is_silent(
     monkeypatch.setattr(importing, "STDIN", read_end)
     os.write(write_end, b"a\t1\nb\t2\n")
     assert run(shell, "import", "-") is ExitCode.REFUSED
-    assert "line 2: the server is busy: queue; try again later; the lines up to 1 are in" in capsys.readouterr().err
+    assert "line 2: the server is busy: queue; try again later; lines up to 1 are stored" in capsys.readouterr().err
     os.close(write_end)
     os.close(read_end)
 
 
 def test_files_that_can_not_be_read(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(Shell(), "import", tmp_path) is ExitCode.USAGE
-    assert "is a directory: give a file, or - for standard input" in capsys.readouterr().err
+    assert "is a directory: specify a file, or - for standard input" in capsys.readouterr().err
     assert run(Shell(), "import", Path("n" * 80)) is ExitCode.USAGE
-    expected = f"raftkv-kv: Import: can't read {'n' * 80}: No such file or directory; - is standard input\n"
+    expected = f"raftkv-kv: Import: can't read {'n' * 80}: No such file or directory; use - for standard input\n"
     assert capsys.readouterr().err == expected
 
 
@@ -408,7 +412,7 @@ def test_a_truncated_export_stores_no_truncated_value(tmp_path: Path, capsys: py
             assert stored(shell) in ({}, {b"k": b"2500"})
     assert "line 2: the export is truncated" in capsys.readouterr().err
     assert run(Shell(), "import", file_of(tmp_path, b"a\t1\nk\t25")) is ExitCode.DONE  # as `printf` writes a tsv
-    assert "line 2: no line end: if the file was truncated" in capsys.readouterr().err
+    assert "line 2: no trailing newline: if the file was truncated" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("options", [(), ("--dry-run",)])

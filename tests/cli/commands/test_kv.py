@@ -101,7 +101,7 @@ def test_keys_live_as_long_as_they_are_told(level: int) -> None:
             "Incr n: the value is '41', and the sum would overflow 64 bits; nothing was written",
         ),
         ("incr n x", 2, "Incr: 'x' is not a whole number"),
-        ("expire n soon", 2, "Expire: 'soon' is no time to live; write 30"),
+        ("expire n soon", 2, "Expire: 'soon' is not a valid TTL; use 30"),
         ("put a 1 --ttl 1m --keep-ttl", 2, "Put takes --ttl or --keep-ttl, not both"),
         ("delete", 2, "Delete needs more arguments: usage: Delete [KEY …] [--prefix P] [--yes]"),
         ("delete a --prefix user: --yes", 2, "Delete takes keys or --prefix, not both"),
@@ -128,7 +128,7 @@ def test_a_delete_that_ends_early_says_how_it_goes_on(capsys: pytest.CaptureFixt
     shell = stored()
     shell.fakes.kv_client.errors[b"user:2"] = Busy("queue")
     assert run(shell, "delete --prefix user: --yes")[0] == ExitCode.REFUSED
-    assert "the same command deletes the others" in capsys.readouterr().err
+    assert "run the same command again to delete the rest" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("prefix", ["user:", '""'])
@@ -177,4 +177,4 @@ def test_a_prefix_deletion_that_fails_halfway_exits_with_the_code_of_the_cause(m
     assert run(stored(), "delete --prefix user: --yes") == (code, "")
     text = capsys.readouterr().err
     assert "no leader" in text and "resolve" not in text
-    assert "2 keys or more are deleted; the same command deletes the others" in text
+    assert "at least 2 keys deleted; run the same command again to delete the rest" in text

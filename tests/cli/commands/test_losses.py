@@ -41,9 +41,9 @@ def test_what_is_lost_is_shown_before_the_question(capsys: pytest.CaptureFixture
     call = call_of(shell, "leave 2 --lost --no-wait")
     assert run(shell, preview_of(call)) is ExitCode.DONE
     assert shell.out.getvalue() == b""
-    shown = "raftkv-ctl: shards 2-3 begin again, empty: what was in them is lost with group 2\n"
+    shown = "raftkv-ctl: shards 2-3 restart empty: their data is lost with group 2\n"
     assert capsys.readouterr().err == shown
-    question = "Leave 2 --lost: what only these groups had is lost for ever. Go on? (y/N) "
+    question = "Leave 2 --lost: data held only by these groups is permanently lost. Continue? (y/N) "
     assert question_about(call) == question
     assert run(shell, call) is ExitCode.DONE
     assert shell.out.getvalue() == b"OK\n" and capsys.readouterr().err == "", "it was shown already"
@@ -55,14 +55,14 @@ def test_with_yes_it_is_shown_all_the_same(capsys: pytest.CaptureFixture[str]) -
     call = call_of(shell, "leave 2 --lost --yes --no-wait")
     assert preview_of(call) is None and question_about(call) is None
     assert run(shell, call) is ExitCode.DONE
-    assert "shards 2-3 begin again, empty" in capsys.readouterr().err
+    assert "shards 2-3 restart empty" in capsys.readouterr().err
 
 
 def test_nothing_else_is_given_up_than_what_was_shown() -> None:
     shell = shell_with(LOST, LOST._replace(shards=(1, 2, 3)))
     call = call_of(shell, "leave 2 --lost")
     run(shell, preview_of(call))
-    with pytest.raises(LocalFailure, match="what is lost has changed since it was shown; nothing was given up"):
+    with pytest.raises(LocalFailure, match="expected loss has changed since it was shown; nothing was declared lost"):
         run(shell, call)
     assert "give up" not in dict(shell.fakes.controllers_client.calls)
 
@@ -82,9 +82,9 @@ def test_coordinators_by_their_names(word: str, registered: dict[int, list[str]]
 @pytest.mark.parametrize(
     ("line", "complaint"),
     [
-        ("leave 2 --lost --force", "--lost is for groups that are lost while others stay, --force for the last one"),
+        ("leave 2 --lost --force", "use --lost for lost groups while other groups remain, or --force for the last"),
         ("leave coordinator-1,2 --lost", "'2' is neither coordinator nor coordinator-3"),
-        ("leave coordinator --lost", "which one is lost: coordinator-1, coordinator-3?"),
+        ("leave coordinator --lost", "specify the lost group: coordinator-1, coordinator-3"),
         ("leave coordinator", "GID: 'coordinator' is not a whole number"),
     ],
 )
@@ -98,12 +98,12 @@ def test_what_can_not_be_meant(line: str, complaint: str) -> None:
 def test_every_forecast_has_its_lines() -> None:
     forecast = Forecast("shardkv", (2, 4), 3, (0, 1), ((5, 1), (6, 1), (7, 3)), (9,))
     assert lines_of(forecast) == [
-        "shards 0-1 begin again, empty: what was in them is lost with groups 2, 4",
-        "shards 5-6 go on with what group 1 had when it handed them over: what was written since is lost",
-        "shards 7 go on with what group 3 had when it handed them over: what was written since is lost",
-        "what groups that have left may still have of them is lost, too; silent: 9",
+        "shards 0-1 restart empty: their data is lost with groups 2, 4",
+        "shards 5-6 revert to the copy that group 1 had at the handoff: later writes are lost",
+        "shards 7 revert to the copy that group 3 had at the handoff: later writes are lost",
+        "any copies of these shards on former groups that are not responding are also lost: 9",
     ]
-    assert lines_of(Forecast("shardkv", (2,), 3)) == ["nothing is lost with group 2: others have all shards"]
+    assert lines_of(Forecast("shardkv", (2,), 3)) == ["no data is lost with group 2: other groups hold all shards"]
     assert lines_of(DOUBTFUL)[0] == "at most 2 transactions in doubt, which `raftkv-ctl Txns` shows as prepared"
     assert len(lines_of(DOUBTFUL._replace(in_doubt=0))) == 1
     assert "could not be counted in group 2" in lines_of(DOUBTFUL._replace(in_doubt=0, silent=(2,)))[0]

@@ -117,7 +117,7 @@ def test_a_replica_is_replaced_by_the_daemon_that_waits_elsewhere(capsys: pytest
         '{"ok": true, "replica": "1/2", "number": 65536}\n',
     )
     assert changes(world) == [("replace", ("shardkv", 1, 2, "new:1", 5))]
-    assert capsys.readouterr().err == "raftkv-ctl: the daemon at new:1 takes the place of 1/2, which is at g1:3\n"
+    assert capsys.readouterr().err == "raftkv-ctl: the daemon at new:1 replaces 1/2, which is at g1:3\n"
     assert world.steps == [], "it waited until the plan was over"
 
 
@@ -148,7 +148,7 @@ def test_an_empty_directory_at_the_old_address(capsys: pytest.CaptureFixture[str
     world.waits(2, "g1:3")
     assert run(shell_on(world), "replace 1/2") == (ExitCode.DONE, "OK\n")
     assert changes(world) == [("replace", ("shardkv", 1, 2, None, 5))]
-    said = "raftkv-ctl: the daemon at g1:3, whose directory is empty, takes the place of 1/2\n"
+    said = "raftkv-ctl: the daemon at g1:3, whose data directory is empty, replaces 1/2\n"
     assert capsys.readouterr().err == said
 
 
@@ -156,7 +156,7 @@ def test_several_that_wait_are_for_the_operator_to_choose_from() -> None:
     world = World()
     world.waiting = [{"place": 2, "address": "new:1"}, {"place": 2, "address": "new:2"}]
     world.show()
-    with pytest.raises(LocalFailure, match="say which, new:1 or new:2"):
+    with pytest.raises(LocalFailure, match="specify new:1 or new:2"):
         run(shell_on(world), "replace 1/2")
     assert changes(world) == []
     assert run(shell_on(world), "replace 1/2 new:2")[0] is ExitCode.DONE
@@ -169,10 +169,10 @@ def test_add_and_remove_say_what_the_group_can_lose_afterwards(capsys: pytest.Ca
     assert run(shell_on(world), "remove 1/2") == (ExitCode.DONE, "OK\n")
     assert run(shell_on(world), "remove 1/1") == (ExitCode.DONE, "OK\n")
     assert capsys.readouterr().err.splitlines() == [
-        "raftkv-ctl: 1/3 at new:1 joins group 1: then 1 of the 4 replicas may be down",
-        "raftkv-ctl: 1/3 at new:1 leaves group 1: then 1 of the 3 replicas may be down",
-        "raftkv-ctl: 1/2 at g1:3 leaves group 1: then none of the 2 replicas may be down",
-        "raftkv-ctl: 1/1 at g1:2 leaves group 1: then the disk of the last replica must not be lost",
+        "raftkv-ctl: 1/3 at new:1 joins group 1: afterwards 1 of the 4 replicas may be down",
+        "raftkv-ctl: 1/3 at new:1 leaves group 1: afterwards 1 of the 3 replicas may be down",
+        "raftkv-ctl: 1/2 at g1:3 leaves group 1: afterwards none of the 2 replicas may be down",
+        "raftkv-ctl: 1/1 at g1:2 leaves group 1: afterwards the only replica's disk must not be lost",
     ]
 
 
@@ -200,7 +200,8 @@ def test_a_change_that_somebody_ends() -> None:
         run(shell_on(world), "replace 1/2")
     assert ended.value.exit_code is ExitCode.REFUSED
     assert str(ended.value) == (
-        "Replace 1/2: somebody has ended it; the members are 1/0 at g1:1, 1/1 at g1:2 and 1/2 at g1:3"
+        "Replace 1/2: another command cancelled the membership change; "
+        "the members are 1/0 at g1:1, 1/1 at g1:2 and 1/2 at g1:3"
     )
 
 
@@ -216,7 +217,7 @@ def test_a_change_that_makes_no_progress() -> None:
 
     world.change_members = begin_only  # type: ignore[method-assign]
     with pytest.raises(
-        LocalFailure, match=r"no progress for 0\.3 s: the new replica copies the data; it goes on"
+        LocalFailure, match=r"no progress for 0\.3 s: the new replica copies the data; it continues"
     ) as late:
         run(shell_on(world), "replace 1/2 --timeout 0.3")
     assert late.value.exit_code is ExitCode.UNAVAILABLE
@@ -251,20 +252,21 @@ def test_without_a_majority_nothing_can_be_changed() -> None:
             run(shell_on(world), line)
         assert failed.value.exit_code is ExitCode.UNAVAILABLE
         assert str(failed.value).partition(": ")[2] == (
-            "of the 3 replicas of group 1 that have a vote, only 1/0 answers, and without a majority, which is 2, "
-            "nothing can be changed: start the others again, with their own directories. If their disks are lost for "
-            "ever and other groups stay, stop what is left of it, and `raftkv-ctl Leave 1 --lost` gives up what it held"
+            "of the 3 voting replicas of group 1, only 1/0 responds, and a membership change needs a quorum of 2: "
+            "restart the others with their existing data directories. If their disks are permanently lost and other "
+            "groups remain, stop the group's remaining replicas and run `raftkv-ctl Leave 1 --lost`, which abandons "
+            "its data"
         )
     assert changes(world) == []
     del world.statuses["g1:1"]
-    with pytest.raises(LocalFailure, match="no replica of group 1 answers at g1:1, g1:2, g1:3: start"):
+    with pytest.raises(LocalFailure, match="no replica of group 1 responds at g1:1, g1:2, g1:3: restart"):
         run(shell_on(world), "replace 1/2 --timeout 0.1")
 
 
 def test_a_leader_that_does_not_answer_the_request() -> None:
     world = World()
     world.refusal = Timeout("no leader of group 1 answered within 10 s")
-    with pytest.raises(LocalFailure, match="Status` shows whether it has begun, and it may be typed again") as failed:
+    with pytest.raises(LocalFailure, match="Status` shows whether the change has started; it is safe to run") as failed:
         run(shell_on(world), "remove 1/2")
     assert failed.value.exit_code is ExitCode.UNAVAILABLE
 
@@ -274,13 +276,13 @@ def test_a_leader_of_an_earlier_release_and_a_low_level() -> None:
     world.level = 0
     world.show()
     with pytest.raises(
-        LocalFailure, match=r"from level 1 on, and the level of group 1 is 0: type `raftkv-ctl Upgrade` first"
+        LocalFailure, match=r"cluster version 1, and group 1 has version 0: run `raftkv-ctl Upgrade` first"
     ):
         run(shell_on(world), "replace 1/2")
     assert run(shell_on(world), "remove 1/2") == (ExitCode.DONE, "OK\n")
     world.statuses["g1:1"] = {**answer(1, 0, "leader"), "version": "0.1.0"}
     with pytest.raises(
-        LocalFailure, match=r"1/0 leads group 1 and runs release 0\.1\.0, .* `raftkv-ctl Lead 1/1` lets"
+        LocalFailure, match=r"1/0 leads group 1 and runs release 0\.1\.0, .* `raftkv-ctl Lead 1/1`, then"
     ):
         run(shell_on(world), "remove 1/2")
 
@@ -296,7 +298,7 @@ def test_lead(capsys: pytest.CaptureFixture[str]) -> None:
     for _ in range(2):
         assert run(shell_on(world), "lead 1/2") == (ExitCode.DONE, "OK\n")
     assert changes(world) == [("transfer", ("g1:1", 2))], "the second time it led already"
-    assert capsys.readouterr().err == "raftkv-ctl: 1/0 hands the lead of group 1 to 1/2\n"
+    assert capsys.readouterr().err == "raftkv-ctl: transferring leadership of group 1 from 1/0 to 1/2\n"
     with pytest.raises(LocalFailure, match="there is no 1/7; the members are 1/0 at"):
         run(shell_on(world), "lead 1/7")
 
@@ -307,7 +309,7 @@ def test_controllers_and_coordinators_are_groups_too() -> None:
     for word in ("coordinator/2", "coordinator-3/1"):
         assert run(shell_on(world), f"remove {word} --no-wait")[0] is ExitCode.DONE
     assert [call[1][:3] for call in changes(world)] == [("coordinator", 3, 2), ("coordinator", 3, 1)]
-    with pytest.raises(LocalFailure, match="there is no group 2, but controller, 1, coordinator"):
+    with pytest.raises(LocalFailure, match=r"there is no group 2 \(the groups are controller, 1, coordinator\)"):
         run(shell_on(world), "remove 2/0")
 
 
@@ -317,7 +319,7 @@ def test_controllers_and_coordinators_are_groups_too() -> None:
         ("replace 1", "Replace: 1 is not GROUP/ID, such as 1/2, controller/0 or coordinator/2"),
         ("remove 0/1", "Remove: 0/1 is not GROUP/ID"),
         ("lead shardkv/1", "Lead: shardkv/1 is not GROUP/ID"),
-        ("replace 1/65536", "Replace: 1/65536: the id of a replica is at most 65535"),
+        ("replace 1/65536", "Replace: 1/65536: a replica ID is at most 65535"),
         ("replace 1/2 h", "Replace: address 'h' is not HOST:PORT"),
         ("add 1/2", "Add: 1/2 is not GROUP/ID=HOST:PORT"),
         ("add 1/2=h", "Add: address 'h' is not HOST:PORT"),
@@ -346,7 +348,7 @@ def test_ctrl_c_says_that_it_may_go_on() -> None:
 
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(interrupt())
-    assert "interrupted; if the group has begun with it, it goes on by itself" in interrupted(shell.session, call)
+    assert "interrupted; if the membership change has started, it continues" in interrupted(shell.session, call)
 
 
 # ---- Status
@@ -395,7 +397,7 @@ def test_a_daemon_that_was_started_with_the_address_of_a_living_member(capsys: p
     assert health(world).problems == []
     run(shell_on(world), "replace 1/2 --timeout 0.1")
     told = capsys.readouterr().err
-    assert "1/2 at g1:3 is a member of group 1 already; another daemon waits with an empty directory" in told
+    assert "1/2 at g1:3 is already a member of group 1; another daemon waits with an empty directory" in told
 
 
 def test_a_group_whose_replicas_all_wait() -> None:
@@ -420,7 +422,7 @@ def test_nobody_is_left_who_could_admit_those_that_wait() -> None:
         "group 1: the replica at g1:1 is no member; its directory is empty, and no replica with the group's data "
         "answers that could admit it"
     )
-    with pytest.raises(LocalFailure, match=r"of group 1 only daemons with empty directories answer, .*: start the oth"):
+    with pytest.raises(LocalFailure, match=r"group 1, only daemons with empty data directories respond, .*: restart"):
         run(shell_on(world), "replace 1/2 --timeout 0.1")
 
 

@@ -74,7 +74,7 @@ def test_one_that_is_open_at_the_end_is_aborted(tmp_path: Path, capsys: pytest.C
         code, _ = run(shell, b"begin\nput a 1\n" + end, tmp_path)
         assert code is ExitCode.USAGE
         assert capsys.readouterr().err == (
-            f"raftkv-kv: transaction {TXID} was open at the end: aborted, nothing was written\n"
+            f"raftkv-kv: transaction {TXID} was still open at the end: aborted, nothing was written\n"
         )
         assert shell.fakes.kv_client.data == {}
         assert shell.fakes.kv_client.closed
@@ -118,7 +118,7 @@ def test_what_stops_a_script_aborts_it_and_keeps_its_code(tmp_path: Path, capsys
     assert code is ExitCode.NOT_FOUND
     assert capsys.readouterr().err.splitlines() == [
         "raftkv-kv: line 3: Get nope: key not found",
-        f"raftkv-kv: transaction {TXID} was open at the end: aborted, nothing was written",
+        f"raftkv-kv: transaction {TXID} was still open at the end: aborted, nothing was written",
     ]
     assert shell.fakes.kv_client.data == {}
 
@@ -134,7 +134,7 @@ def test_what_stops_a_script_aborts_it_and_keeps_its_code(tmp_path: Path, capsys
          f"Commit: outcome unknown: transaction {TXID} may be committed, or may still be (no answer); "
          f"`Txn resolve {TXID}` settles it, do not run it again before"),
         (Timeout("no leader"), ExitCode.UNAVAILABLE,
-         "Commit: no leader (controllers c:1); look at `raftkv-ctl Status`, or allow more time with --timeout"),
+         "Commit: no leader (controllers c:1); check `raftkv-ctl Status`, or increase --timeout"),
     ],
 )  # fmt: skip
 def test_each_end_of_a_commit(
@@ -154,10 +154,13 @@ def test_each_end_of_a_commit(
         (b"commit", "line 1: Commit: no transaction is open; Begin opens one"),
         (b"abort", "line 1: Abort: no transaction is open; Begin opens one"),
         (b"lock a", "line 1: Lock: no transaction is open; Begin opens one"),
-        (b"get a --for-update", "line 1: Get --for-update belongs between Begin and Commit"),
-        (b"txn status xyz", "line 1: Txn status: xyz is not a TXID: 32 hexadecimal digits, as Begin prints them"),
-        (b"txn status 00", "line 1: Txn status: 00 is not a TXID: 32 hexadecimal digits, as Begin prints them"),
-        (b"txn list " + TXID.encode(), "line 1: Txn list: there are Txn status TXID and Txn resolve TXID"),
+        (b"get a --for-update", "line 1: Get --for-update is only allowed between Begin and Commit"),
+        (
+            b"txn status xyz",
+            "line 1: Txn status: xyz is not a TXID: expected 32 hexadecimal digits, as printed by Begin",
+        ),
+        (b"txn status 00", "line 1: Txn status: 00 is not a TXID: expected 32 hexadecimal digits, as printed by Begin"),
+        (b"txn list " + TXID.encode(), "line 1: Txn list: expected Txn status TXID or Txn resolve TXID"),
         (b"txn status", "line 1: Txn needs more arguments: usage: Txn status|resolve TXID"),
         (b"begin x", "line 1: Begin got too many arguments: usage: Begin"),
         (b"lock", "line 1: Lock needs more arguments: usage: Lock KEY …"),
@@ -338,4 +341,4 @@ def test_ctrl_c_in_a_script_aborts_it_and_a_commit_is_named(capsys: pytest.Captu
     ]
     shell = asyncio.run(interrupted(b"begin\nput a 1\ncommit\n", b"commit"))
     assert shell.fakes.kv_client.aborted == []
-    assert "may be committed, or may still be: `Txn resolve" in capsys.readouterr().err
+    assert "may have committed or may still commit; run `Txn resolve" in capsys.readouterr().err

@@ -110,7 +110,7 @@ def test_one_shot_commands_have_none(store: Store, arguments: tuple[str, ...]) -
 def test_a_script_that_ends_inside_one(store: Store) -> None:
     ran = store.kv(stdin=b"begin\nput %s 1\nlock %s\n" % (A, C))
     assert ran.code == 2
-    assert "was open at the end: aborted, nothing was written" in ran.err
+    assert "was still open at the end: aborted, nothing was written" in ran.err
     assert store.cluster.value(A) is None
     assert store.cluster.locks() == 0
 
@@ -141,7 +141,7 @@ def test_the_shell(store: Store, tmp_path: Path) -> None:
         shell.wait_for_prompt()
         lines = shell.lines()
         typed = max(i for i, shown in enumerate(lines) if shown == f"{before} {line}")
-        silent = ": no leader answers"  # the shell's watcher asks for STATUS, which nobody here knows
+        silent = ": no leader responds"  # the shell's watcher asks for STATUS, which nobody here knows
         return [shown for shown in lines[typed + 1 : -1] if not shown.endswith(silent)]
 
     key = A.decode()
@@ -153,7 +153,7 @@ def test_the_shell(store: Store, tmp_path: Path) -> None:
     assert ask("commit", plain) == ["Commit: no transaction is open; Begin opens one"]
     assert ask("begin", inside(0))[0].startswith("OK 0")
     assert ask(f"get {key} --for-update", inside(1)) == ["1"]
-    question = "A transaction is open. Abort it and leave? (y/n)"
+    question = "A transaction is open. Abort it and exit? (y/n)"
     shell.send("\x04")
     shell.prompt = question
     shell.wait_for_prompt()

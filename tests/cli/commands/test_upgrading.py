@@ -57,7 +57,7 @@ def test_a_silent_daemon_and_an_old_one_are_named() -> None:
         run(shell_on(fake), "Upgrade")
     assert str(refused.value) == (
         "Upgrade: controller/2 at g0:3 is silent: start it again; 1/1 at g1:2 runs release 0.1.0, and level 1 needs "
-        "release 0.2.0 or a later one: restart it with that; then type it once more. Nothing was changed"
+        "release 0.2.0 or a later one: restart it with that; then run the command again. Nothing was changed"
     )
     assert refused.value.exit_code == ExitCode.REFUSED
     assert not any(name == "raise level" for name, _ in fake.calls)
@@ -90,7 +90,9 @@ def test_a_group_that_can_not_follow() -> None:
     with pytest.raises(LocalFailure) as ended:
         run(shell_on(fake), "Upgrade --timeout 0.3")
     assert ended.value.exit_code == ExitCode.UNAVAILABLE
-    assert "3 daemons of 6 not yet, first 1/0 at g1:1: 1/2 at g1:3 is silent: start it again; the groups" in str(ended)
+    assert "behind: 3 daemons of 6, including 1/0 at g1:1: 1/2 at g1:3 is silent: start it again; the groups" in str(
+        ended
+    )
     assert "the level waits: 1/2 at g1:3 is silent: start it again" in notices(fake)
 
 
@@ -131,14 +133,14 @@ def test_an_interrupted_upgrade_does_not_say_that_nothing_was_changed() -> None:
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(interrupt())
     text = interrupted(shell.session, call)
-    assert "interrupted; the controllers are at level 1, or may be soon, and then there is no way back" in text
+    assert "interrupted; the controllers have reached cluster version 1 or may soon, after which rollback" in text
 
 
 def test_a_group_of_an_earlier_release_does_not_join() -> None:
     there = {**NEW, "level": 1}
     fake = cluster(**{f"g0_{number}": there for number in (1, 2, 3)}, g1_1=OLD)
     fake.shard_map = ShardMap.initial(10)
-    with pytest.raises(LocalFailure, match=r"it runs release 0\.1\.0, and the cluster is at level 1: it needs 0\.2\.0"):
+    with pytest.raises(LocalFailure, match=r"it runs release 0\.1\.0, but cluster version 1 requires release 0\.2\.0"):
         run(shell_on(fake), "Join 1:g1:1,g1:2,g1:3")
     assert not any(name == "join" for name, _ in fake.calls)
     fake.shard_map = healthy().shard_map

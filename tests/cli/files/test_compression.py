@@ -51,9 +51,9 @@ def test_little_that_unpacks_to_much_comes_in_parts(kind: str) -> None:
 @pytest.mark.parametrize("kind", COMPRESS)
 def test_damage_is_named(kind: str) -> None:
     data = COMPRESS[kind](b"some text that is long enough " * 20)
-    with pytest.raises(Unreadable, match=f"its {kind} data ends too early"):
+    with pytest.raises(Unreadable, match=f"the {kind} data is truncated"):
         unpacked(data[:-3])
-    with pytest.raises(Unreadable, match=f"its {kind} data is damaged"):
+    with pytest.raises(Unreadable, match=f"the {kind} data is damaged"):
         unpacked(data[:10] + b"\xff" * 30 + data[40:])
 
 

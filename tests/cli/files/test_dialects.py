@@ -92,7 +92,7 @@ def test_lines_of_a_tsv(line: bytes, pair: tuple[bytes, bytes]) -> None:
         (b"a\tb\\", "unknown escape at byte 2 of"),
         (b"a\\q\tb", "unknown escape at byte 2 of"),
         (b"a\tb\\x4", "unknown escape at byte 2 of"),
-        (b"a\t\\xgg", "a backslash is"),
+        (b"a\t\\xgg", "write a literal backslash as"),
     ],
 )
 def test_what_is_no_line_of_a_tsv(line: bytes, why: str) -> None:
@@ -123,7 +123,7 @@ def test_blank_lines_line_ends_and_the_last_line() -> None:
 def test_headers_of_text_may_stand_anywhere() -> None:
     found = records("text", TEXT_HEADER + b"\r\na\t1\n" + TEXT_HEADER + b"\nb\t2\n")
     assert [record.key for record in found] == [b"a", b"b"]
-    with pytest.raises(Unreadable, match="a later release has written this"):
+    with pytest.raises(Unreadable, match="the file was written by a newer release"):
         records("text", b"# raftkv text 2\n")
 
 

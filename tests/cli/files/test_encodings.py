@@ -45,9 +45,9 @@ def test_an_encoding_that_is_given() -> None:
 @pytest.mark.parametrize(
     ("data", "encoding", "line", "why"),
     [
-        (b"a\t1\nJos\xe9\tx\n", None, 2, "column 4: the byte 0xe9 is no UTF-8: say what the file is"),
-        ("Ωé\t".encode() + b"\xff", None, 1, "column 4: the byte 0xff is no UTF-8"),
-        (b"a\t\x81\n", "windows-1252", 1, "column 3: the byte 0x81 is no windows-1252"),
+        (b"a\t1\nJos\xe9\tx\n", None, 2, "column 4: the byte 0xe9 is not valid UTF-8: specify the encoding"),
+        ("Ωé\t".encode() + b"\xff", None, 1, "column 4: the byte 0xff is not valid UTF-8"),
+        (b"a\t\x81\n", "windows-1252", 1, "column 3: the byte 0x81 is not valid windows-1252"),
         (b"a\t1\n\xc3", None, 2, "column 1: the byte 0xc3"),
     ],
 )
@@ -87,5 +87,5 @@ def test_names_of_encodings() -> None:
     assert check_encoding("Windows-1252") == "windows-1252"
     assert check_encoding("RAW") == RAW
     for name in ("klingon", "base64", "rot13"):
-        with pytest.raises(ValueError, match="is no encoding"):
+        with pytest.raises(ValueError, match="is not a known encoding"):
             check_encoding(name)

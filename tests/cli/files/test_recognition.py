@@ -118,7 +118,7 @@ AB: Found = [(b"a", b"x, 1"), (b"b", b'say "hi"')]
     ("text", "pairs", "how"),
     [
         (b"p\tC:\\Users\nq\tD:\\new\n", [(b"p", b"C:\\Users"), (b"q", b"D:\\new")], "(scan)"),
-        (b"p\tA:\\new\nq\ta\\\\b\n", [(b"p", b"A:\new"), (b"q", b"a\\b")], "--format scan keeps"),
+        (b"p\tA:\\new\nq\ta\\\\b\n", [(b"p", b"A:\new"), (b"q", b"a\\b")], "--format scan reads backslashes literally"),
         (b'd\t{"t":"1\\n2","q":"\\""}\n', [(b"d", b'{"t":"1\\n2","q":"\\""}')], "(scan)"),
         (b"C:\\temp\t\\\\s\nk\t\\x0a\n", [(b"C:\\temp", b"\\\\s"), (b"k", b"\n")], "(scan)"),
         (b'C:\\temp\t"x"\nk\t\\x0a\n', [(b"C:\\temp", b'"x"'), (b"k", b"\n")], "(scan)"),
@@ -133,12 +133,16 @@ AB: Found = [(b"a", b"x, 1"), (b"b", b'say "hi"')]
         (b'a\t"x, 1"\r\nb\t"say ""hi"""\r\n', AB, "a table with tabs (csv)"),
         (b'b\t"x\n1"\n', [(b"b", b"x\n1")], "a table with tabs (csv)"),
         (b'"b"\t"say ""hi"""\n"a"\t"x, 1"\n', AB[::-1], "--format tsv keeps the quotes"),
-        (b'a\t"x"\nb\ty\n', [(b"a", b'"x"'), (b"b", b"y")], "--format csv takes off the quotes"),
+        (b'a\t"x"\nb\ty\n', [(b"a", b'"x"'), (b"b", b"y")], "--format csv removes the quotes"),
         (b'a,"x, 1"\nb,"say ""hi"""\n', AB, "a table with commas (csv)"),
         (b'sep=;\na;"x, 1"\nb;"say ""hi"""\n', AB, "a table with semicolons (csv)"),
-        (b"key\tvalue\nb\t2\na\t1\n", [(b"key", b"value"), (b"b", b"2"), (b"a", b"1")], "--header takes it as names"),
+        (
+            b"key\tvalue\nb\t2\na\t1\n",
+            [(b"key", b"value"), (b"b", b"2"), (b"a", b"1")],
+            "--header reads it as column names",
+        ),
         (b"a\t1\n\t\nb\t2\n", [(b"a", b"1"), (b"b", b"2")], "a table"),
-        (b'{"a": "x, 1", "b": "say \\"hi\\""}', AB, "each member a pair"),
+        (b'{"a": "x, 1", "b": "say \\"hi\\""}', AB, "with a member per key"),
         (b'[{"key": "a", "value": "x, 1"}, {"key": "b", "value": "say \\"hi\\""}]', AB, "an array"),
         (b'{"key": "a", "value": "1"}\n', [(b"a", b"1")], "(jsonl)"),
         (b"{user1}:a\t1\n", [(b"{user1}:a", b"1")], "(tsv)"),
@@ -198,7 +202,7 @@ def test_the_first_backslash_or_quote_of_a_long_file_may_come_late(line: bytes, 
 
 
 def test_a_quoted_code_block_is_named() -> None:
-    with pytest.raises(Unreadable, match="remove the lines"):
+    with pytest.raises(Unreadable, match="remove the ``` lines"):
         read(b"```\na\t1\n```\n")
 
 
@@ -214,13 +218,13 @@ def test_a_first_part_that_ends_inside_a_line() -> None:
     part = FirstPart(b"a\t1\nb\t2\nc", False)
     assert recognised(part, Stated())[1].startswith("KEY<TAB>VALUE")
     part = FirstPart(b'{"a": "1", "b": "' + b"x" * 100, False)
-    assert "each member a pair" in recognised(part, Stated())[1]
+    assert "with a member per key" in recognised(part, Stated())[1]
     part = FirstPart(b"a\t" + b"x" * 1000, False)
     assert recognised(part, Stated())[1].startswith("KEY<TAB>VALUE")
 
 
 def test_an_empty_file_has_no_columns() -> None:
-    with pytest.raises(Unreadable, match="it is empty"):
+    with pytest.raises(Unreadable, match="the file is empty"):
         read(b"", Stated(key="id", value="name"))
 
 
@@ -240,7 +244,7 @@ def test_the_options_that_a_refusal_names_resolve_it() -> None:
     [
         (b"# a comment", "JSON has no comments"),
         (b"// one, two", "JSON has no comments"),
-        (b"Pairs\n", "it is not JSON"),
+        (b"Pairs\n", "invalid JSON"),
     ],
 )
 def test_json_below_another_line_is_no_table(first: bytes, why: str) -> None:

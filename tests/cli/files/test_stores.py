@@ -76,7 +76,7 @@ def test_similar_json_is_not_decoded() -> None:
     [
         ([*CONSUL, {"key": "z", "flags": 0, "value": "a b"}], '"value" is missing or not base64'),
         ({**ETCD, "kvs": [{"key": 5}]}, '"key" is missing or not base64'),
-        ({"header": HEADER, "members": []}, 'etcdctl get writes no member "members"'),
+        ({"header": HEADER, "members": []}, 'unexpected member "members" in etcdctl output'),
     ],
 )
 def test_damaged_exports_are_refused(document: object, why: str) -> None:

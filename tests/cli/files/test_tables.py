@@ -62,8 +62,12 @@ def test_a_row_may_go_over_lines() -> None:
     [
         ('a,1\nb,"2\nc,3\n', 2, "a quote that opens here is never closed"),
         ('a,"1"2\n', 1, "',' expected after '\"'"),
-        ("a,1\nb\n", 2, "it has 1 field, and the table 2"),
-        ("a,1\nb,2,3\n", 2, "it has 3 fields, and the table 2; one that holds commas must be in double quotes"),
+        ("a,1\nb\n", 2, "the row has 1 field, but the table has 2"),
+        (
+            "a,1\nb,2,3\n",
+            2,
+            "the row has 3 fields, but the table has 2; a field that contains commas must be in double quotes",
+        ),
     ],
 )
 def test_what_is_no_row(text: str, line: int, why: str) -> None:
@@ -111,9 +115,9 @@ def test_columns_by_name_and_number() -> None:
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({}, "it has 3 columns (id, Name, e-mail): say which to store"),
-        ({"key": "id"}, "it has 3 columns"),
-        ({"key": "id", "value": "mail"}, "there is no column mail in its first row: id, Name, e-mail"),
+        ({}, "the table has 3 columns (id, Name, e-mail): select two by name or number"),
+        ({"key": "id"}, "the table has 3 columns"),
+        ({"key": "id", "value": "mail"}, "there is no column mail in the first row: id, Name, e-mail"),
         ({"key": "1", "value": "4"}, "there is no column 4, only id, Name, e-mail"),
         ({"key": "1", "value": "4", "header": False}, "there is no column 4, 3 columns without names"),
     ],

@@ -55,7 +55,7 @@ def test_who_answers_must_be_the_process_that_was_started(cluster: LocalCluster,
             sleeper.wait()
     assert (refused.code, refused.out) == (1, b"")
     assert refused.err.count("\n") == 1
-    assert f"process {cluster.status()['processes'][0]['pid']} of another cluster answers" in refused.err
+    assert f"in use by process {cluster.status()['processes'][0]['pid']} of another cluster" in refused.err
 
 
 def test_status_is_the_documented_object(cluster: LocalCluster) -> None:
@@ -136,7 +136,7 @@ def test_kill_9_of_everything_then_up_again(cluster: LocalCluster, tmp_path: Pat
     assert cluster.kv("scan", "all").out.count(b"\n") == 50
     shell.wait_for_prompt()  # it finds the cluster again by itself: until then there is a question mark
     for line, answer in (("append all7 +", "OK"), ("get all7", "v7+")):
-        notices = (" leads now", ": no leader answers")  # the shell prints these whenever it finds out
+        notices = (" is now the leader", ": no leader responds")  # the shell prints these whenever it finds out
         assert [said for said in shell.ask(line) if not said.endswith(notices)] == [answer]
     shell.send("\x04")
     assert shell.wait_for_end() == 0

@@ -28,7 +28,7 @@ def test_one_more_process_gets_ports_that_are_free() -> None:
     assert new_process(state, Place("2", 5)).addr == added.addr
     for number in range(3, 9):
         new_process(state, Place("coordinator", number))
-    with pytest.raises(UsageError, match="all 9 ports that such replicas can have are taken"):
+    with pytest.raises(UsageError, match="all 9 ports reserved for this kind of replica are in use"):
         new_process(state, Place("coordinator", 9))
     with pytest.raises(UsageError, match="there is no group 3"):
         new_process(state, Place("3", 0))
@@ -65,8 +65,8 @@ def test_up_gives_lost_replicas_their_data_back(cluster: LocalCluster) -> None:
     shutil.rmtree(cluster.data_dir / "controller-1")
     shutil.rmtree(cluster.data_dir / "group-1-1")
     said = cluster.up().err
-    assert "whose directory is empty, takes the place of controller/1\n" in said
-    assert "whose directory is empty, takes the place of 1/1\n" in said
+    assert "whose data directory is empty, replaces controller/1\n" in said
+    assert "whose data directory is empty, replaces 1/1\n" in said
     cluster.wait_healthy()
     assert cluster.up().err == ""
 
@@ -75,7 +75,7 @@ def test_up_gives_lost_replicas_their_data_back(cluster: LocalCluster) -> None:
 def test_add_and_remove(cluster: LocalCluster) -> None:
     added = local(cluster, "add", "1/3")
     assert (added.code, added.out) == (0, b""), added.err
-    assert "joins group 1: then 1 of the 4 replicas may be down" in added.err
+    assert "joins group 1: afterwards 1 of the 4 replicas may be down" in added.err
     assert [row["id"] for row in cluster.processes(gid=1)] == [0, 1, 2, 3]
     assert cluster.ctl("remove", "1/3").code == 0
     refused = local(cluster, "up")
@@ -95,7 +95,7 @@ def test_add_and_remove(cluster: LocalCluster) -> None:
     unknown = local(cluster, "remove", "1/0")
     assert (unknown.code, unknown.err) == (
         2,
-        "raftkv: local remove: there is no 1/0; `raftkv local status` shows all\n",
+        "raftkv: local remove: there is no 1/0; `raftkv local status` lists the replicas\n",
     )
 
 
@@ -120,7 +120,7 @@ def test_a_group_without_a_majority_is_not_begun_anew(cluster: LocalCluster) -> 
         shutil.rmtree(cluster.data_dir / f"group-1-{process['id']}")
     failed = run("raftkv", "local", "up", "--data-dir", str(cluster.data_dir))
     assert failed.code == 1
-    assert "has lost its data, and too few others of its group have theirs: bring its own" in failed.err
+    assert "has lost its data, and too few other replicas of its group still have theirs: restore" in failed.err
     sick = cluster.ctl("status")
     assert (sick.code, b"nobody can admit it without a majority" in sick.out) == (5, True)
 
@@ -133,7 +133,7 @@ def test_more_groups_join_a_running_cluster(tmp_path: Path) -> None:
         assert local(cluster, "up").code == 0, "what was refused is forgotten"
         grown = local(cluster, "up", "--groups", "3")
         assert grown.code == 0, grown.err
-        assert "adding 2 groups, which get" in grown.err
+        assert "adding 2 groups and rebalancing" in grown.err
         assert b"Groups:map[1:[" in cluster.ctl("query", "-o", "plain").out
         assert b" 3:[" in cluster.ctl("query", "-o", "plain").out
         assert cluster.kv("get", "k").out == b"v\n"

@@ -74,7 +74,7 @@ def test_a_new_cluster_with_a_process_that_cannot_start_is_stopped(tmp_path: Pat
     failed = run("raftkv", "local", "up", "--data-dir", str(tmp_path), *SMALL)
     assert (failed.code, failed.out) == (1, b"")
     assert "replica 0 of group 1" in failed.err.splitlines()[-1]
-    assert "ended at its start" in failed.err.splitlines()[-1]
+    assert "exited at startup" in failed.err.splitlines()[-1]
     state = load(tmp_path)
     assert state is not None
     assert not any(is_running(tmp_path, process) for process in state.processes)
@@ -84,7 +84,7 @@ def test_the_directory_of_a_daemon_is_not_one_of_a_cluster(tmp_path: Path) -> No
     (tmp_path / "wal").mkdir()
     refused = run("raftkv", "local", "up", "--data-dir", str(tmp_path), *SMALL)
     assert (refused.code, refused.out) == (1, b"")
-    assert f"{tmp_path} is the data directory of one daemon" in refused.err
+    assert f"{tmp_path} is the data directory of a single daemon" in refused.err
     assert [path.name for path in tmp_path.iterdir()] == ["wal"]
 
 
@@ -109,7 +109,7 @@ def test_ctrl_c_while_a_process_is_started_leaves_none_behind(tmp_path: Path, mo
 
     monkeypatch.setattr(local_cluster, "_start", interrupted)
     try:
-        with pytest.raises(LocalFailure, match="interrupted; 1 process started by it"):
+        with pytest.raises(LocalFailure, match="interrupted; 1 process started and left running"):
             local_cluster.up(
                 tmp_path, groups=1, replicas=1, shards=None, base_port=None, timeout_s=30, say=lambda line: None
             )
@@ -134,7 +134,7 @@ def test_ctrl_c_says_what_goes_on(tmp_path: Path) -> None:
         process.send_signal(signal.SIGINT)
         _, said = process.communicate(timeout=HANG_S)
         assert process.returncode == 130
-        assert b"go on: `raftkv local down --data-dir" in said.splitlines()[-1]
+        assert b"left running: `raftkv local down --data-dir" in said.splitlines()[-1]
         assert b"Traceback" not in said
     finally:
         process.kill()

@@ -228,7 +228,7 @@ def test_a_port_in_use_is_refused_before_anything_starts(tmp_path: Path) -> None
             up(tmp_path, base_port=port)
     assert str(caught.value) == (
         f"the port of controller 0, 127.0.0.1:{port}, is in use by another program; "
-        "stop that, or choose other ports for a new cluster with --base-port"
+        "stop that program, or choose other ports for a new cluster with --base-port"
     )
     assert load(tmp_path) is None
 
@@ -247,7 +247,7 @@ def test_without_a_base_port_a_free_block_is_taken(tmp_path: Path) -> None:
 
 def test_an_existing_cluster_keeps_its_shape(tmp_path: Path) -> None:
     save(tmp_path, new_state(2, 3, 10, 20_000))
-    with pytest.raises(UsageError, match="has --groups 2, not 1; leave the option out"):
+    with pytest.raises(UsageError, match="has --groups 2, not 1; omit the option"):
         up(tmp_path, groups=1)
     with pytest.raises(UsageError, match="has --base-port 20000, not 30000"):
         up(tmp_path, base_port=30_000)
@@ -259,7 +259,10 @@ def test_too_many_replicas(tmp_path: Path) -> None:
 
 
 def test_two_at_once_on_one_directory(tmp_path: Path) -> None:
-    with local_cluster.locked(tmp_path, 0), pytest.raises(LocalFailure, match="another `raftkv local` is at work"):
+    with (
+        local_cluster.locked(tmp_path, 0),
+        pytest.raises(LocalFailure, match="another `raftkv local` command is running"),
+    ):
         up(tmp_path, timeout_s=0.1)
 
 
@@ -292,7 +295,7 @@ def test_without_a_home_directory_one_line_says_what_to_do(monkeypatch: pytest.M
     monkeypatch.delenv("XDG_DATA_HOME", raising=False)
     monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)  # a user without a name, as in many containers
     for given in (None, Path("~/cluster"), Path("~nobody-of-this-name/cluster")):
-        with pytest.raises(UsageError, match="say with --data-dir where the cluster lives, or set HOME"):
+        with pytest.raises(UsageError, match="specify the cluster's directory with --data-dir, or set HOME"):
             local._directory(given)
     assert local_controllers() == ()
 
@@ -300,7 +303,7 @@ def test_without_a_home_directory_one_line_says_what_to_do(monkeypatch: pytest.M
 def test_a_directory_that_is_a_circle_of_links_is_one_line(tmp_path: Path) -> None:
     circle = tmp_path / "circle"
     circle.symlink_to(circle)
-    with pytest.raises(LocalFailure, match="can't make the data directory"):
+    with pytest.raises(LocalFailure, match="can't create the data directory"):
         up(local._directory(circle))
 
 

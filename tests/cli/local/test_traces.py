@@ -75,14 +75,14 @@ def test_a_cluster_without_its_state_can_be_stopped_and_goes_on(tmp_path: Path, 
         status = run("raftkv", "local", "status", "--data-dir", str(cluster.data_dir))
         assert (status.code, status.out, status.err.count("\n")) == (1, b"", 1)
         assert f"it is empty; stop the cluster with `raftkv local down --data-dir '{cluster.data_dir}'`, " in status.err
-        (command,) = re.findall("remove the file, and `(.*)` goes on with the data", status.err)
+        (command,) = re.findall("remove the file, and `(.*)` restarts the cluster with its data", status.err)
         if not is_there:
             state_file.unlink()
             again = run(*shlex.split(command))
             assert (again.code, again.err.count("\n")) == (
                 1,
                 1,
-            ) and "cluster.json is gone, and its cluster runs" in again.err
+            ) and "cluster.json is missing, but its cluster is running" in again.err
             assert not state_file.exists()
         stopped = cluster.down()
         assert stopped.code == 0 and "stopped 4 processes" in stopped.err

@@ -100,7 +100,7 @@ def test_what_is_offered_says_what_it_is() -> None:
     (found,) = candidates(CTL, known(), "leave 1,2")
     assert (found.start, found.text) == (8, "2")
     (found,) = candidates(CTL, known(), "move 3")
-    assert found.meta == "of group 12"
+    assert found.meta == "owned by group 12"
     (found,) = candidates(KV, known(), "sca")
     assert found.meta == "print the keys that begin with PREFIX, with values"
 

@@ -64,7 +64,7 @@ def test_it_does_not_grow_without_end(tmp_path: Path) -> None:
 def test_there_can_be_no_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "raftkv").write_text("in the way")
     assert isinstance(opened(tmp_path), InMemoryHistory)
-    assert capsys.readouterr().err.startswith("no history is kept: ")
+    assert capsys.readouterr().err.startswith("history will not be saved: ")
 
 
 def test_a_file_that_goes_away_is_no_error(tmp_path: Path) -> None:

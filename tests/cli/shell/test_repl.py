@@ -33,7 +33,7 @@ from tests.cli.shell.repl_rig import (
 )
 
 PROMPT = "raftkv-kv c:1>"
-UNSETTLED = "it was sent and may have applied, or may still: read before you try again"
+UNSETTLED = "the write may have been applied, or may still be; read before retrying"
 
 PUT_OPTIONS = "[--if-version N] [--ttl TIME] [--keep-ttl]"
 
@@ -66,7 +66,7 @@ def test_commands_and_their_errors(tmp_path: Path) -> None:
         assert await rig.ask("get") == ["Get needs more arguments: usage: Get KEY … [--for-update]"]
         assert (await rig.ask('put k "\\q"'))[0].startswith("column 8: unknown escape \\q")
         assert await rig.ask("get k --pipeline 3") == [
-            "--pipeline belongs on the command line of raftkv-kv, not on a line"
+            "--pipeline is allowed only on the command line of raftkv-kv, not in a script or shell"
         ]
         rig.fakes.kv_client.errors[b"bad"] = Busy("too much")
         assert (await rig.ask("put bad 1"))[0].startswith("Put bad: ")
@@ -97,7 +97,7 @@ def test_pasted_lines_run_one_by_one_up_to_the_first_error(tmp_path: Path) -> No
         await rig.until(lambda: rig.screen.lines()[-3:] == ["OK", "OK", PROMPT])
         assert {key: found.value for key, found in rig.fakes.kv_client.data.items()} == {b"a": b"1", b"b": b"x\ny"}
         rig.type(f"{PASTE_BEGIN}get a\nfrob\n\nput c 1\nput d 1\n{PASTE_END}{ENTER}")
-        await rig.until(lambda: rig.screen.lines()[-2:] == ["2 more of the lines were not run", PROMPT])
+        await rig.until(lambda: rig.screen.lines()[-2:] == ["remaining lines not run: 2", PROMPT])
         assert rig.screen.lines()[-4] == "1"
         assert rig.fakes.kv_client.data.keys() == {b"a", b"b"}
 
@@ -120,9 +120,12 @@ def test_delete_refuses_a_comment_and_a_redirection_but_not_a_pipe(tmp_path: Pat
 
 def test_a_semicolon_is_part_of_the_word_and_a_hint_says_so(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
-        assert await rig.ask("put k 1;") == ["OK", "the ; belongs to 1;: a command needs none at its end"]
+        assert await rig.ask("put k 1;") == [
+            "OK",
+            "the ; is part of the argument 1;; commands need no trailing semicolon",
+        ]
         assert await rig.ask('put k "1;"') == ["OK"]
-        assert (await rig.ask("scan > f"))[0] == "> is a word like any other here: `| cat > FILE` writes to a file"
+        assert (await rig.ask("scan > f"))[0] == "> is an ordinary argument here; use `| cat > FILE` to write to a file"
         assert await rig.ask("get k") == ["1;"]
 
     play(tmp_path, dialogue)
@@ -184,7 +187,9 @@ def test_what_was_typed_behind_a_begin_that_failed_is_not_run(tmp_path: Path) ->
     async def dialogue(rig: Rig) -> None:
         rig.fakes.kv_client.errors = {b"begin": Busy("queue")}
         rig.type(f"begin{ENTER}put a 1{ENTER}commit{ENTER}")
-        await rig.until(lambda: rig.screen.lines()[-2:] == ["what was typed meanwhile was not run", PROMPT])
+        await rig.until(
+            lambda: rig.screen.lines()[-2:] == ["input typed while the command was running was discarded", PROMPT]
+        )
         assert await rig.ask("get a") == ["(nil)"]
         rig.type(f"get nope{ENTER}put b 1{ENTER}")  # nothing is wrong with a key that isn't there
         await rig.until(lambda: rig.screen.lines()[-2:] == ["OK", PROMPT])
@@ -223,7 +228,7 @@ def test_the_prompt_counts_what_is_in_a_transaction_and_leaving_asks(tmp_path: P
         await rig.ask("lock a b", txn.format(3))
         assert await rig.ask("commit", PROMPT) == ["OK"]
         await rig.ask("begin", txn.format(0))
-        question = "A transaction is open. Abort it and leave? (y/n)"
+        question = "A transaction is open. Abort it and exit? (y/n)"
         for answer in ("n" + ENTER, CTRL_C):
             rig.type(CTRL_D)
             await rig.until_last(question)
@@ -243,7 +248,7 @@ def test_what_loses_data_is_asked_for(tmp_path: Path) -> None:
         client, prompt = rig.fakes.controllers_client, "raftkv-ctl c:1>"
         for answer, done in [("n" + ENTER, []), (CTRL_D, []), (CTRL_C, []), ("y" + ENTER, ["leave by force"])]:
             rig.type("leave 1 --force --no-wait" + ENTER)
-            await rig.until(lambda: rig.screen.lines()[-1].endswith("Go on? (y/N)"))
+            await rig.until(lambda: rig.screen.lines()[-1].endswith("Continue? (y/N)"))
             rig.type(answer)
             await rig.until_last(prompt)
             assert [name for name, _ in client.calls if name.startswith("leave")] == done
@@ -251,8 +256,8 @@ def test_what_loses_data_is_asked_for(tmp_path: Path) -> None:
         client.forecasts.append(Forecast("shardkv", (2,), 0, shards=(3, 4)))
         for answer, is_done in [("n" + ENTER, False), ("y" + ENTER, True)]:
             rig.type("leave 2 --lost --no-wait" + ENTER)
-            await rig.until(lambda: rig.screen.lines()[-1].endswith("Go on? (y/N)"))
-            assert "shards 3-4 begin again, empty: what was in them is lost with group 2" in rig.screen.lines()[-2]
+            await rig.until(lambda: rig.screen.lines()[-1].endswith("Continue? (y/N)"))
+            assert "shards 3-4 restart empty: their data is lost with group 2" in rig.screen.lines()[-2]
             rig.type(answer)
             await rig.until_last(prompt)
             assert ("give up" in dict(client.calls)) == is_done
@@ -305,7 +310,7 @@ def test_timing_and_the_form_of_output(tmp_path: Path) -> None:
 def test_watch_repeats_a_command_until_ctrl_c(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         client = rig.fakes.kv_client
-        assert await rig.ask("\\watch") == ["\\watch: there is no last command; give one"]
+        assert await rig.ask("\\watch") == ["\\watch: there is no previous command; specify one"]
         await rig.ask("put n 0")
         for line in ("\\watch 0.02 get n", "\\watch 0.02"):
             client.order.clear()
@@ -338,7 +343,7 @@ def test_output_goes_to_a_shell_command(tmp_path: Path, monkeypatch: pytest.Monk
         await rig.ask("get k01 -o json | cat > piped")
         assert file.read_text() == '{"key": "k01", "value": "v", "version": 2}\n'
         assert await rig.ask("scan | true") == []  # nobody reads it: no error
-        assert await rig.ask("get k01 |") == ['no shell command stands behind the |; as a word it is written "|"']
+        assert await rig.ask("get k01 |") == ['missing shell command after |; write "|" in quotes for a literal |']
         assert await rig.ask('put k02 "|"') == ["OK"]
         assert await rig.ask("frob | cat") == ["unknown command frob; `help` lists the commands"]
         assert await rig.ask("get k01") == ["v"]
@@ -382,7 +387,7 @@ def test_a_shell_command_that_stops_reading_disturbs_no_later_prompt(
 def test_an_error_in_the_background_is_one_line_and_swallows_no_command(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         asyncio.get_running_loop().call_soon({0: 0}.pop, 7)
-        assert await rig.ask("put k 1") == ["OK", "this is a bug: KeyError: 7; RAFTKV_TRACEBACK=1 shows where"]
+        assert await rig.ask("put k 1") == ["OK", "this is a bug: KeyError: 7; set RAFTKV_TRACEBACK=1 for a traceback"]
         assert await rig.ask("get k") == ["1"]
 
     play(tmp_path, dialogue)
@@ -408,7 +413,7 @@ def test_a_value_in_the_editor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         (tmp_path / "editor.fail").touch()
         client.data[b"k"] = FakeValue(b"old", 7)
         said = "".join(await rig.ask("\\e k")).replace(" ", "")  # the screen breaks lines where it will
-        assert "endedwithstatus1:nothingwaschanged" in said
+        assert "exitedwithstatus1:nothingwaschanged" in said
         assert client.data[b"k"].value == b"old"
         (tmp_path / "editor.fail").unlink()
         txn = "raftkv-kv c:1 (txn: {})>"
@@ -429,7 +434,7 @@ def test_a_value_in_the_editor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 def test_no_editor_that_works(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         said = await rig.ask("\\e k")
-        assert said == ["\\e k: can't run /no/such/editor: No such file or directory; EDITOR names another one"]
+        assert said == ["\\e k: can't run /no/such/editor: No such file or directory; set EDITOR to another editor"]
 
     play(tmp_path, dialogue, VISUAL="/no/such/editor")
 
@@ -461,7 +466,7 @@ def test_changes_are_said_above_the_prompt_and_what_is_typed_stays(tmp_path: Pat
         rig.type("put k some")
         await rig.until(lambda: rig.screen.lines()[-1].startswith(f"{PROMPT} put k some"))
         client.shard_map = ShardMap(5, (1, 1, 2, 2), {1: ("g1:1",), 2: ("g2:1",)})
-        said = "configuration 5: group 2 joined; 2 shards got another owner"
+        said = "configuration 5: group 2 joined; 2 shards reassigned"
         await rig.until(lambda: rig.screen.lines()[-2:] == [said, f"{PROMPT} put k some {PUT_OPTIONS}"])
         rig.type("thing" + ENTER)
         await rig.until(lambda: rig.screen.lines()[-2:] == ["OK", PROMPT])

@@ -151,13 +151,13 @@ def test_a_change_of_the_map_is_said_above_what_is_being_typed(shared_cluster: C
     before = int(shared_cluster.ctl("query").out.split(b"#")[1].split(b":")[0])
     try:
         assert shared_cluster.ctl("move", "0", "2").code == 0
-        ready(shell, f"configuration {before + 1}: 1 shard got another owner", f"{shell.prompt} put k some")
+        ready(shell, f"configuration {before + 1}: 1 shard reassigned", f"{shell.prompt} put k some")
         shell.send("thing\r")
         shell.wait_for_prompt()
         assert shared_cluster.kv("get", "k").out == b"something\n"
     finally:
         shared_cluster.ctl("move", "0", "1")
-    ready(shell, f"configuration {before + 2}: 1 shard got another owner", shell.prompt)
+    ready(shell, f"configuration {before + 2}: 1 shard reassigned", shell.prompt)
     leave(shell)
 
 
@@ -173,7 +173,7 @@ def test_the_prompt_while_no_controller_answers(shared_cluster: Cluster, tmp_pat
         shell.send("\r")
         shell.wait_for_command()
         shell.send("put k of-no-transaction\r")
-        ready(shell, "what was typed meanwhile was not run", f"{shell.prompt[:-1]}?>")
+        ready(shell, "input typed while the command was running was discarded", f"{shell.prompt[:-1]}?>")
     shell.wait_for_prompt()
     assert shell.ask("get k") == ["v"]
     leave(shell)

@@ -78,7 +78,7 @@ def test_another_configuration() -> None:
         world.client.shard_map = ShardMap(6, (1, 1, 1, 1), {1: GROUPS[1]})
         await world.until(lambda: world.said)
         await world.looks()
-        assert world.said == ["configuration 6: group 2 left; 2 shards got another owner"]
+        assert world.said == ["configuration 6: group 2 left; 2 shards reassigned"]
         assert world.known.shard_map == world.client.shard_map
 
     watch(story)
@@ -90,7 +90,7 @@ def test_another_leader() -> None:
         await world.until(lambda: world.said)
         world.client.statuses["g1:1"] = says("leader", 1)  # one that was left behind
         await world.looks()
-        assert world.said == ["group 1: g1:2 leads now"]
+        assert world.said == ["group 1: g1:2 is now the leader"]
 
     watch(story)
 
@@ -101,10 +101,10 @@ def test_no_leader_for_a_while() -> None:
         world.client.statuses["c:1"] = says("candidate", 2)
         await world.until(lambda: len(world.said) == 2)
         await world.looks()
-        assert sorted(world.said) == ["group 2: no leader answers", "the controllers: no leader answers"]
+        assert sorted(world.said) == ["group 2: no leader responds", "the controllers: no leader responds"]
         world.client.statuses["g2:1"] = says("leader", 3)
         await world.until(lambda: len(world.said) == 3)
-        assert world.said[2] == "group 2: g2:1 leads now"
+        assert world.said[2] == "group 2: g2:1 is now the leader"
 
     watch(story)
 
@@ -116,7 +116,7 @@ def test_an_election_is_no_news_until_it_is_over() -> None:
         await world.looks()
         world.client.statuses["g1:2"] = says("leader", 3)
         await world.until(lambda: world.said)
-        assert world.said == ["group 1: g1:2 leads now"]
+        assert world.said == ["group 1: g1:2 is now the leader"]
 
     watch(story)
 
@@ -144,7 +144,7 @@ def test_a_bug_in_it_is_said_and_ends_it() -> None:
 
         world.client.wait_beyond = broken  # type: ignore[method-assign]
         await world.watcher.run()
-        assert world.said == ["the cluster is not watched any more: ZeroDivisionError: oops"]
+        assert world.said == ["stopped monitoring the cluster: ZeroDivisionError: oops"]
         assert world.client.calls == [("close", None)]
 
     asyncio.run(run())
@@ -154,12 +154,12 @@ def test_changes_in_words() -> None:
     empty = ShardMap.initial(4)
     one = ShardMap(1, (1, 1, 1, 1), {1: GROUPS[1]})
     three = ShardMap(3, (1, 1, 2, 3), {**GROUPS, 3: ("g3:1",)})
-    assert describe_change(empty, one) == "configuration 1: group 1 joined; 4 shards got another owner"
-    assert describe_change(one, three) == "configuration 3: groups 2, 3 joined; 2 shards got another owner"
-    assert describe_change(three, one) == "configuration 1: groups 2, 3 left; 2 shards got another owner"
+    assert describe_change(empty, one) == "configuration 1: group 1 joined; 4 shards reassigned"
+    assert describe_change(one, three) == "configuration 3: groups 2, 3 joined; 2 shards reassigned"
+    assert describe_change(three, one) == "configuration 1: groups 2, 3 left; 2 shards reassigned"
     moved = ShardMap(4, (1, 1, 1, 3), three.groups)
-    assert describe_change(three, moved) == "configuration 4: 1 shard got another owner"
-    assert describe_change(one, ShardMap(2, one.owners, one.groups)) == "configuration 2: nothing differs"
+    assert describe_change(three, moved) == "configuration 4: 1 shard reassigned"
+    assert describe_change(one, ShardMap(2, one.owners, one.groups)) == "configuration 2: no changes"
 
 
 def test_the_leader_of_the_highest_term() -> None:
@@ -176,6 +176,6 @@ def test_a_leader_is_found_among_controllers_that_the_user_has_not_named() -> No
             "c:2": says("leader", 2) | members,
         }
         await world.looks()
-        assert world.said == ["the controllers: c:2 leads now"]
+        assert world.said == ["the controllers: c:2 is now the leader"]
 
     watch(story)

@@ -164,8 +164,9 @@ def test_a_bug_leaves_one_line_and_a_terminal_that_works(cluster: LocalCluster) 
     top = Top(cluster, "-c", code, program=sys.executable)
     assert top.wait_for_end() == 1
     assert not top.cursor_hidden
-    assert "raftkv: this is a bug: ZeroDivisionError: division by zero; RAFTKV_TRACEBACK=1 shows where" in " ".join(
-        top.written.split()
+    assert (
+        "raftkv: this is a bug: ZeroDivisionError: division by zero; set RAFTKV_TRACEBACK=1 for a traceback"
+        in " ".join(top.written.split())
     )
     assert "Traceback" not in top.written
 
@@ -209,4 +210,4 @@ def test_nobody_there_is_exit_3_and_no_screen() -> None:
     assert ran.err.startswith("raftkv: top: ") and NOBODY in ran.err
     ran = run("raftkv", "top", XDG_DATA_HOME="/nonexistent")
     assert ran.code == 2
-    assert ran.err.startswith("raftkv: no controllers: give --controllers")
+    assert ran.err.startswith("raftkv: no controllers: specify --controllers")

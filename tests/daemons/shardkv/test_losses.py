@@ -135,7 +135,7 @@ def test_who_is_not_given_up() -> None:
         rig.lose(2)
         before = rig.foresee(2)
         rig.admin.do(rig.admin.controllers.move(rig.owned_by(1)[0], 2))
-        with pytest.raises(BadRequest, match="the shard map has changed"):
+        with pytest.raises(BadRequest, match="the shard map changed"):
             rig.give_up(before)
         rig.lose(1)
         with pytest.raises(Unavailable, match=r"or if it is lost too, `raftkv-ctl Leave 2,1 --lost`"):
