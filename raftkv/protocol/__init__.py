@@ -1,32 +1,32 @@
-"""The wire protocol: frames, messages, errors, connections.
+"""The wire protocol: framing, messages, errors and connections.
 
-What is sent:
+Messages:
 
-    frames            bytes to arrays, and back
-    messages          hellos, requests, replies
-    raft_codec        Raft's messages
-    move_messages     what groups ask each other when a shard moves
-    member_messages   how an operator changes a group's members
-    txn_messages      what a transaction asks of groups and coordinators
-    backup_messages   how a backup halts the groups, and reads their copies
-    restores          how far the restore of a backup is
-    losses            what was given up with groups that are lost for ever
-    errors            the tree of all errors, with their codes and whether to try again
-    error_details     what a client knows of a request beside the error's text
-    limits            every bound, each with its reason
-    levels            the levels that this release knows
+    frames            length-prefixed msgpack framing
+    messages          handshakes, requests, replies
+    raft_codec        encoding of Raft messages
+    move_messages     shard migration requests between groups
+    member_messages   membership change requests
+    txn_messages      transaction requests to groups and coordinators
+    backup_messages   backup requests: write barriers, and reading a group's copy
+    restores          the progress of a restore
+    losses            groups and shards that were declared lost
+    errors            the error hierarchy, with wire codes and retry policies
+    error_details     client-side context attached to an error
+    limits            all protocol limits, each with its reason
+    levels            the cluster versions that this release supports
 
 Connections:
 
-    connection        frames over a transport, for both ends
-    channel           the client's end: dials, says hello, has many requests in flight
-    peer_link         the link that one replica dials to another
+    connection        framed connections over a transport, for clients and servers
+    channel           the client side: connects, performs the handshake, multiplexes requests
+    peer_link         the outbound link from a replica to a Raft peer
     addresses, lookup, happy_eyeballs
-                      from HOST:PORT to whichever address of the host answers
-    tls, tls_layer    contexts made of three files; TLS between a transport and a connection
-    certificates      when a certificate expires
+                      HOST:PORT parsing, DNS resolution, connecting to a host with several addresses
+    tls, tls_layer    TLS contexts; the TLS layer between a transport and a connection
+    certificates      certificate expiry dates
     descriptors, holdings
-                      what clients may use up of a daemon: file descriptors, memory
+                      limits on the file descriptors and memory that clients use in a daemon
 
-Nothing here knows what a command means.
+This package never interprets commands.
 """

@@ -1,6 +1,6 @@
-"""Addresses as people write them: HOST:PORT, and [IPV6]:PORT.
+"""Parsing and formatting of network addresses: HOST:PORT and [IPV6]:PORT.
 
-This module never looks a name up: `lookup` does. One-shot commands import it, so it imports nothing slow.
+This module never resolves host names (`lookup` does). One-shot commands import it, so it avoids slow imports.
 """
 
 from __future__ import annotations

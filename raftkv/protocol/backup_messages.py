@@ -1,7 +1,7 @@
-"""The body of a BACKUP request: [op, number of the halt, … arguments]. `BackupOp` has the operations and their answers.
+"""Backup messages. The body of a BACKUP request is [op, barrier number, … arguments]; see `BackupOp`.
 
-Whoever makes a backup of the cluster halts all groups at once, and has one replica of each group copy its state
-meanwhile. `raftkv/raft/halt.py` says what a halt is.
+The backup client sets a write barrier on all groups at once. While the barrier holds, one replica of each group copies
+its state. `raftkv/raft/halt.py` describes the write barrier.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""When a TLS certificate expires: its own date, or that of a CA above it if that is earlier.
+"""TLS certificate expiry: the earliest expiry date of a certificate and the CAs in its chain.
 
-The `ssl` module tells dates only of CAs and after a successful handshake, so the few fields that are needed are read
-from the DER encoding here (RFC 5280, 4.1). Nothing is verified: that is OpenSSL's job.
+The `ssl` module reports dates only for CAs and after a successful handshake, so this module parses the few fields it
+needs from the DER encoding (RFC 5280, 4.1). It verifies nothing; OpenSSL does that.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The client's end of a connection: it dials, says hello, and then has any number of requests in flight.
+"""The client side of a connection: connects, performs the handshake, and multiplexes any number of requests.
 
-Requests are told apart by their ids. A request ends in exactly one of three ways: with its reply, with a typed error,
-or with ConnectionLost if the connection broke after the request was handed to it (its fate is then unknown). A channel
-never sends a request twice. That is left to the SDK, which knows what may be repeated.
+Replies are matched to requests by ID. A request ends in exactly one of three ways: with its reply, with a typed error,
+or with ConnectionLost if the connection broke after the request was sent (the outcome is then unknown). A channel never
+resends a request. Retries are left to the SDK, which knows when they are safe.
 """
 
 from __future__ import annotations
@@ -69,13 +69,13 @@ async def dial(
             connection.send(hello())
             await greeting
     except TimeoutError:
-        step = "no connection" if connection is None else "no answer to hello"
+        step = "no connection" if connection is None else "no handshake reply"
         raise ConnectFailed(address, f"{step} within {timeout_s:g} s") from None
     except OSError as error:
         is_refused = isinstance(error, ConnectionRefusedError)
         raise ConnectFailed(address, os_reason(error), is_refused=is_refused) from None
     except UnicodeError:
-        raise ConnectFailed(address, "this can't be the name of a host") from None
+        raise ConnectFailed(address, "invalid host name") from None
     except ConnectionLost as error:
         raise ConnectFailed(address, error.reason) from None
     finally:
@@ -207,7 +207,7 @@ class Channel:
                 async with asyncio.timeout_at(deadline):
                     await connection.drained()
             except TimeoutError:
-                raise ConnectFailed(self.address, "it does not read what it is sent") from None
+                raise ConnectFailed(self.address, "the server is not reading requests") from None
             timeout_s = max(deadline - self._loop.time(), 0)
         if connection is None or connection.closing:
             raise ConnectFailed(self.address, str(self._lost) if self._lost is not None else "closed")
@@ -273,7 +273,7 @@ class Channel:
             return
         if self._greeting is not None:
             if frame[0] != KIND_HELLO_REPLY:
-                raise Malformed("expected the answer to hello")
+                raise Malformed("expected a handshake reply")
             hello = decode_hello(frame)
             if not self._greeting.done():
                 self._greeting.set_result(hello)
@@ -322,5 +322,5 @@ def _as_refusal(address: str, error: RaftKVError) -> RaftKVError:
     if isinstance(error, TlsRefused):
         return TlsRefused(error.reason, address)
     if isinstance(error, Malformed):
-        return HandshakeRefused(f"{address} doesn't speak RaftKV's protocol ({error}); check the address")
+        return HandshakeRefused(f"{address} does not use the RaftKV protocol ({error}); check the address")
     return error

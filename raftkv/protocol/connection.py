@@ -1,12 +1,11 @@
-"""Connections: frames over the running loop's transports, for both ends.
+"""Framed connections over the event loop's transports, for both clients and servers.
 
-`Connection` is an asyncio Protocol (no streams). It cuts the bytes that arrive into frames, joins all frames that are
-sent in one turn of the loop into one write, and follows the transport's water marks. `Server` accepts connections.
-Sockets come only from the loop. Nothing here starts a task or knows what a message means.
+`Connection` is an asyncio Protocol (no streams). It splits incoming bytes into frames, coalesces the frames sent in one
+event-loop iteration into one write, and honours the transport's high- and low-water marks. `Server` accepts
+connections. Only the loop creates sockets. This module never starts a task or interprets a message.
 
-Back-pressure: when the other end of an accepted connection doesn't read its replies, its requests aren't read either,
-until the replies have left. So a slow reader hurts only itself, and the replies that wait for it are bounded by what it
-had asked for before.
+Backpressure: if a client does not read its replies, the server stops reading its requests until the replies have been
+sent. A slow reader therefore affects only itself, and its buffered replies are bounded by the requests already read.
 """
 
 from __future__ import annotations
@@ -406,7 +405,7 @@ class Server:
 
     def _made(self, connection: Connection) -> None:
         if len(self.connections) >= self._connections_max:
-            connection.refuse(Busy(f"{self._connections_max} connections are open"))
+            connection.refuse(Busy(f"connection limit of {self._connections_max} reached"))
             return
         if (reason := connection.shortage(is_client=False)) is not None:
             connection.refuse(Busy(reason))
@@ -431,7 +430,7 @@ class _Accepted(Connection):
 
 
 def _unexpected_frame(connection: Connection, frame: list[Any]) -> None:
-    raise Malformed("nobody expects messages on this connection")
+    raise Malformed("unexpected message on this connection")
 
 
 def _ignore_loss(connection: Connection, error: Exception | None) -> None:

@@ -1,7 +1,7 @@
-"""The limit of file descriptors, and the reserve that connections may not use up.
+"""The file descriptor limit, and the reserve of descriptors that connections may not use.
 
-A daemon without a free descriptor can't begin the next file of its log, and ends. So it refuses new connections while
-some descriptors are left: first those of clients, then also those of peers and probes.
+A daemon with no free descriptor can't create its next log file, and exits. It therefore refuses new connections before
+it runs out: first from clients, then also from peers and health probes.
 """
 
 from __future__ import annotations
@@ -64,4 +64,4 @@ def shortage(transport: asyncio.BaseTransport | None, *, is_client: bool) -> str
     reserve = most // RESERVE_SHARE
     if sock.fileno() < most - (reserve if is_client else reserve // 2):
         return None
-    return f"its limit of {most} open files (ulimit -n) leaves no room for more connections"
+    return f"its limit of {most} open files (ulimit -n) allows no more connections"

@@ -1,7 +1,7 @@
-"""What a client knows about a request that it gave up, beside the text of the error.
+"""Client-side context for a failed request, in addition to the error message.
 
-The errors that the client raises have this as `details`, and the command line uses it for its advice. It is never sent
-over a connection, so that old and new releases understand each other's errors.
+Errors raised by the client carry it as `details`, and the CLI uses it to choose its advice. It is never sent over the
+wire, so errors stay compatible between releases.
 """
 
 from __future__ import annotations

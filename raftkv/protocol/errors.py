@@ -1,12 +1,12 @@
-"""The error tree: everything that can be refused or go wrong between a client and a server.
+"""The error hierarchy: every error that can occur between a client and a server.
 
     RaftKVError
-    ├── NotLeader                  1   redirect   ask the replica that the error names, or the next one
-    ├── WrongGroup                 2   refresh    this group doesn't serve the shard (now)
-    ├── Locked                     3   same       a transaction holds the key
-    ├── Conflict                   4   never      final: a transaction lost against another one
+    ├── NotLeader                  1   redirect   retry at the replica named in the error, or at the next one
+    ├── WrongGroup                 2   refresh    this group does not currently serve the shard
+    ├── Locked                     3   same       a transaction has locked the key
+    ├── Conflict                   4   never      final: another client changed or locked a key of the transaction
     ├── Aborted                    5   never      final: logged as the transaction's outcome
-    │   └── TooOld                 –   never      client side: the transaction began too long ago, nothing was done
+    │   └── TooOld                 –   never      client side: the transaction began too long ago; nothing was written
     ├── Busy                       6   same       a queue is full
     ├── TooLarge                   7   never
     ├── BadRequest                 8   never
@@ -15,47 +15,47 @@
     │   ├── GroupExists           19   never
     │   ├── NoSuchConfig          22   never
     │   └── LastGroup             26   never
-    ├── Expired                    9   never      first sent too long ago to know whether it applied
-    ├── Unavailable               10   redirect   not done: no leader, no quorum, no answer
+    ├── Expired                    9   never      first sent too long ago to know whether it was applied
+    ├── Unavailable               10   redirect   not executed: no leader, no quorum or no response
     │   ├── ShuttingDown          23   redirect
-    │   ├── Timeout                –   never      client side: the deadline passed, nothing was done
-    │   └── ConnectFailed          –   redirect   client side: no connection, nothing was sent
-    ├── OutcomeUnknown            11   redirect   the write may have been applied, or may still be
-    │   ├── Interrupted            –   never      client side: stopped by Ctrl-C
-    │   └── CommitUnknown          –   never      client side: nobody could say how the transaction ended
-    ├── MigrationRefused           –   never      one group doesn't give a shard to another one that asks for it
-    │   ├── Superseded            27   never      a later configuration gave the shard to another group
-    │   ├── ListLost              28   never      the copy must begin again, as a new attempt
-    │   └── NotHolder             29   never      ask an earlier owner
-    ├── DrainOver                 30   never      the map was changed while the last group was to leave
+    │   ├── Timeout                –   never      client side: the deadline passed; not executed
+    │   └── ConnectFailed          –   redirect   client side: no connection; nothing was sent
+    ├── OutcomeUnknown            11   redirect   the write may have been applied, or may be applied later
+    │   ├── Interrupted            –   never      client side: interrupted by Ctrl-C
+    │   └── CommitUnknown          –   never      client side: the transaction's outcome could not be determined
+    ├── MigrationRefused           –   never      the source group refuses to hand over a shard
+    │   ├── Superseded            27   never      a later configuration assigned the shard to another group
+    │   ├── ListLost              28   never      the copy must restart as a new attempt
+    │   └── NotHolder             29   never      request the shard from an earlier owner
+    ├── DrainOver                 30   never      the shard map changed while the last group was leaving
     ├── CasMismatch               12   never      final: logged as this request's reply
     ├── VersionMismatch           13   never      final: logged as this request's reply
-    ├── BadCounter                32   never      final: the value is no integer, or the sum would overflow
-    ├── HandshakeRefused           –   never      the two sides don't belong together
+    ├── BadCounter                32   never      final: the value is not an integer, or the sum would overflow
+    ├── HandshakeRefused           –   never      the two sides are incompatible
     │   ├── WrongCluster          14
     │   ├── WrongPeer             15
     │   ├── ReplicaMustBeReplaced 16
     │   ├── BadVersion            17
     │   └── TlsRefused            31
-    ├── Malformed                 24   never      bytes that aren't our protocol
+    ├── Malformed                 24   never      the data violates the protocol
     ├── ConnectionLost             –   redirect   client side: the connection broke after the request was sent
-    │   └── NoAnswer               –   redirect   client side: sent, but no reply came in time
-    └── ServerError               25   never      anything else that a server says
+    │   └── NoAnswer               –   redirect   client side: sent, but no reply arrived in time
+    └── ServerError               25   never      any other error reported by a server
 
-The number is the class's code on the wire: stable for ever, never reused (21 was a refusal that isn't there any more).
-An error of a class without a number is never sent. The word behind the number is the class's `retry`:
+The number is the wire code. Codes never change and are never reused (21 is retired). Errors without a code are never
+sent. The next column is the class's `retry` policy:
 
-    same      ask the same server again, after a back-off
-    redirect  ask another replica (NotLeader may say which)
-    refresh   fetch the shard map, then ask the group that it names
-    never     the answer won't change by asking again
+    same      retry at the same server after a backoff
+    redirect  retry at another replica (NotLeader may name one)
+    refresh   fetch the shard map, then retry at the group that owns the shard
+    never     a retry would get the same result
 
-`definite` means that *this attempt* has certainly not been applied, and never will be. It says nothing of earlier
-attempts of the same request, of which `raftkv.client.retry` keeps account. So a server that gives up waiting for a
-proposal in its log must answer `OutcomeUnknown`, never NotLeader or Unavailable.
-`final` means that the refusal was logged as the request's reply, so that it holds for every attempt.
+`definite` means that *this attempt* was not applied and never will be. It says nothing about earlier attempts of the
+same request, which `raftkv.client.retry` tracks. A server that stops waiting for a proposal in its log must therefore
+reply `OutcomeUnknown`, never NotLeader or Unavailable. `final` means that the error was logged as the request's reply,
+so it holds for every attempt.
 
-`str()` of an error is one line for people: what, where, what to do next.
+`str()` of an error is one human-readable line: what happened, where, and what to do.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def show(data: bytes) -> str:
 
 
 class RaftKVError(Exception):
-    """The base class of all errors in the tree above."""
+    """Base class of all RaftKV request errors. `raftkv.protocol.errors` shows the hierarchy."""
 
     code: ClassVar[int | None] = None
     retry: ClassVar[Retry] = "never"
@@ -95,7 +95,7 @@ class RaftKVError(Exception):
     shape: ClassVar[Shape] = (_STR,)
     """The types that each field on the wire may have, in the order of the constructor's arguments."""
     details: Details = Details()
-    """What the client knows about the request, beside the error's text. It is never sent."""
+    """Client-side context for the failed request. It is never sent over the wire."""
 
     def __init__(self, *fields: Any) -> None:
         super().__init__(*fields)
@@ -106,17 +106,17 @@ class RaftKVError(Exception):
 
     @property
     def fields(self) -> list[Any]:
-        """The fields that are sent, in the order of the constructor's arguments."""
+        """The fields sent over the wire, in the order of the constructor's arguments."""
         return list(self.args)
 
     def to_wire(self) -> tuple[int, list[Any]]:
-        """Return (code, fields), to be sent. An error without a code becomes a ServerError with its text."""
+        """Return (code, fields) for the wire. An error without a code becomes a ServerError with the same message."""
         if self.code is None:
             return ServerError.code, [ServerError.code, str(self)]
         return self.code, self.fields
 
     def to_result(self) -> list[Any]:
-        """Return [code, *fields], the form in which state machines keep a failure as a command's result."""
+        """Return [code, *fields], the form in which state machines store a failed command's result."""
         code, fields = self.to_wire()
         return [code, *fields]
 
@@ -125,7 +125,7 @@ class RaftKVError(Exception):
 
 
 class NotLeader(RaftKVError):
-    """Another replica leads the group, at `leader_address` if that is known."""
+    """This replica is not the leader. `leader_address` is the leader's address, if known."""
 
     code: ClassVar[int] = 1
     retry = "redirect"
@@ -137,14 +137,14 @@ class NotLeader(RaftKVError):
 
     def __str__(self) -> str:
         if self.leader_address is None:
-            return "this replica is not the leader and knows of none; try another replica"
-        return f"this replica is not the leader; ask {self.leader_address}"
+            return "this replica is not the leader, and the leader is unknown; try another replica"
+        return f"this replica is not the leader; try {self.leader_address}"
 
 
 class WrongGroup(RaftKVError):
-    """The group doesn't serve the shard in configuration `config_num`, the version of the shard map that it knows.
+    """The group doesn't serve the shard in configuration `config_num`, its current version of the shard map.
 
-    Group `holder_gid` may serve the shard; -1 stands for no group.
+    `holder_gid` is a group that may serve the shard, or -1.
     """
 
     code: ClassVar[int] = 2
@@ -162,7 +162,7 @@ class WrongGroup(RaftKVError):
 
 
 class Locked(RaftKVError):
-    """A transaction, whose id is `txn`, has locked the key."""
+    """The key is locked by the transaction with ID `txn`."""
 
     code: ClassVar[int] = 3
     retry = "same"
@@ -173,11 +173,11 @@ class Locked(RaftKVError):
         self.txn = txn
 
     def __str__(self) -> str:
-        return f"the key is locked by transaction {self.txn.hex()}; try again when it has ended"
+        return f"the key is locked by transaction {self.txn.hex()}; retry after that transaction ends"
 
 
 class Conflict(RaftKVError):
-    """Somebody has changed `keys` since the transaction read them, or another transaction holds them.
+    """Another client changed `keys` after the transaction read them, or another transaction has locked them.
 
     Nothing was written.
     """
@@ -193,7 +193,8 @@ class Conflict(RaftKVError):
     def __str__(self) -> str:
         shown = ", ".join(show(key) if isinstance(key, bytes) else repr(key) for key in self.keys[:3])
         more = f" and {len(self.keys) - 3} more" if len(self.keys) > 3 else ""
-        return f"conflict: somebody else was first with {shown}{more}; nothing was written; run the transaction again"
+        subject = f"keys {shown}{more} were" if len(self.keys) > 1 else f"key {shown} was" if shown else "a key was"
+        return f"conflict: {subject} changed or locked by another client; nothing was written; retry the transaction"
 
 
 class Aborted(RaftKVError):
@@ -207,21 +208,21 @@ class Aborted(RaftKVError):
         self.reason = reason
 
     def __str__(self) -> str:
-        return f"the transaction was aborted: {self.reason}; nothing was written; run it again"
+        return f"the transaction was aborted: {self.reason}; nothing was written; retry the transaction"
 
 
 class TooOld(Aborted):
-    """By its id the transaction is too old to begin, and no server has heard of it.
+    """The timestamp in the transaction's ID is too old for the transaction to begin. No server has a record of it.
 
-    A transaction's id has the controllers' clock (map time) in it, as the client knew it. The client should fetch that
-    again.
+    The ID contains the cluster time (the controllers' clock) as last seen by the client. The client should refresh its
+    cluster time.
     """
 
     code = None
 
 
 class Busy(RaftKVError):
-    """The server has reached a limit for now. `what` says which one, in words."""
+    """The server has temporarily reached a limit, which `what` describes."""
 
     code: ClassVar[int] = 6
     retry = "same"
@@ -235,6 +236,8 @@ class Busy(RaftKVError):
 
 
 class TooLarge(RaftKVError):
+    """A key, value, transaction or message exceeds a limit. `what` names it, and `limit_bytes` is the limit."""
+
     code: ClassVar[int] = 7
     shape = (_STR, _INT)
 
@@ -249,7 +252,7 @@ class TooLarge(RaftKVError):
 
 
 class BadRequest(RaftKVError):
-    """No server can ever carry out the request. `reason` says what is wrong with it."""
+    """The request is invalid, and no server can execute it. `reason` explains why."""
 
     code: ClassVar[int] = 8
 
@@ -259,9 +262,9 @@ class BadRequest(RaftKVError):
 
 
 class Expired(RaftKVError):
-    """It isn't known whether the request applied: it was first sent so long ago that its session may be gone.
+    """The outcome is unknown: the request was first sent so long ago that its session may have expired.
 
-    A session is what a shard remembers of a client, so that a write that is sent again applies once.
+    A session is the per-client state that a shard uses to deduplicate retries, so that each write is applied once.
     """
 
     code: ClassVar[int] = 9
@@ -271,11 +274,11 @@ class Expired(RaftKVError):
         self.reason = reason
 
     def __str__(self) -> str:
-        return f"expired: {self.reason}; an earlier attempt may have applied: read before you try again"
+        return f"expired: {self.reason}; an earlier attempt may have been applied; check before retrying"
 
 
 class Unavailable(RaftKVError):
-    """Nobody could carry out the request, for instance for want of a leader or an answer, and it was not done."""
+    """The request was not executed, for example because there is no leader or no server responded."""
 
     code: ClassVar[int | None] = 10
     retry: ClassVar[Retry] = "redirect"
@@ -288,23 +291,23 @@ class Unavailable(RaftKVError):
 
 
 class ShuttingDown(Unavailable):
-    """The server is going away and takes no new work."""
+    """The server is shutting down and accepts no new requests."""
 
     code: ClassVar[int | None] = 23
 
-    def __init__(self, reason: str = "the server is shutting down; another replica takes over") -> None:
+    def __init__(self, reason: str = "the server is shutting down; another replica will take over") -> None:
         super().__init__(reason)
 
 
 class Timeout(Unavailable):
-    """The deadline passed, and the request was certainly not carried out."""
+    """The deadline passed, and the request was definitely not executed."""
 
     code = None
     retry = "never"
 
 
 class ConnectFailed(Unavailable):
-    """No connection could be made, and nothing was sent. With `is_refused` no process listens at the address."""
+    """The connection attempt failed, and nothing was sent. `is_refused` means that no process listens there."""
 
     code = None
 
@@ -316,7 +319,7 @@ class ConnectFailed(Unavailable):
 
 
 class OutcomeUnknown(RaftKVError):
-    """The write `request` (text for people) may have been applied, or may still be."""
+    """The write may have been applied, or may be applied later. `request` is a description of the write."""
 
     code: ClassVar[int | None] = 11
     retry: ClassVar[Retry] = "redirect"
@@ -329,21 +332,21 @@ class OutcomeUnknown(RaftKVError):
             self.details = details
 
     def __str__(self) -> str:
-        return f"outcome unknown: {self.request} may have applied or may still; read before you try again"
+        return f"outcome unknown: {self.request} may have been applied, or may be applied later; check before retrying"
 
 
 class Interrupted(OutcomeUnknown):
-    """Ctrl-C has stopped the client after the write was sent."""
+    """The client was interrupted by Ctrl-C after it sent the write."""
 
     code = None
     retry = "never"
 
     def __str__(self) -> str:
-        return f"interrupted: {self.request} may have applied or may still; read before you try again"
+        return f"interrupted: {self.request} may have been applied, or may be applied later; check before retrying"
 
 
 class CommitUnknown(OutcomeUnknown):
-    """The transaction `txid` may be committed, or may still be; `problem` is why nobody could say."""
+    """Transaction `txid` may have committed, or may commit later. `problem` explains why the outcome is unknown."""
 
     code = None
     retry = "never"
@@ -356,19 +359,19 @@ class CommitUnknown(OutcomeUnknown):
     def __str__(self) -> str:
         txid = self.txid.hex()
         return (
-            f"outcome unknown: transaction {txid} may be committed, or may still be ({self.problem}); "
-            f"`Txn resolve {txid}` settles it, do not run it again before"
+            f"outcome unknown: transaction {txid} may have committed, or may commit later ({self.problem}); "
+            f"run `Txn resolve {txid}` to determine the outcome before retrying"
         )
 
 
 class MigrationRefused(RaftKVError):
-    """One group doesn't give a shard to another one that asks for it. Clients never get this error."""
+    """The source group refuses to hand over a shard to the destination group. Clients never see this error."""
 
 
 class Superseded(MigrationRefused):
-    """The shard isn't for the group that asks for it: a later configuration, `config_num`, gave it to another one.
+    """A later configuration, `config_num`, assigned the shard to a group other than the requesting one.
 
-    The old owner hasn't stopped serving the shard for the group that asks, and won't.
+    The source group has not frozen the shard for the requesting group, and will not.
     """
 
     code: ClassVar[int] = 27
@@ -379,13 +382,13 @@ class Superseded(MigrationRefused):
         self.config_num = config_num
 
     def __str__(self) -> str:
-        return f"configuration {self.config_num} gave the shard to another group"
+        return f"configuration {self.config_num} assigned the shard to another group"
 
 
 class ListLost(MigrationRefused):
-    """The copy of a shard can't be completed: its old owner has lost the list of the keys that changed meanwhile.
+    """The shard copy can't be completed: the source group has lost its list of the keys changed during the copy.
 
-    The old owner hasn't stopped serving the shard for this attempt, and won't. A new attempt must have a higher number
+    The source group has not frozen the shard for this attempt, and will not. The next attempt must have a number higher
     than `attempt`.
     """
 
@@ -397,11 +400,11 @@ class ListLost(MigrationRefused):
         self.attempt = attempt
 
     def __str__(self) -> str:
-        return f"the list of changes of attempt {self.attempt} is gone; the copy begins again"
+        return f"the change list of attempt {self.attempt} was lost; the copy will restart"
 
 
 class NotHolder(MigrationRefused):
-    """The group doesn't have the shard. Group `holder_gid` may have it; -1 stands for none."""
+    """The group doesn't hold the shard's data. `holder_gid` is a group that may hold it, or -1."""
 
     code: ClassVar[int] = 29
     shape = (_INT,)
@@ -411,24 +414,24 @@ class NotHolder(MigrationRefused):
         self.holder_gid = holder_gid
 
     def __str__(self) -> str:
-        holder = f"; group {self.holder_gid} may" if self.holder_gid >= 0 else ""
+        holder = f"; group {self.holder_gid} may hold it" if self.holder_gid >= 0 else ""
         return f"the group does not hold the shard{holder}"
 
 
 class DrainOver(RaftKVError):
-    """The last group didn't leave, because the map was changed or the leave was given up meanwhile: begin again."""
+    """The last group did not leave, because the shard map changed or the leave was cancelled meanwhile. Retry."""
 
     code: ClassVar[int] = 30
     shape = ()
 
     def __str__(self) -> str:
-        return "another change of the map came between; try again"
+        return "the shard map was changed concurrently; try again"
 
 
 class CasMismatch(RaftKVError):
-    """The key had the value `current` at `version`, and not the expected one.
+    """The key's value was not the expected one: it was `current`, at `version`.
 
-    If `version` is 0 the key was absent. Otherwise a `current` of None stands for a value that is too long to show.
+    If `version` is 0, the key did not exist. Otherwise `current` is None if the value is too long to include.
     """
 
     code: ClassVar[int] = 12
@@ -443,13 +446,13 @@ class CasMismatch(RaftKVError):
     def __str__(self) -> str:
         if self.version == 0:
             return "compare failed: the key does not exist; nothing was written"
-        value = "another one" if self.current is None else show(self.current)
+        value = "different" if self.current is None else show(self.current)
         held = f"{value} (version {self.version})"
         return f"compare failed: the value is {held}; nothing was written"
 
 
 class VersionMismatch(RaftKVError):
-    """The key is at `version` (0: absent), not at the one that the write asked for. Only `commit_if` sets `key`."""
+    """The key is at `version` (0 if absent), not at the version the write required. Only `commit_if` sets `key`."""
 
     code: ClassVar[int] = 13
     final = True
@@ -467,9 +470,9 @@ class VersionMismatch(RaftKVError):
 
 
 class BadCounter(RaftKVError):
-    """An increment was refused: the value is not a 64-bit integer in decimal, or the sum would not be one.
+    """An increment failed: the value is not a decimal 64-bit integer, or the sum would overflow.
 
-    `current` is the value, cut after 65 bytes.
+    `current` is the value, truncated to 65 bytes.
     """
 
     code: ClassVar[int] = 32
@@ -487,16 +490,15 @@ class BadCounter(RaftKVError):
             return f"the value is {shown}, and the sum would overflow 64 bits; nothing was written"
         digits = self.current.removeprefix(b"-")
         is_too_large = digits.isdigit() and len(digits) >= len(str(1 << 63))
-        return f"the value {shown} is not an integer{' of 64 bits' * is_too_large}; nothing was written"
+        return f"the value {shown} is not {'a 64-bit' if is_too_large else 'an'} integer; nothing was written"
 
 
 class HandshakeRefused(RaftKVError):
-    """The two ends of a connection don't belong together."""
+    """The handshake failed because the two sides of the connection are incompatible."""
 
 
 class WrongCluster(HandshakeRefused):
-    """The two ends belong to different clusters: `mine` is that of the end that refuses, `yours` that of the other
-    one."""
+    """The two sides belong to different clusters. `mine` is the refusing side's cluster ID, `yours` the other's."""
 
     code: ClassVar[int] = 14
     shape = (_BYTES, _BYTES)
@@ -514,7 +516,7 @@ class WrongCluster(HandshakeRefused):
 
 
 class WrongPeer(HandshakeRefused):
-    """The node at this address is not the one that was meant: its role, group, replica id or peers differ."""
+    """The node at this address is not the expected one: its role, group, replica ID or peers differ."""
 
     code: ClassVar[int] = 15
 
@@ -527,7 +529,7 @@ class WrongPeer(HandshakeRefused):
 
 
 class ReplicaMustBeReplaced(HandshakeRefused):
-    """The replica isn't a member any more: it has lost its data directory, or got an old one back."""
+    """The replica is no longer a member: its data directory was lost, or was restored from an old copy."""
 
     code: ClassVar[int] = 16
 
@@ -537,7 +539,7 @@ class ReplicaMustBeReplaced(HandshakeRefused):
 
 
 class BadVersion(HandshakeRefused):
-    """The two ends speak different versions of the protocol; `mine` is that of the end that refuses."""
+    """The two sides use different protocol versions. `mine` is the version of the refusing side."""
 
     code: ClassVar[int] = 17
     shape = (_INT, _INT)
@@ -549,16 +551,16 @@ class BadVersion(HandshakeRefused):
 
     def __str__(self) -> str:
         return (
-            f"protocol version {self.yours} was offered, {self.mine} is spoken here; "
-            "use the same release of raftkv on both sides"
+            f"protocol version mismatch: expected {self.mine}, received {self.yours}; use the same release of raftkv "
+            "on both sides"
         )
 
 
 class TlsRefused(HandshakeRefused):
-    """Only one end speaks TLS, or one doesn't accept the other's certificate.
+    """Only one side uses TLS, or one side rejects the other's certificate.
 
-    `reason` says what is wrong with the other end, as in "does not speak TLS". `subject` is put in front of that, to
-    name the other end.
+    `reason` describes the problem with the other side, for example "does not use TLS". `subject` names the other side,
+    and precedes `reason` in the message.
     """
 
     code: ClassVar[int] = 31
@@ -582,7 +584,7 @@ class NoSuchGroup(BadRequest):
         self.reason = f"there is no group {gid}"
 
     def __str__(self) -> str:
-        return f"there is no group {self.gid}; Query shows the groups"
+        return f"there is no group {self.gid}; Query lists the groups"
 
 
 class GroupExists(BadRequest):
@@ -592,10 +594,10 @@ class GroupExists(BadRequest):
     def __init__(self, gid: int) -> None:
         RaftKVError.__init__(self, gid)
         self.gid = gid
-        self.reason = f"group {gid} has joined already"
+        self.reason = f"group {gid} has already joined"
 
     def __str__(self) -> str:
-        return f"group {self.gid} has joined already; nothing was changed"
+        return f"group {self.gid} has already joined; nothing was changed"
 
 
 class BadShard(BadRequest):
@@ -613,7 +615,7 @@ class BadShard(BadRequest):
 
 
 class LastGroup(BadRequest):
-    """Group `gid` can't leave: it may hold data, and no group would be left to take that over."""
+    """Group `gid` can't leave: it may hold data, and no other group remains to receive the data."""
 
     code: ClassVar[int] = 26
     shape = (_INT,)
@@ -621,12 +623,12 @@ class LastGroup(BadRequest):
     def __init__(self, gid: int) -> None:
         RaftKVError.__init__(self, gid)
         self.gid = gid
-        self.reason = f"group {gid} would be the last one to leave"
+        self.reason = f"group {gid} is the last group"
 
     def __str__(self) -> str:
         return (
-            f"group {self.gid} is the last one, and holds data, or does not say that it doesn't; join another group "
-            "before it leaves (if it is lost for ever, --force gives the data up)"
+            f"group {self.gid} is the last group, and it holds data or has not confirmed that it is empty; join "
+            "another group first (if the group is permanently lost, --force discards its data)"
         )
 
 
@@ -644,7 +646,7 @@ class NoSuchConfig(BadRequest):
 
 
 class Malformed(RaftKVError):
-    """Bytes that are not our protocol, or a message that breaks its rules."""
+    """The data is not in the RaftKV protocol, or a message violates the protocol."""
 
     code: ClassVar[int] = 24
 
@@ -657,7 +659,7 @@ class Malformed(RaftKVError):
 
 
 class ConnectionLost(RaftKVError):
-    """The connection broke after the request was sent, so it isn't known whether the request was carried out."""
+    """The connection broke after the request was sent, so the request may or may not have been executed."""
 
     retry = "redirect"
     definite = False
@@ -668,11 +670,11 @@ class ConnectionLost(RaftKVError):
 
 
 class NoAnswer(ConnectionLost):
-    """No reply came in time. The request may have arrived, or may still arrive."""
+    """No reply arrived in time. The server may have received the request, or may receive it later."""
 
 
 class ServerError(RaftKVError):
-    """Any other error that a server sends. `error_code` may be one that this release doesn't know."""
+    """Any other error reported by a server. `error_code` may be unknown to this release."""
 
     code: ClassVar[int] = 25
     definite = False
@@ -686,7 +688,7 @@ class ServerError(RaftKVError):
     def __str__(self) -> str:
         if self.error_code == self.code:
             return f"the server failed: {self.text}"
-        return f"the server said error {self.error_code}: {self.text}"
+        return f"the server returned error {self.error_code}: {self.text}"
 
 
 def _tree(root: type[RaftKVError]) -> list[type[RaftKVError]]:
@@ -703,16 +705,16 @@ def from_wire(code: Any, fields: Any) -> RaftKVError:
     type.
     """
     if type(code) is not int or not isinstance(fields, (list, tuple)):
-        raise Malformed(f"not an error's number and fields: {show_value(code)}, {show_value(fields)}")
+        raise Malformed(f"invalid error code and fields: {show_value(code)}, {show_value(fields)}")
     error = BY_CODE.get(code)
     if error is None:
-        return ServerError(code, " ".join(show_value(field) for field in fields[:8]) or "no more is known")
+        return ServerError(code, " ".join(show_value(field) for field in fields[:8]) or "no details")
     shape = error.shape
     if len(fields) < len(shape):
-        raise Malformed(f"{error.__name__} has {len(shape)} fields, {len(fields)} came")
+        raise Malformed(f"{error.__name__} requires {len(shape)} fields, received {len(fields)}")
     for value, types in zip(fields, shape, strict=False):
         if type(value) not in types:
-            raise Malformed(f"{error.__name__} with a field of {show_value(value)}")
+            raise Malformed(f"{error.__name__} with an invalid field: {show_value(value)}")
     if error is Conflict and not all(type(key) is bytes for key in fields[0]):
         raise Malformed("Conflict with a key that is not bytes")
     return error(*fields[: len(shape)])

@@ -1,8 +1,8 @@
-"""Frames: a 4-byte big-endian length, then one msgpack array of that many bytes.
+"""Message framing: a 4-byte big-endian length, followed by one msgpack array of that size.
 
-Pure: bytes in, arrays out, no I/O. Whatever the bytes are, the only error is `Malformed`, and a parser never keeps more
-bytes than the limit of one frame. This is on the hot path: many small frames arrive in one piece, so they are cut out
-as slices, without a streaming decoder in between.
+This module does no I/O. Invalid input raises only `Malformed`, and a parser never buffers more than the size limit of
+one frame. This is a hot path: many small frames arrive in one read, so they are sliced out of the buffer without a
+streaming decoder.
 """
 
 from __future__ import annotations
@@ -100,7 +100,9 @@ class FrameParser:
                 length = _unpack_length(data, position)[0]
                 if length > self._bytes_max:
                     if length >> 16 in TLS_RECORDS:
-                        raise Malformed("TLS, which this end doesn't speak (--tls-cert, --tls-key, --tls-ca)")
+                        raise Malformed(
+                            "received TLS data, but TLS is not enabled on this side (--tls-cert, --tls-key, --tls-ca)"
+                        )
                     raise Malformed(f"a frame of {length} bytes exceeds the limit of {self._bytes_max}")
                 if start + length > size:
                     self._wanted_bytes = LENGTH_BYTES + length

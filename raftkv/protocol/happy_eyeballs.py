@@ -1,7 +1,7 @@
-"""Connects to a host that has several addresses, of which some may be silent (RFC 8305).
+"""Happy Eyeballs (RFC 8305): connects to a host with several addresses, some of which may not respond.
 
-The addresses are tried in their order, each a little after the one before it, or as soon as that has failed; the first
-that answers is taken.
+Addresses are tried in order. Each attempt starts after a short delay, or as soon as the previous one fails. The first
+connection to succeed is used.
 """
 
 from __future__ import annotations

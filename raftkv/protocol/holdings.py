@@ -1,8 +1,8 @@
-"""The account of the bytes that all clients together make a daemon hold.
+"""Accounting of the buffer memory that all clients together use in a daemon.
 
-They are requests that haven't come in whole, requests that wait, and replies that nobody reads. Each connection has
-bounds of its own, but many of them would still fill the memory. So beyond a total the client that holds the most is cut
-off, and the others go on.
+This covers partially received requests, queued requests and unread replies. Each connection has its own limits, but
+many connections could still exhaust memory. When the total exceeds its limit, the daemon disconnects the client that
+uses the most, and keeps serving the others.
 """
 
 from __future__ import annotations
@@ -47,4 +47,4 @@ class Holdings:
             most = max(reversed(self._held), key=self._held.__getitem__)
             self.total_bytes -= self._held.pop(most)
             self.cut_off += 1
-            most.cut_off(Busy("clients hold too many bytes of unfinished requests and unread replies, this one most"))
+            most.cut_off(Busy("client buffer limit exceeded; closing this connection, the largest consumer"))

@@ -1,7 +1,7 @@
-"""The levels that this release knows: what all replicas of a group may write, send and store.
+"""The cluster versions (`level` in code) that this release supports: what replicas may write, send and store.
 
-A group's level is one number, raised by a `LEVEL` entry of its log when all of its replicas know the new one. Which
-level a command, a limit or a format belongs to is said in `machines/commands.py` and `machines/formats.py`.
+A `LEVEL` log entry raises a group's version once all its replicas support the new one. `machines/commands.py` and
+`machines/formats.py` define the version that each command, limit and format requires.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Every bound of the wire protocol, in one place, each with its reason.
+"""All limits of the wire protocol, each with its reason.
 
-Exceeding one is a typed error, never memory growth. This module must never import anything.
+Exceeding a limit causes a typed error, never memory growth. This module must never import anything.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Looks up the addresses of a host in threads that nobody has to wait for.
+"""DNS resolution in daemon threads that never delay shutdown.
 
-A lookup can't be stopped, and takes 10 s and more where no name server answers. Event loops look names up in threads
-that must end before the loop, or the process, can end. Here each name has a thread that nothing waits for.
+A lookup can't be cancelled, and takes 10 s or more if no name server responds. Event loops resolve names in threads
+that must finish before the loop or the process can exit. This module instead uses one thread per name, never joined.
 
-A caller that gives up and asks again gets the answer of the lookup that is still under way, or has just ended. So even
-with a slow lookup it succeeds in the end.
+A caller that times out and retries gets the result of the lookup that is in progress or has just finished, so even a
+slow lookup eventually succeeds.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""What has been given up as lost for ever, as the controllers tell it to groups: a field of the answer to CONFIG.
+"""The groups and shards that were declared lost: a field of the controllers' CONFIG reply to groups.
 
     [loss or nil, [[gid, config_num] …], [[coordinators' gid, map_time_ms] …]]
 
-    loss     [map_time_ms, gids, shards, [[shard, gid] …]]: what the configuration that was asked for gives up
+    loss     [map_time_ms, gids, shards, [[shard, gid] …]]: what the requested configuration declares lost
 
-The second item has every group that was given up, with the number of the last configuration that did it, and the third
-every group of coordinators, with the map time of that.
+The second item lists every group declared lost, with the last configuration that declared it. The third lists every
+coordinator group declared lost, with the cluster time of the declaration.
 """
 
 from __future__ import annotations
@@ -62,10 +62,10 @@ def encode_losses(losses: Losses) -> list[Any]:
 def decode_losses(value: Any) -> Losses:
     """Decode the field. Raise Malformed."""
     if type(value) is not list or len(value) < 3 or not (_are_pairs(value[1]) and _are_pairs(value[2])):
-        raise Malformed("the answer to a CONFIG has losses of another form")
+        raise Malformed("invalid losses field in a CONFIG reply")
     loss, groups, coordinators, *_ = value
     if loss is not None and (type(loss) is not list or loss_problem(*loss[:4]) is not None):
-        raise Malformed("the answer to a CONFIG has a loss of another form")
+        raise Malformed("invalid loss in a CONFIG reply")
     return Losses(None if loss is None else Loss(*loss[:4]), dict(groups), dict(coordinators))
 
 

@@ -1,13 +1,13 @@
-"""The body of a MEMBERS request, by which an operator changes who belongs to a group. Its leader carries it out.
+"""Membership change messages. An operator sends a MEMBERS request, and the group's leader executes it.
 
     [op, place, address or nil, seen]    → [number, is_over]
 
-`place` is the 2 of 1/2. `address` is where the new daemon waits; without one that is the address of the member that is
-replaced. `seen` is the index of the membership that the operator has decided by, or -1: if the group has another one by
-now, and the request isn't done or under way already, it is refused.
+`place` is the replica ID (the 2 in 1/2). `address` is the new daemon's address, and defaults to that of the member
+being replaced. `seen` is the log index of the membership that the operator last saw, or -1. If the membership has
+changed since then, the request is refused unless it is already complete or in progress.
 
-The answer comes when the change has begun for good, since its first entry is committed. `number` is that of the store
-that joins or has left, or -1 if there is none. With `is_over` nothing was left to do.
+The leader replies once the first entry of the change is committed. `number` is the member ID of the store that is
+joining or has left, or -1 if there is none. `is_over` means that nothing was left to do.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from raftkv.protocol.limits import NUMBER_MAX, REPLICA_MAX
 
 class MemberOp(IntEnum):
     REPLACE = 1
-    """The daemon that waits at `address` with an empty directory takes the place of the member there."""
+    """Replace the member with the daemon that waits at `address` with an empty data directory."""
     ADD = 2
     REMOVE = 3
-    """The member leaves. If it is being replaced, that ends, and the old one stays."""
+    """Remove the member. If it is being replaced, cancel the replacement and keep the old member."""
 
 
 class MembersBody(NamedTuple):
@@ -40,7 +40,7 @@ def decode_members_body(body: list[Any]) -> MembersBody:
         raise Malformed("the body of a MEMBERS is [op, place, address, seen]")
     op, place, address, seen = body
     if type(place) is not int or not 0 <= place <= REPLICA_MAX:
-        raise Malformed(f"MEMBERS: bad place {show_value(place)}")
+        raise Malformed(f"MEMBERS: bad replica ID {show_value(place)}")
     if address is not None and type(address) is not str:
         raise Malformed(f"MEMBERS: bad address {show_value(address)}")
     if type(seen) is not int or not -1 <= seen <= NUMBER_MAX:

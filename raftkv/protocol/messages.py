@@ -1,14 +1,14 @@
-"""What a connection carries: hellos, requests and their replies, Raft messages; as arrays of one frame.
+"""Message formats: handshakes, requests, replies and Raft messages. Each message is one array in one frame.
 
     [1, version, cluster_id, role, gid, replica, store_id, purpose, formed, stores, peers,
         level, highest level known, release, number, address, boot, membership, meant]       Hello
-    [2, … the same fields, of the acceptor]                                                  HelloReply
+    [2, … the same fields, for the acceptor]                                                 HelloReply
     [3, error code, fields]                   Refused: instead of a HelloReply, or before closing
     [10, request id, verb, … body]            Request
     [11, request id, 0, body]                 Reply; [11, request id, error code, fields] when refused
     [20 … 28, term, source, …]                Raft messages: `raft_codec`
 
-Bodies by verb (each decoder here gives exactly these, or raises Malformed):
+Bodies by verb (each decoder returns exactly this form, or raises Malformed):
 
     WRITE     [config_num, command]                                → the command's result array
     READ      [config_num, flags, GET, shard, key]                 → [value or nil, version]; if the value expires,
@@ -17,7 +17,7 @@ Bodies by verb (each decoder here gives exactly these, or raises Malformed):
                                                                      deletion of the key
     READ      [config_num, flags, SCAN, shard, prefix, after_key or nil, max_pairs, max_bytes]
                                                                    → [[[key, value, version] …], more], where more may
-                                                                     be the key after which to go on; a pair that
+                                                                     be the key after which to resume; a pair that
                                                                      expires also has the two times of a GET, but not
                                                                      from release 0.1.0
     READ      [config_num, flags, OUTCOME, shard, txid]            → [state, revision] or nil: how the transaction ended
@@ -27,36 +27,36 @@ Bodies by verb (each decoder here gives exactly these, or raises Malformed):
     READ      [config_num, flags, EXISTS, shard, keys]             → [whether it exists …], for some of the keys or all
     READ      [config_num, flags, QUEUE, shard, txid, keys]        → answers as to a GET, for some of the keys or all,
                                                                      once their advisory locks are granted; until then
-                                                                     the txid of a holder, and the client asks again
+                                                                     the txid of a lock holder, and the client retries
     READ      [config_num, flags, SHARDS, 0]                       → [config_num, [[shard, state, gid, since] …]]: the
-                                                                     shards that the group has
+                                                                     shards that the group holds
     CONFIG    [num (-1: latest), wait_after (-1: don't wait), wait_ms]
-                                               → [encoded map, map_time_ms, drains_over, [[gid, [address …]] …],
+                                               → [encoded shard map, map_time_ms, drains_over, [[gid, [address …]] …],
                                                   [level, release that it needs], [address …], [[gid, [address …]] …],
                                                   losses, restore]
     STATUS    []                                                   → a map
     CONTROL   [command]                                            → the command's result array
     TRANSFER  [target or -1]                                       → []
-    SHARD     between groups: `move_messages`
+    SHARD     shard migration: `move_messages`
     DRAIN     [drain, config_num]                                  → [0, drain]
     TXN, COORDINATE    transactions: `txn_messages`
-    LEVEL     [level]                                              → []: the controllers are at the level; groups follow
-    RELAY     [verb, … its body]                                   → the leader's answer: the replica passes the request
-                                                                     on to its leader
-    MEMBERS   changes of a group's members: `member_messages`
-    BACKUP    halts and copies of a group: `backup_messages`
+    LEVEL     [level]                                              → []: the controllers are upgraded; groups follow
+    RELAY     [verb, … its body]                                   → the leader's reply: the replica forwards the
+                                                                     request to its leader
+    MEMBERS   membership changes: `member_messages`
+    BACKUP    write barriers and copies of a group: `backup_messages`
     RESTORE   [command]                                            → the command's result array
     GATEWAY   between the Redis gateways: `daemons/redis/pubsub/bus.py`
 
-The first groups in the answer to CONFIG are those of coordinators, and the level is the controllers'. `ConfigReply`
-describes the rest, `losses` and `restores` its last items. Earlier releases leave all of these out.
-A state in the answer to SHARDS is one of `machines.shard_states.ShardState`. If the shard is on its way, `gid` is the
-group at its other end, and `since` the configuration that moves it; else both are 0.
-A state in the answer to an OUTCOME is one of `txn_messages.State`: COMMITTED, ABORTED, BEGUN while it holds locks
-there, or EXPIRED. A READ is refused as `Locked` if its answer depends on a transaction that is prepared and undecided.
+In a CONFIG reply, the first group list is the coordinators, and `level` is the controllers' cluster version.
+`ConfigReply` describes the rest; see `losses` and `restores` for the last items. Earlier releases omit all of these.
+In a SHARDS reply, `state` is a `machines.shard_states.ShardState`. If the shard is migrating, `gid` is the other group
+and `since` is the configuration that started the migration; otherwise both are 0.
+In an OUTCOME reply, `state` is a `txn_messages.State`: COMMITTED, ABORTED, BEGUN (the transaction holds locks in the
+shard) or EXPIRED. A READ fails with `Locked` if its result depends on a prepared, undecided transaction.
 
 `command` is bin: a msgpack array [op, shard, client_id, seq, first_unacked, first_sent_map_time_ms,
-*args], encoded once, by the client. This module must never do I/O, nor know what a command means.
+*args], encoded once, by the client. This module must never do I/O or interpret a command.
 """
 
 from __future__ import annotations
@@ -281,39 +281,41 @@ def decode_hello(array: list[Any]) -> Hello:
     that isn't a hello.
     """
     if array[0] not in (KIND_HELLO, KIND_HELLO_REPLY) or len(array) < 2:
-        raise Malformed(f"a connection must begin with a hello, not with kind {show_value(array[0])}")
+        raise Malformed(f"a connection must begin with a handshake, not with message kind {show_value(array[0])}")
     version = array[1]
     if type(version) is not int or not 0 <= version <= NUMBER_MAX:
-        raise Malformed(f"hello: bad protocol version {show_value(version)}")
+        raise Malformed(f"handshake: bad protocol version {show_value(version)}")
     if version != PROTOCOL_VERSION:
         raise BadVersion(PROTOCOL_VERSION, version)
     if len(array) < HELLO_ITEMS and len(array) != HELLO_ITEMS_OF_LEVEL_0:
-        raise Malformed(f"hello with {len(array)} items instead of {HELLO_ITEMS}")
+        raise Malformed(f"handshake with {len(array)} items instead of {HELLO_ITEMS}")
     cluster_id, role, gid, replica, store_id, purpose, formed, stores, peers = array[2:11]
-    _require(_is_id(cluster_id), "hello: bad cluster id", cluster_id)
-    _require(type(role) is str and role in ROLES, "hello: bad role", role)
-    _require(_in_range(gid, 0, GID_MAX), "hello: bad group id", gid)
-    _require(_in_range(replica, -1, REPLICA_MAX), "hello: bad replica id", replica)
-    _require(_is_id(store_id), "hello: bad store id", store_id)
-    _require(type(purpose) is str and purpose in PURPOSES, "hello: bad purpose", purpose)
-    _require(type(formed) is bool, "hello: bad flag", formed)
-    _require(type(stores) is list and len(stores) <= MEMBERS_MAX, "hello: bad stores", stores)
+    _require(_is_id(cluster_id), "handshake: bad cluster id", cluster_id)
+    _require(type(role) is str and role in ROLES, "handshake: bad role", role)
+    _require(_in_range(gid, 0, GID_MAX), "handshake: bad group id", gid)
+    _require(_in_range(replica, -1, REPLICA_MAX), "handshake: bad replica id", replica)
+    _require(_is_id(store_id), "handshake: bad store id", store_id)
+    _require(type(purpose) is str and purpose in PURPOSES, "handshake: bad purpose", purpose)
+    _require(type(formed) is bool, "handshake: bad flag", formed)
+    _require(type(stores) is list and len(stores) <= MEMBERS_MAX, "handshake: bad stores", stores)
     for store in stores:
         good = type(store) is list and len(store) == 2 and _in_range(store[0], 0, REPLICA_MAX)
-        _require(good and _is_id(store[1]), "hello: bad store", store)
-    _require(type(peers) is list and len(peers) <= MEMBERS_MAX, "hello: bad peers", peers)
-    _require(all(_in_range(peer, 0, REPLICA_MAX) for peer in peers), "hello: bad peers", peers)
+        _require(good and _is_id(store[1]), "handshake: bad store", store)
+    _require(type(peers) is list and len(peers) <= MEMBERS_MAX, "handshake: bad peers", peers)
+    _require(all(_in_range(peer, 0, REPLICA_MAX) for peer in peers), "handshake: bad peers", peers)
     of_level_0 = 0, 0, GROUND.release, -1, "", b"", b"", b""
     level, highest, release, number, address, boot, encoded, meant = (
         array[HELLO_ITEMS_OF_LEVEL_0:HELLO_ITEMS] if len(array) >= HELLO_ITEMS else of_level_0
     )
-    _require(_in_range(highest, 0, NUMBER_MAX) and _in_range(level, 0, highest), "hello: bad level", level)
-    _require(_is_release(release), "hello: bad release", release)
-    _require(_in_range(number, -1, STORE_NUMBER_MAX), "hello: bad number", number)
-    _require(type(address) is str and len(address) <= ADDRESS_CHARACTERS_MAX, "hello: bad address", address)
-    _require(type(boot) is bytes and len(boot) <= ID_BYTES, "hello: bad id of the process", boot)
+    _require(
+        _in_range(highest, 0, NUMBER_MAX) and _in_range(level, 0, highest), "handshake: bad cluster version", level
+    )
+    _require(_is_release(release), "handshake: bad release", release)
+    _require(_in_range(number, -1, STORE_NUMBER_MAX), "handshake: bad member id", number)
+    _require(type(address) is str and len(address) <= ADDRESS_CHARACTERS_MAX, "handshake: bad address", address)
+    _require(type(boot) is bytes and len(boot) <= ID_BYTES, "handshake: bad boot id", boot)
     membership = decode_membership(encoded) if encoded != b"" else None
-    _require(_is_id(meant), "hello: bad store id", meant)
+    _require(_is_id(meant), "handshake: bad store id", meant)
     breaks_leases = len(array) > HELLO_ITEMS and array[HELLO_ITEMS] is True
     return Hello(
         version, cluster_id, role, gid, replica, store_id, purpose, formed,
@@ -562,7 +564,7 @@ def decode_config_reply(body: Any) -> ConfigReply:
     Fields that an earlier release leaves out are empty, and those that a later one has appended are ignored.
     """
     if type(body) is not list or len(body) < 2 or type(body[0]) is not bytes:
-        raise Malformed("not the answer to a CONFIG")
+        raise Malformed("invalid CONFIG reply")
     left_out: list[Any] = [
         0,
         [],
@@ -575,7 +577,7 @@ def decode_config_reply(body: Any) -> ConfigReply:
     fields = [*body, *left_out[len(body) - 2 :]]
     encoded_map, map_time_ms, drains_over, coordinators, level, controllers, locations, losses, restore, *_ = fields
     good = _in_range(map_time_ms, 0, NUMBER_MAX) and _in_range(drains_over, 0, NUMBER_MAX)
-    _require(good and _are_addresses(controllers), "the answer to a CONFIG is of another form:", body)
+    _require(good and _are_addresses(controllers), "invalid CONFIG reply:", body)
     return ConfigReply(
         encoded_map,
         map_time_ms,
@@ -606,7 +608,7 @@ def _are_addresses(value: Any) -> bool:
 def _level(value: Any) -> Level:
     """Decode a level: [number, first release that knows the level]. Raise Malformed."""
     good = type(value) is list and len(value) >= 2 and _in_range(value[0], 0, NUMBER_MAX) and _is_release(value[1])
-    _require(good, "not a level:", value)
+    _require(good, "invalid cluster version:", value)
     return Level(value[0], value[1])
 
 

@@ -1,6 +1,6 @@
-"""The messages of a shard's move, which the leader of its new owner sends to the leader of its old owner.
+"""Shard migration messages, which the destination group's leader sends to the source group's leader.
 
-All of them have the verb SHARD.
+All use the verb SHARD.
 
     LIST     [op, shard, to_gid, config_num, attempt]                         → [0, list_id]
     PULL     [op, shard, to_gid, config_num, attempt, list_id, cursor]        → [index, rows, cursor or nil]
@@ -9,19 +9,19 @@ All of them have the verb SHARD.
     ASK      [op, shard, to_gid, config_num, attempt, list_id, since]         → [0]
     RELEASE  [op, shard, to_gid, config_num]                                  → [0, bool]
 
-LIST has the old owner note which keys change from now on. PULL copies the rows, page by page, and CHANGES those that
-have changed since. ASK freezes the shard: the old owner serves it no more. RELEASE has it delete the rows.
+LIST starts a change list at the source group. PULL copies the rows in pages, and CHANGES the rows modified since. ASK
+(the handoff request) freezes the shard, so the source group stops serving it. RELEASE deletes the source's rows.
 
-`to_gid` is the group that asks, `config_num` the configuration that gave it the shard, and `attempt` the number of its
-attempt to copy the shard. `index` is the log index of the state that was read, and `since` the one up to which the new
-owner has all changes already.
+`to_gid` is the destination group, `config_num` the configuration that assigned the shard to it, and `attempt` the
+number of its copy attempt. `index` is the log index of the state that was read. `since` is the log index up to which
+the destination group already has all changes.
 
-A row is [suffix of its key, bytes or nil]. A request for the first page has an empty cursor, and the answer with the
-last page has nil. Once the shard is frozen, the answer to CHANGES has a `final`: [revision, last-delete revision, stamp
-floor in ms, map time in ms]. After that comes the shard's clock in ms, by which its keys expire. It is 0 if no key
-expires, and an earlier release leaves it out.
+A row is [key suffix, bytes or nil]. The cursor is empty in the request for the first page, and nil in the reply with
+the last page. Once the shard is frozen, a CHANGES reply includes `final`: [revision, last-delete revision, minimum
+timestamp in ms, cluster time in ms]. It is followed by the shard's clock in ms, which determines when keys expire. The
+clock is 0 if no key has an expiry, and earlier releases omit it.
 
-This module must never do I/O, nor know what a row means.
+This module must never do I/O or interpret a row.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ def decode_shard_body(body: list[Any]) -> ShardBody:
 def decode_list_reply(body: Any) -> int:
     """Return the id of the old owner's list of changed keys, from its answer to a LIST. Raise Malformed."""
     if type(body) is not list or len(body) < 2 or not _is_number(body[1], 1, NUMBER_MAX):
-        raise Malformed("not the answer to a LIST")
+        raise Malformed("invalid LIST reply")
     list_id: int = body[1]
     return list_id
 
@@ -125,7 +125,7 @@ def decode_list_reply(body: Any) -> int:
 def decode_page_reply(body: Any) -> ShardPage:
     """Decode the answer to a PULL or a CHANGES, but ignore items that a later release has appended. Raise Malformed."""
     if type(body) is not list or len(body) < 3:
-        raise Malformed("not a page of a shard")
+        raise Malformed("invalid page of shard data")
     index, rows, cursor = body[:3]
     final = body[3] if len(body) > 3 else None
     _require(_is_number(index, 1, NUMBER_MAX), "index", index)

@@ -1,7 +1,7 @@
-"""A link to a Raft peer: dials until it succeeds, and again when it breaks.
+"""The outbound link to a Raft peer. It retries until it connects, and reconnects when the connection breaks.
 
-Messages are sent or dropped, never kept for later, because Raft repeats what matters. A link has no heartbeats of its
-own: TCP notices when the peer is silent. A link must never make memory grow: beyond a limit it drops messages.
+Messages are sent or dropped, never queued for later, because Raft retransmits what it needs. A link has no heartbeats;
+TCP detects an unresponsive peer. A link's memory use must stay bounded, so it drops messages above a limit.
 """
 
 from __future__ import annotations
@@ -202,7 +202,7 @@ class PeerLink:
         elif frame[0] == KIND_HELLO_REPLY and self._greeting is not None and not self._greeting.done():
             self._greeting.set_result(decode_hello(frame))
         else:
-            raise Malformed("a Raft peer answers nothing but hello and Raft's messages on this link")
+            raise Malformed("a Raft peer may send only the handshake and Raft messages on this link")
 
     def _connection_lost(self, connection: Connection, error: Exception | None) -> None:
         if self._refusal is None and isinstance(error, RaftKVError):

@@ -1,8 +1,8 @@
-"""Raft messages as arrays: [kind, term, source, …], one kind for each class of `raft.messages`.
+"""Wire encoding of Raft messages: [kind, term, source, …], with one kind for each class in `raft.messages`.
 
-`decode_raft` trusts nothing: whatever the array, it gives a message that satisfies everything the
-core asserts about one message alone, or raises Malformed. Entries travel as their own encoding, made
-once by the leader (`Entry.encoded`). This module must never know who the peers are: that is in the hello.
+`decode_raft` validates all input: it returns a message that satisfies every assertion the core makes about a single
+message, or raises Malformed. The leader encodes each entry once (`Entry.encoded`), and entries are sent in that form.
+This module must never depend on who the peers are; the handshake establishes that.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ def _header(array: list[Any], length: int) -> None:
         raise Malformed(f"Raft message of kind {array[0]} with {len(array)} items instead of {length}")
     _numbers(array, 1, 3)
     if array[2] > STORE_NUMBER_MAX:
-        raise Malformed(f"replica number {array[2]} in a Raft message")
+        raise Malformed(f"bad member ID {array[2]} in a Raft message")
 
 
 def _numbers(array: list[Any], start: int, end: int) -> None:
@@ -152,14 +152,14 @@ def decode_membership(value: Any) -> Membership:
     members = membership.members
     stores = [replica for replica, _ in membership.stores]
     if not membership.voters or not all(0 <= replica <= STORE_NUMBER_MAX for replica in members):
-        raise Malformed("bad membership: no voter, or a replica number out of range")
+        raise Malformed("bad membership: no voter, or a member ID out of range")
     if len(set(stores)) != len(stores) or not set(stores) <= set(members):
         raise Malformed("bad membership: store ids don't match the members")
     seated = [seat.replica for seat in membership.seats]
     if len(set(seated)) != len(seated) or not set(seated) <= set(members):
         raise Malformed("bad membership: addresses don't match the members")
     if not all(0 <= seat.place <= REPLICA_MAX for seat in membership.seats):
-        raise Malformed("bad membership: a place out of range")
+        raise Malformed("bad membership: a replica ID out of range")
     return membership
 
 

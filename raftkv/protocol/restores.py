@@ -1,4 +1,4 @@
-"""How far a restore is, as the controllers tell groups and clients. `machines/restores.py` has the steps."""
+"""Restore progress, as the controllers report it to groups and clients. `machines/restores.py` defines the steps."""
 
 from __future__ import annotations
 
@@ -40,5 +40,5 @@ def decode_restore(fields: Any) -> Restore:
     """Decode a `Restore`, without the fields that a later release has appended. Raise Malformed."""
     known = fields[: len(NO_RESTORE)] if type(fields) is list else []
     if [type(field) for field in known] != [type(field) for field in NO_RESTORE]:
-        raise Malformed(f"not the state of a restore: {show_value(fields)}")
+        raise Malformed(f"invalid restore state: {show_value(fields)}")
     return Restore(*known)

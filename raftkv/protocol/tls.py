@@ -1,8 +1,8 @@
-"""TLS: makes contexts of three files, and says in words why a handshake failed.
+"""TLS configuration: builds contexts from certificate, key and CA files, and explains handshake failures.
 
-TLS is mutual here: each end shows a certificate, and verifies the other's against one CA, a root or an intermediate
-one. The end that dials also compares the certificate's subjectAltName with the host that it has dialled. This module
-never asks for a passphrase, and never trusts the system's CAs.
+RaftKV uses mutual TLS: each side presents a certificate and verifies the other's against one root or intermediate CA.
+The connecting side also checks the certificate's subjectAltName against the host it connected to. This module never
+prompts for a passphrase, and never trusts the system's CAs.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ OPTIONS = ("--tls-cert", "--tls-key", "--tls-ca")
 
 
 class BadTls(ValueError):
-    """A file for TLS can't be used. The text says in one line which file, and why."""
+    """A TLS file can't be used. The one-line message names the file and the reason."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,9 +49,9 @@ def server_context(cert: str, key: str, ca: str) -> ssl.SSLContext:
 
 
 def client_context(cert: str, key: str, ca: str) -> ssl.SSLContext:
-    """Make the context for an end that dials, as in `RaftKV(…, ssl=…)`.
+    """Return a client-side TLS context, for `RaftKV(…, ssl=…)`.
 
-    The arguments are paths of PEM files. Raise BadTls.
+    The arguments are paths of PEM files. Raise BadTls if a file can't be used.
     """
     context = _context(ssl.PROTOCOL_TLS_CLIENT, cert, key, ca)
     context.hostname_checks_common_name = False
@@ -82,16 +82,16 @@ def _context(protocol: int, cert: str, key: str, ca: str) -> ssl.SSLContext:
     except (ssl.SSLError, OSError) as error:
         reason = getattr(error, "reason", None) or str(error)
         if not _trusts(ssl.SSLContext(protocol), cert):
-            raise BadTls(f"--tls-cert {cert}: there is no certificate in it (PEM)") from None
+            raise BadTls(f"--tls-cert {cert}: the file contains no PEM certificate") from None
         if reason in _MISMATCHES:
-            raise BadTls(f"--tls-key {key}: not the key of the certificate in --tls-cert {cert}") from None
+            raise BadTls(f"--tls-key {key}: the key does not match the certificate in --tls-cert {cert}") from None
         if is_encrypted:
-            raise BadTls(f"--tls-key {key}: it is encrypted; a daemon can't ask for a passphrase") from None
+            raise BadTls(f"--tls-key {key}: the key is encrypted; a daemon can't prompt for a passphrase") from None
         if reason in _WEAK:
             raise BadTls(f"--tls-cert {cert}: too weak for OpenSSL ({_words(reason)})") from None
-        raise BadTls(f"--tls-key {key}: there is no private key in it (PEM)") from None
+        raise BadTls(f"--tls-key {key}: the file contains no PEM private key") from None
     if not _trusts(context, ca):
-        raise BadTls(f"--tls-ca {ca}: there is no certificate in it (PEM)")
+        raise BadTls(f"--tls-ca {ca}: the file contains no PEM certificate")
     return context
 
 
@@ -110,30 +110,30 @@ def _trusts(context: ssl.SSLContext, path: str) -> bool:
 
 # What went wrong -------------------------------------------------------------------------------------
 
-SPEAKS_TLS = "speaks TLS; give --tls-cert, --tls-key and --tls-ca"
+SPEAKS_TLS = "requires TLS; specify --tls-cert, --tls-key and --tls-ca"
 """What a server with TLS answers to a client without."""
-SPEAKS_NO_TLS = "does not speak TLS; leave the --tls- options out"
+SPEAKS_NO_TLS = "does not use TLS; omit the --tls-* options"
 """What a client with TLS says of a server without."""
-CAME_WITHOUT_TLS = "does not speak TLS; it needs --tls-cert, --tls-key and --tls-ca"
+CAME_WITHOUT_TLS = "does not use TLS; it needs --tls-cert, --tls-key and --tls-ca"
 """What a server with TLS says in its log of a client without."""
 
 _VERIFY_TEXTS = {
     **dict.fromkeys((7, 18, 19, 20, 21), "has a certificate that is not signed by the CA in --tls-ca"),
-    9: "has a certificate that is not valid yet; look at the clocks of both machines",
-    10: "has a certificate that has expired, or whose CA has; make a new one",
-    26: "has a certificate whose extendedKeyUsage must name both serverAuth and clientAuth",
+    9: "has a certificate that is not valid yet; check the clocks of both machines",
+    10: "has an expired certificate or CA certificate; renew it",
+    26: "has a certificate whose extendedKeyUsage must include serverAuth and clientAuth",
 }
 """What is wrong with the other end's certificate, by OpenSSL's code (X509_V_ERR_…). Each text continues a sentence that
 begins with the name of the other end."""
 
 _ALERT_TEXTS = {
-    "UNKNOWN_CA": "does not accept our certificate: not signed by the CA in its --tls-ca",
-    "DECRYPT_ERROR": "does not accept our certificate: not signed by the CA in its --tls-ca",
-    "CERTIFICATE_EXPIRED": "does not accept our certificate: expired, or its CA, or not valid yet",
-    "CERTIFICATE_REQUIRED": "wants a certificate of ours; give --tls-cert and --tls-key",
-    "BAD_CERTIFICATE": "does not accept our certificate: its subjectAltName must name the address that was dialled",
-    "UNSUPPORTED_CERTIFICATE": "does not accept our certificate: extendedKeyUsage must name serverAuth and clientAuth",
-    "PROTOCOL_VERSION": "speaks another version of TLS",
+    "UNKNOWN_CA": "rejected our certificate: not signed by the CA in its --tls-ca",
+    "DECRYPT_ERROR": "rejected our certificate: not signed by the CA in its --tls-ca",
+    "CERTIFICATE_EXPIRED": "rejected our certificate: the certificate or its CA is expired or not valid yet",
+    "CERTIFICATE_REQUIRED": "requires a client certificate; specify --tls-cert and --tls-key",
+    "BAD_CERTIFICATE": "rejected our certificate: its subjectAltName must include the address used",
+    "UNSUPPORTED_CERTIFICATE": "rejected our certificate: extendedKeyUsage must include serverAuth and clientAuth",
+    "PROTOCOL_VERSION": "uses an incompatible TLS version",
 }
 """What the other end complains about, by the last part of OpenSSL's name for its alert (RFC 8446, 6.2)."""
 
@@ -146,19 +146,23 @@ def refusal(error: ssl.SSLError, host: str | None) -> TlsRefused:
     reason = error.reason or ""
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in (62, 64):
-            return TlsRefused(f"has a certificate that is not for {host}; its subjectAltName must name that host")
-        text = _VERIFY_TEXTS.get(error.verify_code, f"has a certificate that is refused: {error.verify_message}")
+            return TlsRefused(
+                f"has a certificate that is not valid for {host}; its subjectAltName must include that host"
+            )
+        text = _VERIFY_TEXTS.get(
+            error.verify_code, f"has a certificate that failed verification: {error.verify_message}"
+        )
         return TlsRefused(text)
     if "ALERT" in reason:
         for end, text in _ALERT_TEXTS.items():
             if reason.endswith(f"ALERT_{end}"):
                 return TlsRefused(text)
-        return TlsRefused(f"broke off the TLS handshake: {_words(reason.partition('ALERT_')[2] or reason)}")
+        return TlsRefused(f"aborted the TLS handshake: {_words(reason.partition('ALERT_')[2] or reason)}")
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
-        return TlsRefused("came without a certificate; it must be given --tls-cert and --tls-key")
+        return TlsRefused("presented no certificate; it needs --tls-cert and --tls-key")
     if reason in ("UNSUPPORTED_PROTOCOL", "WRONG_SSL_VERSION", "NO_PROTOCOLS_AVAILABLE"):
-        return TlsRefused("speaks another version of TLS")
-    return TlsRefused(f"can't be understood over TLS: {_words(reason) or error}")
+        return TlsRefused("uses an incompatible TLS version")
+    return TlsRefused(f"caused a TLS protocol error: {_words(reason) or error}")
 
 
 def _words(reason: str) -> str:

@@ -1,12 +1,11 @@
-"""A layer of TLS between a transport of the loop and a `Connection`.
+"""The TLS layer between an event-loop transport and a `Connection`.
 
-The loop's transport sees the layer as its protocol, and the connection sees it as its transport.
+The layer acts as the transport's protocol and as the connection's transport.
 
-The TLS of asyncio's and uvloop's loops tells neither end why a handshake failed: it closes before OpenSSL's alert has
-left, and ignores what isn't TLS. Here an alert always leaves, plain text is answered with a refusal in plain text, and
-the `on_lost` of the connection gets a `TlsRefused` that says what went wrong. Closing doesn't wait for the other end to
-announce its end of the stream. That is safe, because frames have lengths: a message that was cut can't pass for a whole
-one.
+The TLS support in asyncio and uvloop tells neither side why a handshake failed: it closes before OpenSSL's alert is
+sent, and ignores non-TLS data. This layer always sends the alert, answers plaintext with a plaintext error, and passes
+a `TlsRefused` with the reason to the connection's `on_lost`. Closing does not wait for the peer's close_notify. That is
+safe because frames are length-prefixed, so a truncated message can't be mistaken for a complete one.
 """
 
 from __future__ import annotations
@@ -87,7 +86,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         if not self._up and not self._closing and error is None:
-            error = ConnectionResetError("the connection was closed in the TLS handshake")
+            error = ConnectionResetError("the connection was closed during the TLS handshake")
         self._closing = True
         self._connection.connection_lost(self._refusal or error)
 

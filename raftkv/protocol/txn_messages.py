@@ -1,17 +1,17 @@
-"""The bodies of the verbs TXN, which a group gets, and COORDINATE, which the coordinators get.
+"""Transaction messages: the bodies of TXN requests (to a group) and COORDINATE requests (to the coordinators).
 
     TXN         [config_num, command]          → the command's result; `command` is bin: an array of `txn_commands`
     COORDINATE  [COMMIT, txid, parts]          → [state]: COMMITTED; refused with Conflict, Aborted, Expired, BadRequest
-                [RESOLVE, txid, shards]        → [state]: COMMITTED or ABORTED, by now and for ever; or Expired
+                [RESOLVE, txid, shards]        → [state]: COMMITTED or ABORTED, which is final; or Expired
                 [STATUS, txid]                 → [state]: also BEGUN (or fenced), UNKNOWN, EXPIRED; any replica answers
                 [DOUBT, [txid …]]              → [[txid, state] …]: BEGUN, COMMITTED or ABORTED
-                [RECOVER, [[txid, shards] …]]  → []: the coordinators probe these shards, and tell them the outcome
+                [RECOVER, [[txid, shards] …]]  → []: the coordinators probe these shards, and send them the outcome
 
-COMMIT and RESOLVE answer with the error Expired, STATUS with the state EXPIRED. A COMMIT may be repeated, but with
-other contents it is a BadRequest. DOUBT comes from groups. If the coordinators have no record of one of its
-transactions, they first log that it is aborted, and then answer. RECOVER takes its place for transactions that their
-votes decide, from level 2 on. Those leave no record, and only the leader answers STATUS for them. This module must
-never do I/O, nor know what a part means.
+COMMIT and RESOLVE report expiry as the error Expired, STATUS as the state EXPIRED. A COMMIT may be retried; a retry
+with different contents is a BadRequest. Groups send DOUBT. If the coordinators have no record of a listed transaction,
+they log it as aborted before they reply. From cluster version 2, RECOVER replaces DOUBT for transactions decided by
+their votes. These leave no record, and only the leader answers STATUS for them. This module must never do I/O or
+interpret a part.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def decode_coordinate_body(body: list[Any]) -> CoordinateBody:
             raise Malformed("COORDINATE: the parts are not an array")
         return CoordinateBody(op, body[1], parts=body[2])
     if not _are_shards(body[2]):
-        raise Malformed("COORDINATE: not an array of shards, each once")
+        raise Malformed("COORDINATE: not an array of distinct shards")
     return CoordinateBody(op, body[1], shards=tuple(body[2]))
 
 
@@ -104,14 +104,14 @@ def decode_txn_body(body: list[Any]) -> bytes:
 def decode_state_reply(body: Any) -> State:
     """Decode the answer to a COMMIT, RESOLVE or STATUS. Raise Malformed."""
     if type(body) is not list or not body or type(body[0]) is not int or body[0] not in _STATES:
-        raise Malformed("not a transaction's state")
+        raise Malformed("invalid transaction state")
     return _STATES[body[0]]
 
 
 def decode_states_reply(body: Any) -> dict[bytes, State]:
     """Return the state of each transaction from the answer to a DOUBT. Raise Malformed."""
     if type(body) is not list or not all(type(pair) is list and len(pair) == 2 and _is_txid(pair[0]) for pair in body):
-        raise Malformed("not states of transactions")
+        raise Malformed("invalid list of transaction states")
     return {txid: decode_state_reply([state]) for txid, state in body}
 
 
@@ -121,7 +121,7 @@ def decode_decide_reply(body: Any) -> dict[int, int]:
     Raise Malformed.
     """
     if not _is_result(body) or not all(_is_ints(row) and len(row) == 3 for row in body[1]):
-        raise Malformed("not the answer to a decision")
+        raise Malformed("invalid reply to a transaction decision")
     return {shard: state for shard, state, _ in body[1]}
 
 
@@ -139,7 +139,7 @@ def decode_resolve_reply(body: Any) -> tuple[dict[bytes, list[int]], dict[bytes,
     First come those that the coordinators' log decides, then those that their votes decide. Raise Malformed.
     """
     if type(body) is not list or not _is_result(body[:2]):
-        raise Malformed("not the answer to a TXN_RESOLVE")
+        raise Malformed("invalid TXN_RESOLVE reply")
     return _shards_by_txid(body[1]), _shards_by_txid(body[2] if len(body) > 2 else [])
 
 

@@ -291,7 +291,7 @@ def test_somebody_who_never_says_hello() -> None:
         error = await refusal_of(await daemon.start(), timeout_s=0.1)
         assert now() - started == about(0.1)
         assert isinstance(error, ConnectFailed)
-        assert "no answer to hello within 0.1 s" in str(error)
+        assert "no handshake reply within 0.1 s" in str(error)
         await daemon.stop()
 
     run("virtual", main)
@@ -345,7 +345,7 @@ def test_a_server_that_stops_reading_pushes_back(loop: str) -> None:
         while not (channel._connection is not None and channel._connection.congested):
             requests.append(asyncio.ensure_future(channel.request(1, [b"x" * 500_000], timeout_s=NEVER_S)))
             await asyncio.sleep(0)
-        with pytest.raises(ConnectFailed, match="does not read"):
+        with pytest.raises(ConnectFailed, match="is not reading"):
             await channel.request(1, [b"y"], timeout_s=0.1)
         waiting = asyncio.ensure_future(channel.request(2, [b"z"], timeout_s=NEVER_S))
         await asyncio.sleep(0.05)

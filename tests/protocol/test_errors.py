@@ -120,7 +120,7 @@ def test_only_logged_refusals_are_final_and_only_unknown_fates_indefinite() -> N
 
 def test_a_bad_counter_says_what_is_wrong_with_the_value() -> None:
     assert "'abc' is not an integer;" in str(errors.BadCounter(b"abc", False))
-    assert "is not an integer of 64 bits;" in str(errors.BadCounter(b"-9223372036854775809", False))
+    assert "is not a 64-bit integer;" in str(errors.BadCounter(b"-9223372036854775809", False))
     assert "x'… is not an integer;" in str(errors.BadCounter(b"x" * 65, False))
     assert "would overflow" in str(errors.BadCounter(b"1", True))
 
@@ -131,7 +131,7 @@ def test_an_unknown_code_is_a_server_error() -> None:
     assert error.error_code == 999
     assert "quota" in str(error)
     assert not error.definite
-    assert from_wire(999, []).fields == [999, "no more is known"]
+    assert from_wire(999, []).fields == [999, "no details"]
 
 
 def test_later_releases_may_add_fields() -> None:

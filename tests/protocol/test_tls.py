@@ -111,15 +111,40 @@ def test_requests_and_links(loop: str, world: World) -> None:
 @pytest.mark.parametrize(
     ("server", "client", "client_hears", "server_hears"),
     [
-        ("node", None, "ADDRESS speaks TLS; give --tls-cert, --tls-key and --tls-ca", "does not speak TLS; it needs"),
-        (None, "node", "ADDRESS does not speak TLS; leave the --tls- options out", "TLS, which this end doesn't speak"),
+        (
+            "node",
+            None,
+            "ADDRESS requires TLS; specify --tls-cert, --tls-key and --tls-ca",
+            "does not use TLS; it needs",
+        ),
+        (None, "node", "ADDRESS does not use TLS; omit the --tls-* options", "TLS is not enabled on this side"),
         ("foreign", "node", "ADDRESS has a certificate that is not signed by the CA in --tls-ca", "not signed by"),
-        ("node", "stranger", "ADDRESS does not accept our certificate: not signed by the CA", "that is not signed by"),
-        ("expired", "node", "ADDRESS has a certificate that has expired", "does not accept our certificate: expired"),
-        ("node", "expired", "ADDRESS does not accept our certificate: expired", "has a certificate that has expired"),
-        ("elsewhere", "node", "ADDRESS has a certificate that is not for 127.0.0.1", "our certificate: its subjectAlt"),
-        ("node", "server_only", "our certificate: extendedKeyUsage must name", "whose extendedKeyUsage must name"),
-        ("node", "nothing", "ADDRESS wants a certificate of ours; give --tls-cert", "came without a certificate"),
+        ("node", "stranger", "ADDRESS rejected our certificate: not signed by the CA", "that is not signed by"),
+        (
+            "expired",
+            "node",
+            "ADDRESS has an expired certificate",
+            "rejected our certificate: the certificate or its CA is expired",
+        ),
+        (
+            "node",
+            "expired",
+            "ADDRESS rejected our certificate: the certificate or its CA is expired",
+            "has an expired certificate",
+        ),
+        (
+            "elsewhere",
+            "node",
+            "ADDRESS has a certificate that is not valid for 127.0.0.1",
+            "our certificate: its subjectAlt",
+        ),
+        (
+            "node",
+            "server_only",
+            "our certificate: extendedKeyUsage must include",
+            "whose extendedKeyUsage must include",
+        ),
+        ("node", "nothing", "ADDRESS requires a client certificate; specify --tls-cert", "presented no certificate"),
     ],
 )
 def test_who_is_refused_hears_why(
@@ -262,7 +287,7 @@ def test_a_server_that_is_silent_is_given_up(world: World) -> None:
         silent = await asyncio.get_running_loop().create_server(asyncio.Protocol, "127.0.0.1", 0)
         address = f"127.0.0.1:{silent.sockets[0].getsockname()[1]}"
         started = now()
-        with pytest.raises(ConnectFailed, match=r"no answer to hello within 0.2 s"):
+        with pytest.raises(ConnectFailed, match=r"no handshake reply within 0.2 s"):
             await Channel.open(address, Hello.of_client(), ssl=client_context(*world.node), timeout_s=0.2)
         assert now() - started == about(0.2)
 
@@ -403,7 +428,7 @@ def test_a_changed_byte_ends_the_connection(world: World) -> None:
     assert pair.wires[1].closed
     pair.layers[1].connection_lost(None)
     (end,) = pair.apps[1].ends
-    assert isinstance(end, TlsRefused) and "can't be understood over TLS" in str(end)
+    assert isinstance(end, TlsRefused) and "caused a TLS protocol error" in str(end)
 
 
 # The files --------------------------------------------------------------------------------------------
@@ -430,17 +455,17 @@ def odd(world: World, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str
         ("cert", "missing", "ca", "--tls-key {key}: No such file or directory"),
         ("cert", "key", "missing", "--tls-ca {ca}: No such file or directory"),
         ("cert", "folder", "ca", "--tls-key {key}: Is a directory"),
-        ("key", "key", "ca", "--tls-cert {cert}: there is no certificate in it (PEM)"),
-        ("junk", "key", "ca", "--tls-cert {cert}: there is no certificate in it (PEM)"),
-        ("empty", "key", "ca", "--tls-cert {cert}: there is no certificate in it (PEM)"),
-        ("cert", "other", "ca", "--tls-key {key}: not the key of the certificate in --tls-cert {cert}"),
-        ("cert", "rsa", "ca", "--tls-key {key}: not the key of the certificate in --tls-cert {cert}"),
-        ("cert", "locked", "ca", "--tls-key {key}: it is encrypted; a daemon can't ask for a passphrase"),
-        ("cert", "cert", "ca", "--tls-key {key}: there is no private key in it (PEM)"),
-        ("cert", "empty", "ca", "--tls-key {key}: there is no private key in it (PEM)"),
-        ("cert", "key", "key", "--tls-ca {ca}: there is no certificate in it (PEM)"),
-        ("cert", "key", "junk", "--tls-ca {ca}: there is no certificate in it (PEM)"),
-        ("cert", "key", "empty", "--tls-ca {ca}: there is no certificate in it (PEM)"),
+        ("key", "key", "ca", "--tls-cert {cert}: the file contains no PEM certificate"),
+        ("junk", "key", "ca", "--tls-cert {cert}: the file contains no PEM certificate"),
+        ("empty", "key", "ca", "--tls-cert {cert}: the file contains no PEM certificate"),
+        ("cert", "other", "ca", "--tls-key {key}: the key does not match the certificate in --tls-cert {cert}"),
+        ("cert", "rsa", "ca", "--tls-key {key}: the key does not match the certificate in --tls-cert {cert}"),
+        ("cert", "locked", "ca", "--tls-key {key}: the key is encrypted; a daemon can't prompt for a passphrase"),
+        ("cert", "cert", "ca", "--tls-key {key}: the file contains no PEM private key"),
+        ("cert", "empty", "ca", "--tls-key {key}: the file contains no PEM private key"),
+        ("cert", "key", "key", "--tls-ca {ca}: the file contains no PEM certificate"),
+        ("cert", "key", "junk", "--tls-ca {ca}: the file contains no PEM certificate"),
+        ("cert", "key", "empty", "--tls-ca {ca}: the file contains no PEM certificate"),
     ],
 )
 def test_files_that_can_not_be_used(cert: str, key: str, ca: str, text: str, odd: dict[str, str]) -> None:
