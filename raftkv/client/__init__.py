@@ -1,44 +1,44 @@
-"""The SDK, which is all that clients know of a cluster: routing, retries, exactly-once writes, transactions.
+"""The client SDK: routing, retries, exactly-once writes and transactions.
 
-What programs use (they import it from `raftkv`; see docs/python.md):
+Public API (imported from `raftkv`; see docs/python.md):
 
-    connecting         `connect` and `connect_async`; settings finds the cluster, also for the command line
-    kv                 `RaftKV`: keys and values, with await
+    connecting         `connect` and `connect_async`; settings locates the cluster, also for the CLI
+    kv                 `RaftKV`: the asyncio key-value client
     controllers        `Controllers`: the shard map, and the status of any daemon
-    sync               both without await, for any number of threads
-    sync_transactions  transactions without await
-    values             what a read returns, and the checks of what an application gives
+    sync               blocking, thread-safe versions of both
+    sync_transactions  blocking transactions
+    values             read results, and argument validation
 
-One request:
+Single requests:
 
-    cluster            what all clients share: connections, routing, sessions
-    calls              carries the request out, attempt after attempt
-    retry              what may be done after a failed attempt
-    routing, replicas  whom to ask: the shard map, and who leads each group
-    sessions           numbers the writes, so that one that is sent again applies once
-    pool               one connection to each server
-    patience           ends a request early when nobody waits for it any more
-    writes             from the arguments of a write to its command
-    direct, shortcut   the first attempt on a blocking socket, and how `sync` makes it
+    cluster            state shared by all client classes: connections, routing, sessions
+    calls              the retry loop that executes a request
+    retry              the retry policy
+    routing, replicas  the cached shard map, and each group's leader
+    sessions           sequence numbers, which let servers deduplicate retried writes
+    pool               the connection pool: one connection per server
+    patience           per-task deadlines and cancellation
+    writes             builds the command for a write
+    direct, shortcut   the fast path: a first attempt on a blocking socket, and its use by `sync`
 
-Many keys:
+Multiple keys:
 
     scan               fetches and merges the pages of all shards
     batches            groups writes by shard
 
 Transactions:
 
-    transactions       one transaction as its owner sees it
-    locking            its explicit locks, and their heartbeat
-    advisory_locks     its turn in the queues for contended keys
-    commit             its end: at one group, or by the coordinators
-    coordinators       what the coordinators are asked
-    attempts           runs a transaction again until it commits
-    txn_status         what became of a transaction
+    transactions       the client side of one transaction
+    locking            explicit locks and their heartbeat
+    advisory_locks     queueing for contended keys
+    commit             the commit, at one group or through the coordinators
+    coordinators       requests to the coordinators
+    attempts           retries a transaction until it commits
+    txn_status         looks up a transaction's outcome
 
-And runner, forks, tasks, members, past_owners, upgrade and losses: the event loop behind `sync`, clients in the child
-of a fork, coroutines at the same time, who belongs to each group, who owned shards before, the releases of all daemons,
-and what is lost with groups whose disks are gone.
+Also: runner (the event loop behind `sync`), forks (fork safety), tasks (concurrent coroutines), members (group
+membership), past_owners (previous owners of shards), upgrade (the releases of all daemons) and losses (the data lost
+with groups whose disks are gone).
 
-It never imports the servers' storage or daemons. `direct` and `settings` import nothing slow, for one-shot commands.
+The SDK never imports storage or daemons. `direct` and `settings` avoid slow imports, for one-shot commands.
 """

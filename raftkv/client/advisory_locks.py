@@ -1,6 +1,6 @@
-"""The advisory locks of one attempt at a transaction: its turn in the FIFO queues of the groups' leaders.
+"""Advisory locks for one transaction attempt, which waits for them in FIFO queues at the group leaders.
 
-They reduce conflicts, and the commit never relies on them (`daemons/shardkv/advisory_locks.py`).
+They only reduce conflicts; the commit never relies on them (`daemons/shardkv/advisory_locks.py`).
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""Running a transaction again until it commits: what `RaftKV.run_transaction` decides between two attempts.
+"""The retry strategy of `RaftKV.run_transaction`, which reruns a transaction until it commits.
 
-1. The first attempt is optimistic. If it reads and writes a key that others queue for, it sends nothing.
-2. After a conflict, an attempt first queues for advisory locks on the keys that the attempt before it wrote. Keys that
-   are only read have no queue, which would serialize their readers.
-3. After `OPTIMISTIC_MAX` failures it takes explicit locks on all its keys, in one order (by shard, then by key). These
-   also exclude plain writes and older clients. The transaction keeps the age of its first attempt with explicit locks,
-   and younger transactions give way to older ones. So no transaction starves.
+1. The first attempt is optimistic. If it reads and writes a key that other transactions queue for, it sends no commit.
+2. After a conflict, the next attempt first queues for advisory locks on the keys that the previous attempt wrote. Keys
+   that are only read are not queued for, because that would serialize their readers.
+3. After `OPTIMISTIC_MAX` failures, an attempt takes explicit locks on all its keys, ordered by shard and key. These
+   also block plain writes and older clients. The transaction keeps the age of its first attempt with explicit locks,
+   and younger transactions yield to older ones, so no transaction starves.
 
-No attempt is made after one whose outcome is unknown.
+An attempt whose outcome is unknown is never retried.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _FIRST_FLAGS = UNCONFIRMED | TELL_CONTENDED
 
 
 class Attempts:
-    """The attempts of one `run_transaction`: what the next attempt has to know of the earlier ones."""
+    """The state that one `run_transaction` call carries from each attempt to the next."""
 
     def __init__(self, cluster: Cluster, read: ReadAt) -> None:
         self._cluster = cluster
@@ -52,7 +52,7 @@ class Attempts:
 
     @property
     def failures(self) -> int:
-        """How many attempts have lost against other transactions so far."""
+        """The number of attempts that have failed so far because of other transactions."""
         return self._failures
 
     def next(self) -> Transaction:
@@ -72,7 +72,7 @@ class Attempts:
     async def prepare(self, txn: Transaction) -> None:
         """Queue for the keys of the previous attempt, or lock them if `OPTIMISTIC_MAX` attempts have failed.
 
-        Raise Conflict or Aborted if the attempt fails here already.
+        Raise Conflict or Aborted if the attempt fails at this stage.
         """
         if self._failures >= OPTIMISTIC_MAX and self._keys:
             await txn.lock(*self._keys)
@@ -82,7 +82,7 @@ class Attempts:
         self._ran = True
 
     async def failed(self, txn: Transaction, error: Conflict | Aborted) -> None:
-        """Pause after a failed attempt, before the next one. Raise `error` if there is to be no further attempt."""
+        """Back off after a failed attempt. Raise `error` if the transaction is not to be retried."""
         if txn.phase is not TxnPhase.ABORTED:
             raise error  # it isn't about this transaction, which has ended otherwise
         self._age = txn.age
@@ -93,7 +93,7 @@ class Attempts:
             if self._renewed:
                 raise error
             self._renewed = True
-            await self._cluster.router.renew_map_time(self._cluster.call("map time"))
+            await self._cluster.router.renew_map_time(self._cluster.call("cluster time"))
             return
         patience = present_patience()
         if self._failures >= ATTEMPTS_MAX or (

@@ -1,7 +1,7 @@
-"""Bulk writes: pairs are grouped by shard, and each batch is one transaction. `put_many` and Import share this.
+"""Bulk writes for `put_many` and Import: key-value pairs are batched by shard, and each batch is one transaction.
 
-A transaction in one shard needs no coordinator. The batches of a shard run one after another, so the values of a key
-are stored in their order.
+A single-shard transaction needs no coordinator. The batches of a shard run sequentially, so the values of a key are
+written in input order.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class BulkWrite:
             problem = error.details.problem or str(error).partition("; ")[0]  # the rest is about one batch only
             details = error.details._replace(command="", key=None, problem=problem)
             raise OutcomeUnknown(f"part of {self.name} ({problem})", details=details) from error
-        error.add_note(f"{self.name} is not atomic: part of it may have applied")
+        error.add_note(f"{self.name} is not atomic: part of it may have been applied")
 
 
 def chunks(pairs: ByKey[bytes | str] | Pairs) -> Iterator[list[tuple[bytes, bytes]]]:

@@ -1,7 +1,7 @@
-"""Carrying out one request: attempt after attempt, until it is answered, refused, or its deadline passes.
+"""The retry loop: attempts one request until it succeeds, fails permanently, or reaches its deadline.
 
-It works alike for controllers, groups and coordinators; a `Route` says whom to ask. No attempt is sent after the
-request has ended. What follows from a failed attempt is decided in `retry`.
+The same loop serves controllers, groups and coordinators; a `Route` selects the server. No attempt is sent after the
+request has ended. `retry` decides what follows a failed attempt.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Caller:
             if self._loop is not None and self.pool.is_used:
                 raise RuntimeError(
                     "this RaftKV client belongs to another event loop, such as that of an earlier asyncio.run(); "
-                    "make and close a client inside each loop, or use the blocking client, raftkv.connect()"
+                    "create and close a client inside each loop, or use the blocking client, raftkv.connect()"
                 )
             self._loop = loop
         return loop
@@ -133,7 +133,9 @@ class Caller:
             try:
                 channel = self.pool.ready(address)
                 if channel is not None and channel.opened_s < call.mute_s and not channel.in_flight:
-                    channel.abort("it may be cut off like the one before")  # dialling tells sooner than waiting
+                    channel.abort(
+                        "the connection may be dead, like the previous one"
+                    )  # dialling tells sooner than waiting
                     channel = None
                 if channel is None:
                     patience_s = DIAL_PATIENCE_S if len(replicas.addresses) > 1 else CONNECT_TIMEOUT_S

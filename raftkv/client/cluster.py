@@ -1,4 +1,4 @@
-"""`Cluster`: what `RaftKV` and `Controllers` share, which is connections, routing and the client's sessions."""
+"""`Cluster`: the connections, routing and sessions that `RaftKV` and `Controllers` share."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Cluster:
         """Raise BadRequest if there is no address, one isn't HOST:PORT, or the timeout isn't positive and finite."""
         addresses = parse_addresses(controllers)
         if not addresses:
-            raise BadRequest("no controller's address is given")
+            raise BadRequest("no controller address was given")
         if not 0 < timeout_s < math.inf:
             raise BadRequest(f"the timeout must be a finite number of seconds above 0, not {timeout_s:g}")
         self.timeout_s = timeout_s
@@ -129,7 +129,7 @@ class Cluster:
             await router.freshen_map_time(call)
             seq = session.try_begin()
             if seq is None:
-                seq = await call.before_deadline(session.begin(), "earlier writes of the same client did not end")
+                seq = await call.before_deadline(session.begin(), "earlier writes of the same client did not complete")
             command = [op, shard, self.sessions.client_id, seq, session.first_unacked, router.map_time_ms, *args]
         self._unsettled[call] = asyncio.current_task()
         try:
@@ -216,4 +216,4 @@ def bad_reply(to: str) -> RaftKVError:
 
     `to` says what was asked, for instance 'a write'.
     """
-    return ServerError(ServerError.code, f"its reply to {to} can't be understood")
+    return ServerError(ServerError.code, f"invalid reply to {to}")

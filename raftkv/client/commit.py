@@ -1,11 +1,11 @@
-"""The commit of a transaction: whom it is sent to, and what became of it when the answer was lost.
+"""The commit path of a transaction: where the commit is sent, and how its outcome is resolved if the reply is lost.
 
-If all shards of the transaction are at one group, the commit is one request to that group. Any other commit goes to the
-coordinators. To the same receiver it may be sent again as often as necessary. It goes from one group to the
-coordinators only if it is certain that *no* attempt so far has committed. If that is uncertain, the coordinators find
-out what became of the transaction.
+If one group serves all of the transaction's shards, the commit is a single request to that group. Otherwise it goes to
+the coordinators. A commit may be resent to the same receiver any number of times. The client switches from a group to
+the coordinators only if it is certain that *no* earlier attempt committed. Otherwise the coordinators resolve the
+outcome.
 
-Whatever this module raises, except CommitUnknown, means that nothing was written and nothing will be.
+Every error that this module raises, except CommitUnknown, means that nothing was or will be written.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Commit:
         route = await self._cluster.router.common_route(call, self._shards)
         if route is None:
             if call.unknown:
-                raise call.judge_final(Unavailable("its shards are not at one group any more"))
+                raise call.judge_final(Unavailable("the transaction's shards are no longer in one group"))
             raise _SeveralGroups
         on_its_way = refused_by == route.replicas.gid and len(self._shards) > 1
         if on_its_way and not call.unknown and self._cluster.router.coordinator_gids:
@@ -112,8 +112,8 @@ class Commit:
         gids = router.coordinator_gids or await router.find_coordinators(self._call)
         if not gids:
             raise self._call.unavailable(
-                "its keys are at several groups, and no coordinator is registered; nothing was written; start some "
-                "with `raftkv coordinator`"
+                "the keys span several groups, and no coordinator is registered; nothing was written; start "
+                "coordinators with `raftkv coordinator`"
             )
         return coordinators_of(self._txid, gids)
 
@@ -140,7 +140,7 @@ class Commit:
             if self._coordinators is None:
                 gids = await self._cluster.router.find_coordinators(call)
                 if not gids:
-                    problem = f"{lost.problem}; no coordinator is registered that could find out"
+                    problem = f"{lost.problem}; no coordinator is registered to resolve the outcome"
                     raise CommitUnknown(self._txid, problem, details=lost)
                 self._coordinators = coordinators_of(self._txid, gids)
             state = await resolve_at(self._cluster, call, self._coordinators, self._txid, self._shards)
@@ -148,10 +148,10 @@ class Commit:
             raise
         except RaftKVError as error:
             why = error.details.problem if isinstance(error, OutcomeUnknown) else str(error)
-            problem = f"{lost.problem}; nor could the coordinators tell: {why}"
+            problem = f"{lost.problem}; the coordinators could not resolve the outcome either: {why}"
             if len(error.details.tried) > 1:  # not only the group is silent: there is no one advice
                 lost = lost._replace(sought="")
             raise CommitUnknown(self._txid, problem, details=lost) from None
         self._is_resolved = True
         if state == State.ABORTED:
-            raise Aborted("its answer was lost, and it was given up since")
+            raise Aborted("the reply to the commit was lost, and the outcome was resolved as aborted")

@@ -1,4 +1,4 @@
-"""`raftkv.connect` and `raftkv.connect_async`: from a list, a string, a URL or the environment to a client."""
+"""`raftkv.connect` and `raftkv.connect_async`: create a client from addresses, a URL or the environment."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ def connect(
     ssl: ssl.SSLContext | None = None,
     reads: Literal["leader", "follower"] | None = None,
 ) -> SyncRaftKV:
-    """Return a blocking client. Connections are made by its first request.
+    """Return a blocking client. It connects on its first request.
 
-    `target` names one or more controllers: ["h1:7000", "h2:7000"], "h1:7000,h2:7000", or a URL such as
+    `target` specifies one or more controllers: ["h1:7000", "h2:7000"], "h1:7000,h2:7000", or a URL such as
     "raftkv://h1:7000,h2:7000?timeout=5". A URL may set timeout, reads, tls_cert, tls_key and tls_ca.
 
-    Without a target, the cluster is found as `raftkv-kv` finds it: by RAFTKV_CONTROLLERS, the settings file, or
-    `raftkv local up`. Only then do the timeout and the TLS files of the environment and the settings file apply.
+    Without a target, the client locates the cluster as `raftkv-kv` does: from RAFTKV_CONTROLLERS, the settings file, or
+    `raftkv local up`. The timeout and TLS files in the environment and the settings file apply only in this case.
 
-    The other arguments are those of `SyncRaftKV`, and take precedence. Raise BadRequest or BadTls.
+    The other arguments are passed to `SyncRaftKV`, and take precedence. Raise BadRequest or BadTls.
     """
     return SyncRaftKV(**_arguments(target, timeout_s, ssl, reads))
 
@@ -53,7 +53,7 @@ def connect_async(
     ssl: ssl.SSLContext | None = None,
     reads: Literal["leader", "follower"] | None = None,
 ) -> RaftKV:
-    """Return an asyncio client, as `connect` does: `async with raftkv.connect_async() as kv:`. It may be awaited."""
+    """Like `connect`, but return an asyncio client. Await it, or use `async with raftkv.connect_async() as kv:`."""
     return RaftKV(**_arguments(target, timeout_s, ssl, reads))
 
 
@@ -68,7 +68,9 @@ def _arguments(
         from raftkv.protocol.tls import client_context
 
         if missing := [key for key in TLS_KEYS if key not in settings]:
-            raise BadRequest(f"{' and '.join(missing)} missing: tls_cert, tls_key and tls_ca belong together")
+            raise BadRequest(
+                f"{' and '.join(missing)} missing: tls_cert, tls_key and tls_ca must be specified together"
+            )
         ssl = client_context(*(settings[key] for key in TLS_KEYS))
     return {
         "controllers": settings["controllers"],
@@ -103,6 +105,6 @@ def _parse_url(url: str) -> dict[str, Any]:
     settings: dict[str, Any] = {"controllers": parse_controllers(hosts.removesuffix("/"))}
     for key, text in parse_qsl(query, keep_blank_values=True):
         if key not in URL_KEYS:
-            raise BadSettings(f"unknown URL parameter {key!r}; there are {', '.join(URL_KEYS)}")
+            raise BadSettings(f"unknown URL parameter {key!r}; valid parameters are {', '.join(URL_KEYS)}")
         settings[key] = parse_seconds(text) if key == "timeout" else text
     return settings

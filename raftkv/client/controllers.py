@@ -1,6 +1,6 @@
-"""`Controllers`: reads and changes the shard map, asynchronously, and asks any daemon for its status.
+"""`Controllers`: the asyncio client that reads and changes the shard map, and fetches any daemon's status.
 
-Changes of the map are commands in the controllers' log and apply exactly once, like any write.
+Shard map changes are commands in the controllers' log. Like any write, they are applied exactly once.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ Status = dict[str, Any]
 
 
 class Controllers:
-    """A client of the controllers at `controllers` ("HOST:PORT" each). The options are those of `RaftKV`."""
+    """The asyncio client of the controllers. `controllers` lists "HOST:PORT" addresses; options are as in `RaftKV`."""
 
     def __init__(
         self,
@@ -97,12 +97,12 @@ class Controllers:
         self._cluster = Cluster(controllers, timeout_s=timeout_s, ssl=ssl, rng=rng)
 
     async def join(self, groups: Mapping[int, Sequence[str]]) -> int:
-        """Add groups, given as the addresses of their replicas by gid. Return the number of the new configuration.
+        """Add groups, given as a mapping from gid to replica addresses. Return the new configuration number.
 
-        Shards move to the new groups, and are served meanwhile. Raise GroupExists, BadRequest.
+        Shards are rebalanced onto the new groups, and are served during migration. Raise GroupExists or BadRequest.
         """
         if not groups:
-            raise BadRequest("Join names no group")
+            raise BadRequest("Join requires at least one group")
         for gid, addresses in groups.items():
             if not addresses:
                 raise BadRequest(f"group {gid} has no addresses")
@@ -113,13 +113,13 @@ class Controllers:
         return await self._change(f"join of group {names}", JOIN, groups=joining)
 
     async def leave(self, gids: Sequence[int], *, force: bool = False) -> int:
-        """Remove groups. Return the number of the new configuration. Raise NoSuchGroup, LastGroup.
+        """Remove groups. Return the new configuration number. Raise NoSuchGroup or LastGroup.
 
-        The last group leaves only if it says that its shards are empty. With `force` it isn't asked, and all data is
-        given up; this is refused (BadRequest) while one of its replicas answers.
+        The last group can leave only if it confirms that its shards are empty. `force` skips this check and discards
+        all data; it is refused with BadRequest while any replica of the group responds.
         """
         if not gids:
-            raise BadRequest("Leave names no group")
+            raise BadRequest("Leave requires at least one group")
         if force:
             latest = await self.query()
             if not latest.groups.keys() - set(gids):
@@ -149,7 +149,7 @@ class Controllers:
             return await self._change(name, LEAVE_DRAINED, gids=gids, drain=drain)
         except BaseException:
             with contextlib.suppress(RaftKVError):
-                await self._change(f"end of the {name}", LIFT, drain=drain)
+                await self._change(f"cancellation of the {name}", LIFT, drain=drain)
             raise
 
     async def _drain(self, gid: int, latest: ShardMap, drain: int) -> None:
@@ -169,8 +169,8 @@ class Controllers:
         """Raise BadRequest if a replica of these groups answers that still has its data: then that isn't given up."""
         for gid, address in (await living(self, "shardkv", groups)).items():
             raise BadRequest(
-                f"group {gid} answers at {address}: force is for groups that are lost; join another group, so that "
-                "the shards have somewhere to go"
+                f"group {gid} responds at {address}, and force is only for lost groups; join another group to receive "
+                "the shards"
             )
 
     async def _check_held_nowhere(self, latest: ShardMap, gids: set[int]) -> None:
@@ -197,25 +197,26 @@ class Controllers:
         for (gid, address), shards in zip(asked, found, strict=True):
             if shards:
                 raise BadRequest(
-                    f"group {gid}, which has left, answers at {address} and still holds {len(shards)} shards: join it "
-                    "again, so that nothing is lost"
+                    f"group {gid} has left, but responds at {address} and still holds {len(shards)} shards; join it "
+                    "again to avoid losing data"
                 )
 
     async def foresee_loss(self, gids: Sequence[int], *, role: str = "shardkv") -> Forecast:
-        """Return what is lost if groups whose disks are all gone are declared lost. This changes nothing.
+        """Return a forecast of the data loss from declaring these groups lost. This changes nothing.
 
-        With role "coordinator" they are groups of coordinators. Raise BadRequest if one of their replicas answers,
-        LastGroup if no group that serves shards would be left, and Unavailable if that can't be found out now.
+        Use it for groups whose disks are all gone. With role "coordinator", the groups are coordinator groups. Raise
+        BadRequest if any of their replicas responds, LastGroup if no group would remain to serve shards, and
+        Unavailable if the loss can't be determined now.
         """
         if not gids:
-            raise BadRequest("Leave names no group")
+            raise BadRequest("Leave requires at least one group")
         return await (foresee_coordinators if role == "coordinator" else foresee)(self, gids)
 
     async def give_up_lost(self, forecast: Forecast) -> int:
-        """Declare the groups of a fresh `foresee_loss` forecast lost. Return the latest configuration's number.
+        """Declare the groups of a fresh `foresee_loss` forecast lost. Return the latest configuration number.
 
-        Their shards go to others, and what the forecast calls lost begins again, empty. Raise BadRequest if the shard
-        map has changed since then.
+        Their shards are reassigned to other groups, and the shards that the forecast lists as lost restart empty. Raise
+        BadRequest if the shard map has changed since the forecast.
         """
         return await self._change(
             f"loss of {forecast.role} {', '.join(map(str, forecast.gids))}",
@@ -229,9 +230,9 @@ class Controllers:
         )
 
     async def held_shards(self, gid: int, addresses: Sequence[str]) -> HeldShards:
-        """Ask the leader of a group, whose replicas are at `addresses`, which shards it has at this moment.
+        """Return the shards that a group currently holds, according to its leader. `addresses` are its replicas.
 
-        Raise BadRequest if it is of release 0.1.0, which doesn't know the question.
+        Raise BadRequest if the leader runs release 0.1.0, which doesn't support this request.
         """
         route = Route(LATEST, Replicas("shardkv", gid, tuple(addresses), self._cluster.rng))
 
@@ -244,12 +245,12 @@ class Controllers:
             return await self._cluster.caller.ask(call, route_of, Verb.READ, body, _held_shards)
         except Malformed:
             raise BadRequest(
-                f"group {gid} runs a release that can't say which shards it has: exchange that first, and raise the "
-                "level by `raftkv-ctl Upgrade`"
+                f"group {gid} runs a release that can't list its shards; upgrade its daemons first, then raise the "
+                "cluster version with `raftkv-ctl Upgrade`"
             ) from None
 
     async def move(self, shard: int, gid: int) -> int:
-        """Move one shard to a group. Return the number of the new configuration. Raise BadShard, NoSuchGroup."""
+        """Move one shard to a group. Return the new configuration number. Raise BadShard or NoSuchGroup."""
         name = f"move of shard {shard} to group {gid}"
         return await self._change(name, MOVE, "move", moved_shard=shard, gid=gid)
 
@@ -261,22 +262,22 @@ class Controllers:
         return (await self._cluster.router.fetch(call, LATEST if num is None else num)).shard_map
 
     async def wait_beyond(self, num: int) -> ShardMap:
-        """Return the latest shard map. If its number isn't above `num`, wait up to a second for the next one."""
+        """Return the latest shard map. If its number isn't above `num`, wait up to a second for a newer one."""
         call = self._cluster.call("query")
         return (await self._cluster.router.fetch_beyond(call, num)).shard_map
 
     async def coordinators(self) -> dict[int, tuple[str, ...]]:
-        """Return the addresses of each group of coordinators that has registered, by gid."""
+        """Return the addresses of each registered coordinator group, by gid."""
         call = self._cluster.call("query")
         return dict((await self._cluster.router.fetch(call, LATEST)).coordinators)
 
     async def moved_away(self) -> dict[int, tuple[str, ...]]:
-        """Return where groups live that have left the map, and have moved since they joined, by gid."""
+        """Return the current addresses, by gid, of groups that have left and changed address since they joined."""
         call = self._cluster.call("query")
         return dict((await self._cluster.router.fetch(call, LATEST)).locations)
 
     async def status(self) -> dict[str, Status | RaftKVError]:
-        """Return the status of each controller by address, or the error if a controller doesn't answer."""
+        """Return each controller's status by address, or the error for a controller that doesn't respond."""
 
         async def one(address: str) -> Status | RaftKVError:
             try:
@@ -291,7 +292,7 @@ class Controllers:
     async def status_of(self, address: str) -> Status:
         """Return the status of the daemon at `address`, whatever its role.
 
-        The daemon is asked only once, since no other one can answer for it. Raise Unavailable if it doesn't answer.
+        The request is not retried, because no other daemon can answer it. Raise Unavailable if there is no response.
         """
         body = await self._ask_one(self._cluster.call("status"), address, Verb.STATUS, [])
         if type(body) is not dict or not all(type(key) is str for key in body):
@@ -299,28 +300,29 @@ class Controllers:
         return body
 
     async def raise_level(self, number: int) -> None:
-        """Raise the controllers to level `number`, and thereby the whole cluster.
+        """Raise the cluster version (level) to `number`. The controllers are upgraded first, and the groups follow.
 
-        `raftkv.client.upgrade` says whether the cluster is ready for it. From then on the cluster may use what the
-        level brings, and releases that don't know the level can't open the data any more.
+        `raftkv.client.upgrade` checks whether the cluster is ready. Afterwards the cluster may use the features of the
+        new version, and releases that don't support that version can no longer open the data.
 
-        Raise Unavailable while a controller is silent or doesn't know the level, BadRequest if the leader doesn't know
-        it.
+        Raise Unavailable while a controller doesn't respond or doesn't support the version, and BadRequest if the
+        leader doesn't support it.
         """
-        call = self._cluster.call(f"upgrade to level {number}", is_write=True)
+        call = self._cluster.call(f"upgrade to cluster version {number}", is_write=True)
         route = self._cluster.router.controllers_route
         await self._cluster.caller.ask(call, route, Verb.LEVEL, [number], lambda reply: reply)
 
     async def change_members(
         self, role: str, gid: int, op: MemberOp, place: int, address: str | None = None, *, seen: int = -1
     ) -> MemberChange:
-        """Begin to replace, add or remove the replica with ID `place`, and return once the request is committed.
+        """Start to replace, add or remove the replica with ID `place`, and return once the request is committed.
 
-        The group's leader goes on with it; `raftkv.client.members` says how far it is. `role` is that of the group's
-        daemons, and `gid` is ignored for controllers. The daemon that is to come waits at `address`, by default that of
-        the replica that it replaces. `seen` is the index of the membership that the caller has decided by, or -1.
+        The group's leader completes the change; `raftkv.client.members` reports its progress. `role` is the role of the
+        group's daemons, and `gid` is ignored for controllers. `address` is the new daemon's address, by default that of
+        the replica it replaces. `seen` is the log index of the membership that the caller last saw, or -1.
 
-        Repeating a change in progress is harmless. Raise BadRequest if the group refuses, and says why; NoSuchGroup.
+        Repeating a change in progress is harmless. Raise BadRequest with the reason if the group refuses the change, or
+        NoSuchGroup.
         """
         call = self._cluster.call(f"{op.name.lower()} of replica {place}", is_write=True, command=op.name.lower())
         route_of = await self._route_to(role, gid)
@@ -347,15 +349,15 @@ class Controllers:
         return route_of
 
     async def transfer(self, address: str, target: int | None = None) -> None:
-        """Ask the leader at `address` to hand leadership to replica `target`, or to the most up-to-date one.
+        """Ask the leader at `address` to transfer leadership to replica `target`, or to the most up-to-date replica.
 
-        Raise NotLeader, Unavailable.
+        Raise NotLeader or Unavailable.
         """
         target_id = -1 if target is None else target
         await self._ask_one(self._cluster.call("transfer"), address, Verb.TRANSFER, [target_id])
 
     def unsettled_writes(self, of: asyncio.Task[Any] | None = None) -> list[str]:
-        """As `RaftKV.unsettled_writes`."""
+        """See `RaftKV.unsettled_writes`."""
         return self._cluster.unsettled_writes(of)
 
     async def close(self) -> None:
@@ -397,7 +399,7 @@ class Controllers:
 
 def _member_change(body: Any) -> MemberChange:
     if type(body) is not list or len(body) != 2 or type(body[0]) is not int or type(body[1]) is not bool:
-        raise bad_reply("a change of members")
+        raise bad_reply("a membership change")
     return MemberChange(*body)
 
 
@@ -406,5 +408,5 @@ def _held_shards(body: Any) -> HeldShards:
         config_num, rows = body
         shards = [HeldShard(shard, ShardState(state), gid, since) for shard, state, gid, since in rows]
     except (TypeError, ValueError):
-        raise bad_reply("a question for its shards") from None
+        raise bad_reply("a shard list request") from None
     return HeldShards(config_num, shards)

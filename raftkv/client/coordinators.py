@@ -1,6 +1,6 @@
-"""Asks the coordinators to commit a transaction, to say how it stands, or to end it if its outcome is unknown.
+"""Requests to the coordinators: commit a transaction, get its status, or resolve an unknown outcome.
 
-A transaction belongs to one group of coordinators for ever. All requests about it must go to that group.
+A transaction belongs permanently to one coordinator group. All requests about it must go to that group.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ async def _ask(
 def _committed(body: Any) -> None:
     state = _state(body, "a commit")
     if state == State.ABORTED:
-        raise Aborted("the coordinators gave it up")
+        raise Aborted("the coordinators decided to abort it")
     if state != State.COMMITTED:
         raise bad_reply("a commit")
 
@@ -70,12 +70,12 @@ def _committed(body: Any) -> None:
 def _resolved(body: Any) -> State:
     state = _status(body)
     if state not in (State.COMMITTED, State.ABORTED):
-        raise Expired("nobody knows any more")
+        raise Expired("the transaction's outcome is no longer recorded")
     return state
 
 
 def _status(body: Any) -> State:
-    return _state(body, "the status of a transaction")
+    return _state(body, "a transaction status request")
 
 
 def _state(body: Any, question: str) -> State:

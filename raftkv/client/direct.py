@@ -1,11 +1,11 @@
-"""The first attempt of a single-key request, on a blocking socket: the fast path of `SyncRaftKV` and `raftkv-kv`.
+"""The fast path of `SyncRaftKV` and `raftkv-kv`: the first attempt of a single-key request, on a blocking socket.
 
-Nearly every request succeeds at once, and then asyncio would cost more than the request. This module never retries and
-never interprets an error. Unless the reply is a plain success, the general client gets the `FirstAttempt`, judges it
-like an attempt of its own (`calls.Caller.ask`), and retries with the same client id and sequence number.
+Nearly every request succeeds on its first attempt, where asyncio would cost more than the request itself. This module
+never retries or interprets an error. Unless the reply is a plain success, the general client takes the `FirstAttempt`,
+evaluates it like its own attempts (`calls.Caller.ask`), and retries with the same client ID and sequence number.
 
-One-shot commands import nothing else of the SDK, and this module imports nothing slow: not typing, socket or asyncio.
-So it repeats a few numbers of the wire protocol, which never change; a test compares them.
+One-shot commands import no other part of the SDK, and this module avoids slow imports (typing, socket, asyncio). It
+therefore duplicates a few wire protocol constants, which never change; a test compares them.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Link:
             theirs = unpackb(self.exchange(pack(client_hello(cluster_id)), self._timeout_s))
             is_hello = type(theirs) is list and theirs[:2] == [KIND_HELLO_REPLY, PROTOCOL_VERSION]
             if not is_hello or theirs[3:5] != [role, gid] or type(theirs[2]) is not bytes:
-                raise ValueError("another server, or a refusal")
+                raise ValueError("unexpected server, or handshake refused")
             self.cluster_id: bytes = theirs[2]
         except BaseException:
             self.sock.close()
@@ -104,7 +104,7 @@ class Link:
         while data:
             size = 4 + int.from_bytes(received[:4])
             if len(received) >= 4 and (size > 4 + FRAME_BYTES_MAX or len(received) > size):
-                raise ConnectionError("it sent something other than one reply")
+                raise ConnectionError("the server sent something other than one reply")
             if len(received) == size:
                 return bytes(received[4:])
             self._time_out_at(deadline)
@@ -197,7 +197,7 @@ def client_hello(cluster_id: bytes) -> list[Any]:
 
 
 def _connect(host: str, port: int, timeout_s: float) -> Any:
-    failure: OSError = ConnectionError("the host's name was not resolved in time")
+    failure: OSError = ConnectionError("the host name was not resolved in time")
     for family, kind, protocol, _, address in _look_up(host, port, timeout_s):
         sock = _socket.socket(family, kind, protocol)
         try:

@@ -1,11 +1,11 @@
-"""Has clients begin anew in the child of a fork, without what the fork has copied of them.
+"""Fork safety: resets clients in the child process, discarding the state inherited from the parent.
 
-The child has the parent's connections, epoll instance, client id and numbers of writes. Whatever it sent would go out
-in the parent's name, and servers would take it for a repetition. So everything that is registered here begins anew in
-the child: at the fork, or at its first use there, since some servers fork without telling Python (uWSGI).
+The child inherits the parent's connections, epoll instance, client ID and sequence numbers, so servers would treat its
+writes as retries of the parent's. Every object registered here is therefore reset in the child: at the fork, or on
+first use, because some servers fork without notifying Python (uWSGI).
 
-Nothing here may reach the parent: a descriptor is replaced, never closed by its owner, who would say farewell on the
-connection, or remove it from the epoll instance that both have.
+The reset must never affect the parent. A descriptor is replaced, never closed by its owner, because the owner would
+shut down the shared connection or remove it from the shared epoll instance.
 """
 
 from __future__ import annotations

@@ -1,18 +1,18 @@
-"""`RaftKV`: the client of the key-value store for asyncio.
+"""`RaftKV`: the asyncio client of the key-value store.
 
     async with raftkv.connect_async() as kv:
         version = await kv.put("greeting", "hello")
         found = await kv.get("greeting")            # Value(value=b'hello', version=1), or None
         await kv.put("session", "…", ttl_s=1800)    # expires after half an hour
 
-Any number of tasks may use one client; their requests share one connection per server. Reads are linearizable, and a
-write applies exactly once, however often it is retried. Errors are in `raftkv.protocol.errors`; most often:
+Any number of tasks may share one client; their requests share one connection per server. Reads are linearizable, and a
+write is applied exactly once, however often it is retried. `raftkv.protocol.errors` has all errors; common ones are:
 
-    Timeout          nothing was done before the deadline
-    OutcomeUnknown   a write may have applied, or may still: read before you try again
+    Timeout          the deadline passed, and the request was not executed
+    OutcomeUnknown   a write may have been applied, or may be applied later; check before retrying
     CasMismatch, VersionMismatch, TooLarge
 
-In the child of a fork (gunicorn --preload, Celery, multiprocessing) a client is a new one, with connections of its own.
+After a fork (gunicorn --preload, Celery, multiprocessing), the child's copy is a new client with its own connections.
 """
 
 from __future__ import annotations
@@ -70,11 +70,11 @@ KEYS_AT_ONCE = 64
 
 
 class RaftKV:
-    """The asyncio client of the store. `raftkv.connect_async` makes one; it belongs to one event loop.
+    """The asyncio client of the store, created by `raftkv.connect_async`. It is bound to one event loop.
 
-    `controllers` are "HOST:PORT" each. `timeout_s` is the deadline of each request; a scan makes one request for each
-    page. With `reads='follower'` reads are spread over all replicas; they are as linearizable as the leader's, and
-    somewhat slower. `rng` is for tests: it makes the client's id, which must be unpredictable in any other program.
+    `controllers` lists "HOST:PORT" addresses. `timeout_s` is the timeout of each request; a scan makes one request per
+    page. `reads='follower'` spreads reads over all replicas; follower reads are also linearizable, but somewhat slower.
+    `rng` is for tests only: it generates the client ID, which must otherwise be unpredictable.
 
     Keys and values are bytes, or str, which is encoded as UTF-8. Results are bytes.
     """
@@ -105,10 +105,10 @@ class RaftKV:
         return value
 
     async def trace(self, key: bytes | str) -> tuple[bool, int]:
-        """Return whether the key exists, and a number by which two calls tell whether it was written in between.
+        """Return whether the key exists, and a change token (a number) for detecting writes between two calls.
 
-        If both calls return the same, the key wasn't written in between, not even put and deleted again. Now and then
-        they return different numbers although it wasn't.
+        If two calls return the same result, the key was not written in between, not even created and deleted again. The
+        token occasionally changes even though the key was not written.
         """
         key = as_key(key)
         call = self._cluster.call("get", key)
@@ -126,25 +126,26 @@ class RaftKV:
     ) -> int:
         """Store a value atomically, and return its version.
 
-        If `if_version` is given, the key must be at that version, or absent if it is 0: else raise VersionMismatch.
+        If `if_version` is given, the key must be at that version (0 means absent); otherwise raise VersionMismatch.
 
-        The value expires `ttl_s` after the write. Or give the `expires_ms` of the value that was there, and the new one
-        expires when the old one would have. Without either it never expires, even if the old one did.
+        The value expires `ttl_s` seconds after the write. To keep the previous value's expiry time, pass its
+        `expires_ms` instead. With neither argument the value never expires, even if the previous one had an expiry.
         """
         return await self._write(*writes.put(key, value, if_version, ttl_s, expires_ms))
 
     async def append(self, key: bytes | str, suffix: bytes | str, *, if_version: int | None = None) -> int:
-        """Atomically append `suffix` to the value, which keeps its expiry. Return the new version.
+        """Atomically append `suffix` to the value, keeping its expiry. Return the new version.
 
-        An absent key gets `suffix` as its value. `if_version` is as in `put`, and needs cluster version (level) 1.
+        A missing key is created with the value `suffix`. `if_version` is as in `put`, and requires cluster version
+        (level) 1.
         """
         return await self._write(*writes.append(key, suffix, if_version))
 
     async def incr(self, key: bytes | str, by: int = 1) -> int:
-        """Atomically add `by`, which may be negative, to the key's counter. Return the sum.
+        """Atomically add `by`, which may be negative, to the key's counter. Return the new value.
 
-        A counter is a signed 64-bit integer in decimal, such as b"42". An absent key counts as 0, and the key keeps its
-        expiry. Raise BadCounter if the value is something else, or if the sum would overflow.
+        A counter is a signed 64-bit decimal integer, such as b"42". A missing key counts as 0, and an existing key
+        keeps its expiry. Raise BadCounter if the value is not a counter, or if the sum would overflow.
 
         Below cluster version (level) 2 this runs a transaction, which is slower and may raise CommitUnknown.
         """
@@ -158,10 +159,10 @@ class RaftKV:
         return await self.run_transaction(lambda txn: txn.incr(key, by))
 
     async def expire(self, key: bytes | str, ttl_s: float | None, *, if_version: int | None = None) -> int:
-        """Atomically let the value expire `ttl_s` from now, or never if `ttl_s` is None. Return its new version.
+        """Atomically set the key to expire in `ttl_s` seconds, or never if `ttl_s` is None. Return its new version.
 
-        The value isn't sent again, however large it is. Raise VersionMismatch if there is no such key, or if it isn't
-        at `if_version`. This needs cluster version (level) 1.
+        The value is not transferred, however large it is. Raise VersionMismatch if the key doesn't exist or isn't at
+        `if_version`. Requires cluster version (level) 1.
         """
         return await self._write(*writes.expire(key, ttl_s, if_version))
 
@@ -176,17 +177,17 @@ class RaftKV:
     # ---- many keys
 
     async def get_many(self, keys: Iterable[bytes | str]) -> Values:
-        """Return a dict from those keys that exist to their values, in the order of `keys`.
+        """Return a dict of the keys that exist and their values, in the order of `keys`.
 
-        Its keys are bytes, but lookups accept a str, too. One request reads hundreds of keys. This is not atomic: each
-        key is read linearizably, and a transaction may commit between two reads.
+        The dict's keys are bytes, but lookups also accept str. One request reads hundreds of keys. This is not atomic:
+        each key is read linearizably, but a transaction may commit between two reads.
         """
         wanted = as_keys(keys)
         found = await self._read_many("get", ReadOp.GETS, wanted, _values, self.get)
         return Values((key, value) for key in wanted if (value := found[key]) is not None)
 
     async def existing(self, keys: Iterable[bytes | str]) -> set[bytes]:
-        """Return those of the keys that exist, without fetching their values. Like `get_many`, this is not atomic."""
+        """Return the subset of `keys` that exist, without fetching values. Like `get_many`, this is not atomic."""
 
         async def exists(key: bytes) -> bool:
             return await self.get(key) is not None
@@ -199,12 +200,12 @@ class RaftKV:
     @overload
     async def put_many(self, mapping: Pairs, *, ttl_s: float | None = None) -> None: ...
     async def put_many(self, mapping: ByKey[bytes | str] | Pairs, *, ttl_s: float | None = None) -> None:
-        """Store any number of pairs: a mapping, or an iterable of (key, value). With `ttl_s` each value expires.
+        """Store any number of keys, from a mapping or an iterable of (key, value). `ttl_s` applies to every value.
 
-        An iterable is read some megabytes ahead of the writes. If a key occurs twice, the later value wins.
+        An iterable is consumed a few megabytes ahead of the writes. If a key occurs twice, the later value wins.
 
-        This is not atomic: pairs are written in batches. After OutcomeUnknown, or an error in the input, any subset of
-        them may be stored, and calling it again is safe. For an atomic write, use `commit_if`.
+        This is not atomic: keys are written in batches. After OutcomeUnknown or an error in the input, any subset of
+        the keys may have been stored, and it is safe to repeat the call. For an atomic write, use `commit_if`.
         """
         expiring(b"", ttl_s, None)
         with BulkWrite("put_many") as bulk:
@@ -212,10 +213,10 @@ class RaftKV:
                 await self._put_chunk(bulk, chunk, ttl_s)
 
     async def commit_if(self, versions: ByKey[int], writes: ByKey[bytes | str | None]) -> None:
-        """Atomically apply `writes` if every key of `versions` is at its version; 0 means that it must be absent.
+        """Atomically apply `writes` if every key in `versions` is at the given version (0 means absent).
 
-        A value of None deletes its key. If a version differs, nothing is written, and VersionMismatch names the `key`.
-        This is a transaction, with the limits and the errors of `run_transaction`.
+        A value of None deletes the key. If a version differs, write nothing and raise VersionMismatch with that `key`.
+        This is a transaction, with the same limits and errors as `run_transaction`.
         """
         expected = [(as_key(key), version) for key, version in versions.items()]
         changes = [(as_key(key), None if value is None else as_value(value)) for key, value in writes.items()]
@@ -244,11 +245,11 @@ class RaftKV:
         start: bytes | str | None = None,
         end: bytes | str | None = None,
     ) -> AsyncGenerator[tuple[bytes, Value], None]:
-        """Yield (key, value) for the keys that begin with `prefix`, in byte order: at most `limit`.
+        """Yield (key, value) for up to `limit` keys that begin with `prefix`, in byte order.
 
         `start` is an inclusive lower bound, `after` an exclusive one, and `end` an exclusive upper bound. Pages are
-        fetched as the pairs are consumed, and other requests may be made in between. This is not atomic: only each page
-        is a consistent snapshot of its shard.
+        fetched lazily, and the client may make other requests during the scan. This is not atomic: each page is a
+        consistent snapshot of its shard, but the scan as a whole is not.
         """
         async with contextlib.aclosing(self._scanner(prefix).batches(after, limit, start, end)) as batches:
             async for batch in batches:
@@ -256,9 +257,9 @@ class RaftKV:
                     yield pair
 
     async def count(self, prefix: bytes | str = b"", *, progress: Callable[[int], object] | None = None) -> int:
-        """Return how many keys begin with `prefix`. This scans the keys, without their values, and is not atomic.
+        """Return the number of keys that begin with `prefix`. This scans the keys without values, and is not atomic.
 
-        `progress` is called now and then with the number so far. It must not use the client.
+        `progress` is called periodically with the count so far. It must not use the client.
         """
 
         async def tally(pairs: list[Pair]) -> int:
@@ -267,10 +268,10 @@ class RaftKV:
         return await self._scanner(prefix, keys_only=True).total(tally, progress)
 
     async def delete_prefix(self, prefix: bytes | str, *, progress: Callable[[int], object] | None = None) -> int:
-        """Delete the keys that begin with `prefix`, and return how many. An empty prefix deletes ALL keys.
+        """Delete the keys that begin with `prefix`, and return their number. An empty prefix deletes ALL keys.
 
-        This is not atomic: keys are deleted in batches, and one that is created meanwhile may stay. After
-        OutcomeUnknown some may be deleted, and calling it again is safe. `progress` is as in `count`.
+        This is not atomic: keys are deleted in batches, and a key created concurrently may remain. After OutcomeUnknown
+        some keys may have been deleted, and it is safe to repeat the call. `progress` is as in `count`.
         """
         scanner = self._scanner(prefix, keys_only=True)
         call = self._cluster.call("delete_prefix", is_write=True)
@@ -292,10 +293,10 @@ class RaftKV:
     # ---- single shards
 
     async def clear_shard(self, shard: int, prefix: bytes, *, spared: bytes = b"") -> None:
-        """Delete the keys of a shard that begin with `prefix`, however many, but not those that begin with `spared`.
+        """Delete all keys of a shard that begin with `prefix`, except those that begin with `spared`.
 
-        This is atomic, except for keys that transactions hold, which are deleted afterwards. It needs cluster version
-        (level) 1.
+        This is atomic for any number of keys, except that keys locked by transactions are deleted afterwards. Requires
+        cluster version (level) 1.
         """
         call = self._cluster.call("clear", prefix or None, is_write=True)
         held = await self._cluster.write(call, shard, CLEAR, [prefix, spared], list)
@@ -304,10 +305,10 @@ class RaftKV:
     async def scan_shard(
         self, shard: int, prefix: bytes = b"", *, after: bytes | None = None, limit: int, keys_only: bool = False
     ) -> tuple[list[tuple[bytes, Value]], bytes | None]:
-        """Return one page of a shard's pairs, and the key after which the next page begins; None at the end.
+        """Return one page of a shard's key-value pairs, and the key after which to resume (None at the end).
 
-        Any page may be empty. This method is for callers that keep their own cursor. With `keys_only` the values may be
-        empty.
+        Any page may be empty. This method is for callers that keep their own cursor. With `keys_only`, values may be
+        returned empty.
         """
         page = await self._scanner(prefix, keys_only).page(shard, after, limit, PAGE_BYTES_MAX)
         return page.pairs, page.last_key
@@ -315,10 +316,10 @@ class RaftKV:
     async def scan_shards(
         self, shards: Sequence[int], prefix: bytes = b"", *, limit: int, keys_only: bool = False
     ) -> dict[int, tuple[list[tuple[bytes, Value]], bytes | None]]:
-        """Return the first page of each of these shards, as `scan_shard` returns it, by shard.
+        """Return the first page of each of these shards, by shard, in the format of `scan_shard`.
 
-        One request fetches the pages of many shards of a group. Pages may be missing, even all of them: get these with
-        `scan_shard`.
+        One request fetches pages of many shards in a group. Any or all pages may be missing from the result; fetch
+        those with `scan_shard`.
         """
         pages = await self._scanner(prefix, keys_only).first_pages(shards, None, limit)
         return {shard: (page.pairs, page.last_key) for shard, page in pages.items()}
@@ -333,48 +334,48 @@ class RaftKV:
     def transaction(self) -> Transaction:
         """Return a new transaction, which is atomic and strictly serializable. Use it as a context manager.
 
-        It commits at the end of the block, and aborts if an exception leaves the block. This is one attempt: after
-        Conflict or Aborted nothing was written. `run_transaction` retries instead.
+        The transaction commits at the end of the block, and aborts if the block raises an exception. It is not retried:
+        Conflict or Aborted means that nothing was written. Use `run_transaction` for automatic retries.
         """
         from raftkv.client.transactions import Transaction
 
         return Transaction(self._cluster, self._read)
 
     async def run_transaction(self, body: Callable[[Transaction], Awaitable[T]]) -> T:
-        """Run `body(txn)` in a transaction, commit it atomically, and return what `body` has returned.
+        """Run `body(txn)` in a transaction, commit it atomically, and return the result of `body`.
 
-        After a conflict the transaction waits for its keys in a FIFO queue, and is retried. So `body` may run several
-        times, also on stale values, and should do nothing but read and write in `txn`. Its result or exception reaches
-        the caller only if what it read was current.
+        After a conflict, the transaction waits for its keys in a FIFO queue and is retried automatically. `body` may
+        therefore run several times, possibly on stale values, and should have no side effects outside `txn`. Its result
+        or exception reaches the caller only if the values it read were current.
 
-        If `body` raises, the transaction is aborted. CommitUnknown means that it may have been committed: then it isn't
-        run again. `body` is an `async def` for the asyncio client, and a plain function for the blocking one.
+        If `body` raises, the transaction is aborted. CommitUnknown means that the transaction may have committed, so it
+        is not retried. `body` is an `async def` for the asyncio client, and a plain function for the blocking client.
         """
         from raftkv.client.attempts import run_transaction
 
         return await run_transaction(self.attempts(), body)
 
     def attempts(self) -> Attempts:
-        """Return an object with the steps of `run_transaction`, for callers that take them one by one.
+        """Return an object that exposes the individual steps of `run_transaction`.
 
-        They need that if their `body` isn't a coroutine function.
+        Use it when the transaction's body is not a coroutine function.
         """
         from raftkv.client.attempts import Attempts
 
         return Attempts(self._cluster, self._read)
 
     async def txn_status(self, txid: bytes) -> TxnStatus:
-        """Return a transaction's state, as far as the servers know it. An open one may still be committed later."""
+        """Return a transaction's state as known to the servers. An open transaction may still commit later."""
         from raftkv.client.txn_status import txn_status
 
         return await txn_status(self._cluster, self._read, txid)
 
     async def resolve_txn(self, txid: bytes) -> TxnStatus:
-        """End a transaction permanently, and return whether it is committed or aborted. Use this after CommitUnknown.
+        """Finalize a transaction's outcome, and return it: committed or aborted. Use this after CommitUnknown.
 
-        A transaction that isn't committed yet is aborted, even if its client is alive. Every shard has to answer. Raise
-        Expired if the transaction is so old that its outcome is forgotten, Unavailable if no coordinator is
-        registered, or Timeout.
+        A transaction that has not committed yet is aborted, even if its client is still running. Every shard must
+        respond. Raise Expired if the transaction is so old that its outcome is no longer recorded, Unavailable if no
+        coordinator is registered, or Timeout.
         """
         from raftkv.client.txn_status import resolve_txn
 
@@ -382,11 +383,11 @@ class RaftKV:
 
     @property
     def retries(self) -> int:
-        """How often this client has sent a request again, or asked another server, since it was made."""
+        """The number of times this client has resent a request, to the same server or another one."""
         return self._cluster.caller.retries
 
     def unsettled_writes(self, of: asyncio.Task[Any] | None = None) -> list[str]:
-        """Return the writes in progress that may have applied already, as text for the user who cancels them.
+        """Describe the in-flight writes that may already have been applied, for a user who cancels them.
 
         If `of` is given, return only the writes of that task.
         """
@@ -397,7 +398,7 @@ class RaftKV:
         await self._cluster.close()
 
     def __await__(self) -> Generator[Any, None, RaftKV]:
-        """Allow `kv = await raftkv.connect_async()`. Connections are made by the first request."""
+        """Allow `kv = await raftkv.connect_async()`. The client connects on its first request."""
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> RaftKV:

@@ -1,7 +1,7 @@
-"""The explicit locks of one transaction: taken shard by shard, kept alive by a heartbeat, released in the end.
+"""The explicit locks of one transaction: acquired shard by shard, renewed by a heartbeat, released at the end.
 
-A lock whose answer was lost may be held, and is released like the others. If a release doesn't arrive it does no harm:
-a group releases locks by itself when the heartbeat stops.
+If the reply to a lock request is lost, the lock may be held, so it is released like the others. A lost release request
+is harmless: a group releases the locks automatically when the heartbeat stops.
 """
 
 from __future__ import annotations
@@ -161,7 +161,7 @@ class Locks:
 def _versions(body: Any, count: int) -> list[int]:
     versions: list[Any] = result_of(list)(body)
     if len(versions) != count or not all(type(version) is int for version in versions):
-        raise bad_reply("a lock")
+        raise bad_reply("a lock request")
     return versions
 
 

@@ -1,11 +1,11 @@
-"""Finds out what is lost with groups whose disks are all gone, before somebody gives them up. It changes nothing.
+"""Forecasts the data loss from declaring groups lost when all their disks are gone. It changes nothing.
 
-The map doesn't tell. A lost group may have had shards that by now belong to others, and others may still have shards
-that belong to it. So every other group is asked which shards it has.
+The shard map is not enough: a lost group may have held shards now assigned to other groups, and other groups may still
+hold shards assigned to it. This module therefore asks every other group which shards it holds.
 
-A shard is only lost if no group has it. It may be on its way while the groups are asked, and each of two groups may
-have answered when the other one had it. So they are asked again, until two rounds agree. That is enough, because all of
-them have taken the latest configuration: by then nobody gets a shard but its owner, and those who had begun before.
+A shard is lost only if no group holds it. A shard may migrate during the survey, so that each of two groups replies
+while the other holds it. The survey is therefore repeated until two rounds agree. That suffices because all groups have
+applied the latest configuration: a shard can then move only to its owner, or in a migration already started.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ PAUSE_S = 0.1
 
 
 class HeldShard(NamedTuple):
-    """A shard that a group has, in whatever state.
+    """A shard that a group holds, in any state.
 
-    If it is on its way, `gid` is the group at the other end, and `since` the configuration that moves it; else both are
-    0.
+    If the shard is migrating, `gid` is the other group and `since` is the configuration that started the migration.
+    Otherwise both are 0.
     """
 
     shard: int
@@ -40,22 +40,22 @@ class HeldShard(NamedTuple):
 
 
 class HeldShards(NamedTuple):
-    """The shards that a group has, as of configuration `config_num`."""
+    """The shards that a group holds, as of configuration `config_num`."""
 
     config_num: int
     shards: Sequence[HeldShard]
 
 
 class Forecast(NamedTuple):
-    """What is lost if groups are given up, as of configuration `config_num`. `Controllers.give_up_lost` takes it.
+    """The data loss from declaring groups lost, as of configuration `config_num`. See `Controllers.give_up_lost`.
 
-    - `role` is shardkv or coordinator, and `gids` are the groups.
-    - `shards` begin again, empty, and what was in them is lost.
-    - `kept` has (shard, gid) for each shard that group `gid` was handing over to a lost one. It goes on with what it
-      has; what the lost group may have written since is lost.
-    - `silent` are groups that have left the map and don't answer. What they may still have counts as lost, too. For
-      coordinators, they are the groups without a reachable leader, whose transactions `in_doubt` omits.
-    - `in_doubt` counts the transactions that wait for a decision of coordinators that are lost.
+    - `role` is shardkv or coordinator, and `gids` are the lost groups.
+    - `shards` lose their data and restart empty.
+    - `kept` lists (shard, gid) for each shard that group `gid` was handing over to a lost group. Group `gid` resumes
+      with its own copy; any later writes at the lost group are lost.
+    - `silent` lists groups that have left the shard map and don't respond. Any data they still hold also counts as
+      lost. For coordinators, it lists the groups without a reachable leader, whose transactions `in_doubt` omits.
+    - `in_doubt` is the number of transactions waiting for a decision from the lost coordinators.
     """
 
     role: str
@@ -109,7 +109,7 @@ async def foresee(client: Asked, gids: Sequence[int]) -> Forecast:
             return Forecast("shardkv", tuple(gids), latest.num, tuple(shards), tuple(kept), silent)
         before = found
         await asyncio.sleep(PAUSE_S)
-    raise Unavailable("shards are still on their way between the other groups: `raftkv-ctl Status` shows them")
+    raise Unavailable("shards are still migrating between the other groups; `raftkv-ctl Status` lists them")
 
 
 async def foresee_coordinators(client: Asked, gids: Sequence[int]) -> Forecast:
@@ -174,10 +174,10 @@ async def _look_back(client: Asked, latest: ShardMap) -> _Past:
 async def _check_gone(client: Asked, role: str, groups: Mapping[int, Sequence[str]]) -> None:
     """Raise BadRequest if a replica of these groups answers that still has its data directory."""
     for gid, address in (await living(client, role, groups)).items():
-        name = f"group {gid}" if role == "shardkv" else f"group {gid} of coordinators"
+        name = f"group {gid}" if role == "shardkv" else f"coordinator group {gid}"
         raise BadRequest(
-            f"{name} answers at {address}, so its disks are not all lost: start a majority of its replicas again, or "
-            "stop this one too, if what it has may be lost as well"
+            f"{name} responds at {address}, so its disks are not all lost; restart a majority of its replicas, or stop "
+            "this replica too if you accept losing its data"
         )
 
 
@@ -204,7 +204,7 @@ async def status_unless_dead(client: Asked, address: str) -> Mapping[str, Any] |
             return None
         raise BadRequest(
             f"{address} responds with an error ({error}), so a replica may still have its data there; nothing was "
-            "changed: fix that error, or stop the process if its data may be lost"
+            "changed; fix that error, or stop the process if you accept losing its data"
         ) from error
 
 
@@ -215,8 +215,8 @@ async def _ask_all(client: Asked, groups: Mapping[int, Sequence[str]], gids: Seq
         except Unavailable as error:
             both = ",".join(map(str, (*gids, gid)))
             raise Unavailable(
-                f"group {gid} may have shards that belong to group {gids[0]}, and has no leader: start a majority of "
-                f"its replicas again, or if it is lost too, `raftkv-ctl Leave {both} --lost`"
+                f"group {gid} may hold shards that belong to group {gids[0]}, and has no leader; restart a majority of "
+                f"its replicas, or run `raftkv-ctl Leave {both} --lost` if it is lost too"
             ) from error
 
     answers = await gather_ordered([ask(gid) for gid in groups], ASKED_AT_ONCE)

@@ -1,7 +1,7 @@
-"""Who belongs to a group, as its replicas say in their status. It changes nothing: `Controllers.change_members` does.
+"""Read-only view of group membership, built from the replicas' status. `Controllers.change_members` changes it.
 
-A replica is known by the `number` of its data directory, and operators name it by its *place*, the 2 of 1/2. While one
-replaces another, both are in the same place.
+Raft identifies a replica by the member ID (`number`) of its data directory. Operators use the replica ID (`place`, the
+2 in 1/2). During a replacement, the old and new members have the same replica ID.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ class Asked(Protocol):
 
 
 class MemberChange(NamedTuple):
-    """What a group's leader answers to a change of its members.
+    """The leader's reply to a membership change.
 
-    `number` is that of the replica that joins or has left; -1 if there is none. With `is_over` nothing was left to do.
+    `number` is the member ID of the replica that is joining or has left, or -1 if there is none. `is_over` means that
+    nothing was left to do.
     """
 
     number: int

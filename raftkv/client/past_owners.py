@@ -1,6 +1,6 @@
-"""Which groups owned shards before, as earlier configurations name them.
+"""Finds the previous owners of shards in earlier configurations.
 
-A shard stays at its earlier owner until the new one has fetched it, even if the earlier owner has left the map.
+A previous owner keeps a shard's data until the new owner has fetched it, even after leaving the shard map.
 """
 
 from __future__ import annotations

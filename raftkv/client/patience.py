@@ -1,10 +1,10 @@
-"""Ends requests early when whoever they are made for has gone away, or has waited enough.
+"""Per-task deadlines and cancellation: ends requests early when their caller has gone away or timed out.
 
-    patience = Patience(deadline_s)     in loop time
-    with_patience(patience)             all that this task asks from here on ends by then
-    patience.end()                      nobody waits any more: no further attempt is made
+    patience = Patience(deadline_s)     the deadline, in event-loop time
+    with_patience(patience)             applies it to all later requests of this task
+    patience.end()                      cancels: no further attempt is made
 
-An attempt that has been sent isn't taken back, and its outcome is reported as ever.
+An attempt that has already been sent is not withdrawn, and its outcome is reported as usual.
 """
 
 from __future__ import annotations

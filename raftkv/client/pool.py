@@ -1,7 +1,7 @@
-"""`Pool`: one connection to each server, made when it is first needed, and again when it broke.
+"""`Pool`: the connection pool. It keeps one connection per server, opened on demand and reopened after a failure.
 
-Dialling is shared: however many requests want the same server, it is dialled once, and the dial goes on when one of
-them is cancelled. The tasks that dial belong to the pool, and end with `close`.
+Concurrent requests to a server share one connection attempt, which continues if one of them is cancelled. The pool owns
+the connecting tasks, and `close` ends them.
 """
 
 from __future__ import annotations

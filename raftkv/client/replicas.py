@@ -1,7 +1,7 @@
-"""The replicas of one Raft group as a client sees them: which one leads, which ones didn't answer lately.
+"""The client's view of one Raft group: the current leader, and the replicas that recently failed to respond.
 
-All requests to a group share its `Replicas`, so what one request learns saves the others an attempt. Everything here is
-a hint, since every answer may be outdated. This module never does I/O.
+All requests to a group share its `Replicas`, so what one request learns saves the others an attempt. All of this state
+is only a hint, because any reply may be stale. This module never does I/O.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Replicas:
     def silence(self) -> str:
         """What an error says of this group when it hasn't answered, such as "no leader of group 2 answered"."""
         if self.role == "coordinator":
-            return "no leader of the coordinators answered, or a group did not answer them"
+            return "no coordinator leader answered, or a group did not answer the coordinators"
         return f"no leader of {f'group {self.gid}' if self.role == 'shardkv' else f'the {self.role}s'} answered"
 
     def pick(self, now: float) -> str:

@@ -1,7 +1,7 @@
-"""What may be done after a failed attempt: the definiteness rule, deadlines, back-off.
+"""The retry policy: definite and indefinite failures, deadlines and backoff.
 
-A refusal is definite only for its own attempt. Once an attempt of a write has an unknown fate, no later refusal means
-"not done", except one that was logged as the request's reply. This module never does I/O: it decides, and `calls` acts.
+An error is definite only for its own attempt. Once an attempt of a write has an unknown outcome, no later error means
+"not applied", unless it was logged as the request's reply. This module never does I/O: it decides, and `calls` acts.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def _unknown_after(last_answer: RaftKVError, what: str) -> OutcomeUnknown:
 
     `last_answer` is the error after which no further attempt is made.
     """
-    problem = f"the last answer: {last_answer}"
+    problem = f"last error: {last_answer}"
     return OutcomeUnknown(f"{what} ({problem})", details=Details(problem=problem))
 
 

@@ -1,7 +1,7 @@
-"""Knows whom to ask: has the shard map, the controllers' clock (map time), and each Raft group's leader as last seen.
+"""Request routing: caches the shard map, the cluster time (the controllers' clock) and each group's last known leader.
 
-Everything here is a cache and may be wrong: servers refuse what isn't theirs, and the caller then asks for a newer map
-or another replica. The map is fetched by whoever needs it first; the others wait for that one.
+The cache may be stale. Servers reject misrouted requests, and the caller then refreshes the shard map or tries another
+replica. The first request that needs the shard map fetches it, and the others wait for that fetch.
 """
 
 from __future__ import annotations
@@ -214,7 +214,7 @@ class Router:
             await self._look_again(call)
             group = self._coordinators.get(gid)
         if group is None:
-            raise call.judge_final(call.unavailable(f"the coordinators of group {gid} are not registered any more"))
+            raise call.judge_final(call.unavailable(f"coordinator group {gid} is no longer registered"))
         assert self._map is not None
         return Route(self._map.num, group)
 
@@ -241,7 +241,7 @@ class Router:
         if self._map is None or now < (self._unanswered_until if is_stale else self._freshen_due):
             return
         if self._freshening is None:
-            self._freshening = loop.create_task(self._freshen(), name="refresh map time")
+            self._freshening = loop.create_task(self._freshen(), name="refresh cluster time")
         if is_stale:
             await asyncio.wait([self._freshening], timeout=min(MAP_TIME_WAIT_S, call.deadline - now))
 
@@ -458,7 +458,7 @@ class Router:
     async def _freshen(self) -> None:
         with_patience(None)  # the map time is for all requests
         loop = asyncio.get_running_loop()
-        call = Call("map time", None, is_write=False, now=loop.time(), timeout_s=MAP_TIME_WAIT_S, rng=self._rng)
+        call = Call("cluster time", None, is_write=False, now=loop.time(), timeout_s=MAP_TIME_WAIT_S, rng=self._rng)
         try:
             await self._fetch(call, NO_WAIT, 0)
         except RaftKVError:
@@ -475,12 +475,12 @@ def _all_gone(call: Call, group: Replicas) -> bool:
 def _fetched(body: Any) -> Fetched:
     """Decode a controller's answer to a request for the shard map. Raise ServerError if it has another form."""
     if type(body) is not list or len(body) < 2 or type(body[0]) is not bytes or type(body[1]) is not int:
-        raise ServerError(ServerError.code, "its reply to CONFIG is not a map and a time")
+        raise ServerError(ServerError.code, "its CONFIG reply does not contain a shard map and a cluster time")
     left_out: list[Any] = [[], [], [], []]
     coordinators, level, controllers, locations, *_ = [*body[3:], *left_out[max(0, len(body) - 3) :]]
     try:
         if type(controllers) is not list or not all(type(address) is str for address in controllers):
-            raise ValueError("the controllers' addresses are not an array of texts")
+            raise ValueError("the controllers' addresses are not an array of strings")
         number = level[0] if type(level) is list and level and type(level[0]) is int else 0
         shard_map = ShardMap.decode(body[0])
         return Fetched(shard_map, body[1], _locations(coordinators), tuple(controllers), _locations(locations), number)

@@ -1,13 +1,13 @@
-"""`Runner`: the event loop of one `SyncRaftKV` or `SyncControllers`, in which all threads run their requests.
+"""`Runner`: the event loop of one `SyncRaftKV` or `SyncControllers`, which runs the requests of all threads.
 
-The loop has no thread of its own. Of the threads that wait for a request, one drives the loop for all of them. When its
-own request has ended, it appoints the next driver. While no thread waits, the loop stands still. So a program with one
-thread pays for no other.
+The loop has no dedicated thread. One of the threads waiting for a request drives the loop for all of them, and appoints
+the next driver when its own request completes. The loop is idle while no thread waits, so a single-threaded program
+needs no extra thread.
 
-Signal handlers run in the main thread, and their exceptions interrupt whatever it is doing. So the main thread drives
-the loop only while no other thread waits: then an exception can't hit a request of another thread.
+Signal handlers run in the main thread, and their exceptions interrupt whatever it is doing. The main thread therefore
+drives the loop only while no other thread waits, so that such an exception can't affect another thread's request.
 
-A thread that runs an event loop of its own, as a notebook does, can't drive a second one. A temporary thread stands in.
+A thread that already runs an event loop, as in a notebook, can't drive a second one; a temporary thread does it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ from raftkv.protocol.errors import Interrupted, Unavailable
 
 T = TypeVar("T")
 
-REENTERED = "the client can't be used by a signal handler or callback that runs during its own call"
+REENTERED = (
+    "the client is not reentrant: a signal handler or callback can't use it during another call in the same thread"
+)
 
 
 class Client(Protocol):

@@ -1,7 +1,7 @@
-"""Scans: `Scanner` fetches pages of shards, and `merged` makes one stream in key order of them.
+"""Range scans: `Scanner` fetches pages of shards, and `merged` merges them into one stream in key order.
 
-A merge holds one page of each shard, and fetches the next one when that is used up. So memory is bounded by the number
-of shards, not of keys.
+A merge holds one page per shard, and fetches the next page when that one is consumed. Memory use therefore depends on
+the number of shards, not on the number of keys.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""The client's side of sessions, by which a retried write applies once: the client's id, and a number for each write.
+"""Client sessions for exactly-once writes: the client ID, and a sequence number for each write.
 
-The number (seq) counts the writes of one client in one shard. It is taken when a write begins and given back when that
-ends, in whatever way. With each write the client acknowledges all numbers below the first one that is still taken, and
-the server refuses those for ever. So a write that was given up can't apply after a later one of the same shard did.
+Sequence numbers (`seq`) count one client's writes in one shard. A number is allocated when a write starts, and released
+when it ends in any way. Each write acknowledges all numbers below the lowest one still in use, and the server rejects
+those permanently. An abandoned write therefore can't be applied after a later write to the same shard.
 
-The window bounds how many replies a server must keep for us. Nothing here grows with the number of keys.
+A window limits the number of replies that a server must keep per client. No state here grows with the number of keys.
 """
 
 from __future__ import annotations

@@ -1,21 +1,21 @@
-"""How clients find the cluster: environment variables, then the settings file, then the cluster of `raftkv local`.
+"""Client settings and cluster discovery: environment variables, then the settings file, then `raftkv local`.
 
-The command line and `raftkv.connect` share this module. One-shot commands import it, so it imports nothing slow, not
-even pathlib. The file is `$XDG_CONFIG_HOME/raftkv/config.toml`:
+The CLI and `raftkv.connect` share this module. One-shot commands import it, so it avoids slow imports, even pathlib.
+The settings file is `$XDG_CONFIG_HOME/raftkv/config.toml`:
 
     controllers = ["10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"]
     timeout = 5                      # seconds, or "500ms"
     output = "json"
-    tls_cert = "client.crt"          # a relative path begins at this file's directory
+    tls_cert = "client.crt"          # relative to this file's directory
     tls_key = "client.key"
     tls_ca = "ca.crt"
 
     [daemon]                         # for `raftkv controller`, `shardkv` and `coordinator`
     log_format = "json"
 
-RAFTKV_CONFIG names another file, which must exist; if the variable is empty, no file is read. A setting that can't be
-understood is an error that names file and key: a program that stops is better than a setting that is silently not in
-force. The TOML parser is imported only if there is a file, because the import slows down the start of every command.
+RAFTKV_CONFIG specifies another file, which must exist; if it is empty, no file is read. An invalid setting is never
+silently ignored: it is an error that names the file and key. The TOML parser is imported only if a file exists, because
+the import slows the startup of every command.
 """
 
 # ruff: noqa: PTH111, PTH117, PTH118, PTH120
@@ -80,7 +80,7 @@ def read_file(environment: Mapping[str, str]) -> tuple[dict[str, Any], dict[str,
             data = file.read()
     except (FileNotFoundError, NotADirectoryError):
         if environment.get(VARIABLE):
-            raise BadSettings(f"{path}: there is no such file; {VARIABLE} names it") from None
+            raise BadSettings(f"{path}: no such file (specified by {VARIABLE})") from None
         return {}, {}
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
@@ -111,7 +111,7 @@ def _parsed(
     parsed: dict[str, Any] = {}
     for key, value in settings.items():
         if key not in known:
-            raise BadSettings(f"{path}: unknown key {prefix}{key}; there are {', '.join(known)}")
+            raise BadSettings(f"{path}: unknown key {prefix}{key}; valid keys are {', '.join(known)}")
         try:
             parsed[key] = known[key](value)
             if key.startswith("tls_"):
@@ -123,20 +123,20 @@ def _parsed(
 
 def _text(value: Any) -> str:
     if not isinstance(value, str) or not value:
-        raise ValueError(f"{value!r} is not a text in quotes")
+        raise ValueError(f"{value!r} is not a quoted string")
     return value
 
 
 def _addresses(value: Any) -> tuple[str, ...]:
     texts = value if isinstance(value, list) else [value]
     if not all(isinstance(text, str) for text in texts):
-        raise ValueError(f'{value!r} is no list of texts, such as ["10.0.0.1:7000", "10.0.0.2:7000"]')
+        raise ValueError(f'{value!r} is not a list of strings, such as ["10.0.0.1:7000", "10.0.0.2:7000"]')
     return parse_controllers(",".join(texts))
 
 
 def _seconds(value: Any) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float | str):
-        raise ValueError(f'{value!r} is not a time; write seconds, such as 10 or 0.5, or "500ms"')
+        raise ValueError(f'{value!r} is not a duration; use seconds, such as 10 or 0.5, or "500ms"')
     return parse_seconds(str(value))
 
 
@@ -175,9 +175,9 @@ def parse_seconds(text: str) -> float:
     try:
         seconds = float(number) * scale
     except ValueError:
-        raise ValueError(f"{text!r} is not a time; write seconds, such as 10 or 0.5, or 500ms") from None
+        raise ValueError(f"{text!r} is not a duration; use seconds, such as 10 or 0.5, or 500ms") from None
     if not 0 < seconds <= 86_400:
-        raise ValueError(f"{text!r} is not a time that is more than 0 and at most 86400 seconds")
+        raise ValueError(f"{text!r} is out of range: a duration must be more than 0 and at most 86400 seconds")
     return seconds
 
 
@@ -185,7 +185,7 @@ def parse_controllers(text: str) -> tuple[str, ...]:
     """Return the addresses in `HOST:PORT,HOST:PORT,…`. Blanks may stand for commas. Raises ValueError."""
     addresses = tuple(text.replace(",", " ").split())
     if not addresses:
-        raise ValueError("give at least one HOST:PORT")
+        raise ValueError("specify at least one HOST:PORT")
     for address in addresses:
         split_address(address)
     return addresses
@@ -221,5 +221,5 @@ def _base(given: str, in_home: str) -> str:
 def _expanded(path: str) -> str:
     expanded = os.path.expanduser(path)
     if expanded.startswith("~"):
-        raise RuntimeError("no home directory is known")
+        raise RuntimeError("the home directory is unknown")
     return expanded

@@ -1,7 +1,7 @@
-"""`Shortcut`: single-key requests of `SyncRaftKV`, with the first attempt in the calling thread (`direct`).
+"""`Shortcut`: the fast path of `SyncRaftKV`, which first attempts a single-key request in the calling thread.
 
-It only reads what the general client knows, the shard map and the leaders, and takes sequence numbers from the same
-sessions. If it lacks anything, or the attempt isn't a plain success, the request goes on in the event loop.
+It uses `direct`, only reads the general client's cached shard map and leaders, and shares that client's sessions. If
+anything is not cached, or the attempt isn't a plain success, the request continues in the event loop.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""`SyncRaftKV` and `SyncControllers`: the SDK without await. Each has an event loop of its own.
+"""`SyncRaftKV` and `SyncControllers`: the blocking SDK. Each object has its own event loop.
 
-Any number of threads may use one object at once; a transaction or a scan belongs to one of them. In a thread that runs
-an event loop, as a notebook does, a call blocks that loop. Ctrl-C ends the main thread's request, but not those of
-other threads. It raises `Interrupted` if a write may have applied, and KeyboardInterrupt if none can have.
-The object stays usable after both, and in the child of a fork, where it is a client of its own.
+The objects are thread-safe, but a transaction or scan belongs to one thread. In a thread that runs an event loop, as in
+a notebook, a call blocks that loop. Ctrl-C cancels only the main thread's request. It raises `Interrupted` if a write
+may have been applied, and KeyboardInterrupt otherwise. The object remains usable after either, and after a fork, where
+the child's copy becomes an independent client.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ T = TypeVar("T")
 
 
 class SyncRaftKV:
-    """The blocking client of the store. `raftkv.connect` makes one; it serves all threads, and survives a fork.
+    """The blocking client of the store, created by `raftkv.connect`. It is thread-safe and fork-safe.
 
-    `controllers` are "HOST:PORT" each. `timeout_s` is the deadline of each request; a scan makes one request for each
-    page. With `reads='follower'` reads are spread over all replicas; they are as linearizable as the leader's, and
-    somewhat slower. `rng` is for tests: it makes the client's id, which must be unpredictable in any other program.
+    `controllers` lists "HOST:PORT" addresses. `timeout_s` is the timeout of each request; a scan makes one request per
+    page. `reads='follower'` spreads reads over all replicas; follower reads are also linearizable, but somewhat slower.
+    `rng` is for tests only: it generates the client ID, which must otherwise be unpredictable.
 
     Keys and values are bytes, or str, which is encoded as UTF-8. Results are bytes.
     """
@@ -74,35 +74,36 @@ class SyncRaftKV:
     ) -> int:
         """Store a value atomically, and return its version.
 
-        If `if_version` is given, the key must be at that version, or absent if it is 0: else raise VersionMismatch.
+        If `if_version` is given, the key must be at that version (0 means absent); otherwise raise VersionMismatch.
 
-        The value expires `ttl_s` after the write. Or give the `expires_ms` of the value that was there, and the new one
-        expires when the old one would have. Without either it never expires, even if the old one did.
+        The value expires `ttl_s` seconds after the write. To keep the previous value's expiry time, pass its
+        `expires_ms` instead. With neither argument the value never expires, even if the previous one had an expiry.
         """
         return self._shortcut.write(writes.put(key, value, if_version, ttl_s, expires_ms))
 
     def append(self, key: bytes | str, suffix: bytes | str, *, if_version: int | None = None) -> int:
-        """Atomically append `suffix` to the value, which keeps its expiry. Return the new version.
+        """Atomically append `suffix` to the value, keeping its expiry. Return the new version.
 
-        An absent key gets `suffix` as its value. `if_version` is as in `put`, and needs cluster version (level) 1.
+        A missing key is created with the value `suffix`. `if_version` is as in `put`, and requires cluster version
+        (level) 1.
         """
         return self._shortcut.write(writes.append(key, suffix, if_version))
 
     def incr(self, key: bytes | str, by: int = 1) -> int:
-        """Atomically add `by`, which may be negative, to the key's counter. Return the sum.
+        """Atomically add `by`, which may be negative, to the key's counter. Return the new value.
 
-        A counter is a signed 64-bit integer in decimal, such as b"42". An absent key counts as 0, and the key keeps its
-        expiry. Raise BadCounter if the value is something else, or if the sum would overflow.
+        A counter is a signed 64-bit decimal integer, such as b"42". A missing key counts as 0, and an existing key
+        keeps its expiry. Raise BadCounter if the value is not a counter, or if the sum would overflow.
 
         Below cluster version (level) 2 this runs a transaction, which is slower and may raise CommitUnknown.
         """
         return self._shortcut.write(writes.incr(key, by), lambda: self._kv.incr(key, by))
 
     def expire(self, key: bytes | str, ttl_s: float | None, *, if_version: int | None = None) -> int:
-        """Atomically let the value expire `ttl_s` from now, or never if `ttl_s` is None. Return its new version.
+        """Atomically set the key to expire in `ttl_s` seconds, or never if `ttl_s` is None. Return its new version.
 
-        The value isn't sent again, however large it is. Raise VersionMismatch if there is no such key, or if it isn't
-        at `if_version`. This needs cluster version (level) 1.
+        The value is not transferred, however large it is. Raise VersionMismatch if the key doesn't exist or isn't at
+        `if_version`. Requires cluster version (level) 1.
         """
         return self._shortcut.write(writes.expire(key, ttl_s, if_version))
 
@@ -115,15 +116,15 @@ class SyncRaftKV:
         return self._shortcut.write(writes.cas(key, expected, new))
 
     def get_many(self, keys: Iterable[bytes | str]) -> Values:
-        """Return a dict from those keys that exist to their values, in the order of `keys`.
+        """Return a dict of the keys that exist and their values, in the order of `keys`.
 
-        Its keys are bytes, but lookups accept a str, too. One request reads hundreds of keys. This is not atomic: each
-        key is read linearizably, and a transaction may commit between two reads.
+        The dict's keys are bytes, but lookups also accept str. One request reads hundreds of keys. This is not atomic:
+        each key is read linearizably, but a transaction may commit between two reads.
         """
         return self._runner.run(self._kv.get_many(as_keys(keys)))  # an iterator runs here: it may use the client
 
     def existing(self, keys: Iterable[bytes | str]) -> set[bytes]:
-        """Return those of the keys that exist, without fetching their values. Like `get_many`, this is not atomic."""
+        """Return the subset of `keys` that exist, without fetching values. Like `get_many`, this is not atomic."""
         return self._runner.run(self._kv.existing(as_keys(keys)))
 
     @overload  # given the union, mypy rejects a dict literal that mixes bytes and str
@@ -131,12 +132,12 @@ class SyncRaftKV:
     @overload
     def put_many(self, mapping: Pairs, *, ttl_s: float | None = None) -> None: ...
     def put_many(self, mapping: ByKey[bytes | str] | Pairs, *, ttl_s: float | None = None) -> None:
-        """Store any number of pairs: a mapping, or an iterable of (key, value). With `ttl_s` each value expires.
+        """Store any number of keys, from a mapping or an iterable of (key, value). `ttl_s` applies to every value.
 
-        An iterable is read some megabytes ahead of the writes. If a key occurs twice, the later value wins.
+        An iterable is consumed a few megabytes ahead of the writes. If a key occurs twice, the later value wins.
 
-        This is not atomic: pairs are written in batches. After OutcomeUnknown, or an error in the input, any subset of
-        them may be stored, and calling it again is safe. For an atomic write, use `commit_if`.
+        This is not atomic: keys are written in batches. After OutcomeUnknown or an error in the input, any subset of
+        the keys may have been stored, and it is safe to repeat the call. For an atomic write, use `commit_if`.
         """
         expiring(b"", ttl_s, None)
         with BulkWrite("put_many") as bulk:
@@ -149,10 +150,10 @@ class SyncRaftKV:
                 raise
 
     def commit_if(self, versions: ByKey[int], writes: ByKey[bytes | str | None]) -> None:
-        """Atomically apply `writes` if every key of `versions` is at its version; 0 means that it must be absent.
+        """Atomically apply `writes` if every key in `versions` is at the given version (0 means absent).
 
-        A value of None deletes its key. If a version differs, nothing is written, and VersionMismatch names the `key`.
-        This is a transaction, with the limits and the errors of `run_transaction`.
+        A value of None deletes the key. If a version differs, write nothing and raise VersionMismatch with that `key`.
+        This is a transaction, with the same limits and errors as `run_transaction`.
         """
         self._runner.run(self._kv.commit_if(versions, writes))
 
@@ -165,11 +166,11 @@ class SyncRaftKV:
         start: bytes | str | None = None,
         end: bytes | str | None = None,
     ) -> Generator[tuple[bytes, Value], None, None]:
-        """Yield (key, value) for the keys that begin with `prefix`, in byte order: at most `limit`.
+        """Yield (key, value) for up to `limit` keys that begin with `prefix`, in byte order.
 
         `start` is an inclusive lower bound, `after` an exclusive one, and `end` an exclusive upper bound. Pages are
-        fetched as the pairs are consumed, and other requests may be made in between. This is not atomic: only each page
-        is a consistent snapshot of its shard.
+        fetched lazily, and the client may make other requests during the scan. This is not atomic: each page is a
+        consistent snapshot of its shard, but the scan as a whole is not.
         """
         batches = self._kv._scanner(prefix).batches(after, limit, start, end)
 
@@ -184,59 +185,59 @@ class SyncRaftKV:
                 self._runner.run(batches.aclose())
 
     def count(self, prefix: bytes | str = b"", *, progress: Callable[[int], object] | None = None) -> int:
-        """Return how many keys begin with `prefix`. This scans the keys, without their values, and is not atomic.
+        """Return the number of keys that begin with `prefix`. This scans the keys without values, and is not atomic.
 
-        `progress` is called now and then with the number so far. It must not use the client.
+        `progress` is called periodically with the count so far. It must not use the client.
         """
         return self._runner.run(self._kv.count(prefix, progress=progress))
 
     def delete_prefix(self, prefix: bytes | str, *, progress: Callable[[int], object] | None = None) -> int:
-        """Delete the keys that begin with `prefix`, and return how many. An empty prefix deletes ALL keys.
+        """Delete the keys that begin with `prefix`, and return their number. An empty prefix deletes ALL keys.
 
-        This is not atomic: keys are deleted in batches, and one that is created meanwhile may stay. After
-        OutcomeUnknown some may be deleted, and calling it again is safe. `progress` is as in `count`.
+        This is not atomic: keys are deleted in batches, and a key created concurrently may remain. After OutcomeUnknown
+        some keys may have been deleted, and it is safe to repeat the call. `progress` is as in `count`.
         """
         return self._runner.run(self._kv.delete_prefix(prefix, progress=progress))
 
     def transaction(self) -> SyncTransaction:
         """Return a new transaction, which is atomic and strictly serializable. Use it as a context manager.
 
-        It commits at the end of the block, and aborts if an exception leaves the block. This is one attempt: after
-        Conflict or Aborted nothing was written. `run_transaction` retries instead.
+        The transaction commits at the end of the block, and aborts if the block raises an exception. It is not retried:
+        Conflict or Aborted means that nothing was written. Use `run_transaction` for automatic retries.
         """
         from raftkv.client.sync_transactions import SyncTransaction
 
         return SyncTransaction(self._kv.transaction(), self._runner)
 
     def run_transaction(self, body: Callable[[SyncTransaction], T]) -> T:
-        """Run `body(txn)` in a transaction, commit it atomically, and return what `body` has returned.
+        """Run `body(txn)` in a transaction, commit it atomically, and return the result of `body`.
 
-        After a conflict the transaction waits for its keys in a FIFO queue, and is retried. So `body` may run several
-        times, also on stale values, and should do nothing but read and write in `txn`. Its result or exception reaches
-        the caller only if what it read was current.
+        After a conflict, the transaction waits for its keys in a FIFO queue and is retried automatically. `body` may
+        therefore run several times, possibly on stale values, and should have no side effects outside `txn`. Its result
+        or exception reaches the caller only if the values it read were current.
 
-        If `body` raises, the transaction is aborted. CommitUnknown means that it may have been committed: then it isn't
-        run again. `body` is an `async def` for the asyncio client, and a plain function for the blocking one.
+        If `body` raises, the transaction is aborted. CommitUnknown means that the transaction may have committed, so it
+        is not retried. `body` is an `async def` for the asyncio client, and a plain function for the blocking client.
         """
         from raftkv.client.sync_transactions import run_transaction
 
         return run_transaction(self._kv.attempts(), self._runner, body)
 
     def txn_status(self, txid: bytes) -> TxnStatus:
-        """Return a transaction's state, as far as the servers know it. An open one may still be committed later."""
+        """Return a transaction's state as known to the servers. An open transaction may still commit later."""
         return self._runner.run(self._kv.txn_status(txid))
 
     def resolve_txn(self, txid: bytes) -> TxnStatus:
-        """End a transaction permanently, and return whether it is committed or aborted. Use this after CommitUnknown.
+        """Finalize a transaction's outcome, and return it: committed or aborted. Use this after CommitUnknown.
 
-        A transaction that isn't committed yet is aborted, even if its client is alive. Every shard has to answer. Raise
-        Expired if the transaction is so old that its outcome is forgotten, Unavailable if no coordinator is
-        registered, or Timeout.
+        A transaction that has not committed yet is aborted, even if its client is still running. Every shard must
+        respond. Raise Expired if the transaction is so old that its outcome is no longer recorded, Unavailable if no
+        coordinator is registered, or Timeout.
         """
         return self._runner.run(self._kv.resolve_txn(txid))
 
     def close(self) -> None:
-        """Close the connections; the object can't be used any more. Requests of other threads fail."""
+        """Close the connections; the object can no longer be used. Requests in progress in other threads fail."""
         try:
             self._runner.close()
         finally:
@@ -252,7 +253,7 @@ class SyncRaftKV:
 
 
 class SyncControllers:
-    """The blocking client of the controllers: the shard map, the members of groups, and the status of daemons."""
+    """The blocking client of the controllers: the shard map, group membership and daemon status."""
 
     def __init__(
         self,
@@ -266,51 +267,53 @@ class SyncControllers:
         self._runner = Runner(self._controllers)
 
     def join(self, groups: Mapping[int, Sequence[str]]) -> int:
-        """Add groups, given as the addresses of their replicas by gid. Return the number of the new configuration.
+        """Add groups, given as a mapping from gid to replica addresses. Return the new configuration number.
 
-        Shards move to the new groups, and are served meanwhile. Raise GroupExists, BadRequest.
+        Shards are rebalanced onto the new groups, and are served during migration. Raise GroupExists or BadRequest.
         """
         return self._runner.run(self._controllers.join(groups))
 
     def leave(self, gids: Sequence[int], *, force: bool = False) -> int:
-        """Remove groups. Return the number of the new configuration. Raise NoSuchGroup, LastGroup.
+        """Remove groups. Return the new configuration number. Raise NoSuchGroup or LastGroup.
 
-        The last group leaves only if it says that its shards are empty. With `force` it isn't asked, and all data is
-        given up; this is refused (BadRequest) while one of its replicas answers.
+        The last group can leave only if it confirms that its shards are empty. `force` skips this check and discards
+        all data; it is refused with BadRequest while any replica of the group responds.
         """
         return self._runner.run(self._controllers.leave(gids, force=force))
 
     def foresee_loss(self, gids: Sequence[int], *, role: str = "shardkv") -> Forecast:
-        """Return what is lost if groups whose disks are all gone are declared lost. This changes nothing.
+        """Return a forecast of the data loss from declaring these groups lost. This changes nothing.
 
-        With role "coordinator" they are groups of coordinators. Raise BadRequest if one of their replicas answers,
-        LastGroup if no group that serves shards would be left, and Unavailable if that can't be found out now.
+        Use it for groups whose disks are all gone. With role "coordinator", the groups are coordinator groups. Raise
+        BadRequest if any of their replicas responds, LastGroup if no group would remain to serve shards, and
+        Unavailable if the loss can't be determined now.
         """
         return self._runner.run(self._controllers.foresee_loss(gids, role=role))
 
     def give_up_lost(self, forecast: Forecast) -> int:
-        """Declare the groups of a fresh `foresee_loss` forecast lost. Return the latest configuration's number.
+        """Declare the groups of a fresh `foresee_loss` forecast lost. Return the latest configuration number.
 
-        Their shards go to others, and what the forecast calls lost begins again, empty. Raise BadRequest if the shard
-        map has changed since then.
+        Their shards are reassigned to other groups, and the shards that the forecast lists as lost restart empty. Raise
+        BadRequest if the shard map has changed since the forecast.
         """
         return self._runner.run(self._controllers.give_up_lost(forecast))
 
     def change_members(
         self, role: str, gid: int, op: MemberOp, place: int, address: str | None = None, *, seen: int = -1
     ) -> MemberChange:
-        """Begin to replace, add or remove the replica with ID `place`, and return once the request is committed.
+        """Start to replace, add or remove the replica with ID `place`, and return once the request is committed.
 
-        The group's leader goes on with it; `raftkv.client.members` says how far it is. `role` is that of the group's
-        daemons, and `gid` is ignored for controllers. The daemon that is to come waits at `address`, by default that of
-        the replica that it replaces. `seen` is the index of the membership that the caller has decided by, or -1.
+        The group's leader completes the change; `raftkv.client.members` reports its progress. `role` is the role of the
+        group's daemons, and `gid` is ignored for controllers. `address` is the new daemon's address, by default that of
+        the replica it replaces. `seen` is the log index of the membership that the caller last saw, or -1.
 
-        Repeating a change in progress is harmless. Raise BadRequest if the group refuses, and says why; NoSuchGroup.
+        Repeating a change in progress is harmless. Raise BadRequest with the reason if the group refuses the change, or
+        NoSuchGroup.
         """
         return self._runner.run(self._controllers.change_members(role, gid, op, place, address, seen=seen))
 
     def move(self, shard: int, gid: int) -> int:
-        """Move one shard to a group. Return the number of the new configuration. Raise BadShard, NoSuchGroup."""
+        """Move one shard to a group. Return the new configuration number. Raise BadShard or NoSuchGroup."""
         return self._runner.run(self._controllers.move(shard, gid))
 
     def query(self, num: int | None = None) -> ShardMap:
@@ -318,22 +321,22 @@ class SyncControllers:
         return self._runner.run(self._controllers.query(num))
 
     def coordinators(self) -> dict[int, tuple[str, ...]]:
-        """Return the addresses of each group of coordinators that has registered, by gid."""
+        """Return the addresses of each registered coordinator group, by gid."""
         return self._runner.run(self._controllers.coordinators())
 
     def status(self) -> dict[str, Status | RaftKVError]:
-        """Return the status of each controller by address, or the error if a controller doesn't answer."""
+        """Return each controller's status by address, or the error for a controller that doesn't respond."""
         return self._runner.run(self._controllers.status())
 
     def status_of(self, address: str) -> Status:
         """Return the status of the daemon at `address`, whatever its role.
 
-        The daemon is asked only once, since no other one can answer for it. Raise Unavailable if it doesn't answer.
+        The request is not retried, because no other daemon can answer it. Raise Unavailable if there is no response.
         """
         return self._runner.run(self._controllers.status_of(address))
 
     def close(self) -> None:
-        """Close the connections; the object can't be used any more. Requests of other threads fail."""
+        """Close the connections; the object can no longer be used. Requests in progress in other threads fail."""
         self._runner.close()
 
     def __enter__(self) -> SyncControllers:

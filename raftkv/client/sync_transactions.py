@@ -1,8 +1,8 @@
-"""`SyncTransaction`: `Transaction` without await, for `SyncRaftKV`.
+"""`SyncTransaction`: the blocking version of `Transaction`, for `SyncRaftKV`.
 
-The event loop runs only while a thread of the program is in a call. So a transaction that holds explicit locks gets a
-thread of its own, which stays in a call until the transaction ends. With that the heartbeat goes on, however long the
-program takes between two calls.
+The event loop runs only while an application thread is inside a client call. A transaction with explicit locks
+therefore gets a background thread, which stays inside a call until the transaction ends. This keeps the heartbeat
+running however long the application takes between calls.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ nobody can end the transaction any more, and the heartbeat stops."""
 
 
 class SyncTransaction:
-    """A transaction of the blocking client. `with` begins it, and commits it, or aborts it after an exception."""
+    """A transaction of the blocking client. A `with` block begins it, and commits it, or aborts on an exception."""
 
     def __init__(self, txn: Transaction, runner: Runner) -> None:
         self._txn = txn
@@ -41,23 +41,23 @@ class SyncTransaction:
 
     @property
     def txid(self) -> bytes:
-        """The transaction's id: 16 bytes, by which `RaftKV.txn_status` finds it."""
+        """The transaction's 16-byte ID, as accepted by `RaftKV.txn_status`."""
         return self._txn.txid
 
     @property
     def phase(self) -> TxnPhase:
-        """The transaction's state, as far as this client knows it."""
+        """The transaction's state as known to this client."""
         return self._txn.phase
 
     def begin(self) -> SyncTransaction:
-        """Begin the transaction, and give it its id. Raise Timeout if no controller answers."""
+        """Begin the transaction and assign its ID. Raise Timeout if no controller responds."""
         self._runner.run(self._txn.begin())
         return self
 
     def get(self, key: bytes | str, *, for_update: bool = False) -> Value | None:
-        """Return the value that the transaction has written to the key, with version 0, or else the one it read first.
+        """Return the key's value: the transaction's own write (with version 0), or else the value it first read.
 
-        With `for_update` the key is locked first. Raise Conflict if the key has changed since it was read or locked.
+        With `for_update`, lock the key first. Raise Conflict if the key has changed since it was read or locked.
         """
         found = self._runner.run(self._txn.get(key, for_update=for_update))
         if for_update:
@@ -65,29 +65,29 @@ class SyncTransaction:
         return found
 
     def read_ahead(self, keys: Iterable[bytes | str]) -> None:
-        """Read keys before `get` asks for them, with one request for many keys of a group.
+        """Prefetch keys for later `get` calls, using one request for many keys of a group.
 
-        Some keys may be left out. Then `get` reads them itself.
+        Some keys may be skipped; `get` then reads them on demand.
         """
         self._runner.run(self._txn.read_ahead(as_keys(keys)))
 
     def put(
         self, key: bytes | str, value: bytes | str, *, ttl_s: float | None = None, expires_ms: int | None = None
     ) -> None:
-        """Store a value when the transaction commits. Raise TooLarge if it is too large, or makes the transaction so.
+        """Store a value at commit. Raise TooLarge if the value or the transaction exceeds its size limit.
 
-        `ttl_s` counts from the commit. Otherwise both times are as in the client's `put`.
+        `ttl_s` is measured from the commit. Otherwise `ttl_s` and `expires_ms` are as in the client's `put`.
         """
         self._runner.run(self._txn.put(key, value, ttl_s=ttl_s, expires_ms=expires_ms))
 
     def append(self, key: bytes | str, suffix: bytes | str) -> None:
-        """Read the value, and store it with `suffix` appended when the transaction commits. It keeps its expiry."""
+        """Read the value, and store it with `suffix` appended at commit. The key keeps its expiry."""
         self._runner.run(self._txn.append(key, suffix))
 
     def incr(self, key: bytes | str, by: int = 1) -> int:
-        """Read the counter, store it plus `by` when the transaction commits, and return the sum.
+        """Read the counter, add `by`, and return the sum, which is stored at commit.
 
-        An absent key counts as 0, and the key keeps its expiry. Raise BadCounter as the client's `incr` does.
+        A missing key counts as 0, and an existing key keeps its expiry. Raise BadCounter as the client's `incr` does.
         """
         return self._runner.run(self._txn.incr(key, by))
 
@@ -96,10 +96,10 @@ class SyncTransaction:
         self._runner.run(self._txn.delete(key))
 
     def lock(self, *keys: bytes | str) -> None:
-        """Lock keys, so that nobody else can write them until the transaction ends. Wait while others hold them.
+        """Lock keys against writes by other clients until the transaction ends. Wait for keys that are already locked.
 
-        Raise Locked if the wait is too long, Aborted if the transaction has lost its locks to an older one, Conflict if
-        a key has changed since this transaction read it.
+        Raise Locked if the wait times out, Aborted if the transaction has lost its locks to an older transaction, and
+        Conflict if a key has changed since this transaction read it.
         """
         self._runner.run(self._txn.lock(*keys))
         self._keep_locks()
@@ -107,14 +107,14 @@ class SyncTransaction:
     def commit(self) -> None:
         """Apply all writes atomically.
 
-        After Conflict or Aborted nothing was written, and the transaction may be retried. After CommitUnknown it may be
-        committed: `resolve_txn` settles that. After any other error nothing was written. If the call is cancelled or
-        interrupted, `phase` has the transaction's state.
+        After Conflict or Aborted, nothing was written and the transaction can be retried. After CommitUnknown, it may
+        have committed; call `resolve_txn` to determine the outcome. After any other error, nothing was written. If the
+        call is cancelled or interrupted, `phase` reports the transaction's state.
         """
         self._runner.run(self._txn.commit())
 
     def abort(self) -> None:
-        """Abort the transaction: nothing is written. Do nothing if it is aborted already."""
+        """Abort the transaction; nothing is written. Do nothing if it is already aborted."""
         self._runner.run(self._txn.abort())
 
     def __enter__(self) -> SyncTransaction:

@@ -1,4 +1,4 @@
-"""Runs coroutines at the same time, and leaves none of them running."""
+"""Structured concurrency helpers: run coroutines concurrently, and never leave one running."""
 
 from __future__ import annotations
 

@@ -1,14 +1,14 @@
-"""`Transaction`: reads that are remembered, writes that wait, and one commit that takes all of it or nothing.
+"""`Transaction`: records reads, buffers writes, and commits them atomically.
 
     async with kv.transaction() as txn:
         a, b = await txn.get(b"a"), await txn.get(b"b")
         await txn.put(b"a", b.value)
         await txn.put(b"b", a.value)
 
-The transaction commits at the end of the block, and aborts if an exception leaves the block. It is strictly
-serializable: if it commits, all of it happened at one instant between its beginning and its end. Until then its reads
-may be of several instants. Conflict or Aborted say that other transactions were faster, and that nothing was written.
-`RaftKV.run_transaction` then begins again by itself.
+The transaction commits at the end of the block, and aborts if the block raises an exception. It is strictly
+serializable: a committed transaction takes effect atomically at one point between its start and its end. Before the
+commit, its reads may not form a consistent snapshot. Conflict or Aborted means that it lost to a concurrent transaction
+and wrote nothing; `RaftKV.run_transaction` then retries automatically.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ the older one."""
 
 
 class TxnPhase(Enum):
-    """How a transaction stands, as its client knows it."""
+    """The state of a transaction as known to its client."""
 
     NEW = "not begun"
     OPEN = "open"
@@ -82,11 +82,11 @@ class TxnPhase(Enum):
 
 
 class Transaction:
-    """One transaction; made by `RaftKV.transaction`. `timeout_s` is the deadline of each of its requests.
+    """A transaction, created by `RaftKV.transaction`. `timeout_s` is the timeout of each of its requests.
 
-    If an earlier attempt at the transaction has asked for locks, `age` is the age of that attempt. Of two transactions
-    that want the same lock, the older one gets it. Only `run_transaction` gives `flags`, which are those of its reads.
-    Then the reads are also validated when the `with` block ends by an exception or an abort.
+    `age` is the age of an earlier attempt of the transaction, if one requested locks. When two transactions want the
+    same lock, the older one gets it. `flags` are the read flags, which only `run_transaction` passes. With flags, the
+    reads are also validated when the `with` block ends with an exception or an abort.
     """
 
     def __init__(self, cluster: Cluster, read: ReadAt, *, age: bytes | None = None, flags: int | None = None) -> None:
@@ -123,22 +123,22 @@ class Transaction:
 
     @property
     def txid(self) -> bytes:
-        """The transaction's id: 16 bytes, by which `RaftKV.txn_status` finds it."""
+        """The transaction's 16-byte ID, as accepted by `RaftKV.txn_status`."""
         if not self._txid:
             raise BadRequest("the transaction has not begun")
         return self._txid
 
     @property
     def age(self) -> bytes | None:
-        """When the transaction, or an earlier attempt at it, first asked for a lock; None if it hasn't yet.
+        """When the transaction, or an earlier attempt of it, first requested a lock; None if it has not yet.
 
-        An age has the form of a txid: the map time, and 8 random bytes.
+        An age has the format of a txid: the cluster time, followed by 8 random bytes.
         """
         return self._age
 
     @property
     def phase(self) -> TxnPhase:
-        """The transaction's state, as far as this client knows it."""
+        """The transaction's state as known to this client."""
         return self._phase
 
     @property
@@ -157,14 +157,14 @@ class Transaction:
         return sorted({*self._versions, *self._writes})
 
     async def begin(self) -> Transaction:
-        """Begin the transaction, and give it its id. Raise Timeout if no controller answers."""
+        """Begin the transaction and assign its ID. Raise Timeout if no controller responds."""
         if self._phase is not TxnPhase.NEW:
-            raise BadRequest("the transaction has begun already")
+            raise BadRequest("the transaction has already begun")
         self._cluster.begin_anew()
         router = self._cluster.router
         shard_map = router.fresh_map
         if shard_map is None:
-            call = self._cluster.call("begin of a transaction", timeout_s=self.timeout_s, command="begin")
+            call = self._cluster.call("start of a transaction", timeout_s=self.timeout_s, command="begin")
             shard_map = await router.shard_map(call)
             await router.freshen_map_time(call)
         self._shards = shard_map.shards
@@ -177,9 +177,9 @@ class Transaction:
     # ---- operations
 
     async def get(self, key: bytes | str, *, for_update: bool = False) -> Value | None:
-        """Return the value that the transaction has written to the key, with version 0, or else the one it read first.
+        """Return the key's value: the transaction's own write (with version 0), or else the value it first read.
 
-        With `for_update` the key is locked first. Raise Conflict if the key has changed since it was read or locked.
+        With `for_update`, lock the key first. Raise Conflict if the key has changed since it was read or locked.
         """
         key = as_key(key)
         self._check_open()
@@ -199,9 +199,9 @@ class Transaction:
         return self._values[key]
 
     async def read_ahead(self, keys: Iterable[bytes | str]) -> None:
-        """Read keys before `get` asks for them, with one request for many keys of a group.
+        """Prefetch keys for later `get` calls, using one request for many keys of a group.
 
-        Some keys may be left out. Then `get` reads them itself.
+        Some keys may be skipped; `get` then reads them on demand.
         """
         self._check_open()
         call = self._call("get", None)
@@ -240,9 +240,9 @@ class Transaction:
             self._read_together = len(self._versions)
 
     def forget(self, keys: Iterable[bytes | str]) -> None:
-        """Go on as if these keys had not been read: the commit doesn't depend on them. Locked keys stay as they are.
+        """Remove these keys from the read set, so that the commit doesn't depend on them. Locked keys are unaffected.
 
-        This is for keys that were read ahead, and whose values nobody has looked at.
+        Use this for prefetched keys whose values were never used.
         """
         were_together = len(self._versions) == self._read_together
         for key in as_keys(keys):
@@ -253,21 +253,21 @@ class Transaction:
         self._read_together = len(self._versions) if were_together else 0
 
     def has_read(self, key: bytes | str) -> bool:
-        """Whether `get` knows the key's value without asking a server."""
+        """Whether `get` can return the key's value without contacting a server."""
         key = key.encode() if isinstance(key, str) else key
         return key in self._writes or key in self._values
 
     async def put(
         self, key: bytes | str, value: bytes | str, *, ttl_s: float | None = None, expires_ms: int | None = None
     ) -> None:
-        """Store a value when the transaction commits. Raise TooLarge if it is too large, or makes the transaction so.
+        """Store a value at commit. Raise TooLarge if the value or the transaction exceeds its size limit.
 
-        `ttl_s` counts from the commit. Otherwise both times are as in the client's `put`.
+        `ttl_s` is measured from the commit. Otherwise `ttl_s` and `expires_ms` are as in the client's `put`.
         """
         self._write(as_key(key), expiring(as_value(value), ttl_s, expires_ms))
 
     async def append(self, key: bytes | str, suffix: bytes | str) -> None:
-        """Read the value, and store it with `suffix` appended when the transaction commits. It keeps its expiry."""
+        """Read the value, and store it with `suffix` appended at commit. The key keeps its expiry."""
         key, suffix = as_key(key), as_value(suffix, "the suffix")
         found = await self._latest(key)
         value = suffix if found is None else found.value + suffix
@@ -276,9 +276,9 @@ class Transaction:
         self._write(key, keeping_expiry(value, found))
 
     async def incr(self, key: bytes | str, by: int = 1) -> int:
-        """Read the counter, store it plus `by` when the transaction commits, and return the sum.
+        """Read the counter, add `by`, and return the sum, which is stored at commit.
 
-        An absent key counts as 0, and the key keeps its expiry. Raise BadCounter as the client's `incr` does.
+        A missing key counts as 0, and an existing key keeps its expiry. Raise BadCounter as the client's `incr` does.
         """
         key = as_key(key)
         check_step(by)
@@ -292,10 +292,10 @@ class Transaction:
         self._write(as_key(key), None)
 
     async def lock(self, *keys: bytes | str) -> None:
-        """Lock keys, so that nobody else can write them until the transaction ends. Wait while others hold them.
+        """Lock keys against writes by other clients until the transaction ends. Wait for keys that are already locked.
 
-        Raise Locked if the wait is too long, Aborted if the transaction has lost its locks to an older one, Conflict if
-        a key has changed since this transaction read it.
+        Raise Locked if the wait times out, Aborted if the transaction has lost its locks to an older transaction, and
+        Conflict if a key has changed since this transaction read it.
         """
         wanted = as_keys(keys)
         self._check_open()
@@ -317,9 +317,9 @@ class Transaction:
     async def commit(self) -> None:
         """Apply all writes atomically.
 
-        After Conflict or Aborted nothing was written, and the transaction may be retried. After CommitUnknown it may be
-        committed: `resolve_txn` settles that. After any other error nothing was written. If the call is cancelled or
-        interrupted, `phase` has the transaction's state.
+        After Conflict or Aborted, nothing was written and the transaction can be retried. After CommitUnknown, it may
+        have committed; call `resolve_txn` to determine the outcome. After any other error, nothing was written. If the
+        call is cancelled or interrupted, `phase` reports the transaction's state.
         """
         self._check_open()
         locks = self._locks
@@ -352,7 +352,7 @@ class Transaction:
         locks.stop()
 
     async def abort(self) -> None:
-        """Abort the transaction: nothing is written. Do nothing if it is aborted already."""
+        """Abort the transaction; nothing is written. Do nothing if it is already aborted."""
         self._check_process()
         if self._phase in (TxnPhase.COMMITTING, TxnPhase.COMMITTED, TxnPhase.UNKNOWN):
             raise BadRequest(f"the transaction can't be aborted: it is {self._phase.value}")
@@ -396,7 +396,9 @@ class Transaction:
         """
         if self._phase is TxnPhase.OPEN and self._process != os.getpid():
             self._phase = TxnPhase.ABORTED
-            self._error = BadRequest("the transaction belongs to the process that began it: begin one in this process")
+            self._error = BadRequest(
+                "the transaction belongs to the process that began it; begin a new transaction in this process"
+            )
             self._locks = Locks(self._cluster, self._txid, self._lost)
             self._advisory, self._always_validates = None, False
 
@@ -406,7 +408,7 @@ class Transaction:
             return
         if self._error is not None:
             raise self._error
-        raise BadRequest(f"the transaction is {self._phase.value}: nothing more can be done in it")
+        raise BadRequest(f"the transaction is {self._phase.value}; it accepts no further operations")
 
     def _check_room(self, keys: int, size_bytes: int) -> None:
         """Raise TooLarge unless the transaction has room for so many more keys and bytes.
@@ -549,7 +551,7 @@ class Transaction:
             by_shard.setdefault(shard_of(key, self._shards), []).append(key)
 
         async def changed(shard: int, keys: list[bytes]) -> list[bytes]:
-            call = self._call("check of a transaction's reads", None)
+            call = self._call("validation of a transaction's reads", None)
             versions = await self._read_at(call, shard, ReadOp.CHECK, [keys], lambda body: _versions(body, len(keys)))
             return [key for key, version in zip(keys, versions, strict=True) if version != self._versions[key]]
 
@@ -574,5 +576,5 @@ def _array(body: Any) -> list[Any]:
 
 def _versions(body: Any, count: int) -> list[int]:
     if type(body) is not list or len(body) != count or not all(type(version) is int for version in body):
-        raise bad_reply("a check of versions")
+        raise bad_reply("a version check")
     return body

@@ -1,6 +1,6 @@
-"""Finds out what became of a transaction. The coordinators are asked and, when none of them knows it, every shard.
+"""Transaction outcome lookup: asks the coordinators and, if none of them knows the transaction, every shard.
 
-`txn_status` changes nothing: an open transaction may be committed a moment later. `resolve_txn` ends it for ever.
+`txn_status` is read-only, so an open transaction may commit a moment later. `resolve_txn` makes the outcome final.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from raftkv.protocol.messages import ReadOp
 from raftkv.protocol.txn_messages import State
 
 SHARDS_AT_ONCE = 16
-NO_TXID = "a transaction id is 16 bytes, the first half of them a time"
+NO_TXID = "a transaction id must be 16 bytes, of which the first 8 are a timestamp"
 
 LIFETIME_MS = 3_600_000
 """How long servers keep the outcome of a transaction at least, by the controllers' clock (map time)."""
 
 
 class TxnStatus(StrEnum):
-    """What became of a transaction.
+    """The status of a transaction as known to the servers.
 
-    `PENDING`: servers know it, and it isn't decided. `EXPIRED`: it is so old that servers may have forgotten it.
-    `UNKNOWN`: no server has heard of it, but its client may still commit it.
+    `PENDING`: the servers know the transaction, but it is undecided. `EXPIRED`: it is so old that the servers may have
+    discarded its outcome. `UNKNOWN`: no server has a record of it, but its client may still commit it.
     """
 
     COMMITTED = "committed"
@@ -78,12 +78,14 @@ async def resolve_txn(cluster: Cluster, txid: bytes) -> TxnStatus:
     call = cluster.call(f"outcome of transaction {txid.hex()}", None, is_write=True, timeout_s=cluster.timeout_s)
     gids = await cluster.router.find_coordinators(call)
     if not gids:
-        raise Unavailable("no coordinator is registered that could find out; start some with `raftkv coordinator`")
+        raise Unavailable(
+            "no coordinator is registered to resolve the outcome; start coordinators with `raftkv coordinator`"
+        )
     shards = (await cluster.router.shard_map(call)).shards
     try:
         state = await resolve_at(cluster, call, coordinators_of(txid, gids), txid, range(shards))
     except OutcomeUnknown as error:  # it is the outcome of the question that is unknown
-        problem = f"{error.details.problem}; it is safe to ask again"
+        problem = f"{error.details.problem}; it is safe to retry"
         raise Timeout(f"{call.what}: {problem}", details=error.details._replace(problem=problem)) from None
     return _BY_STATE[state]
 
@@ -123,5 +125,5 @@ def _outcome(body: Any) -> TxnStatus | None:
     if body is None:
         return None
     if type(body) is not list or not body or type(body[0]) is not int or body[0] not in _BY_STATE:
-        raise bad_reply("the outcome of a transaction")
+        raise bad_reply("a transaction outcome request")
     return _BY_STATE[State(body[0])]

@@ -1,6 +1,6 @@
-"""Finds out which releases a cluster's daemons run, and whether it may go to the next level. It changes nothing.
+"""Read-only upgrade check: which release each daemon runs, and whether the cluster version can be raised.
 
-Groups that have left aren't asked: what they still hold can be handed to a group of any later level.
+Groups that have left are not queried: any data they still hold can migrate to a group at any later cluster version.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`Value`, what a read returns, and the checks of what the application gives: keys, values, versions, expiries."""
+"""`Value`, the result of a read, and validation of application arguments: keys, values, versions and expiries."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ T = TypeVar("T")
 
 
 class Value(NamedTuple):
-    """A value and its version: the number that the shard gave its write. Later writes in the shard have higher ones."""
+    """A value and its version, which the shard assigned to the write. Later writes in a shard get higher versions."""
 
     value: bytes
     version: int
 
     @property
     def text(self) -> str:
-        """The value decoded as UTF-8. Raises UnicodeDecodeError if it is something else."""
+        """The value decoded as UTF-8. Raises UnicodeDecodeError if it is not valid UTF-8."""
         return self.value.decode()
 
     @property
     def ttl_s(self) -> float | None:
-        """How long the value had to live when it was read, in seconds; None if it doesn't expire."""
+        """The value's remaining time to live when it was read, in seconds; None if it doesn't expire."""
         return None
 
     @property
     def expires_ms(self) -> int | None:
-        """When the value expires, by the clock of its shard; None if it doesn't. Only `put` can use this time."""
+        """The expiry time on the shard's clock; None if the value doesn't expire. It is only meaningful to `put`."""
         return None
 
 
@@ -51,7 +51,7 @@ class ExpiringValue(Value):
 
 
 class Values(dict[bytes, Value]):
-    """What `get_many` returns: a dict with bytes as keys, in which `[]`, `in`, `get` and `pop` also accept a str."""
+    """The result of `get_many`: a dict with bytes keys, in which `[]`, `in`, `get` and `pop` also accept str."""
 
     def __getitem__(self, key: bytes | str) -> Value:
         return super().__getitem__(key.encode() if isinstance(key, str) else key)
@@ -71,7 +71,7 @@ class Values(dict[bytes, Value]):
 
 
 class Keys(set[bytes]):
-    """What `existing` returns: a set of bytes, in which `in` also accepts a str."""
+    """The result of `existing`: a set of bytes, in which `in` also accepts str."""
 
     def __contains__(self, key: object) -> bool:
         return super().__contains__(key.encode() if isinstance(key, str) else key)
@@ -134,11 +134,11 @@ def expiring(value: bytes, ttl_s: float | None, expires_ms: int | None) -> bytes
     if ttl_s is None and expires_ms is None:
         return value
     if ttl_s is not None and expires_ms is not None:
-        raise BadRequest("a value expires after ttl_s or at expires_ms, not both")
+        raise BadRequest("specify either ttl_s or expires_ms, not both")
     if ttl_s is not None and not ttl_s > 0:
         raise BadRequest(f"ttl_s must be more than 0, not {ttl_s!r}")
     if expires_ms is not None and (type(expires_ms) is not int or not 0 < expires_ms <= NUMBER_MAX):
-        raise BadRequest(f"expires_ms must be that of a value, not {expires_ms!r}")
+        raise BadRequest(f"expires_ms must be taken from a value that was read, not {expires_ms!r}")
     ttl_ms = 0 if ttl_s is None else max(1, round(min(ttl_s * 1000, NUMBER_MAX)))
     return [value, ttl_ms, expires_ms or 0]
 

@@ -1,6 +1,6 @@
-"""From the arguments of a single-key write to its command. The asyncio and the blocking client share these functions.
+"""Builds the command for a single-key write from its arguments, for both the asyncio and the blocking client.
 
-Each validates its arguments, and raises TypeError, TooLarge or BadRequest. Nothing here does I/O.
+Each function validates its arguments, and raises TypeError, TooLarge or BadRequest. This module does no I/O.
 """
 
 from __future__ import annotations

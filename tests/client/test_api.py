@@ -146,7 +146,7 @@ def test_bad_input_after_the_first_chunk_reports_the_partial_write(kv, monkeypat
     monkeypatch.setattr("raftkv.client.batches.CHUNK_PAIRS", 1)
     with pytest.raises(TypeError) as raised:
         kv.put_many({"a": "1", "b": 2})
-    assert raised.value.__notes__ == ["put_many is not atomic: part of it may have applied"]
+    assert raised.value.__notes__ == ["put_many is not atomic: part of it may have been applied"]
     assert stored(kv) == {b"a": b"1"}
 
 

@@ -287,7 +287,7 @@ def test_the_status_of_every_kind() -> None:
             assert await kv.txn_status(make_txid(1_000, b"rrandom8")) is TxnStatus.EXPIRED
             assert await kv.txn_status(make_txid(cluster.map_time_ms, b"nobody's")) is TxnStatus.UNKNOWN
             for bad in (b"", b"short", b"\xff" * 16, "0" * 16):
-                with pytest.raises(BadRequest, match="a transaction id is 16 bytes"):
+                with pytest.raises(BadRequest, match="a transaction id must be 16 bytes"):
                     await kv.txn_status(bad)  # type: ignore[arg-type]
 
     with_txn_cluster(run)
@@ -311,7 +311,7 @@ def test_what_is_resolved_stays_so() -> None:
             assert (await kv.get(A)) == Value(b"1", 2)
             with pytest.raises(Expired):
                 await kv.resolve_txn(make_txid(1_000, b"rrandom8"))
-            with pytest.raises(BadRequest, match="a transaction id is 16 bytes"):
+            with pytest.raises(BadRequest, match="a transaction id must be 16 bytes"):
                 await kv.resolve_txn(b"short")
 
     with_txn_cluster(run)
@@ -368,7 +368,7 @@ def test_replies_that_make_no_sense() -> None:
         cluster.everywhere(COORDINATORS, on_verb(Verb.COORDINATE, nonsense))
         async with client(cluster) as kv:
             while replies:
-                with pytest.raises(errors.ServerError, match="can't be understood"):
+                with pytest.raises(errors.ServerError, match="invalid reply to"):
                     await kv.txn_status(make_txid(cluster.map_time_ms, b"rrandom8"))
 
     with_txn_cluster(run)
@@ -404,8 +404,8 @@ def test_resolving_says_that_it_is_safe_to_ask_again() -> None:
         async with client(cluster) as kv:
             kv._cluster.timeout_s = 0.5
             cluster.everywhere(COORDINATORS, drop)
-            with pytest.raises(Timeout, match="it is safe to ask again") as told:
+            with pytest.raises(Timeout, match="it is safe to retry") as told:
                 await kv.resolve_txn(make_txid(cluster.map_time_ms, b"rrandom8"))
-            assert "read before" not in str(told.value)
+            assert "before retrying" not in str(told.value)
 
     with_txn_cluster(run)

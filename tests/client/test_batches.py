@@ -56,7 +56,7 @@ def test_advice_for_one_batch_is_not_passed_on(error):
     with pytest.raises(raftkv.OutcomeUnknown) as raised, batches.BulkWrite("put_many") as bulk:
         bulk.has_begun = True
         raise error
-    assert "nothing was written" not in str(raised.value) and "do not run it again" not in str(raised.value)
+    assert "nothing was written" not in str(raised.value) and "to determine the outcome" not in str(raised.value)
 
 
 @BULK_CALLS

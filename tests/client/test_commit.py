@@ -195,7 +195,7 @@ def test_the_way_never_changes_while_an_attempt_may_have_applied() -> None:
                 if applied:
                     await swap(kv)
                 else:
-                    with pytest.raises(Aborted, match="given up"):
+                    with pytest.raises(Aborted, match="resolved as aborted"):
                         await swap(kv)
                 assert [cluster.value(A), cluster.value(B)] == ([b"1", b"2"] if applied else [None, None])
                 assert commits(cluster)[1] == 0
@@ -293,7 +293,7 @@ def test_when_nobody_can_resolve_it_the_error_names_it(with_coordinators: bool) 
                 async with txn:
                     await txn.put(A, b"1")
             assert caught.value.txid == txn.txid
-            assert f"`Txn resolve {txn.txid.hex()}` settles" in str(caught.value)
+            assert f"`Txn resolve {txn.txid.hex()}` to determine the outcome" in str(caught.value)
             assert ("no coordinator is registered" in str(caught.value)) == (not with_coordinators)
             assert txn.phase is TxnPhase.UNKNOWN
             for operation in (txn.commit(), txn.get(A), txn.abort()):
@@ -384,7 +384,7 @@ def test_locks_are_let_go_of_once_it_is_resolved_as_aborted() -> None:
             await txn.lock(A, C)
             cluster.everywhere(COORDINATORS, only(CoordinateOp.COMMIT, drop))
             txn.timeout_s = 1.0
-            with pytest.raises(Aborted, match="given up"):
+            with pytest.raises(Aborted, match="resolved as aborted"):
                 await txn.commit()
             assert txn.phase is TxnPhase.ABORTED
             assert cluster.locks() == 0
@@ -464,7 +464,7 @@ def test_an_exception_aborts_it(end: Callable[[], BaseException]) -> None:
                     raise end()
             assert txn.phase is TxnPhase.ABORTED
             assert cluster.asked(Verb.TXN) == []  # nobody has heard of it
-            with pytest.raises(BadRequest, match="the transaction is aborted: nothing more can be done in it"):
+            with pytest.raises(BadRequest, match="the transaction is aborted; it accepts no further operations"):
                 await txn.commit()
 
     with_txn_cluster(run)

@@ -62,7 +62,7 @@ def test_arguments_override_url_parameters(options):
         (f"raftkv://{A}/0", "must have the form"),
         (f"raftkv://ann:hunter2@{A}", "without user"),
         (f"raftkv://{A}?password=hunter2", "unknown URL parameter 'password'"),
-        (f"raftkv://{A}?timeout=0", "not a time"),
+        (f"raftkv://{A}?timeout=0", "a duration must be more than 0"),
         (f"raftkv://{A}?reads=any", "'leader' or 'follower'"),
         (f"raftkv://{A}?tls_ca=ca.crt", "tls_cert and tls_key missing"),
         (None, "set RAFTKV_CONTROLLERS"),
@@ -96,7 +96,7 @@ def test_environment_overrides_settings_file_which_overrides_local_cluster(optio
 
 def test_bad_settings_matter_only_without_a_target(options, monkeypatch):
     monkeypatch.setenv("RAFTKV_TIMEOUT", "soon")
-    with pytest.raises(raftkv.BadRequest, match="RAFTKV_TIMEOUT: 'soon' is not a time"):
+    with pytest.raises(raftkv.BadRequest, match="RAFTKV_TIMEOUT: 'soon' is not a duration"):
         options()
     assert options(A)[1] == TIMEOUT_S_DEFAULT
 

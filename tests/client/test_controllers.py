@@ -67,7 +67,7 @@ def test_the_last_group_is_given_up_only_when_none_answers_that_has_its_data() -
             assert await controllers.leave(gids[:1], force=True) == 7  # another group is there for the shards
             for server in [server for gid in gids for server in cluster.groups[gid]][1:]:
                 server.stop()
-            with pytest.raises(errors.BadRequest, match=r"group 1 answers at .*: force is for groups that are lost"):
+            with pytest.raises(errors.BadRequest, match=r"group 1 responds at .*, and force is only for lost groups"):
                 await controllers.leave(gids, force=True)
             cluster.groups[gids[0]][0].state = "unformed"  # started again, with an empty directory
             assert await controllers.leave(gids, force=True) == 7

@@ -134,7 +134,7 @@ def test_one_that_has_left_and_is_silent_is_named_if_it_may_have_what_is_missing
 
 
 def test_every_other_group_has_to_answer() -> None:
-    with pytest.raises(Unavailable, match=r"group 3 may have shards that belong to group 2, and has no leader"):
+    with pytest.raises(Unavailable, match=r"group 3 may hold shards that belong to group 2, and has no leader"):
         run_virtual(foresee(Answers([{1: []}], leaderless=3), [2]))
 
 
@@ -181,10 +181,10 @@ def test_a_group_says_which_shards_it_has() -> None:
         async with Controllers(cluster.addresses) as controllers:
             found = await controllers.held_shards(1, addresses)
             assert found == HeldShards(7, [HeldShard(3, EXPORTING, 2, 6), HeldShard(4, SERVING, 0, 0)])
-            with pytest.raises(ServerError, match="a question for its shards"):
+            with pytest.raises(ServerError, match="a shard list request"):
                 await controllers.held_shards(1, addresses)
             leader.rules[0] = refusing(Malformed("READ: unknown operation 7"))
-            with pytest.raises(BadRequest, match="group 1 runs a release that can't say which shards it has"):
+            with pytest.raises(BadRequest, match="group 1 runs a release that can't list its shards"):
                 await controllers.held_shards(1, addresses)
 
     with_cluster(run)

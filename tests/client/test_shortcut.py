@@ -466,7 +466,7 @@ def test_ctrl_c_in_a_running_loop(served: Served, path: str, kv: SyncRaftKV, has
     def cell() -> None:
         writes, reads = Held(served, Verb.WRITE), Held(served, Verb.READ)
         thread = interrupt_when(lambda: writes.asked)
-        with pytest.raises(Interrupted, match="append 'k' may have applied"):
+        with pytest.raises(Interrupted, match="append 'k' may have been applied"):
             kv.append(b"k", b"+")
         thread.join()
         thread = interrupt_when(lambda: reads.asked)
@@ -527,7 +527,7 @@ def test_the_constants_equal_those_of_the_protocol() -> None:
 
 @pytest.mark.parametrize(("role", "gid"), [("shardkv", 7), ("coordinator", 1)])
 def test_another_server_is_refused(served: Served, role: str, gid: int) -> None:
-    with pytest.raises(ValueError, match="another server"):
+    with pytest.raises(ValueError, match="unexpected server"):
         Link(served.cluster.groups[1][0].address, role, gid, b"", None)
 
 

@@ -100,7 +100,7 @@ def test_ctrl_c_of_a_write_that_was_sent_says_that_it_may_apply(served: Served, 
             cluster.everywhere(gid, on_verb(Verb.WRITE, drop))
         before = len(cluster.asked(Verb.WRITE))
         thread = interrupt_when(lambda: len(cluster.asked(Verb.WRITE)) > before)
-        with pytest.raises(Interrupted, match="interrupted: put 'k' may have applied"):
+        with pytest.raises(Interrupted, match="interrupted: put 'k' may have been applied"):
             kv.put(b"k", b"2")
         thread.join()
         hellos = served.hellos
@@ -242,7 +242,7 @@ def test_ctrl_c_during_a_commit_names_the_transaction(transactions: Served) -> N
         txn = kv.transaction().begin()
         txn.put(key_at(0), b"1")
         thread = interrupt_when(lambda: cluster.asked(Verb.TXN))
-        with pytest.raises(Interrupted, match=f"commit of transaction {txn.txid.hex()} may have applied"):
+        with pytest.raises(Interrupted, match=f"commit of transaction {txn.txid.hex()} may have been applied"):
             txn.commit()
         thread.join()
         assert kv.txn_status(txn.txid) == "unknown"

@@ -90,7 +90,7 @@ def test_ctrl_c_ends_the_request_of_the_main_thread_alone(
         if not is_first:
             held.wait_for(2)
         thread = interrupt_when(lambda: len(held.asked) == 3)
-        with pytest.raises(Interrupted, match=r"^interrupted: append 'mine' may have applied"):
+        with pytest.raises(Interrupted, match=r"^interrupted: append 'mine' may have been applied"):
             kv.append(b"mine", b"")
         thread.join()
     finally:

@@ -203,7 +203,7 @@ def test_a_check_that_makes_no_sense_is_no_yes(reply: Any) -> None:
 
         cluster.everywhere(1, nonsense)
         async with client(cluster) as kv:
-            with pytest.raises(errors.ServerError, match="can't be understood"):
+            with pytest.raises(errors.ServerError, match="invalid reply to"):
                 async with kv.transaction() as txn:
                     await txn.get(A)
                     await txn.get(B)
@@ -280,7 +280,7 @@ def test_after_its_end_nothing_more_can_be_done() -> None:
             with pytest.raises(BadRequest, match="not begun"):
                 await txn.get(A)
             async with txn:
-                with pytest.raises(BadRequest, match="has begun already"):
+                with pytest.raises(BadRequest, match="has already begun"):
                     await txn.begin()
                 await txn.put(A, b"1")
                 await txn.commit()  # by hand: leaving has nothing left to do
@@ -292,7 +292,7 @@ def test_after_its_end_nothing_more_can_be_done() -> None:
                 txn.lock(A),
                 txn.commit(),
             ):
-                with pytest.raises(BadRequest, match="the transaction is committed: nothing more"):
+                with pytest.raises(BadRequest, match="the transaction is committed; it accepts no further operations"):
                     await operation
             with pytest.raises(BadRequest, match="can't be aborted: it is committed"):
                 await txn.abort()
@@ -426,7 +426,7 @@ def test_whoever_waits_is_told_that_it_lost_another_lock() -> None:
             older = await kv.transaction().begin()
             await older.lock(A)
             cluster.tick(1)
-            await other._cluster.router.renew_map_time(other._cluster.call("map time"))
+            await other._cluster.router.renew_map_time(other._cluster.call("cluster time"))
             younger = await other.transaction().begin()
             await younger.lock(B)
             waiting = asyncio.create_task(younger.lock(A))
