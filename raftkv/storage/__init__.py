@@ -1,17 +1,17 @@
-"""Everything in one data directory: the write-ahead log, the engine, checkpoints, the identity.
+"""The storage layer of one data directory: the write-ahead log (WAL), the engine, checkpoints and the identity file.
 
-    store          all of it together, kept consistent over any crash
-    wal            the log; wal_format has its bytes, wal_recovery reads it back after a crash
-    kept_log       what the log has dropped and a follower still needs
-    engine         what state machines need of an engine; `Overlay`, in which commands of one entry see each other
+    store          combines the parts, and keeps them crash-consistent
+    wal            the WAL; wal_format defines its format, and wal_recovery reads it after a crash
+    kept_log       compacted log entries that are retained for lagging followers
+    engine         the storage engine interface; `Overlay`, which buffers the changes of one entry
     rocks, memory  the two engines, which pass the same tests
-    deleted_rows   where RocksDB holds large rows that were deleted
-    boot           brings engine and log together after a crash: a pure function
-    checkpoint     a snapshot as one stream of bytes
-    identity       whose data directory it is
-    disk           the only way to files, which the simulator replaces
-    direct_writes  writes the log without a thread
-    errors         what storage refuses or fails with
+    deleted_rows   tracks large deleted rows to trigger RocksDB compactions
+    boot           reconciles the engine and the log after a crash (a pure function)
+    checkpoint     snapshots as byte streams
+    identity       records which replica owns the data directory
+    disk           the interface for all file access, which the simulator replaces
+    direct_writes  asynchronous WAL writes without a thread
+    errors         storage errors
 
-Nothing here knows what the state means, and nothing says that something is durable before its fsync.
+This package never interprets the state, and never reports data as durable before its fsync.
 """

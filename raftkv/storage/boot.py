@@ -1,8 +1,8 @@
-"""How engine and log are brought together after a crash: a pure function of what both contain.
+"""Crash recovery: reconciles the engine and the log, as a pure function of their contents.
 
-Either may be ahead of the other. If the log is ahead, its entries are replayed. The engine may be ahead because an
-entry is applied when a majority of the replicas has it on disk, and this one may not have it yet. Or the crash came
-after an installed snapshot had replaced the engine, and before the log was reset.
+Either may be ahead. If the log is ahead, its entries are replayed. The engine may be ahead because an entry is applied
+once a majority has it on disk, and that majority need not include this replica. The engine is also ahead if the crash
+occurred after a snapshot replaced the engine but before the log was reset.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def reconcile(directory: str, applied: Applied, membership: Membership | None, l
     if log.start_index == applied.index:
         raise DirectoryDamaged(
             directory,
-            f"entry {applied.index} is of term {log.start_term} in the log and of {applied.term} in the engine",
+            f"entry {applied.index} has term {log.start_term} in the log but term {applied.term} in the engine",
         )
     hard_state = log.hard_state
     if applied.term > hard_state.term:

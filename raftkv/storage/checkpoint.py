@@ -1,11 +1,11 @@
-"""Snapshots as one stream of bytes: `Checkpoint` reads it from a directory of files, `Receiver` writes such files.
+"""Snapshot streaming: `Checkpoint` reads a directory of files as one byte stream, and `Receiver` writes it back.
 
-Stream, integers big-endian: magic 8s (the last byte is the version), manifest length u32, manifest crc32 u32,
-manifest, then the files in its order. The manifest is a msgpack array: [index, term, stamp_ms, membership,
-[[name, size, crc32], …]]; index, term, stamp and membership were read from the checkpoint itself.
+Stream format (big-endian): magic 8s (the last byte is the version), manifest length u32, manifest crc32 u32, manifest,
+then the files in manifest order. The manifest is a msgpack array: [index, term, stamp_ms, membership, [[name, size,
+crc32], …]]. Index, term, timestamp and membership are read from the checkpoint itself.
 
-The receiver writes beside the data in use, under names that no start-up takes for an engine. It checks all names, sizes
-and checksums in the stream before the snapshot can replace the engine.
+The receiver writes next to the live data, under names that start-up never mistakes for an engine. It verifies all
+names, sizes and checksums in the stream before the snapshot can replace the engine.
 """
 
 from __future__ import annotations
@@ -70,9 +70,9 @@ class Manifest:
             raise SnapshotDamaged(f"its manifest can't be read: {error}") from error
         for part in manifest.parts:
             if not PART_NAME.match(part.name) or part.size_bytes < 0:
-                raise SnapshotDamaged(f"its manifest names a file {part.name!r} of {part.size_bytes} bytes")
+                raise SnapshotDamaged(f"its manifest lists an invalid file: {part.name!r} of {part.size_bytes} bytes")
         if len({part.name for part in manifest.parts}) != len(manifest.parts):
-            raise SnapshotDamaged("its manifest names a file twice")
+            raise SnapshotDamaged("its manifest lists a file twice")
         return manifest
 
     @property
@@ -115,7 +115,7 @@ class Checkpoint:
                     at = offset + got
                     piece = await self._disk.read_async(file, at - start, min(length - got, end - at))
                     if not piece:
-                        raise OSError(5, "a file of a checkpoint is shorter than it was", file.path)
+                        raise OSError(5, "a checkpoint file was truncated", file.path)
                     pieces.append(piece)
                     got += len(piece)
                 start = end
@@ -184,7 +184,7 @@ class Receiver:
         used any more.
         """
         if self.next_offset + len(chunk) > self.total_bytes:
-            raise SnapshotDamaged("it is longer than announced")
+            raise SnapshotDamaged("it is longer than its declared size")
         if self.next_offset == 0:
             await self._disk.run("make_directory", self.directory)
         offset = self.next_offset
@@ -203,20 +203,20 @@ class Receiver:
         if len(self._head) < _PREFIX_BYTES:
             return b""
         if self._head[: len(MAGIC)] != MAGIC:
-            raise SnapshotDamaged("it is not a snapshot of a version that this daemon reads")
+            raise SnapshotDamaged("it is not in a snapshot format that this daemon supports")
         length = int.from_bytes(self._head[len(MAGIC) : len(MAGIC) + 4], "big")
         crc = int.from_bytes(self._head[len(MAGIC) + 4 : _PREFIX_BYTES], "big")
         if length > MANIFEST_BYTES_MAX:
-            raise SnapshotDamaged(f"its manifest has {length} bytes")
+            raise SnapshotDamaged(f"invalid manifest length of {length} bytes")
         end = _PREFIX_BYTES + length
         if len(self._head) < end:
             return b""
         body = bytes(self._head[_PREFIX_BYTES:end])
         if zlib.crc32(body) != crc:
-            raise SnapshotDamaged("bad checksum of its manifest")
+            raise SnapshotDamaged("checksum mismatch in its manifest")
         self.manifest = Manifest.decode(body)
         if end + self.manifest.files_bytes != self.total_bytes:
-            raise SnapshotDamaged("its files are not as long as announced")
+            raise SnapshotDamaged("its file sizes do not match its declared size")
         rest = bytes(self._head[end:])
         self._head.clear()
         return rest
@@ -243,7 +243,7 @@ class Receiver:
             return
         part = manifest.parts[self._part]
         if self._crc != part.crc:
-            raise SnapshotDamaged(f"bad checksum of its file {part.name}")
+            raise SnapshotDamaged(f"checksum mismatch in its file {part.name}")
         await self._disk.sync_async(self._file)
         self._file.close()
         self._file = None

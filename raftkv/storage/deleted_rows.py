@@ -1,7 +1,7 @@
-"""Which parts of RocksDB are worth compacting because large rows in them were deleted.
+"""Compaction hints: tracks the RocksDB key ranges in which large rows were deleted.
 
-RocksDB counts deletions, not their bytes, so a few deleted values of a megabyte each never start a compaction. This
-keeps their sizes. It is only a hint: it is lost at a restart, and never changes data.
+RocksDB counts deletions, not their bytes, so deleting a few megabyte-sized values never triggers a compaction. This
+module records their sizes. The record is only a hint: it is lost on restart, and never affects data.
 """
 
 from __future__ import annotations

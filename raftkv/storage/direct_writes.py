@@ -1,12 +1,12 @@
-"""Durable writes that no thread waits for: Linux' own asynchronous I/O (io_submit(2) with O_DIRECT and RWF_DSYNC).
+"""Durable writes without a thread, using Linux native asynchronous I/O (io_submit(2) with O_DIRECT and RWF_DSYNC).
 
-The kernel writes past its cache, flushes the device, and says through an eventfd that both are done. Meanwhile the
-loop goes on. A thread would have to take the interpreter's lock before and after each call, which under load was a
-tenth of what a leader did. Kernel, processor and file system must support such writes. Where they don't, `open` returns
-None or `start` returns False, and the caller has to write in another way.
+The kernel bypasses the page cache, flushes the device, and signals completion through an eventfd while the event loop
+keeps running. A thread would have to acquire the GIL before and after each call, which was a tenth of a leader's work
+under load. The kernel, CPU and file system must support such writes. Otherwise `open` returns None or `start` returns
+False, and the caller must fall back to another method.
 
-Some file systems only claim to support them: btrfs writes and flushes within io_submit(2). Others may wait within that
-call when the disk stalls, as ext4 does for its journal. When `start` notices such a wait, it refuses for a while.
+Some file systems only claim support: btrfs writes and flushes inside io_submit(2). Others may block in that call when
+the disk stalls, as ext4 does for its journal. When `start` detects blocking, it declines writes for a while.
 """
 
 from __future__ import annotations

@@ -1,17 +1,15 @@
-"""All access to files: `Disk` is the interface, and `OsDisk` implements it for real files.
+"""The file system abstraction: `Disk` is the interface for all file access, and `OsDisk` implements it for real files.
 
-The simulator implements `Disk` over memory and virtual time, so a job for a disk is *data* (an operation's name and its
-arguments), never a closure. A subclass supplies primitives. Operations of several steps that a crash may interrupt
-(`write_durably`, `create`, `rename`, …) are composed of them here, once, so that the crash tests run the very steps
-that production runs.
+The simulator implements `Disk` with memory and virtual time, so a disk job is *data* (an operation name and arguments),
+never a closure. Subclasses supply the primitives. Multi-step operations that a crash may interrupt (`write_durably`,
+`create`, `rename`, …) are composed from them here, so that crash tests run the same steps as production.
 
-There are two kinds of calls: blocking ones for start-up and rare moments, and asynchronous ones that run in a lane.
-Jobs of one lane run in order. The WAL has a lane of its own, and never waits for bulk work. Where the kernel can write
-the log without a thread, it does (`direct_writes.py`). The loop that was running at the call gets the result. If that
-loop is closed by then, the result is dropped.
+Blocking calls are for start-up and rare events. Asynchronous calls run in an I/O queue (`lane`), whose jobs run in
+order. The WAL has its own queue, so it never waits for bulk work, and it uses no thread where the kernel allows that
+(`direct_writes.py`). The result is delivered to the event loop that made the call, or dropped if that loop has closed.
 
-It must never: retry a failed sync, report a write as done before it is, or touch a file from the loop
-while a lane may be using it (so `close` goes through the lanes as well).
+This module must never retry a failed sync, report a write as complete before it is, or access a file from the event
+loop while an I/O queue may be using it (so `close` is queued as well).
 """
 
 # Paths are plain strings, and this is the one module that touches files.

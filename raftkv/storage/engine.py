@@ -1,8 +1,8 @@
-"""What the state machines need from a storage engine, and `Overlay`, in which the commands of one entry see each other.
+"""The storage engine interface, and `Overlay`, which lets the commands of one entry see each other's writes.
 
-An engine is an ordered map from bytes to bytes. Each write is atomic. Only `flush` makes sure that writes survive a
-crash. Of the writes since the last flush a crash may leave the first ones, and the Raft log has the others. No engine
-waits for the disk in `get`, `scan` or `write`.
+An engine is an ordered map from bytes to bytes. Each write is atomic, but only `flush` makes writes durable. A crash
+preserves some prefix of the writes since the last flush, and the Raft log has the rest. No engine waits for the disk in
+`get`, `scan` or `write`.
 """
 
 from __future__ import annotations

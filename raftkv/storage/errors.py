@@ -1,28 +1,28 @@
-"""The errors of storage. The `str()` of each one is one line for a human: what, where, what to do.
+"""Storage errors. The `str()` of each is one human-readable line: what happened, where, and what to do.
 
-The tree:
+The hierarchy:
 
     StorageError
-    ├── DirectoryInUse        another process holds the data directory
-    ├── DirectoryDamaged      the data directory lacks a part, or its parts contradict each other
-    ├── NotADataDirectory     the directory holds the files of another program
-    ├── IdentityMismatch      the data directory is not that of this daemon
-    │   ├── OtherReplica        another role, gid or replica id
-    │   ├── PeersChanged        another set of peers
-    │   └── OtherCluster        another cluster id
-    ├── FormatTooNew          written by a later version
-    ├── LevelTooHigh          the group is at a level that this release doesn't know
-    ├── WrittenLater          the log has a record with a right checksum that only a later version can read
-    ├── Corruption            a file has lost bytes that were durable, at a known offset
-    ├── StateLost             entries between the engine's state and the log's start are missing
+    ├── DirectoryInUse        another process has locked the data directory
+    ├── DirectoryDamaged      the data directory is incomplete or inconsistent
+    ├── NotADataDirectory     the directory contains another program's files
+    ├── IdentityMismatch      the data directory belongs to another daemon
+    │   ├── OtherReplica        different role, gid or replica ID
+    │   ├── PeersChanged        different set of peers
+    │   └── OtherCluster        different cluster ID
+    ├── FormatTooNew          written by a later release
+    ├── LevelTooHigh          this release doesn't support the group's cluster version
+    ├── WrittenLater          a log record has a valid checksum, but only a later release can read it
+    ├── Corruption            a file has lost durable bytes at a known offset
+    ├── StateLost             entries are missing between the engine's state and the start of the log
     ├── EngineUnreadable      the engine can't be opened
     ├── EngineFailed          the engine failed while in use
-    ├── DiskFailed (OSError)  a system call failed, a full disk included
-    ├── SnapshotDamaged       a received snapshot can't be used: ask for another
-    └── WriteStall            the engine is behind and refuses writes for now
+    ├── DiskFailed (OSError)  a system call failed, for example because the disk is full
+    ├── SnapshotDamaged       a received snapshot can't be used; request another
+    └── WriteStall            the engine is behind, and temporarily refuses writes
 
-Nothing here is retried inside storage, and `DiskFailed` from the WAL ends the process: after a failed
-fsync nobody knows what is on the disk.
+The storage layer never retries after these errors. `DiskFailed` from the WAL terminates the process, because the
+contents of the disk are unknown after a failed fsync.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class StorageError(Exception):
     """The base class of all errors of storage."""
 
     is_for_good = True
-    """Whether a restart would fail in the same way, until somebody changes the daemon's options, release or data."""
+    """Whether a restart would fail in the same way until an operator changes the daemon's options, release or data."""
 
 
 class DirectoryInUse(StorageError):
@@ -59,7 +59,7 @@ class DirectoryDamaged(StorageError):
 class NotADataDirectory(StorageError):
     def __init__(self, path: str, name: str) -> None:
         self.path = path
-        super().__init__(f"directory {path} holds {name!r} and is not a data directory: choose an empty --data-dir")
+        super().__init__(f"directory {path} contains {name!r} and is not a data directory: choose an empty --data-dir")
 
 
 class IdentityMismatch(StorageError):
@@ -79,7 +79,7 @@ class OtherReplica(IdentityMismatch):
 
 class PeersChanged(IdentityMismatch):
     def __init__(self, path: str, found: object, expected: object) -> None:
-        super().__init__(path, "a group with replicas", found, expected, "start it with the --peers it was made with")
+        super().__init__(path, "a group with replicas", found, expected, "start the daemon with its original --peers")
 
 
 class OtherCluster(IdentityMismatch):
@@ -93,7 +93,8 @@ class FormatTooNew(StorageError):
     def __init__(self, path: str, found: int, supported: int) -> None:
         self.path = path
         super().__init__(
-            f"{path} has format {found}, this version reads up to {supported}: start the version that wrote it"
+            f"{path} has format {found}, but this release supports formats up to {supported}: run the release that "
+            "wrote it"
         )
 
 
@@ -102,8 +103,8 @@ class LevelTooHigh(StorageError):
         self.path = path
         self.level = level
         super().__init__(
-            f"data directory {path} is at {level}, which this release, {release}, doesn't know: "
-            f"start release {level.release} or a later one"
+            f"data directory {path} is at cluster version {level.number}, which this release, {release}, doesn't "
+            f"support: run release {level.release} or a later one"
         )
 
 
@@ -111,8 +112,8 @@ class WrittenLater(StorageError):
     def __init__(self, path: str, offset: int, reason: str) -> None:
         self.path = path
         super().__init__(
-            f"{path} has a record at byte {offset} that this release can't read, though its checksum is right "
-            f"({reason}): start the release that wrote it"
+            f"{path} has a record at byte {offset} that this release can't read, although its checksum is valid "
+            f"({reason}): run the release that wrote it"
         )
 
 
@@ -147,7 +148,7 @@ class EngineUnreadable(StorageError):
         self.path = path
         self.reason = reason
         self.is_for_good = not any(os.strerror(number) in reason for number in PASSING)
-        advice = "the replica must be replaced" if self.is_for_good else "put that right, then start the daemon again"
+        advice = "the replica must be replaced" if self.is_for_good else "fix the cause, then restart the daemon"
         super().__init__(f"engine {path} can't be opened: {reason}; {advice}")
 
 
@@ -157,8 +158,8 @@ class EngineFailed(StorageError):
     def __init__(self, path: str, reason: str) -> None:
         self.path = path
         self.reason = reason
-        advice = "free some space" if "No space left" in reason else "check the disk"
-        super().__init__(f"engine {path} failed: {reason}; {advice}, then start the daemon again")
+        advice = "free some disk space" if "No space left" in reason else "check the disk"
+        super().__init__(f"engine {path} failed: {reason}; {advice}, then restart the daemon")
 
 
 class DiskFailed(StorageError, OSError):
@@ -170,10 +171,8 @@ class DiskFailed(StorageError, OSError):
         self.path = path
         self.reason = reason or os.strerror(number)
         full = number in (errno.ENOSPC, errno.EDQUOT)
-        advice = "free some space" if full else "check the disk and its permissions"
-        super().__init__(
-            number, f"disk operation on {path} failed: {self.reason}; {advice}, then start the daemon again"
-        )
+        advice = "free some disk space" if full else "check the disk and its permissions"
+        super().__init__(number, f"disk operation on {path} failed: {self.reason}; {advice}, then restart the daemon")
 
     def __str__(self) -> str:
         return str(self.args[1])
@@ -200,4 +199,6 @@ class WriteStall(StorageError):
     is_for_good = False
 
     def __init__(self, path: str) -> None:
-        super().__init__(f"engine {path} is behind with its background work and takes no writes for now")
+        super().__init__(
+            f"write stall: engine {path} is behind with its background work and temporarily refuses writes"
+        )

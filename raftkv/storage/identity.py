@@ -1,9 +1,9 @@
-"""The identity: a small file that says whose data directory this is, written when the directory is made.
+"""The identity file, which records the replica that owns a data directory. It is written when the directory is created.
 
-Version 1 of the file is for a group at level 0. Version 2 adds the highest level that the log has ever held. That is
-written before anything of the level, so that a release that doesn't know the level never opens the directory. The
-directory stays at that level even if the entry that has raised it is cut off the log again. Version 2 also has the
-number that the group has given to the directory, if it was admitted later than the group's founders.
+File format 1 is for a group at cluster version 0. Format 2 adds the highest cluster version that the log has ever
+contained. That is written before any data of the new version, so a release that doesn't support the version never opens
+the directory. It is not lowered even if the entry that raised it is truncated from the log. Format 2 also holds the
+member ID that the group assigned to the directory, unless the replica is an initial member.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Identity:
         """
         body = data[4:]
         if len(data) < 5 or zlib.crc32(body) != int.from_bytes(data[:4], "big"):
-            raise Corruption(path, 0, "bad checksum of the identity")
+            raise Corruption(path, 0, "checksum mismatch in the identity file")
         fields: list[Any] = msgpack.unpackb(body)
         if fields[0] > VERSION:
             raise FormatTooNew(path, int(fields[0]), VERSION)

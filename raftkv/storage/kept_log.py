@@ -1,12 +1,12 @@
-"""Log entries on disk behind the log's start, for followers that catch up after a snapshot.
+"""Log retention: keeps compacted entries on disk for followers that catch up after a snapshot.
 
-A segment that the log no longer needs is moved to a folder of its own instead of being removed. The log's recovery
-never sees it there, so a restart replays no more than usual, and start-up empties the folder. Entries are read from
-these segments and from those of the log itself, except for the active one, which is still being written.
+A segment that the log no longer needs is moved to a separate directory instead of being deleted. WAL recovery ignores
+that directory, so a restart replays no more than usual, and start-up empties it. Entries are read from the retained
+segments and from the log's own segments, except the active one, which is still being written.
 
-A segment may hold entries that were replaced later on. What counts is the last record of an entry: it is in the last
-segment that has an index as low as the entry's. This rests on having all segments from the first one kept up to the
-active one.
+A segment may contain entries that were later overwritten. The last record of an entry is the valid one; it is in the
+last segment that contains an index at or below the entry's. This requires all segments from the first retained one to
+the active one.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""The engine in memory: for the simulator and for tests.
+"""The in-memory storage engine, for the simulator and tests.
 
-The engine's state is in memory. A file in its directory has the state of the last flush, with which the engine begins
-again after a crash. RocksDB may then have later writes, too, because it also flushes of its own accord. A
-`MemoryBacking` imitates this: it outlives the simulated process, and gives back the first writes since the last flush,
-a *random* number of them.
+A file in the engine's directory holds the state as of the last flush, and the engine restarts from it after a crash.
+RocksDB may also keep later writes, because it flushes automatically. `MemoryBacking` imitates this: it outlives the
+simulated process, and restores a *random* prefix of the writes since the last flush.
 """
 
 from __future__ import annotations
@@ -147,6 +146,6 @@ def _decode(path: str, data: bytes) -> tuple[int, SortedDict]:
     if data[: len(MAGIC)] != MAGIC:
         raise EngineUnreadable(path, "not a state file of this version")
     if zlib.crc32(body) != int.from_bytes(data[len(MAGIC) : len(MAGIC) + 4], "big"):
-        raise EngineUnreadable(path, "bad checksum")
+        raise EngineUnreadable(path, "checksum mismatch")
     number, pairs = msgpack.unpackb(body)
     return number, SortedDict(dict(pairs))

@@ -1,19 +1,19 @@
-"""The engine over RocksDB (rocksdict), without RocksDB's own WAL: the Raft log is the WAL.
+"""The RocksDB storage engine (rocksdict). RocksDB's own WAL is disabled, because the Raft log serves as the WAL.
 
-Which thread makes a call depends on whether the call holds the GIL. As measured with rocksdict 0.3.29, `open`, `write`,
-`get` and `checkpoint` hold it, while `flush(wait=True)`, `compact_range` and `close` release it. So `flush` runs in
-this engine's own thread. A checkpoint follows a flush there, after which it holds the GIL for a few milliseconds only.
-`compact_range` has a thread for itself, so that no flush waits for it.
+The thread for each call depends on whether the call holds the GIL. Measured with rocksdict 0.3.29, `open`, `write`,
+`get` and `checkpoint` hold it, while `flush(wait=True)`, `compact_range` and `close` release it. `flush` therefore runs
+in the engine's own thread. A checkpoint follows a flush in that thread, and then holds the GIL for only a few
+milliseconds. `compact_range` has a separate thread, so that it never delays a flush.
 
-Two more measurements: tables that a range delete covers whole are dropped unread, 60 MB in a tenth of a second, and
-`batch[key] = value` costs a third of `batch.put(key, value)`.
+Also measured: tables entirely covered by a range delete are dropped unread (60 MB in 0.1 s), and `batch[key] = value`
+costs a third of `batch.put(key, value)`.
 
-A row costs RocksDB about 1 µs, and each log entry writes some rows that the next entry writes again: sessions,
-counters, the applied index. So this engine keeps the latest changes, and gives them to RocksDB together. A crash
-loses them, like the changes that RocksDB itself has only in memory. It also keeps the rows that were read last.
+Writing a row costs RocksDB about 1 µs, and consecutive log entries rewrite the same rows: sessions, counters, the
+applied index. The engine therefore buffers recent changes and writes them as one batch. A crash loses this buffer, as
+it loses RocksDB's memtables. The engine also caches recently read rows.
 
-It must never: write with sync (it holds the GIL over an fsync), use another column family (`flush` flushes
-the default one only), or wait in `write` (`no_slowdown`: a stall was measured to freeze every thread).
+The engine must never write with sync (which holds the GIL during an fsync), use another column family (`flush` covers
+only the default one), or block in `write` (`no_slowdown`: a write stall was measured to freeze every thread).
 """
 
 from __future__ import annotations

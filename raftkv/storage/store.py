@@ -1,19 +1,19 @@
-"""Everything in one data directory, kept consistent over any crash.
+"""The store: manages one data directory, and keeps it consistent across any crash.
 
-    LOCK          held for the life of the process
-    identity      whose directory this is; written last when the directory is made, to show that the rest is complete
-    CURRENT       the name of the engine directory in use; replacing this file is the atomic swap
-    wal/          the log's segments
-    engine/N/     the engine's files; start-up removes all N but the current one
+    LOCK          held for the lifetime of the process
+    identity      the directory's owner; written last at creation, to mark the directory as complete
+    CURRENT       the name of the active engine directory; replacing this file swaps engines atomically
+    wal/          the log segments
+    engine/N/     the engine's files; start-up removes every N but the current one
     incoming/     a snapshot being received; start-up removes it
-    checkpoints/  snapshots being sent, and in checkpoints/log the log that follows on them; start-up removes all
+    checkpoints/  snapshots being sent, and the log that follows them (checkpoints/log); start-up removes all
 
-Four rows of the engine say which state it contains. The applied row is written with every batch of the state machine,
-the rows of the membership, of the group's level and of its last halt with the entries that set them. The log is
-compacted only up to what the engine has flushed.
+Four engine rows describe the state that the engine contains. The applied row is written with every state machine batch.
+The rows for the membership, the cluster version and the last write barrier are written with the entries that set them.
+The log is compacted only up to the state that the engine has flushed.
 
-It must never: let the log start above the engine's durable state, or use a directory that is not this
-replica's. Keys that begin with a zero byte are the store's own.
+The store must never let the log start beyond the engine's durable state, or use another replica's directory. Keys that
+begin with a zero byte are reserved for the store.
 """
 
 from __future__ import annotations
@@ -358,7 +358,7 @@ class Store:
                 self._drop_incoming()
                 free_bytes = self.free_bytes()
                 if total_bytes > free_bytes:
-                    raise SnapshotDamaged(f"it takes {total_bytes} bytes, and the disk has {free_bytes} left")
+                    raise SnapshotDamaged(f"it needs {total_bytes} bytes, but the disk has only {free_bytes} free")
                 directory = join(self._directory, "incoming", snapshot_id.hex())
                 self._receiver = receiver = Receiver(self._disk, directory, snapshot_id, total_bytes)
             elif receiver is None or not is_this:
@@ -395,12 +395,12 @@ class Store:
     ) -> None:
         receiver = self._receiver
         if receiver is None or receiver.snapshot_id != snapshot_id or not receiver.complete:
-            raise SnapshotDamaged("it has not arrived whole")
+            raise SnapshotDamaged("it is incomplete")
         manifest = receiver.manifest
         assert manifest is not None
         if (manifest.applied.index, manifest.applied.term, manifest.membership) != (index, term, membership):
             self._drop_incoming()
-            raise SnapshotDamaged("its manifest contradicts its label")
+            raise SnapshotDamaged("its manifest does not match the announced index, term or membership")
         number = self._engine_number + 1
         directory = join(self._directory, "engine", str(number))
         try:
@@ -445,9 +445,9 @@ class Store:
             engine = self._engine_factory(directory)
             try:
                 if read_applied(directory, engine) != manifest.applied:
-                    raise SnapshotDamaged("its applied row contradicts its manifest")
+                    raise SnapshotDamaged("its applied row does not match its manifest")
                 if read_membership(directory, engine) != manifest.membership:
-                    raise SnapshotDamaged("its membership row contradicts its manifest")
+                    raise SnapshotDamaged("its membership row does not match its manifest")
             except BaseException:
                 engine.close()
                 raise
@@ -487,7 +487,7 @@ def read_level(path: str, engine: StorageEngine) -> Level:
     try:
         return Level.decode(row) if row is not None else GROUND
     except ValueError as error:
-        raise Corruption(path, 0, f"its row of the level can't be read: {error}") from error
+        raise Corruption(path, 0, f"its cluster version row can't be read: {error}") from error
 
 
 def read_halt(path: str, engine: StorageEngine) -> Halt:
@@ -498,7 +498,7 @@ def _decode_halt(path: str, row: bytes | None) -> Halt:
     try:
         return Halt.decode(row) if row is not None else Halt()
     except ValueError as error:
-        raise Corruption(path, 0, f"its row of the last halt can't be read: {error}") from error
+        raise Corruption(path, 0, f"its write barrier row can't be read: {error}") from error
 
 
 def _decode_applied(path: str, row: bytes | None) -> Applied:
@@ -530,7 +530,7 @@ def _clear_unfinished(disk: Disk, directory: str, engine_factory: EngineFactory)
     if strange:
         raise NotADataDirectory(directory, strange[0])
     if _holds_data(disk, directory, engine_factory):
-        raise DirectoryDamaged(directory, "it holds data but its identity is missing")
+        raise DirectoryDamaged(directory, "it contains data but its identity file is missing")
     for name in sorted(names):
         disk.remove_tree(join(directory, name))
     disk.sync_directory(directory)
@@ -586,7 +586,7 @@ def _current_engine(disk: Disk, directory: str, is_new: bool) -> int:
     try:
         number = int(disk.read(path))
     except ValueError:
-        raise Corruption(path, 0, "it does not hold a number") from None
+        raise Corruption(path, 0, "it does not contain a number") from None
     if not disk.is_directory(join(directory, "engine", str(number))):
         raise DirectoryDamaged(directory, f"engine/{number} is missing")
     return number

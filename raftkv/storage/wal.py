@@ -1,14 +1,13 @@
-"""The write-ahead log: it makes Raft's hard state and entries durable, before any message relies on them.
+"""The write-ahead log (WAL), which makes Raft's hard state and entries durable before any message depends on them.
 
-Group commit: one write and sync is under way at a time, and all that is appended meanwhile goes out with the next one.
-Segments are made and filled with zeros before they are needed, so that a sync writes data and no metadata. The log has
-to wait for a new segment only if it grows faster than the disk can fill the next one. A segment gets its name when its
-first batch is durable.
+Group commit: one write and sync is in flight at a time, and everything appended meanwhile goes into the next one.
+Segments are preallocated and zero-filled, so that a sync writes only data, not metadata. The log waits for a new
+segment only if it grows faster than the disk can zero-fill one. A segment gets its final name when its first batch is
+durable.
 
-It must never: call `done` before the bytes are durable, retry a write or sync that failed (nobody knows
-what the disk holds then: `on_failure` ends the process), write to a sector that holds older batches (a power failure
-could destroy them), or drop a segment that the log start still needs.
-Formats are in `wal_format`, recovery in `wal_recovery`.
+The WAL must never call `done` before the data is durable, retry a failed write or sync (the disk's contents are then
+unknown, so `on_failure` terminates the process), write to a sector that contains older batches (a power failure could
+destroy them), or drop a segment that the log start still needs. See also `wal_format` and `wal_recovery`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The bytes of a WAL segment: how they are made and how they are read. Pure.
+"""The on-disk format of a WAL segment: encoding and decoding, without I/O.
 
-A segment is a file of fixed size, filled with zeros when made. All integers are big-endian.
+A segment is a fixed-size file, zero-filled at creation. All integers are big-endian.
 
     segment   block 0: segment header; from block 1 on: batches, each at the start of a block; zeros
     header    magic 8s, version u16, number u64, base u64, size u64, salt u64, crc32 of all that
@@ -11,17 +11,17 @@ A segment is a file of fixed size, filled with zeros when made. All integers are
               START: index u64, term u64, reset u8, encoded membership (empty: none)
               ENTRY: exactly `Entry.encoded`
 
-A batch is what one write and one sync make durable together. A write fills whole sectors, so that no later one
-touches a sector with older batches. Each block that is left over in the last sector holds a batch without records. That
-way every release can read the log.
+A batch is the data that one write and one sync make durable. A write fills whole sectors, so that no later write
+touches a sector with older batches. Each unused block in the last sector holds an empty batch, so that every release
+can read the log.
 
-Offsets are *global*: a segment's base plus the position in its file. The next segment's base is the end of this one. A
-batch's `offset` is where it begins itself, so it can't be taken for another batch. Its `durable` is the global offset
-up to which the log was durable when the batch was written. One batch is under way at a time, so that is the end of the
-batch before. So the batches form a chain, which shows, also across segments, that none is missing.
+Offsets are *global*: a segment's base plus the position in its file. Each segment's base is the end of the previous
+one. A batch's `offset` is its own position, so it can't be mistaken for another batch. Its `durable` is the global
+offset up to which the log was durable when the batch was written. Only one batch is in flight at a time, so that is the
+end of the previous batch. The batches thus form a chain, which proves that none is missing, even across segments.
 
-The salt is random and new with each segment, so no client can write a value that passes for a batch.
-The segment header's layout holds for every version.
+Each segment has a new random salt, so a client can't craft a value that looks like a batch. The layout of the segment
+header is the same in every version.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ def decode_segment_header(data: bytes) -> SegmentHeader:
     if magic != SEGMENT_MAGIC:
         raise Bad(0, "not a log segment")
     if zlib.crc32(data[: SEGMENT_HEADER.size - 4]) != crc:
-        raise Bad(0, "bad checksum of the segment header")
+        raise Bad(0, "checksum mismatch in the segment header")
     return SegmentHeader(version, number, base, size_bytes, salt)
 
 
@@ -185,14 +185,14 @@ def decode_batch_header(data: bytes, position: int, header: SegmentHeader) -> tu
     The log was durable up to the global offset `durable` when the batch was written.
     """
     if position + BATCH_HEADER_BYTES > len(data):
-        raise Bad(position, "the file ends")
+        raise Bad(position, "unexpected end of file")
     magic, crc, offset, durable, length = BATCH_HEADER.unpack_from(data, position)
     if magic != BATCH_MAGIC:
-        raise Bad(position, "no batch")
+        raise Bad(position, "no batch header")
     if zlib.crc32(data[position + 8 : position + BATCH_HEADER_BYTES], header.seed) != crc:
-        raise Bad(position, "bad checksum of a batch header")
+        raise Bad(position, "checksum mismatch in a batch header")
     if offset != header.base + position:
-        raise Bad(position, f"a batch of offset {offset}")
+        raise Bad(position, f"a batch with unexpected offset {offset}")
     return durable, length
 
 
@@ -210,10 +210,10 @@ def decode_batch(data: bytes, position: int, header: SegmentHeader) -> Batch:
         size, crc, kind = _RECORD.unpack_from(data, at)
         after = at + _RECORD_PREFIX_BYTES + size
         if size == 0 or after > end:
-            raise Bad(at, f"a record of {size} bytes")
+            raise Bad(at, f"a record with an invalid size of {size} bytes")
         body = data[at + _RECORD.size : after]
         if zlib.crc32(body, _SEEDS[kind]) != crc:
-            raise Bad(at, "bad checksum of a record")
+            raise Bad(at, "checksum mismatch in a record")
         try:
             records.append(Entry.decode(body) if kind == ENTRY else _decode_state(kind, body))
         except (ValueError, struct.error) as error:

@@ -1,15 +1,15 @@
-"""Reading a WAL back after any crash.
+"""WAL crash recovery: replays the log, and distinguishes a torn write from corruption.
 
 Batches are replayed in order until one can't be read, at global offset *here*. Then:
 
-* If the next segment begins with a batch whose `durable` is *here*, nothing is missing, and replay goes on there.
-* Otherwise the rest of the log, later segments included, is searched for batch headers. If the `durable` of one of them
-  is beyond *here*, bytes are gone that were durable when it was written. That is a `Corruption`, with file and offset.
-  If there is none, *here* is where the last write was torn, and all after it is cut off and overwritten with zeros.
+* If the next segment begins with a batch whose `durable` is *here*, nothing is missing, and replay continues there.
+* Otherwise recovery searches the rest of the log, including later segments, for batch headers. If one has a `durable`
+  beyond *here*, durable data has been lost, and recovery raises `Corruption` with the file and offset. If none has,
+  the last write was torn at *here*, and everything after it is truncated and overwritten with zeros.
 
-Entries in a torn write were never acknowledged. Corrupt ones may have been, so they are never cut off. Nor is a record
-with the right checksum that this release can't read. Batches that are kept are never written again, because a power
-failure meanwhile could destroy them.
+Entries in a torn write were never acknowledged. Corrupt entries may have been, so they are never truncated. Neither is
+a record that has a valid checksum but that this release can't read. Retained batches are never rewritten, because a
+power failure during the rewrite could destroy them.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class Replay:
                 raise Corruption(segment.path, position, f"entries {start.index + 1} to {first - 1} are missing")
             behind = start.index - first + 1
             if 0 < behind <= len(self.entries) and self.entries[behind - 1].term != start.term:
-                raise Corruption(segment.path, position, f"entry {start.index} is not of term {start.term}")
+                raise Corruption(segment.path, position, f"entry {start.index} does not have term {start.term}")
             del self.entries[:behind]
 
 
@@ -230,7 +230,7 @@ def _find_segments(disk: Disk, directory: str) -> tuple[list[Segment], list[str]
         if header.version > VERSION:
             raise FormatTooNew(path, header.version, VERSION)
         if header.number != number or (segments and header.base != segments[-1].header.end):
-            raise Corruption(path, 0, f"the header is that of segment {header.number} at {header.base}")
+            raise Corruption(path, 0, f"the header belongs to segment {header.number} at offset {header.base}")
         segments.append(Segment(path, header))
     return segments, dropped
 

@@ -70,7 +70,7 @@ def test_a_log_that_starts_above_the_applied_entry_has_lost_state() -> None:
 
 
 def test_two_terms_for_the_entry_at_the_log_start_are_a_contradiction() -> None:
-    with pytest.raises(DirectoryDamaged, match="entry 4 is of term 1 in the log and of 2 in the engine"):
+    with pytest.raises(DirectoryDamaged, match="entry 4 has term 1 in the log but term 2 in the engine"):
         decide(Applied(4, 2), log(4, 1, entries(5, 9)))
 
 

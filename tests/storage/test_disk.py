@@ -226,7 +226,7 @@ def test_a_full_device_is_an_error_with_its_number() -> None:
     failed = DiskFailed.of(caught.value, "/data/wal/1")
     assert isinstance(failed, OSError) and failed.errno == errno.ENOSPC
     assert str(failed) == (
-        "disk operation on /data/wal/1 failed: No space left on device; free some space, then start the daemon again"
+        "disk operation on /data/wal/1 failed: No space left on device; free some disk space, then restart the daemon"
     )
     assert DiskFailed.of(failed, "/other") is failed
 

@@ -568,7 +568,7 @@ def test_a_stall_is_waited_for_by_the_writer_alone() -> None:
             turns += 1
         assert turns > 3 and engine.get(b"a") == b"1"
         engine.left = 1000
-        with pytest.raises(WriteStall, match="takes no writes for now"):
+        with pytest.raises(WriteStall, match="temporarily refuses writes"):
             await write_through_stalls(engine, {b"b": b"1"}, timeout_s=0.05)
         assert engine.get(b"b") is None
 
@@ -610,7 +610,7 @@ def test_rocksdb_on_a_disk_that_takes_no_more_fails_clearly_and_keeps_what_was_f
     assert done.returncode == 0 and done.stderr == "", done.stderr
     lines = done.stdout.splitlines()
     assert len(lines) == 3
-    assert all("File too large" in line and line.endswith("then start the daemon again") for line in lines)
+    assert all("File too large" in line and line.endswith("then restart the daemon") for line in lines)
     engine = RocksEngine(directory)
     assert engine.get(b"a") == b"1"
     rest = [key for key, _ in engine.scan(b"k", b"l")]

@@ -33,8 +33,8 @@ def test_a_release_that_does_not_know_the_level_is_named_the_one_to_start() -> N
         with pytest.raises(LevelTooHigh) as refused:
             machine.open()
         assert refused.value.is_for_good and str(refused.value) == (
-            f"data directory data is at level {NEXT.highest}, which this release, {PRESENT.name}, doesn't know: "
-            "start release 9.0.0 or a later one"
+            f"data directory data is at cluster version {NEXT.highest}, which this release, {PRESENT.name}, "
+            "doesn't support: run release 9.0.0 or a later one"
         )
         opened(machine, NEXT).close()
 
@@ -49,7 +49,7 @@ def test_a_sound_record_of_a_later_release_is_no_torn_write() -> None:
         await machine.append(store, None, [entry(1, 1), Entry.make(1, 2, 99, 2, b"")])
         store.close()
         for _ in range(2):  # nothing was cut off the first time
-            with pytest.raises(WrittenLater, match=r"unknown kind 99.*start the release that wrote it"):
+            with pytest.raises(WrittenLater, match=r"unknown kind 99.*run the release that wrote it"):
                 machine.open()
 
     asyncio.run(run())

@@ -257,7 +257,7 @@ async def used(machine: Machine, last: int = 20) -> None:
         ("wal", Corruption, "the log is missing"),
         ("engine", DirectoryDamaged, "engine/1 is missing"),
         ("CURRENT", DirectoryDamaged, "CURRENT is missing"),
-        ("identity", DirectoryDamaged, "it holds data but its identity is missing"),
+        ("identity", DirectoryDamaged, "it contains data but its identity file is missing"),
         ("engine/1/STATE", StateLost, "the log starts after entry 15, the engine ends at 0"),
     ],
 )
@@ -315,14 +315,14 @@ def test_later_formats_are_refused(machine: Machine) -> None:
     store.engine.write({APPLIED_KEY: b"\x02" + row[1:]})
     run(store.engine.flush())
     store.close()
-    with pytest.raises(FormatTooNew, match="has format 2, this version reads up to 1"):
+    with pytest.raises(FormatTooNew, match="has format 2, but this release supports formats up to 1"):
         machine.open()
 
 
 def test_a_directory_with_strange_files_is_not_taken_for_a_new_one(machine: Machine) -> None:
     machine.disk.make_directory("data")
     machine.disk.write_durably("data/thesis.txt", b"years of work")
-    with pytest.raises(NotADataDirectory, match=r"holds 'thesis\.txt' and is not a data directory"):
+    with pytest.raises(NotADataDirectory, match=r"contains 'thesis\.txt' and is not a data directory"):
         machine.open()
     assert machine.disk.read("data/thesis.txt") == b"years of work"
 
@@ -334,7 +334,7 @@ def test_a_lost_identity_is_not_taken_for_a_new_directory(machine: Machine, also
     if also_lost:
         machine.disk.remove_tree(f"data/{also_lost}")
     for _ in range(2):
-        with pytest.raises(DirectoryDamaged, match="it holds data but its identity is missing"):
+        with pytest.raises(DirectoryDamaged, match="it contains data but its identity file is missing"):
             machine.open()
 
 
@@ -461,10 +461,10 @@ def test_chunks_twice_out_of_order_or_of_an_unknown_snapshot_are_not_stored(mach
         assert await send(500, 100, b"x" * 16) == 0
         assert await send(500, total) == total
         assert await send(500, 100) == total
-        with pytest.raises(SnapshotDamaged, match="not arrived whole"):
+        with pytest.raises(SnapshotDamaged, match="it is incomplete"):
             await receiver.install(b"x" * 16, 12, 1, MEMBERS, HardState(1))
         await receiver.install(checkpoint.id, 12, 1, MEMBERS, HardState(1))
-        with pytest.raises(SnapshotDamaged, match="not arrived whole"):
+        with pytest.raises(SnapshotDamaged, match="it is incomplete"):
             await receiver.install(checkpoint.id, 12, 1, MEMBERS, HardState(1))
 
     run(scenario())
@@ -566,7 +566,7 @@ def test_a_snapshot_with_another_label_or_other_rows_is_refused(machine: Machine
         other = other_machine(machine)
         receiver = other.open()
         await stream(checkpoint, receiver)
-        with pytest.raises(SnapshotDamaged, match="label"):
+        with pytest.raises(SnapshotDamaged, match="announced index, term or membership"):
             await receiver.install(checkpoint.id, 13, 1, MEMBERS, HardState(1))
         whole = await checkpoint.read(0, checkpoint.total_bytes)
         (part,) = (p for p in checkpoint.parts)
@@ -589,7 +589,7 @@ def test_a_full_disk_refuses_the_snapshot_and_leaves_the_rest(machine: Machine) 
         receiver = other_machine(machine).open()
         used_bytes = UNBOUNDED_BYTES - machine.disk.room_bytes()
         machine.disk.capacity_bytes = used_bytes + 100
-        with pytest.raises(SnapshotDamaged, match=r"it takes \d+ bytes, and the disk has 100 left"):
+        with pytest.raises(SnapshotDamaged, match=r"it needs \d+ bytes, but the disk has only 100 free"):
             await stream(checkpoint, receiver)
         machine.disk.capacity_bytes = None
         machine.disk.fail("write", errno.ENOSPC, path_part="incoming")  # taken by others meanwhile

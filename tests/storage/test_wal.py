@@ -333,7 +333,7 @@ def test_a_failed_write_or_sync_is_reported_once_and_never_retried(disk: FakeDis
     assert len(failures) == 1 and failures[0].errno == number
     assert isinstance(failures[0], DiskFailed)
     assert f"{DIRECTORY}/000000000001.wal" in str(failures[0])
-    assert ("free some space" in str(failures[0])) == (number == errno.ENOSPC)
+    assert ("free some disk space" in str(failures[0])) == (number == errno.ENOSPC)
     disk.power_loss()
     _, state = open_wal(disk)
     assert entries(1, 1) == state.entries[:1]
