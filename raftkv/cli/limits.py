@@ -90,13 +90,13 @@ _DAEMON = (
     Limit(
         "protocol.limits.CONNECTIONS_MAX",
         "client connections; native and Redis clients are counted separately",
-        "connections are open",
+        "connection limit of",
     ),
     Limit(
         "protocol.limits.CLIENTS_HELD_BYTES_MAX",
         "total size of all client buffers (incomplete and queued requests, open MULTIs, unread replies); "
         "the largest consumer is disconnected",
-        "clients hold too many bytes",
+        "client buffer limit exceeded",
     ),
     Limit("protocol.limits.FRAME_BYTES_MAX", "size of a protocol message", "exceeds the limit of"),
     Limit(

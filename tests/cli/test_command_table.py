@@ -88,9 +88,15 @@ def test_words_that_only_look_like_options(line: str, words: tuple[bytes, ...]) 
         ("scan --limit five", "--limit: 'five' is not a whole number"),
         ("scan --limit 0", "--limit: 0 is out of range: it must be between 1 and 4611686018427387904"),
         ("get k -o yaml", "-o: 'yaml' is not one of plain, json, table"),
-        ("get k --timeout soon", "--timeout: 'soon' is not a time; write seconds, such as 10 or 0.5, or 500ms"),
-        ("get k --timeout 0", "--timeout: '0' is not a time that is more than 0 and at most 86400 seconds"),
-        ("get k --timeout nan", "--timeout: 'nan' is not a time that is more than 0 and at most 86400 seconds"),
+        ("get k --timeout soon", "--timeout: 'soon' is not a duration; use seconds, such as 10 or 0.5, or 500ms"),
+        (
+            "get k --timeout 0",
+            "--timeout: '0' is out of range: a duration must be more than 0 and at most 86400 seconds",
+        ),
+        (
+            "get k --timeout nan",
+            "--timeout: 'nan' is out of range: a duration must be more than 0 and at most 86400 seconds",
+        ),
         ("get k --controllers h", "--controllers: address 'h' is not HOST:PORT"),
         ("--limit 5", "raftkv-kv has no option --limit; `raftkv-kv --help` lists its options"),
         ("get k --keep-going=maybe", "--keep-going takes no value other than yes or no"),
@@ -132,7 +138,7 @@ def test_every_setting_has_an_environment_variable() -> None:
 
 def test_the_command_line_wins_over_the_environment() -> None:
     assert parse_line("get k --timeout 2", environment={"RAFTKV_TIMEOUT": "7"}).options == {"timeout": 2.0}
-    with pytest.raises(UsageError, match=r"RAFTKV_TIMEOUT: 'x' is not a time"):
+    with pytest.raises(UsageError, match=r"RAFTKV_TIMEOUT: 'x' is not a duration"):
         parse_line("get k", environment={"RAFTKV_TIMEOUT": "x"})
     assert parse_line("get k", environment={"RAFTKV_TIMEOUT": ""}).options == {}
 

@@ -110,8 +110,8 @@ def test_a_script_can_be_driven_line_by_line(shared_cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("arguments", "code", "complaint"),
     [
-        (("join", "1:NOBODY"), 1, "group 1 has joined already"),
-        (("leave", "1,2"), 1, "is the last one, and holds data, or does not say"),
+        (("join", "1:NOBODY"), 1, "group 1 has already joined"),
+        (("leave", "1,2"), 1, "is the last group, and it holds data or has not confirmed"),
         (("leave", "9"), 1, "there is no group 9"),
         (("move", "99", "1"), 1, "there is no shard 99; shards are 0 to 9"),
         (("move", "-1", "1"), 1, "there is no shard -1"),

@@ -80,22 +80,22 @@ def test_all_keys(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("timeot = 5", "unknown key timeot; there are controllers, timeout, output, tls_cert, tls_key, tls_ca"),
-        ("data_dir = '/x'", "unknown key data_dir; there are"),
-        ("[daemon]\nlisten = 'h:1'", "unknown key daemon.listen; there are controllers, snapshot_entries"),
+        ("timeot = 5", "unknown key timeot; valid keys are controllers, timeout, output, tls_cert, tls_key, tls_ca"),
+        ("data_dir = '/x'", "unknown key data_dir; valid keys are"),
+        ("[daemon]\nlisten = 'h:1'", "unknown key daemon.listen; valid keys are controllers, snapshot_entries"),
         ("daemon = 5", "daemon must be a table: [daemon]"),
-        ("timeout = true", "timeout: True is not a time; write seconds"),
-        ("timeout = 0", "timeout: '0' is not a time that is more than 0"),
-        ("timeout = 'soon'", "timeout: 'soon' is not a time"),
-        ("timeout = [1]", "timeout: [1] is not a time"),
-        ("controllers = 5", "controllers: 5 is no list of texts"),
-        ("controllers = ['h:1', 2]", "controllers: ['h:1', 2] is no list of texts"),
-        ("controllers = []", "controllers: give at least one HOST:PORT"),
+        ("timeout = true", "timeout: True is not a duration; use seconds"),
+        ("timeout = 0", "timeout: '0' is out of range: a duration must be more than 0"),
+        ("timeout = 'soon'", "timeout: 'soon' is not a duration"),
+        ("timeout = [1]", "timeout: [1] is not a duration"),
+        ("controllers = 5", "controllers: 5 is not a list of strings"),
+        ("controllers = ['h:1', 2]", "controllers: ['h:1', 2] is not a list of strings"),
+        ("controllers = []", "controllers: specify at least one HOST:PORT"),
         ("controllers = ['h']", "controllers: address 'h' is not HOST:PORT"),
         ("output = 'yaml'", "output: 'yaml' is not one of plain, json, table"),
         ("output = 1", "output: 1 is not one of"),
-        ("tls_ca = 1", "tls_ca: 1 is not a text in quotes"),
-        ("tls_ca = ''", "tls_ca: '' is not a text in quotes"),
+        ("tls_ca = 1", "tls_ca: 1 is not a quoted string"),
+        ("tls_ca = ''", "tls_ca: '' is not a quoted string"),
         ("[daemon]\ncache_bytes = '1'", "daemon.cache_bytes: '1' is not a whole number"),
         ("[daemon]\ncache_bytes = true", "daemon.cache_bytes: True is not a whole number"),
         ("timeout = ", "config.toml is not TOML: Invalid value (at "),
@@ -117,7 +117,7 @@ def test_a_file_that_can_not_be_read(tmp_path: Path) -> None:
     path.mkdir()
     with pytest.raises(UsageError, match=f"can't read the configuration file {path}: Is a directory"):
         load({"XDG_CONFIG_HOME": str(tmp_path)})
-    with pytest.raises(UsageError, match="/nope: there is no such file; RAFTKV_CONFIG names it"):
+    with pytest.raises(UsageError, match=r"/nope: no such file \(specified by RAFTKV_CONFIG\)"):
         load({"RAFTKV_CONFIG": "/nope"})
 
 
@@ -145,7 +145,7 @@ def test_a_broken_file_is_a_usage_error_but_help_is_there(tmp_path: Path) -> Non
     for arguments in (("raftkv-kv", "get", "k"), ("raftkv-ctl", "status"), ("raftkv", "local", "status")):
         ran = run(*arguments, XDG_CONFIG_HOME=str(tmp_path))
         assert (ran.code, ran.out, ran.err.count("\n")) == (2, b"", 1)
-        assert f"{path}: timeout: 'x' is not a time" in ran.err
+        assert f"{path}: timeout: 'x' is not a duration" in ran.err
     for program in ("raftkv-kv", "raftkv"):
         assert run(program, "--help", XDG_CONFIG_HOME=str(tmp_path)).code == 0
 

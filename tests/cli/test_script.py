@@ -86,8 +86,8 @@ def test_the_first_missing_key_stops_it(tmp_path: Path, window: int, capsys: pyt
         (b"get bad", ExitCode.REFUSED, "line 2: Get bad: the server is busy: queue; try again later"),
         (b"put late 1", ExitCode.UNAVAILABLE, "line 2: Put late: no leader (controllers c:1); "
          "check `raftkv-ctl Status`, or increase --timeout"),
-        (b"put lost 1", ExitCode.OUTCOME_UNKNOWN, "line 2: Put lost: outcome unknown: put may have applied or "
-         "may still; read before you try again"),
+        (b"put lost 1", ExitCode.OUTCOME_UNKNOWN, "line 2: Put lost: outcome unknown: put may have been applied, or "
+         "may be applied later; check before retrying"),
         (b"cas x 1 2", ExitCode.REFUSED, "line 2: Cas x: compare failed: the key does not exist; nothing was "
          "written; read the key again before retrying"),
     ],

@@ -15,7 +15,7 @@ def test_tls_that_only_one_end_speaks_is_named() -> None:
     async def main() -> None:
         def refuse(connection: Connection) -> None:
             connection.on_lost = lambda connection, error: None
-            connection.refuse(TlsRefused("speaks TLS; give some"))
+            connection.refuse(TlsRefused("requires TLS; specify some"))
 
         server = await Server.listen("127.0.0.1", 0, refuse)
         address = f"127.0.0.1:{server.port}"
@@ -23,7 +23,7 @@ def test_tls_that_only_one_end_speaks_is_named() -> None:
         calls = GroupCalls(Hello.of_client)
         with pytest.raises(Unavailable) as refusal:
             await calls.ask(2, addresses, Verb.STATUS, [])
-        assert str(refusal.value) == f"group 2 can't be asked: {address} speaks TLS; give some"
+        assert str(refusal.value) == f"group 2 can't be asked: {address} requires TLS; specify some"
         server.abort()
 
     run_virtual(main())

@@ -44,7 +44,7 @@ def test_everything_speaks_tls(cluster: None) -> None:
         assert container.split("-")[1] in stack.out("docker", "exec", container, "raftkv", "health")
     plain = stack.run("docker", "exec", *NO_FILES, "kv", "raftkv-kv", "get", "key8")
     assert (plain.returncode, plain.stdout) == (1, "")
-    assert "speaks TLS; give --tls-cert, --tls-key and --tls-ca" in plain.stderr
+    assert "requires TLS; specify --tls-cert, --tls-key and --tls-ca" in plain.stderr
     assert stack.run("docker", "exec", "kv", "cat", "/tls/ca.key").returncode != 0
     stack.compose(*WITH_TLS, "down")
     stack.compose(*WITH_TLS, "up", "-d")

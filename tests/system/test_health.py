@@ -117,4 +117,4 @@ def test_certificates_that_expire_soon_or_have_expired(folder: Path) -> None:
         assert code == 503 and f"[-]certificate failed: the certificate in --tls-cert {expired.cert} expired on" in text
         wait_until(lambda: f"{expired.cert} expired on " in replica.log())
         status = run("raftkv-ctl", "status", **environment)  # type: ignore[arg-type]
-        assert status.code == 5 and f"{replica.address} has a certificate that has expired" in status.out.decode()
+        assert status.code == 5 and f"{replica.address} has an expired certificate" in status.out.decode()

@@ -27,7 +27,7 @@ def test_the_last_group_leaves_when_it_is_empty(folder: Path) -> None:
         refused = run("raftkv-ctl", "Leave", "1", RAFTKV_CONTROLLERS=controllers)
         assert refused.code == 1
         assert refused.err.count("\n") == 1
-        assert "group 1 is the last one, and holds data" in refused.err
+        assert "group 1 is the last group, and it holds data" in refused.err
         found = client.get(b"key")
         assert found is not None and found.value == b"value"
         client.put(b"key", b"it serves on")
@@ -46,7 +46,7 @@ def test_a_last_group_that_does_not_answer_stays(folder: Path) -> None:
     with running(Cluster(folder, replicas=1, controllers=1)) as cluster, cluster.admin() as admin:
         for process in cluster.groups[1]:
             process.kill()
-        with pytest.raises(LastGroup, match="--force gives the data up"):
+        with pytest.raises(LastGroup, match="--force discards its data"):
             admin.leave([1])
         assert admin.leave([1], force=True) == 2
         assert admin.query().groups == {}
@@ -63,7 +63,7 @@ def test_a_last_group_that_has_nothing_is_not_forced_out_over_one_that_has(folde
         addresses = [process.address for process in cluster.groups[1]]
         admin.join({7: [NOBODY]})
         admin.leave([1])
-        with pytest.raises(BadRequest, match=r"group 1, which has left, answers at .* and still holds 10 shards"):
+        with pytest.raises(BadRequest, match=r"group 1 has left, but responds at .* and still holds 10 shards"):
             admin.leave([7], force=True)
         admin.join({1: addresses})
         admin.leave([7])

@@ -49,7 +49,7 @@ def test_a_lost_group_is_given_up_and_founded_anew(folder: Path) -> None:
         addresses = [process.address for process in cluster.groups[2]]
 
         refused = ctl("Leave", "2", "--lost", "--yes")
-        assert refused.code == 1 and "group 2 answers at " in refused.err, refused.err
+        assert refused.code == 1 and "group 2 responds at " in refused.err, refused.err
         for process in cluster.groups[2]:
             process.kill()
             shutil.rmtree(process.data_dir)

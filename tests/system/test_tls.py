@@ -152,7 +152,7 @@ def test_health(secured: Secured) -> None:
     assert (well.code, well.err) == (0, "") and b"of group 1, " in well.out
     without = run("raftkv", "health", RAFTKV_LISTEN=address)
     assert (without.code, without.out) == (1, b"")
-    assert f"{address} speaks TLS; give --tls-cert, --tls-key and --tls-ca" in without.err
+    assert f"{address} requires TLS; specify --tls-cert, --tls-key and --tls-ca" in without.err
 
 
 @pytest.mark.parametrize("program", ["raftkv-kv", "raftkv-ctl"])
@@ -160,10 +160,13 @@ def test_health(secured: Secured) -> None:
 def test_who_is_not_let_in_is_told_at_once(wrong: str, program: str, secured: Secured, tmp_path: Path) -> None:
     stranger = Authority(tmp_path).issue("stranger")
     files, text = {
-        "without": (Files("", "", ""), "speaks TLS; give --tls-cert, --tls-key and --tls-ca"),
-        "foreign": (stranger._replace(ca=secured.client.ca), "does not accept our certificate: not signed by the CA"),
+        "without": (Files("", "", ""), "requires TLS; specify --tls-cert, --tls-key and --tls-ca"),
+        "foreign": (stranger._replace(ca=secured.client.ca), "rejected our certificate: not signed by the CA"),
         "distrusted": (secured.client._replace(ca=stranger.ca), "has a certificate that is not signed by the CA in"),
-        "expired": (secured.authority.issue("old", days=-1), "does not accept our certificate: expired"),
+        "expired": (
+            secured.authority.issue("old", days=-1),
+            "rejected our certificate: the certificate or its CA is expired",
+        ),
     }[wrong]
     words = ["get", "k"] if program == "raftkv-kv" else ["query"]
     settings: dict[str, Any] = files.environment
@@ -176,19 +179,19 @@ def test_a_host_that_the_certificate_does_not_name(secured: Secured) -> None:
     port = secured.cluster.controller_addresses[0].rpartition(":")[2]
     refused = secured.kv("get", "k", RAFTKV_CONTROLLERS=f"localhost:{port}")
     assert (refused.code, refused.err.count("\n")) == (1, 1)
-    assert f"localhost:{port} has a certificate that is not for localhost; its subjectAltName must" in refused.err
+    assert f"localhost:{port} has a certificate that is not valid for localhost; its subjectAltName must" in refused.err
 
 
 def test_a_dead_controller_doesn_t_hide_the_reason(secured: Secured) -> None:
     controllers = f"{NOBODY},{secured.cluster.controller_addresses[0]}"
     refused = run("raftkv-kv", "get", "k", RAFTKV_CONTROLLERS=controllers, RAFTKV_TIMEOUT=NO_TIMEOUT)
-    assert refused.code == 1 and "speaks TLS; give" in refused.err
+    assert refused.code == 1 and "requires TLS; specify" in refused.err
 
 
 def test_tls_to_a_plain_port(plain: str, secured: Secured) -> None:
     refused = secured.kv("get", "k", RAFTKV_CONTROLLERS=plain, RAFTKV_TIMEOUT=NO_TIMEOUT)
     assert (refused.code, refused.out, refused.err.count("\n")) == (1, b"", 1)
-    assert f"{plain} does not speak TLS; leave the --tls- options out" in refused.err
+    assert f"{plain} does not use TLS; omit the --tls-* options" in refused.err
 
 
 def test_daemons_say_once_why_they_find_nobody(secured: Secured, plain: str, tmp_path: Path) -> None:
@@ -198,18 +201,18 @@ def test_daemons_say_once_why_they_find_nobody(secured: Secured, plain: str, tmp
     base = ["shardkv", "--gid", "9", "--id", "0", "--listen", lost, "--peers", f"0={lost},1={NOBODY}"]
     daemon = Process("lost", [*base, "--controllers", controllers], lost, tmp_path)
     daemon.start()
-    wait_for(daemon, f"controller {controllers} speaks TLS; give --tls-cert, --tls-key and --tls-ca")
+    wait_for(daemon, f"controller {controllers} requires TLS; specify --tls-cert, --tls-key and --tls-ca")
     time.sleep(1)
     daemon.kill()
-    assert daemon.log().count("speaks TLS") == 1
+    assert daemon.log().count("requires TLS") == 1
     log = secured.cluster.controllers[0].log()
     assert log.count("from 127.0.0.1:") == len({line.partition("refused")[2] for line in log.splitlines()} - {""})
-    assert "it does not speak TLS; it needs --tls-cert, --tls-key and --tls-ca" in log
+    assert "it does not use TLS; it needs --tls-cert, --tls-key and --tls-ca" in log
 
     arguments = [*base, "--controllers", plain, *secured.client.options]
     daemon = Process("lost-too", arguments, lost, tmp_path)
     daemon.start()
-    wait_for(daemon, f"controller {plain} does not speak TLS; leave the --tls- options out")
+    wait_for(daemon, f"controller {plain} does not use TLS; omit the --tls-* options")
     assert daemon.terminate() == 0
     assert "Traceback" not in daemon.log()
 
@@ -226,12 +229,12 @@ def test_peers_of_which_one_speaks_no_tls(secured: Secured, tmp_path: Path) -> N
     ]
     daemons[0].start(extra=node.options)
     daemons[1].start()
+    wait_for(daemons[0], f"can't connect to replica 1 at {addresses[1]}: it does not use TLS; omit the --tls-* options")
+    wait_for(daemons[0], "refused: it does not use TLS; it needs --tls-cert, --tls-key and --tls-ca")
     wait_for(
-        daemons[0], f"can't connect to replica 1 at {addresses[1]}: it does not speak TLS; leave the --tls- options"
+        daemons[1], f"can't connect to replica 0 at {addresses[0]}: it requires TLS; specify --tls-cert, --tls-key"
     )
-    wait_for(daemons[0], "refused: it does not speak TLS; it needs --tls-cert, --tls-key and --tls-ca")
-    wait_for(daemons[1], f"can't connect to replica 0 at {addresses[0]}: it speaks TLS; give --tls-cert, --tls-key")
-    wait_for(daemons[1], "TLS, which this end doesn't speak (--tls-cert, --tls-key, --tls-ca)")
+    wait_for(daemons[1], "TLS is not enabled on this side (--tls-cert, --tls-key, --tls-ca)")
     time.sleep(1.5)
     assert [daemon.terminate() for daemon in daemons] == [0, 0]
     for daemon in daemons:

@@ -440,6 +440,8 @@ class ShardKvRole:
             self._ready().check_readable()
             if type(request) is GetBody:
                 found, is_contended = self._get(request.shard, request.key, request.flags)
+                if found.value is None and request.shard != shard_of(request.key, self.machine.shard_count):
+                    raise BadRequest("the key does not belong to this shard")
                 answer: Any = _get_answer(found, is_contended)
             elif type(request) is GetsBody:
                 answer = self._values_of(request.keys, request.flags)

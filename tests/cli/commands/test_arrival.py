@@ -327,7 +327,7 @@ def test_a_plan_shows_moves_and_changes_nothing() -> None:
         ("plan move 1 2", UsageError, "Plan: move is neither Join nor Leave"),
         ("plan join 3", UsageError, "Join: 3 is not GID:HOST:PORT"),
         ("plan join", UsageError, "Plan needs more arguments"),
-        ("plan join 2:h:1", GroupExists, "group 2 has joined already"),
+        ("plan join 2:h:1", GroupExists, "group 2 has already joined"),
         ("plan leave 7", NoSuchGroup, "7"),
     ],
 )

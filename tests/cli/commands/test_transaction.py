@@ -127,12 +127,13 @@ def test_what_stops_a_script_aborts_it_and_keeps_its_code(tmp_path: Path, capsys
     ("error", "code", "complaint"),
     [
         (Conflict([b"a", b"b c"]), ExitCode.CONFLICT,
-         "Commit: conflict: somebody else was first with 'a', 'b c'; nothing was written; run the transaction again"),
+         "Commit: conflict: keys 'a', 'b c' were changed or locked by another client; nothing was written; "
+         "retry the transaction"),
         (Aborted("it lost its locks"), ExitCode.CONFLICT,
-         "Commit: the transaction was aborted: it lost its locks; nothing was written; run it again"),
+         "Commit: the transaction was aborted: it lost its locks; nothing was written; retry the transaction"),
         (CommitUnknown(bytes(15) + b"\x01", "no answer"), ExitCode.OUTCOME_UNKNOWN,
-         f"Commit: outcome unknown: transaction {TXID} may be committed, or may still be (no answer); "
-         f"`Txn resolve {TXID}` settles it, do not run it again before"),
+         f"Commit: outcome unknown: transaction {TXID} may have committed, or may commit later (no answer); "
+         f"run `Txn resolve {TXID}` to determine the outcome before retrying"),
         (Timeout("no leader"), ExitCode.UNAVAILABLE,
          "Commit: no leader (controllers c:1); check `raftkv-ctl Status`, or increase --timeout"),
     ],
@@ -274,7 +275,7 @@ def test_what_the_sdk_calls_a_request_is_not_said_twice() -> None:
     shell = Shell()
     for line, details, request in (
         ("commit", Details("commit"), f"commit of transaction {TXID}"),
-        ("begin", Details("begin"), "begin of a transaction"),
+        ("begin", Details("begin"), "start of a transaction"),
         ("get k", Details("get", b"k"), "get 'k'"),
     ):
         problem = "no leader answered within 1 s"

@@ -76,8 +76,8 @@ def test_a_conflict_is_exit_7_and_says_on_what(store: Store) -> None:
         out, err = script.communicate(b"commit\nput %s 3\n" % C, timeout=HANG_S)
         assert (script.returncode, out) == (7, b"")
     assert err.decode() == (
-        f"raftkv-kv: line 5: Commit: conflict: somebody else was first with '{A.decode()}'; "
-        "nothing was written; run the transaction again\n"
+        f"raftkv-kv: line 5: Commit: conflict: key '{A.decode()}' was changed or locked by another client; "
+        "nothing was written; retry the transaction\n"
     )
     assert store.cluster.value(C) is None
 
@@ -90,9 +90,9 @@ def test_an_unknown_outcome_is_exit_6_and_the_status_tells_later(store: Store) -
     assert ran.code == 6
     txid = ran.out.split()[2].decode()
     assert ran.err.startswith(
-        f"raftkv-kv: line 4: Commit: outcome unknown: transaction {txid} may be committed, or may "
+        f"raftkv-kv: line 4: Commit: outcome unknown: transaction {txid} may have committed, or may "
     )
-    assert ran.err.endswith(f"`Txn resolve {txid}` settles it, do not run it again before\n")
+    assert ran.err.endswith(f"run `Txn resolve {txid}` to determine the outcome before retrying\n")
     for servers in (*store.cluster.groups.values(), store.cluster.coordinators):
         for server in servers:
             server.rules.clear()
@@ -119,7 +119,7 @@ def test_several_groups_without_coordinators(store: Store) -> None:
     store.cluster.with_coordinators = False
     ran = store.kv(stdin=b"begin\nput %s 1\nput %s 1\ncommit\n" % (A, C))
     assert ran.code == 3
-    assert "its keys are at several groups, and no coordinator is registered; nothing was written" in ran.err
+    assert "the keys span several groups, and no coordinator is registered; nothing was written" in ran.err
 
 
 @pytest.mark.long

@@ -261,7 +261,7 @@ def test_the_commands_of_the_shell(shared_cluster: Cluster, tmp_path: Path) -> N
 
 def test_what_loses_data_asks(shared_cluster: Cluster, tmp_path: Path) -> None:
     shell = terminal(shared_cluster, tmp_path, "raftkv-ctl")
-    for answer, said in [("n", "not confirmed; nothing was changed"), ("y", "force is for groups that are lost")]:
+    for answer, said in [("n", "not confirmed; nothing was changed"), ("y", "force is only for lost groups")]:
         shell.send("leave 1,2 --force\r")
         shell.wait_until(lambda lines: lines[-1].endswith("(y/N)"))
         shell.send(answer + "\r")

@@ -106,7 +106,7 @@ def test_coordinators_that_live_are_not_given_up() -> None:
         lose(rig)
         rig.coordinators.processes[2].start()
         rig.sleep(1.0)
-        with pytest.raises(BadRequest, match=r"group 1 of coordinators answers at .*, so its disks are not all lost"):
+        with pytest.raises(BadRequest, match=r"coordinator group 1 responds at .*, so its disks are not all lost"):
             give_up(client)
 
 

@@ -84,7 +84,7 @@ def test_client_buffers_share_one_limit(how: str) -> None:
             else:  # behind one that waits for the log
                 client.data_received(many("INCR n") + 2 * packed("SET", "k", "x" * 550_000))
         assert [transport.closed for _, transport in clients] == [False, False, True]
-        assert (b"-ERR clients hold too many bytes" in clients[2][1].sent) == (how != "unread replies")
+        assert (b"-ERR client buffer limit exceeded" in clients[2][1].sent) == (how != "unread replies")
         assert holdings.cut_off == 1 and holdings.total_bytes <= holdings.bytes_max
         modest.data_received(b"x" * 20_000 + b"\r\n")
         assert b"unknown command" in modest_out.sent

@@ -130,7 +130,7 @@ def test_a_shard_that_was_frozen_for_it_is_served_again() -> None:
 
 def test_who_is_not_given_up() -> None:
     with LossRig(4, groups=2) as rig:
-        with pytest.raises(BadRequest, match=r"group 2 answers at .*, so its disks are not all lost"):
+        with pytest.raises(BadRequest, match=r"group 2 responds at .*, so its disks are not all lost"):
             rig.foresee(2)
         rig.lose(2)
         before = rig.foresee(2)
@@ -138,7 +138,7 @@ def test_who_is_not_given_up() -> None:
         with pytest.raises(BadRequest, match="the shard map changed"):
             rig.give_up(before)
         rig.lose(1)
-        with pytest.raises(Unavailable, match=r"or if it is lost too, `raftkv-ctl Leave 2,1 --lost`"):
+        with pytest.raises(Unavailable, match=r"or run `raftkv-ctl Leave 2,1 --lost` if it is lost too"):
             rig.foresee(2)
         with pytest.raises(LastGroup):
             rig.foresee(2, 1)
