@@ -72,7 +72,7 @@ def decode_losses(value: Any) -> Losses:
 def loss_problem(map_time_ms: Any = None, gids: Any = None, shards: Any = None, kept: Any = None) -> str | None:
     """Return what is wrong with the items of a loss, or None."""
     if type(map_time_ms) is not int or not 0 <= map_time_ms <= NUMBER_MAX:
-        return "the map time is not a number"
+        return "the cluster time is not a number"
     if type(gids) is not list or not all(type(gid) is int and 0 < gid <= GID_MAX for gid in gids):
         return "the lost groups are not an array of gids"
     if not _are_pairs(kept) or not all(0 < gid <= GID_MAX for _, gid in kept):

@@ -514,7 +514,8 @@ def decode_read_body(body: list[Any]) -> ReadBody:
     config_num, flags, op, shard, *rest = body
     _require(_in_range(shard, 0, SHARDS_MAX - 1), "READ: bad shard", shard)
     if op == ReadOp.GET:
-        _require(len(rest) == 1 and _is_key(rest[0]), "READ GET: bad key", rest)
+        if len(rest) != 1 or not _is_key(rest[0]):
+            raise Malformed(f"READ GET: expected one key, as a bin of at most {KEY_BYTES_MAX} bytes")
         return GetBody(config_num, flags, shard, rest[0])
     if op in (ReadOp.SCAN, ReadOp.PAGES):
         _require(len(rest) == (4 if op == ReadOp.SCAN else 5), "READ SCAN: bad arguments", rest)

@@ -88,6 +88,16 @@ def test_every_alert_has_something_to_do() -> None:
     assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == alerts
 
 
+def test_the_messages_under_troubleshooting_are_in_the_source() -> None:
+    section = read("docs/operations.md").split("\n## Troubleshooting\n")[1]
+    symptoms = " ".join(row.split(" | ")[0] for row in section.splitlines() if row.startswith("| "))
+    quoted = [text for text in re.findall(r"`([^`]+)`", symptoms) if "…" in text]
+    assert len(quoted) > 5
+    source = re.sub(r'"\s+f?"', "", "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("raftkv/**/*.py")))
+    fragments = {fragment.strip() for text in quoted for fragment in text.split("…")}
+    assert {fragment for fragment in fragments if fragment not in source} == {"has format 2"}  # from release 0.1.0
+
+
 def test_the_screens_are_those_of_the_tests() -> None:
     """tests/cli/testdata/ has what real terminals have shown."""
     *shells, top = [block.text for block in blocks("docs/shell.md", "text", "Screens")]

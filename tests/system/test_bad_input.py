@@ -152,6 +152,8 @@ REQUESTS: dict[str, tuple[int, list[object]]] = {
     "system command": (Verb.WRITE, [1, msgpack.packb([32, b"config"])]),
     "strange types": (Verb.WRITE, [1, msgpack.packb([1, None, 3.5, [], {}, 0, 1, 2, 3])]),
     "negative shard": (Verb.READ, [1, 0, 1, -1, b"k"]),
+    "key of another shard": (Verb.READ, [1, 0, 1, 0, b"foo"]),
+    "oversized key": (Verb.READ, [1, 0, 1, 0, b"k" * 8193]),
     "huge scan": (Verb.READ, [1, 0, 2, 0, b"", None, 0, 0]),
     "bad config number": (Verb.CONFIG, ["x", -1, 0]),
 }

@@ -44,7 +44,7 @@ class OpenTransaction:
     def wait(self, waiter: Waiter, digest: bytes = b"") -> None:
         """Answer a request once the transaction is decided. `digest` stands for the content of a COMMIT."""
         if digest and self.digest not in (b"", digest):
-            raise BadRequest("this transaction ID was already used for a commit with different contents")
+            raise BadRequest("this transaction ID was already used to commit different reads or writes")
         if self.unknown is not None:
             waiter[0].refuse(waiter[1], self.unknown)
             return

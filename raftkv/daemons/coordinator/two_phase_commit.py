@@ -520,7 +520,7 @@ def _state_found(result: Any) -> TxnState:
 
 def _check_txid(txid: bytes) -> None:
     if not is_txid(txid):
-        raise BadRequest("invalid transaction ID: expected 16 bytes that start with a timestamp")
+        raise BadRequest("the transaction ID is not 16 bytes that begin with a timestamp")
 
 
 def _check_shards(shards: Sequence[int], shard_map: ShardMap) -> None:
