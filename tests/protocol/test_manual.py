@@ -129,12 +129,12 @@ def test_the_limits_and_other_numbers() -> None:
         f"PUT ({PUT})",
         f"or {messages.FOLLOWER_OK} to let a follower answer",
         f"{limits.KEY_BYTES_MAX:,} bytes per key, {limits.VALUE_BYTES_MAX:,} per value",
-        f"{limits.FRAME_BYTES_MAX:,} per frame body, and {SESSION_REPLIES_MAX} unacknowledged writes",
+        f"{limits.FRAME_BYTES_MAX:,} per frame body, and {SESSION_REPLIES_MAX} unacknowledged results",
         f"{direct.READ_ATTEMPT_S:g} s per read attempt and {direct.WRITE_ATTEMPT_S:g} s per write attempt",
         f"from {retry.BACKOFF_S_MIN * 1000:g} to {retry.BACKOFF_S_MAX * 1000:g} ms",
         f"stops after {settings.TIMEOUT_S_DEFAULT:g} s",
         f"expires {SESSION_LIFETIME_MS // 60_000} minutes",
-        f"is {routing.MAP_TIME_STALE_S / 60:g} minutes old",
+        f"over {routing.MAP_TIME_STALE_S / 60:g} minutes ago",
     )
     assert [statement for statement in statements if statement not in TEXT] == []
 

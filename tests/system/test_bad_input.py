@@ -123,7 +123,7 @@ def test_truncated_frames_and_silence_are_cut_off(shared_cluster: Cluster) -> No
         data = b""
         while piece := connection.recv(1000):
             data += piece
-        assert "hello" in str(decode_refused(msgpack.unpackb(data[4:])))
+        assert "no handshake" in str(decode_refused(msgpack.unpackb(data[4:])))
 
 
 def test_random_bytes_do_not_hurt(shared_cluster: Cluster) -> None:

@@ -262,7 +262,7 @@ def test_what_loses_data_is_asked_for(tmp_path: Path) -> None:
             await rig.until_last(prompt)
             assert ("give up" in dict(client.calls)) == is_done
         assert await rig.ask("leave 2 --no-wait") == ["OK"]
-        assert "with --yes" in " ".join(await rig.ask("\\watch 1 leave 1 --force"))
+        assert "pass --yes to confirm" in " ".join(await rig.ask("\\watch 1 leave 1 --force"))
 
     play(tmp_path, dialogue, "raftkv-ctl")
 
