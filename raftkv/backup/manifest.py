@@ -119,7 +119,7 @@ def parts_of(rows: Any) -> tuple[Part, ...]:
     """Return the files that rows of [name, size, crc32] name. Raise ValueError or TypeError if one can't be a file."""
     parts = tuple(Part(str(name), int(size_bytes), int(crc)) for name, size_bytes, crc in rows)
     if not all(PART_NAME.fullmatch(part.name) and part.size_bytes >= 0 and part.crc >= 0 for part in parts):
-        raise ValueError("not a file of an engine")
+        raise ValueError("invalid storage engine file entry")
     return parts
 
 

@@ -36,7 +36,7 @@ async def show(session: Session, printer: Printer, call: Call, result: Result) -
         if not isinstance(result, Done) or not call.command.writes or session.in_transaction:
             raise
         reason = str(error) or "standard output was closed by its reader"
-        raise Unreported(f"{call}: the change was applied, but {reason}", ExitCode.OUTCOME_UNKNOWN) from None
+        raise Unreported(f"{call}: the command succeeded, but {reason}", ExitCode.OUTCOME_UNKNOWN) from None
 
 
 async def run_one(session: Session, printer: Printer, call: Call) -> ExitCode:

@@ -213,7 +213,7 @@ def _print_and_exit(output: bytes, status: int, *, is_write: bool) -> None:
         if is_write or not isinstance(error, BrokenPipeError):
             from raftkv.cli.printers import note
 
-            applied = "the change was applied, but " if is_write else ""
+            applied = "the command succeeded, but " if is_write else ""
             note(f"raftkv-kv: {applied}can't write to standard output: {error.strerror}")
         status = OUTCOME_UNKNOWN if is_write else REFUSED
     os._exit(status)

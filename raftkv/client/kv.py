@@ -9,7 +9,7 @@ Any number of tasks may share one client; their requests share one connection pe
 write is applied exactly once, however often it is retried. `raftkv.protocol.errors` has all errors; common ones are:
 
     Timeout          the deadline passed, and the request was not executed
-    OutcomeUnknown   a write may have been applied, or may be applied later; check before retrying
+    OutcomeUnknown   a write may have been applied, or may be applied later; read before retrying
     CasMismatch, VersionMismatch, TooLarge
 
 After a fork (gunicorn --preload, Celery, multiprocessing), the child's copy is a new client with its own connections.

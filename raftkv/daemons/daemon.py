@@ -619,7 +619,7 @@ class Daemon:
 
     def _gateway(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         if self._redis is None:
-            raise BadRequest(f"{self.options.name} does not serve Redis clients")
+            raise BadRequest(f"{self.options.name} does not serve Redis clients: it runs without --redis-listen")
         client.reply(request_id, self._redis.gateway.bus.handle(body))
 
     # ---- what must never happen

@@ -70,7 +70,7 @@ class Configs:
         if config.num <= shards.config_num:
             return [OK, shards.config_num]
         if config.num != shards.config_num + 1:
-            return bad_request("an earlier configuration is missing")
+            return bad_request("this group has not applied the previous shard map configuration yet")
         if shards.count not in (0, config.shards):
             return bad_request("the configuration has a different number of shards")
         lost = frozenset(loss.shards)

@@ -264,7 +264,7 @@ class ShardMapMachine(SessionedMachine):
             refusal = _refuse_gids(gids)
             if refusal is not None or all(type(field) is int for field in num):
                 return refusal
-            return bad_request("the field after the gids is not a number")
+            return bad_request("malformed command: expected a number after the group IDs")
         if number == REGISTER:
             return _refuse_join([fields])
         if number == FOUND:
@@ -417,7 +417,7 @@ class ShardMapMachine(SessionedMachine):
         if latest is None:
             return [UNAVAILABLE, _UNFORMED]
         if len({*self._losses.groups, *gids}) > GROUPS_MAX:
-            return bad_request(f"more than {GROUPS_MAX} groups would be declared lost in total")
+            return bad_request(f"at most {GROUPS_MAX} groups can be declared lost in a cluster's lifetime")
         unknown = next((gid for gid in gids if not self._has_been(role, gid)), None)
         if unknown is not None:
             return [NO_SUCH_GROUP, unknown]

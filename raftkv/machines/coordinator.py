@@ -284,7 +284,7 @@ def _shape_problem(command: Any) -> str | None:
         return None
     if number in (DECIDE, SETTLE):
         (commit,) = others
-        return None if type(commit) is bool else "the outcome is neither true nor false"
+        return None if type(commit) is bool else "malformed transaction decision: the outcome must be true or false"
     *digest, shards = others
     if not all(type(field) is bytes and len(field) == ID_BYTES for field in digest):
         return "the digest is not 16 bytes"

@@ -104,6 +104,9 @@ _EXPIRING_HEADER = struct.Struct(">BQQ")
 class UnknownRowFormat(Exception):
     """A row was written by a later release of this program."""
 
+    def __init__(self, row: str) -> None:
+        super().__init__(f"can't read a stored {row}: run the newer release that wrote it")
+
 
 class Incarnation(NamedTuple):
     """One stay of a shard at a group: the configuration that brought it, and the attempt to import it.

@@ -166,7 +166,7 @@ def _refuse_clear(command: Command) -> Result | None:
     if max(len(prefix), len(spared)) > KEY_BYTES_MAX:
         return [TOO_LARGE, "the prefix", KEY_BYTES_MAX]
     return (
-        bad_request("the spared prefix does not extend the prefix")
+        bad_request("the prefix to keep must start with the prefix to delete")
         if spared and not spared.startswith(prefix)
         else None
     )
@@ -175,4 +175,4 @@ def _refuse_clear(command: Command) -> Result | None:
 def _refuse_version(version: Any) -> Result | None:
     if version is None or is_number(version):
         return None
-    return bad_request("the version is neither absent nor a number")
+    return bad_request("the expected key version must be a number or nil")

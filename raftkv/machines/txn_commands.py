@@ -74,25 +74,33 @@ def refuse_txn_shape(command: list[Any], shards: int, level: int) -> Result | No
         return bad_request("wrong number of items in the command")
     first, last = command[1], command[-1]
     if number == TXN_RESOLVE:
-        return None if _are_gid_and_term(first, last) else bad_request("invalid coordinator or term")
+        return (
+            None
+            if _are_gid_and_term(first, last)
+            else bad_request("malformed transaction command: invalid coordinator group ID or Raft term")
+        )
     if number == TXN_SWEEP:
         good = is_number(first) and (last == [] or are_shards(last))
-        return None if good else bad_request("invalid safe point or array of shards")
+        return None if good else bad_request("malformed transaction cleanup command: invalid safe point or shard list")
     if not is_txid(first):
         return bad_request("the transaction ID is not 16 bytes that begin with a timestamp")
     if number in (TXN_PREPARE, TXN_VOTE, TXN_PROBE) and not _are_gid_and_term(command[2], command[3]):
-        return bad_request("invalid coordinator or term")
+        return bad_request("malformed transaction command: invalid coordinator group ID or Raft term")
     if number in (TXN_COMMIT, TXN_PREPARE):
         return refuse_parts(last, shards, level)
     if number == TXN_VOTE:
         return refuse_parts(last, shards, level) or _refuse_voters(command[4], last, shards)
     if number == TXN_LOCK:
         if not is_txid(command[2]):
-            return bad_request("the age is not a transaction ID")
+            return bad_request("malformed lock request: its age field is not a transaction ID")
         return _refuse_lock(command[3], last, shards)
     if number == TXN_DECIDE and type(command[2]) is not bool:
-        return bad_request("the outcome is neither true nor false")
-    return None if are_shards(last) else bad_request("the shards are not an array of distinct shards")
+        return bad_request("malformed transaction decision: the outcome must be true or false")
+    return (
+        None
+        if are_shards(last)
+        else bad_request("malformed transaction command: expected a list of distinct shard numbers")
+    )
 
 
 def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
@@ -101,9 +109,9 @@ def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
     At level 0 a key that is both read and written counts twice towards `TXN_KEYS_MAX`.
     """
     if type(parts) is not list or not parts or not all(type(part) is list and len(part) == 3 for part in parts):
-        return bad_request("the parts are not an array of [shard, reads, writes]")
+        return bad_request("malformed transaction: expected a list of [shard, reads, writes]")
     if not are_shards([part[0] for part in parts]):
-        return bad_request("the shards are not an array of distinct shards")
+        return bad_request("malformed transaction command: expected a list of distinct shard numbers")
     keys_left, bytes_left = TXN_KEYS_MAX, TXN_BYTES_MAX
     for shard, reads, writes in parts:
         read = _as_dict(reads)
@@ -139,7 +147,7 @@ def are_shards(value: Any) -> bool:
 
 def _refuse_voters(voters: Any, parts: list[Any], shards: int) -> Result | None:
     if not are_shards(voters) or 0 < shards <= max(voters) or not {part[0] for part in parts} <= set(voters):
-        return bad_request("the shards are not an array of the transaction's shards without duplicates")
+        return bad_request("malformed transaction command: the voters must list each of its shards once")
     return None
 
 
@@ -147,7 +155,7 @@ def _refuse_lock(shard: Any, keys: Any, shards: int) -> Result | None:
     if not are_shards([shard]):
         return bad_request("the shard is not a number")
     if type(keys) is not list or not keys or not all(type(key) is bytes for key in keys) or len(set(keys)) < len(keys):
-        return bad_request("the keys are not an array of distinct keys")
+        return bad_request("malformed lock request: expected a list of distinct keys")
     if len(keys) > TXN_KEYS_MAX:
         return [TOO_LARGE, "the number of the transaction's keys", TXN_KEYS_MAX]
     return _refuse_keys(keys, shard, shards)

@@ -274,7 +274,7 @@ class Expired(RaftKVError):
         self.reason = reason
 
     def __str__(self) -> str:
-        return f"expired: {self.reason}; an earlier attempt may have been applied; check before retrying"
+        return f"expired: {self.reason}; an earlier attempt may have been applied; read before retrying"
 
 
 class Unavailable(RaftKVError):
@@ -332,7 +332,7 @@ class OutcomeUnknown(RaftKVError):
             self.details = details
 
     def __str__(self) -> str:
-        return f"outcome unknown: {self.request} may have been applied, or may be applied later; check before retrying"
+        return f"outcome unknown: {self.request} may have been applied, or may be applied later; read before retrying"
 
 
 class Interrupted(OutcomeUnknown):
@@ -342,7 +342,7 @@ class Interrupted(OutcomeUnknown):
     retry = "never"
 
     def __str__(self) -> str:
-        return f"interrupted: {self.request} may have been applied, or may be applied later; check before retrying"
+        return f"interrupted: {self.request} may have been applied, or may be applied later; read before retrying"
 
 
 class CommitUnknown(OutcomeUnknown):

@@ -284,7 +284,7 @@ def decode_hello(array: list[Any]) -> Hello:
         raise Malformed(f"a connection must begin with a handshake, not with message kind {show_value(array[0])}")
     version = array[1]
     if type(version) is not int or not 0 <= version <= NUMBER_MAX:
-        raise Malformed(f"handshake: bad protocol version {show_value(version)}")
+        raise Malformed(f"handshake: malformed protocol version field {show_value(version)}")
     if version != PROTOCOL_VERSION:
         raise BadVersion(PROTOCOL_VERSION, version)
     if len(array) < HELLO_ITEMS and len(array) != HELLO_ITEMS_OF_LEVEL_0:

@@ -88,7 +88,7 @@ def decode_coordinate_body(body: list[Any]) -> CoordinateBody:
             raise Malformed("COORDINATE: the parts are not an array")
         return CoordinateBody(op, body[1], parts=body[2])
     if not _are_shards(body[2]):
-        raise Malformed("COORDINATE: not an array of distinct shards")
+        raise Malformed("COORDINATE request: expected a list of distinct shard numbers")
     return CoordinateBody(op, body[1], shards=tuple(body[2]))
 
 

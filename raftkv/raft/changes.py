@@ -109,7 +109,9 @@ class Changes:
         old = node.membership
         if isinstance(change, RecordSeats):
             if sorted(seat.replica for seat in change.seats) != list(old.members):
-                raise ChangeRefused("seats must be specified for exactly the current members")
+                raise ChangeRefused(
+                    "the membership change must give replica IDs and addresses for exactly the current members"
+                )
             return replace(old, seats=tuple(sorted(change.seats)))
         replica = change.replica
         if isinstance(change, AddLearner):

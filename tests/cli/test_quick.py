@@ -333,7 +333,7 @@ def test_output_that_fails(served: Served, trouble: str, line: str, expected: in
     code, _, err = kv(served, *line.split(), before=before, stdout=stdout)
     os.close(stdout)
     is_write = expected == ExitCode.OUTCOME_UNKNOWN
-    assert (code, len(served.cluster.applied), "the change was applied" in err) == (expected, is_write, is_write)
+    assert (code, len(served.cluster.applied), "the command succeeded" in err) == (expected, is_write, is_write)
     assert err.count("\n") <= 1
 
 

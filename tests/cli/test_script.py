@@ -87,7 +87,7 @@ def test_the_first_missing_key_stops_it(tmp_path: Path, window: int, capsys: pyt
         (b"put late 1", ExitCode.UNAVAILABLE, "line 2: Put late: no leader (controllers c:1); "
          "check `raftkv-ctl Status`, or increase --timeout"),
         (b"put lost 1", ExitCode.OUTCOME_UNKNOWN, "line 2: Put lost: outcome unknown: put may have been applied, or "
-         "may be applied later; check before retrying"),
+         "may be applied later; read before retrying"),
         (b"cas x 1 2", ExitCode.REFUSED, "line 2: Cas x: compare failed: the key does not exist; nothing was "
          "written; read the key again before retrying"),
     ],
@@ -376,7 +376,7 @@ def test_it_ends_when_nobody_reads_its_output(tmp_path: Path, capsys: pytest.Cap
     assert code is ExitCode.OUTCOME_UNKNOWN
     assert (
         capsys.readouterr().err
-        == "raftkv-kv: line 1: Put a: the change was applied, but standard output was closed by its reader\n"
+        == "raftkv-kv: line 1: Put a: the command succeeded, but standard output was closed by its reader\n"
     )
     assert set(shell.fakes.kv_client.data) == {b"a"}
     with pytest.raises(OutputClosed):

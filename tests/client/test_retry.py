@@ -152,7 +152,7 @@ def test_what_people_read() -> None:
     call.judge(errors.NoAnswer("c:3: no answer within 2 s"), "c:3")
     assert str(call.given_up("no leader of group 2 answered")) == (
         "outcome unknown: put 'k' (no leader of group 2 answered within 10 s; tried a:1 (connection refused), "
-        "b:2 (not the leader), c:3 (no answer)) may have been applied, or may be applied later; check before retrying"
+        "b:2 (not the leader), c:3 (no answer)) may have been applied, or may be applied later; read before retrying"
     )
     assert brief(errors.Busy("full")) == "the server is busy: full; try again later"
 

@@ -281,7 +281,10 @@ def test_a_request_applied_after_its_shard_froze_is_refused() -> None:
 def test_configurations_in_strict_order() -> None:
     replica = Replica(KvMachine(1))
     first, second, third = two_groups(1, "1" * 10), two_groups(2, "1" * 10), two_groups(3, "1" * 10)
-    assert replica.run_one(config_command(second)) == [8, "an earlier configuration is missing"]
+    assert replica.run_one(config_command(second)) == [
+        8,
+        "this group has not applied the previous shard map configuration yet",
+    ]
     assert not replica.engine.rows
     assert replica.run_one(config_command(first)) == [0, 1]
     rows = dict(replica.engine.rows)

@@ -93,7 +93,7 @@ def lines_of(forecast: Forecast) -> list[str]:
         lines.append(f"shards {shards} revert to the copy that group {gid} had at the handoff: later writes are lost")
     if forecast.silent:
         silent = ", ".join(map(str, forecast.silent))
-        lines.append(f"any copies of these shards on former groups that are not responding are also lost: {silent}")
+        lines.append(f"former groups not responding: {silent}; their copies of these shards are also lost")
     return lines or [f"no data is lost with {groups}: other groups hold all shards"]
 
 

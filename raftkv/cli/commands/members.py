@@ -377,7 +377,7 @@ def _without_leader(what: str, group: Group, view: View) -> LocalFailure:
         who = f"only {names}" if names else "none"
         answer = "respond" if len(view.living) > 1 else "responds"
         text = f"of the {count(members.voters, 'voting replica')} of {group}, {who} {answer}"
-        text += f", and a membership change needs a quorum of {members.quorum}"
+        text += f", but the group needs a quorum of {members.quorum}"
     text += ": restart the others with their existing data directories"
     if group.role == "shardkv":
         text += (

@@ -250,7 +250,7 @@ class Shell:
                 self.last_line = line
             ended = await self._run_interruptibly(call, shell_command)
             if call.words and call.quoted[-1:] != (True,) and call.words[-1].endswith(b";"):
-                note(f"the ; is part of the argument {show_word(call.words[-1])}; commands need no trailing semicolon")
+                note(f"the ; is part of the argument {show_word(call.words[-1])} (commands need no trailing semicolon)")
             return ended
         except WordError as error:
             note(str(error))

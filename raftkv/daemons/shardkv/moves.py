@@ -320,7 +320,7 @@ class Moves:
             return
         if silence is not None:
             raise silence
-        raise Unavailable(f"no group that ever owned shard {shard} has it; one of them is about to pass it on")
+        raise Unavailable(f"no previous owner has shard {shard} yet; an earlier migration is still in progress")
 
     async def _copy(self, shard: int, incarnation: Incarnation, progress: ImportProgress, move: Move) -> None:
         """Copy one page of the shard, or of what has changed in it since the last pass.

@@ -101,7 +101,7 @@ def test_every_forecast_has_its_lines() -> None:
         "shards 0-1 restart empty: their data is lost with groups 2, 4",
         "shards 5-6 revert to the copy that group 1 had at the handoff: later writes are lost",
         "shards 7 revert to the copy that group 3 had at the handoff: later writes are lost",
-        "any copies of these shards on former groups that are not responding are also lost: 9",
+        "former groups not responding: 9; their copies of these shards are also lost",
     ]
     assert lines_of(Forecast("shardkv", (2,), 3)) == ["no data is lost with group 2: other groups hold all shards"]
     assert lines_of(DOUBTFUL)[0] == "at most 2 transactions in doubt, which `raftkv-ctl Txns` shows as prepared"

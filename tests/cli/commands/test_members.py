@@ -252,7 +252,7 @@ def test_without_a_majority_nothing_can_be_changed() -> None:
             run(shell_on(world), line)
         assert failed.value.exit_code is ExitCode.UNAVAILABLE
         assert str(failed.value).partition(": ")[2] == (
-            "of the 3 voting replicas of group 1, only 1/0 responds, and a membership change needs a quorum of 2: "
+            "of the 3 voting replicas of group 1, only 1/0 responds, but the group needs a quorum of 2: "
             "restart the others with their existing data directories. If their disks are permanently lost and other "
             "groups remain, stop the group's remaining replicas and run `raftkv-ctl Leave 1 --lost`, which abandons "
             "its data"

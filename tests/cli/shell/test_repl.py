@@ -122,7 +122,7 @@ def test_a_semicolon_is_part_of_the_word_and_a_hint_says_so(tmp_path: Path) -> N
     async def dialogue(rig: Rig) -> None:
         assert await rig.ask("put k 1;") == [
             "OK",
-            "the ; is part of the argument 1;; commands need no trailing semicolon",
+            "the ; is part of the argument 1; (commands need no trailing semicolon)",
         ]
         assert await rig.ask('put k "1;"') == ["OK"]
         assert (await rig.ask("scan > f"))[0] == "> is an ordinary argument here; use `| cat > FILE` to write to a file"

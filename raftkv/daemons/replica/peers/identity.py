@@ -129,7 +129,8 @@ class IdentityCheck:
             raise WrongPeer(f"{options.name} has no peer with id {hello.replica}")
         if list(hello.peers) != sorted(options.peers):
             raise WrongPeer(
-                f"{options.name} has peers {sorted(options.peers)}, replica {hello.replica} has {list(hello.peers)}"
+                f"--peers mismatch: {options.name} has peers {sorted(options.peers)}, "
+                f"replica {hello.replica} has {list(hello.peers)}"
             )
 
     def _number_of(self, hello: Hello) -> int:
