@@ -59,7 +59,7 @@ class Relay:
         If this replica is the leader, it answers itself.
         """
         if not body or type(body[0]) is not int or body[0] == messages.Verb.RELAY:
-            raise Malformed("the body of a RELAY request must be [verb, … its body]")
+            raise Malformed("the body of a RELAY request must be [verb, arguments…]")
         verb, *inner = body
         if self.replica is None:
             raise Unavailable("the group has not bootstrapped yet")
