@@ -324,7 +324,7 @@ ABLATIONS: dict[str, Ablation] = {
     "leader counts itself before its fsync": Ablation(
         leader_counts_itself_at_once, load("crashes"), ("CommittedOnQuorum",)
     ),
-    "torn tail kept": Ablation(
+    "torn log tail not truncated": Ablation(
         torn_tail_kept,
         scenario(
             "torn values",
@@ -335,7 +335,7 @@ ABLATIONS: dict[str, Ablation] = {
         ),
         (*LOG, "UnexpectedException", "UnexpectedExit"),
     ),
-    "writes share sectors": Ablation(
+    "log writes share disk sectors": Ablation(
         writes_share_sectors,
         scenario(
             "torn", {"power_while_writing": 8, "power_group": 2, "slow_disk": 2}, workload={"value_bytes": [1, 100]}
@@ -377,12 +377,12 @@ ABLATIONS: dict[str, Ablation] = {
         ),
         (*LOG, *NOT_LINEARIZABLE, "DurableTermNeverFalls", "DurableVoteNeverChanges", "DurableEntriesStay"),
     ),
-    "session not in the batch with its value": Ablation(
+    "session not written atomically with its value": Ablation(
         session_not_in_the_batch,
         scenario("lost answers", {**CRASHES, "reset": 10, "clog": 3}),
         ("ReplicasEqual", "RevisionNeverFalls", *NOT_LINEARIZABLE),
     ),
-    "duplicate applied": Ablation(
+    "duplicate request applied": Ablation(
         duplicate_applied, scenario("lost answers", {"reset": 10, "clog": 3, "kill_leader": 3}), NOT_LINEARIZABLE
     ),
     "ownership not re-checked at apply": Ablation(
@@ -390,15 +390,15 @@ ABLATIONS: dict[str, Ablation] = {
         FORGED_MAPS,
         ("OneGroupServesAShard", "RevisionNeverFalls", "UnexpectedException", *NOT_LINEARIZABLE),
     ),
-    "waiter matched by index only": Ablation(
+    "proposal matched by index without its term": Ablation(
         waiter_matched_by_index_only, scenario("reigns", CUTS), (*NOT_LINEARIZABLE, "UnexpectedException")
     ),
-    "snapshot labelled with the remembered index": Ablation(
+    "snapshot labelled with a stale index": Ablation(
         snapshot_with_a_remembered_label,
         scenario("catching up", {"isolate": 6, "power_loss": 4, "kill": 4}),
         ("ReplicasEqual", "RevisionNeverFalls", "UnexpectedException", "UnexpectedExit", *LOG, *NOT_LINEARIZABLE),
     ),
-    "checkpoints are released after their readers": Ablation(
+    "checkpoint released while it is read": Ablation(
         checkpoint_released_while_it_is_read,
         scenario(
             "slow reading",
@@ -408,7 +408,7 @@ ABLATIONS: dict[str, Ablation] = {
         ("UnexpectedExit",),
         beside=small_chunks_and_short_lived_checkpoints,
     ),
-    "a refused checkpoint is not offered again": Ablation(
+    "damaged checkpoint offered again": Ablation(
         damaged_checkpoint_offered_again,
         scenario(
             "damage on the way",

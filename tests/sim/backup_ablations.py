@@ -161,14 +161,16 @@ HISTORY = (
     "order-against-real-time", "cycle", "BankKeepsItsMoney", "RingStaysARing",
 )  # fmt: skip
 BACKUP_ABLATIONS = {
-    "a halted group writes": Ablation(halted_groups_write, BUSY, HISTORY, 20, slow_client),
-    "a new leader doesn't know of the halt": Ablation(
+    "writes applied during the write barrier": Ablation(halted_groups_write, BUSY, HISTORY, 20, slow_client),
+    "new leader ignores the write barrier": Ablation(
         halt_holds_for_one_term, BUSY, HISTORY, 20, leaders_change_in_halts
     ),
-    "a copy of a later entry": Ablation(copy_of_a_later_state, BUSY, HISTORY, 10),
-    "a moving shard is taken from its next owner": Ablation(half_moved_shard_counts, MOVES, HISTORY, 20),
-    "a backup aborts all that is prepared": Ablation(prepared_transactions_aborted, BUSY, HISTORY, 20),
+    "backup checkpoint taken after the write barrier": Ablation(copy_of_a_later_state, BUSY, HISTORY, 10),
+    "backup takes a migrating shard from its destination": Ablation(half_moved_shard_counts, MOVES, HISTORY, 20),
+    "backup aborts all prepared transactions": Ablation(prepared_transactions_aborted, BUSY, HISTORY, 20),
     "a backup doesn't count votes": Ablation(votes_not_counted, LISTS, HISTORY, 20, late_decisions),
     "a cancelled restore is served": Ablation(cancelled_restore_stays, RESTORES, ("RestoreIsWhole",), 10),
-    "groups open before all is restored": Ablation(groups_open_at_the_first_mark, RESTORES, ("RestoreIsWhole",), 10),
+    "groups serve before the restore is complete": Ablation(
+        groups_open_at_the_first_mark, RESTORES, ("RestoreIsWhole",), 10
+    ),
 }

@@ -50,6 +50,6 @@ def purged_by_the_first_expiry(patch: pytest.MonkeyPatch) -> None:
 
 
 EXPIRY_ABLATIONS = {
-    "a shard's clock not moved": Ablation(clock_not_moved, load("expiry"), ("KeysExpireInTime",)),
-    "a purge doesn't look again": Ablation(purged_by_the_first_expiry, load("expiry"), ("KeysExpireInTime",)),
+    "shard clock not migrated": Ablation(clock_not_moved, load("expiry"), ("KeysExpireInTime",)),
+    "purge does not re-check the expiry": Ablation(purged_by_the_first_expiry, load("expiry"), ("KeysExpireInTime",)),
 }

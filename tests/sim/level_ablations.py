@@ -46,8 +46,8 @@ def level_as_a_command(patch: pytest.MonkeyPatch) -> None:
 
 
 LEVEL_ABLATIONS = {
-    "level checked before the log": Ablation(level_checked_at_apply_only, RELEASES, ("UnexpectedExit",), 10),
-    "LEVEL as a kind of entry": Ablation(
+    "cluster version checked only at apply": Ablation(level_checked_at_apply_only, RELEASES, ("UnexpectedExit",), 10),
+    "cluster version raised by a command that old releases skip": Ablation(
         level_as_a_command, RELEASES, ("UnknownRowFormat", "ReplicasEqual", "not linearizable"), 20
     ),
 }

@@ -63,26 +63,28 @@ def changes_overlap(patch: pytest.MonkeyPatch) -> None:
 
 
 MEMBER_ABLATIONS = {
-    "a lost group isn't founded again": Ablation(
+    "lost group bootstrapped again": Ablation(
         lost_group_founded_again,
         scenario("unmounted", {"unmounted_group": 10, "kill": 2}),
         ("DurableTermNeverFalls", "DurableVoteNeverChanges", "DurableEntriesStay", *LOG, *NOT_LINEARIZABLE),
         10,
     ),
-    "a copy of a directory is refused": Ablation(
+    "copied data directory accepted": Ablation(
         copy_admitted,
         scenario("copies", {"copied_disk": 10, "transfer": 6}),
         ("ElectionSafety", "UnexpectedException", "UnexpectedExit", "NotWell", *LOG, *NOT_LINEARIZABLE),
         20,
     ),
-    "a member that was admitted later is heard": Ablation(
+    "messages from a newly admitted member ignored": Ablation(
         later_member_refused,
         scenario("admissions", {"new_machine": 8, "kill": 10, "isolate": 6, "transfer": 3}, virtual_seconds=20),
         ("NotWell", "UnexpectedExit"),
         80,
     ),
-    "operators decide by the present members": Ablation(decided_by_an_old_picture, MEMBERS, ("EnoughMembers",), 20),
-    "one change of members at a time": Ablation(
+    "membership change based on a stale member list": Ablation(
+        decided_by_an_old_picture, MEMBERS, ("EnoughMembers",), 20
+    ),
+    "concurrent membership changes allowed": Ablation(
         changes_overlap,
         scenario(
             "two operators",

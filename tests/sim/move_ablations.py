@@ -343,13 +343,13 @@ SLOW = moving(
 LATE = moving("moves and late releases", {"late_release": 6})
 
 MOVE_ABLATIONS: dict[str, Ablation] = {
-    "sessions not moved": Ablation(
+    "sessions not migrated": Ablation(
         sessions_not_moved, moving("moves and lost answers", {"reset": 10, "clog": 3}), NOT_LINEARIZABLE
     ),
-    "revision counter not moved": Ablation(
+    "revision counter not migrated": Ablation(
         revision_counter_not_moved, MOVES, ("RevisionNeverFalls", *NOT_LINEARIZABLE)
     ),
-    "old owner serves on": Ablation(old_owner_serves_on, MOVES, NOT_LINEARIZABLE),
+    "source group keeps serving after the handoff": Ablation(old_owner_serves_on, MOVES, NOT_LINEARIZABLE),
     "delta without deletes": Ablation(
         delta_without_deletes, moving("moves and deletes", {}, workload={"mix": DELETING}), NOT_LINEARIZABLE
     ),
@@ -358,7 +358,7 @@ MOVE_ABLATIONS: dict[str, Ablation] = {
     "release before the install is durable": Ablation(
         release_before_the_install_is_durable, DEPOSED, ("NoShardIsLost",)
     ),
-    "late release obeyed": Ablation(late_release_obeyed, LATE, ("NoShardIsLost",)),
+    "stale release request executed": Ablation(late_release_obeyed, LATE, ("NoShardIsLost",)),
     "range delete without incarnation": Ablation(
         range_delete_without_incarnation, MOVES, NOT_LINEARIZABLE, beside=deleted_later
     ),
@@ -367,8 +367,8 @@ MOVE_ABLATIONS: dict[str, Ablation] = {
     "a shard is installed though its source has not frozen it": Ablation(
         installed_without_a_freeze, MOVES, ("OneGroupServesAShard",)
     ),
-    "what is touched during a copy is not noted": Ablation(touched_keys_not_noted, MOVES, NOT_LINEARIZABLE),
-    "a new owner serves by the configuration alone": Ablation(
+    "changes during a copy not recorded": Ablation(touched_keys_not_noted, MOVES, NOT_LINEARIZABLE),
+    "destination group serves before the data arrives": Ablation(
         served_by_the_configuration_alone, MOVES, ("OneGroupServesAShard",)
     ),
 }

@@ -64,8 +64,10 @@ HOT = replace(
 )
 
 REDIS_ABLATIONS = {
-    "SET enters the log once": Ablation(set_sent_again, load("redis"), NOT_LINEARIZABLE, 10),
-    "a script that only reads is checked": Ablation(reading_script_not_checked, HOT, WRONG, 10),
-    "a script on one key writes under a condition": Ablation(one_key_written_blindly, HOT, WRONG, 10),
-    "who may have missed a message is closed": Ablation(subscribers_stay, load("messages"), ("NoMessageIsMissed",), 10),
+    "Redis SET proposed twice": Ablation(set_sent_again, load("redis"), NOT_LINEARIZABLE, 10),
+    "read-only script not validated": Ablation(reading_script_not_checked, HOT, WRONG, 10),
+    "single-key script writes unconditionally": Ablation(one_key_written_blindly, HOT, WRONG, 10),
+    "subscriber stays connected after a possible message loss": Ablation(
+        subscribers_stay, load("messages"), ("NoMessageIsMissed",), 10
+    ),
 }

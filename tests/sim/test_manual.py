@@ -9,5 +9,5 @@ PAGE = (Path(__file__).parents[2] / "docs" / "testing.md").read_text(encoding="u
 
 
 def test_every_ablation_is_listed() -> None:
-    table = PAGE.split("| rule that is switched off |")[1].split("\n\n")[0]
+    table = PAGE.split("| injected bug |")[1].split("\n\n")[0]
     assert set(re.findall(r"^\| (.+?) \|", table, re.MULTILINE)) == set(ABLATIONS)

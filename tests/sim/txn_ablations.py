@@ -253,9 +253,9 @@ TXN_ABLATIONS: dict[str, Ablation] = {
     "decision acknowledged by a group that lost the shard": Ablation(
         decision_acknowledged_without_the_shard, MOVING_LOGGED, WRONG
     ),
-    "locks not moved": Ablation(locks_stay_behind, MOVING, WRONG),
+    "locks not migrated": Ablation(locks_stay_behind, MOVING, WRONG),
     "one-group outcome not kept": Ablation(no_outcome_of_one_group, LOSING, WRONG),
-    "path changed on retry": Ablation(path_changed_on_retry, WANDERING, WRONG),
-    "expired taken as unknown": Ablation(expired_taken_as_unknown, CUT_OFF, WRONG, beside=short_lifetime),
+    "commit route changed on retry": Ablation(path_changed_on_retry, WANDERING, WRONG),
+    "expired transaction treated as new": Ablation(expired_taken_as_unknown, CUT_OFF, WRONG, beside=short_lifetime),
     "prepared holder wounded": Ablation(prepared_holder_wounded, LOCKING, WRONG),
 }
