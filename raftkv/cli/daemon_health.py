@@ -89,4 +89,4 @@ async def _ask(address: str, timeout_s: float, ssl: ssl.SSLContext | None) -> di
     from raftkv.client.controllers import Controllers
 
     async with Controllers([address], timeout_s=timeout_s, ssl=ssl) as client:
-        return await client.status_of(address)
+        return await client.health_of(address)

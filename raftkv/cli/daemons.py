@@ -22,6 +22,8 @@ from raftkv.daemons.options import (
     BadOptions,
     DaemonOptions,
 )
+from raftkv.protocol.credentials import ClusterKey
+from raftkv.protocol.errors import BadRequest
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -136,6 +138,20 @@ def _replica_options(function: F) -> F:
             help="Minimum level of the log messages written to standard error.",
         ),
         option("--log-format", type=click.Choice(["text", "json"]), default="text", help="Log format."),
+        option("--cluster-key", metavar="FILE", help="Key that daemons prove to each other; see `raftkv secure`."),
+        option("--audit-log", metavar="FILE", help="Append audit records to this file instead of the log."),
+        option(
+            "--tls-mode",
+            type=click.Choice(["accept", "dial", "require"]),
+            default="require",
+            help="To enable TLS without downtime, restart all daemons with accept, then dial, then require.",
+        ),
+        option(
+            "--tls-clients",
+            type=click.Choice(["require", "optional"]),
+            default="require",
+            help="Client certificates. With optional, a client may log in with a secret instead.",
+        ),
     ]
     function = tls_options(function)
     for decorate in reversed(decorators):
@@ -156,6 +172,12 @@ def tls_options(function: F) -> F:
 @click.command()
 @_replica_options
 @option("--shards", type=int, default=10, help="Number of shards; fixed when the cluster is created.")
+@option(
+    "--auth",
+    type=click.Choice(["off", "on"]),
+    default="off",
+    help="Authentication mode of a new cluster; `raftkv-ctl auth` changes it later.",
+)
 def controller(**options: Any) -> int:
     """Run one controller replica. The controllers manage the shard map.
 
@@ -206,11 +228,15 @@ def coordinator(**options: Any) -> int:
     return _run(role="coordinator", **options)
 
 
-def _run(*, tls_cert: str | None, tls_key: str | None, tls_ca: str | None, **options: Any) -> int:
+def _run(
+    *, tls_cert: str | None, tls_key: str | None, tls_ca: str | None, cluster_key: str | None, **options: Any
+) -> int:
     """Run the daemon to its end, and return its exit status."""
     try:
-        checked = DaemonOptions(**options, tls=daemon_tls(tls_cert, tls_key, tls_ca))
-    except (BadOptions, UsageError) as error:
+        key = ClusterKey.load(cluster_key) if cluster_key else None
+        tls = daemon_tls(tls_cert, tls_key, tls_ca, options["tls_clients"] == "optional")
+        checked = DaemonOptions(**options, tls=tls, cluster_key=key)
+    except (BadOptions, BadRequest, UsageError) as error:
         raise UsageError(f"{options['role']}: {error}") from None
     from raftkv.daemons.process import run_daemon
 

@@ -23,7 +23,7 @@ TLS_OPTIONS = {
 
 def client_ssl(cert: str | None, key: str | None, ca: str | None) -> ssl.SSLContext | None:
     """Return the TLS context of a client; None if no file is given. Raises UsageError."""
-    files = _all_or_none(cert, key, ca)
+    files = (None, None, ca) if ca and not cert and not key else _all_or_none(cert, key, ca)
     if files is None:
         return None
     from raftkv.protocol.tls import BadTls, client_context
@@ -34,7 +34,7 @@ def client_ssl(cert: str | None, key: str | None, ca: str | None) -> ssl.SSLCont
         raise UsageError(str(error)) from None
 
 
-def daemon_tls(cert: str | None, key: str | None, ca: str | None) -> Tls | None:
+def daemon_tls(cert: str | None, key: str | None, ca: str | None, clients_optional: bool = False) -> Tls | None:
     """Return the TLS settings with which a daemon listens and connects; None if no file is given. Raises UsageError."""
     files = _all_or_none(cert, key, ca)
     if files is None:
@@ -42,7 +42,7 @@ def daemon_tls(cert: str | None, key: str | None, ca: str | None) -> Tls | None:
     from raftkv.protocol.tls import BadTls, Tls
 
     try:
-        return Tls.load(*files)
+        return Tls.load(*files, clients_optional=clients_optional)
     except BadTls as error:
         raise UsageError(str(error)) from None
 

@@ -9,6 +9,8 @@ Public API (imported from `raftkv`; see docs/python.md):
     sync_transactions  blocking transactions
     values             read results, and argument validation
 
+Administration: users (changes users, and waits for the replicas to confirm).
+
 Single requests:
 
     cluster            state shared by all client classes: connections, routing, sessions

@@ -24,6 +24,7 @@ from raftkv.protocol.errors import (
     HandshakeRefused,
     Malformed,
     NoAnswer,
+    NotAuthenticated,
     NotLeader,
     RaftKVError,
     TlsRefused,
@@ -214,7 +215,7 @@ class Caller:
         call.note_tried(address, error)
         call.refused.add(address)
         replicas.failed(address, now, silent=False)
-        hopeless = call.refused | call.unreached if isinstance(error, TlsRefused) else call.refused
+        hopeless = call.refused | call.unreached if isinstance(error, (TlsRefused, NotAuthenticated)) else call.refused
         if hopeless.issuperset(replicas.addresses):
             if call.is_lost or replicas.role == "controller":
                 raise call.judge_final(error)

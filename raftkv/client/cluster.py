@@ -20,6 +20,7 @@ from raftkv.client.settings import TIMEOUT_S_DEFAULT as TIMEOUT_S_DEFAULT
 from raftkv.machines.commands import GROUP_COMMANDS
 from raftkv.machines.header import KEY as HEADER_ITEMS
 from raftkv.protocol.addresses import parse_addresses
+from raftkv.protocol.credentials import Credentials
 from raftkv.protocol.errors import BadRequest, Expired, Malformed, RaftKVError, ServerError, from_result
 from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import Verb
@@ -56,6 +57,7 @@ class Cluster:
         timeout_s: float = TIMEOUT_S_DEFAULT,
         ssl: ssl.SSLContext | None = None,
         rng: random.Random | None = None,
+        credentials: Credentials | None = None,
     ) -> None:
         """Raise BadRequest if there is no address, one isn't HOST:PORT, or the timeout isn't positive and finite."""
         addresses = parse_addresses(controllers)
@@ -65,7 +67,7 @@ class Cluster:
             raise BadRequest(f"the timeout must be a finite number of seconds above 0, not {timeout_s:g}")
         self.timeout_s = timeout_s
         self.addresses = addresses
-        self._begin(rng if rng is not None else random.SystemRandom(), Pool(ssl))
+        self._begin(rng if rng is not None else random.SystemRandom(), Pool(ssl, credentials))
         forks.watch(self)
 
     def _begin(self, rng: random.Random, pool: Pool) -> None:

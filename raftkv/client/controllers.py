@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from raftkv.client.calls import Route
 from raftkv.client.cluster import CONTROLLERS_SHARD, TIMEOUT_S_DEFAULT, Cluster, bad_reply
@@ -28,8 +28,13 @@ from raftkv.client.replicas import Replicas
 from raftkv.client.retry import Call
 from raftkv.client.routing import LATEST
 from raftkv.client.tasks import gather_ordered
+from raftkv.client.users import Rollout, UserChange, Users, list_users, submit
+from raftkv.client.values import as_key
 from raftkv.machines.commands import (
+    ALLOW,
+    AUTH,
     CONTROLLER_COMMANDS,
+    DENY,
     DRAIN,
     GIVE_UP,
     JOIN,
@@ -38,10 +43,13 @@ from raftkv.machines.commands import (
     LIFT,
     LOSE,
     MOVE,
+    REMOVE_USER,
+    SECRET,
 )
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.addresses import parse_address
+from raftkv.protocol.credentials import ClusterKey, Password, credentials_of, hash_secret, new_secret
 from raftkv.protocol.errors import (
     BadRequest,
     ConnectionLost,
@@ -53,9 +61,11 @@ from raftkv.protocol.errors import (
     RaftKVError,
     Unavailable,
 )
+from raftkv.protocol.levels import USERS_LEVEL
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.users import CERTIFICATE, Mode, bits_of, name_problem
 
 if TYPE_CHECKING:
     import ssl
@@ -93,8 +103,12 @@ class Controllers:
         timeout_s: float = TIMEOUT_S_DEFAULT,
         ssl: ssl.SSLContext | None = None,
         rng: random.Random | None = None,
+        user: str | None = None,
+        password: str | None = None,
+        cluster_key: ClusterKey | None = None,
     ) -> None:
-        self._cluster = Cluster(controllers, timeout_s=timeout_s, ssl=ssl, rng=rng)
+        credentials = credentials_of(user, password, cluster_key)
+        self._cluster = Cluster(controllers, timeout_s=timeout_s, ssl=ssl, rng=rng, credentials=credentials)
 
     async def join(self, groups: Mapping[int, Sequence[str]]) -> int:
         """Add groups, given as a mapping from gid to replica addresses. Return the new configuration number.
@@ -294,10 +308,7 @@ class Controllers:
 
         The request is not retried, because no other daemon can answer it. Raise Unavailable if there is no response.
         """
-        body = await self._ask_one(self._cluster.call("status"), address, Verb.STATUS, [])
-        if type(body) is not dict or not all(type(key) is str for key in body):
-            raise bad_reply("a status request")
-        return body
+        return _status(await self._ask_one(self._cluster.call("status"), address, Verb.STATUS, []))
 
     async def raise_level(self, number: int) -> None:
         """Raise the cluster version (level) to `number`. The controllers are upgraded first, and the groups follow.
@@ -356,6 +367,81 @@ class Controllers:
         target_id = -1 if target is None else target
         await self._ask_one(self._cluster.call("transfer"), address, Verb.TRANSFER, [target_id])
 
+    async def health_of(self, address: str) -> Status:
+        """Like `status_of`, but return only the daemon's identity and readiness. This needs no login."""
+        call = self._cluster.call("status")
+        parse_address(address)
+        channel = await self._cluster.pool.get(address, timeout_s=min(CONNECT_TIMEOUT_S, call.timeout_s))
+        verb = Verb.HEALTH if channel.server_hello.highest >= USERS_LEVEL else Verb.STATUS
+        return _status(await self._ask_one(call, address, verb, []))
+
+    # ---- users
+
+    async def users(self) -> Users:
+        """Return the authentication mode, and all users with their permissions."""
+        return await list_users(self._cluster)
+
+    async def new_secret(self, name: str, *, keep_old: bool = False) -> UserChange:
+        """Generate a secret for a user, and create the user if needed. The result's `secret` is the only copy.
+
+        The secret replaces the user's credentials, unless `keep_old` is true. Replacing is a revocation, as in `deny`.
+        """
+        secret = new_secret()
+        return await self._change_users("secret", SECRET, [name, hash_secret(secret.encode()), keep_old], secret=secret)
+
+    async def use_certificate(self, name: str, *, keep_old: bool = False) -> UserChange:
+        """Like `new_secret`, but the new credential is any client certificate whose common name is `name`."""
+        return await self._change_users("secret", SECRET, [name, CERTIFICATE, keep_old])
+
+    async def drop_old_secret(self, name: str) -> UserChange:
+        """Revoke the older of a user's two credentials. Raise Unconfirmed as `deny` does."""
+        return await self._change_users("secret", SECRET, [name, None, False], revokes=True)
+
+    async def allow(self, name: str, permissions: str | Iterable[str], prefix: bytes | str = b"") -> UserChange:
+        """Grant permissions, such as "read,write", on the keys or channels under `prefix`, or cluster-wide."""
+        return await self._change_users("allow", ALLOW, [name, _bits(permissions), as_key(prefix)])
+
+    async def deny(self, name: str, permissions: str | Iterable[str], prefix: bytes | str = b"") -> UserChange:
+        """Revoke permissions under `prefix`. Once this returns, no new request can use them.
+
+        Raise BadRequest if another grant would still give them, and Unconfirmed if a replica doesn't confirm in time.
+        """
+        return await self._change_users("deny", DENY, [name, _bits(permissions), as_key(prefix)], revokes=True)
+
+    async def remove_user(self, name: str) -> UserChange:
+        """Remove a user, and close its connections. Raise Unconfirmed as `deny` does."""
+        return await self._change_users("deny", REMOVE_USER, [name], revokes=True)
+
+    async def set_auth(self, mode: Literal["off", "trial", "on"]) -> UserChange:
+        """Set the authentication mode. In "trial", requests that lack a permission are audited, but executed.
+
+        For "on", all daemons must respond and have the cluster key, and the caller must be an admin or have the key.
+        """
+        if mode not in ("off", "trial", "on"):
+            raise BadRequest(f"the authentication mode must be off, trial or on, not {mode!r}")
+        async with Rollout(self, self._cluster) as rollout:
+            if mode == "on" and (await self.users()).mode != "on":
+                await rollout.check_keys()
+            change, _ = await submit(self._cluster, "auth", AUTH, [int(Mode[mode.upper()])])
+            return await rollout.wait(change, revokes=mode == "on")
+
+    async def confirm_users(self) -> UserChange:
+        """Wait until all replicas have the current user table, and so all revocations. Raise Unconfirmed."""
+        async with Rollout(self, self._cluster) as rollout:
+            return await rollout.wait(UserChange((await self.users()).table, False), revokes=True)
+
+    async def _change_users(
+        self, command: str, op: int, args: list[Any], *, revokes: bool = False, secret: str = ""
+    ) -> UserChange:
+        if (problem := name_problem(args[0])) is not None:
+            raise BadRequest(problem)
+        pool = self._cluster.pool
+        async with Rollout(self, self._cluster) as rollout:
+            change, has_revoked = await submit(self._cluster, command, op, args)
+            if secret and isinstance(pool.credentials, Password) and pool.credentials.user == args[0]:
+                pool.credentials = Password(args[0], secret)
+            return await rollout.wait(change._replace(secret=secret), revokes=revokes or has_revoked)
+
     def unsettled_writes(self, of: asyncio.Task[Any] | None = None) -> list[str]:
         """See `RaftKV.unsettled_writes`."""
         return self._cluster.unsettled_writes(of)
@@ -395,6 +481,16 @@ class Controllers:
             return await channel.request(verb, body, timeout_s=max(left_s, 0.001))
         except ConnectionLost as error:
             raise Unavailable(str(error)) from None
+
+
+def _status(body: Any) -> Status:
+    if type(body) is not dict or not all(type(key) is str for key in body):
+        raise bad_reply("a status request")
+    return body
+
+
+def _bits(permissions: str | Iterable[str]) -> int:
+    return bits_of([name.strip() for name in permissions.split(",")] if isinstance(permissions, str) else permissions)
 
 
 def _member_change(body: Any) -> MemberChange:

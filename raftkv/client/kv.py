@@ -46,6 +46,7 @@ from raftkv.client.values import (
 from raftkv.machines.commands import APPEND, APPEND_IF, CAS, CLEAR, DELETE, PUT, PUT_EXPIRING
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import ABSENT_MARK
+from raftkv.protocol.credentials import ClusterKey, credentials_of
 from raftkv.protocol.errors import Aborted, BadRequest, Conflict, VersionMismatch
 from raftkv.protocol.levels import INCR_LEVEL
 from raftkv.protocol.messages import FOLLOWER_OK, ReadOp, Verb
@@ -87,10 +88,14 @@ class RaftKV:
         ssl: ssl.SSLContext | None = None,
         rng: random.Random | None = None,
         reads: Literal["leader", "follower"] = "leader",
+        user: str | None = None,
+        password: str | None = None,
+        cluster_key: ClusterKey | None = None,
     ) -> None:
         if reads not in ("leader", "follower"):
             raise BadRequest(f"reads must be 'leader' or 'follower', not {reads!r}")
-        self._cluster = Cluster(controllers, timeout_s=timeout_s, ssl=ssl, rng=rng)
+        credentials = credentials_of(user, password, cluster_key)
+        self._cluster = Cluster(controllers, timeout_s=timeout_s, ssl=ssl, rng=rng, credentials=credentials)
         self._any_replica = reads == "follower"
         self._flags = FOLLOWER_OK if self._any_replica else 0
 

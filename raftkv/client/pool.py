@@ -19,6 +19,8 @@ from raftkv.protocol.messages import Hello
 if TYPE_CHECKING:
     import ssl
 
+    from raftkv.protocol.credentials import Credentials
+
 
 class Pool:
     """The connections of one client.
@@ -26,7 +28,8 @@ class Pool:
     `cluster_id` is learned from the first controller that knows it, and then demanded of every server.
     """
 
-    def __init__(self, ssl: ssl.SSLContext | None = None) -> None:
+    def __init__(self, ssl: ssl.SSLContext | None = None, credentials: Credentials | None = None) -> None:
+        self.credentials = credentials
         self.cluster_id = b""
         self.ssl = ssl
         self._channels: dict[str, Channel] = {}
@@ -82,7 +85,7 @@ class Pool:
             descriptor = channel.fileno()
             if descriptor >= 0:
                 let_go(descriptor)
-        pool = Pool(self.ssl)
+        pool = Pool(self.ssl, self.credentials)
         pool.cluster_id = self.cluster_id
         pool.closed = self.closed
         return pool
@@ -103,7 +106,7 @@ class Pool:
     async def _dial(self, address: str) -> Channel:
         try:
             channel = await Channel.open(
-                address, Hello.of_client(self.cluster_id), ssl=self.ssl, timeout_s=CONNECT_TIMEOUT_S
+                address, Hello.of_client(self.cluster_id, self.credentials), ssl=self.ssl, timeout_s=CONNECT_TIMEOUT_S
             )
         finally:
             self._dials.pop(address, None)

@@ -3,6 +3,9 @@
     process       the operating-system process: event loop, signals, exit status
     daemon        assembles store, peers, replica and role
     service       serves client and peer connections
+    client_connection
+                  an admitted client's connection
+    access/       authentication, permissions and the audit log
     relay         forwards requests to the leader for clients that can't reach it
     replica/      the replica runtime: drives the Raft core and executes its actions
 

@@ -8,23 +8,26 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import msgpack
 
+from raftkv.daemons.access.logins import Login
+from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.map_follower import seats_of
+from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import caught_up, raise_level
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.service import ClientConnection, Verb
 from raftkv.daemons.tasks import Tasks
+from raftkv.machines.commands import AUTH, INIT_CLOSED
 from raftkv.machines.controller import INIT, ShardMapMachine
-from raftkv.machines.machine import decode_command
 from raftkv.protocol import messages
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable
+from raftkv.protocol.levels import USERS_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.losses import encode_losses
 from raftkv.protocol.messages import decode_config_body, decode_control_body, decode_level_body
+from raftkv.protocol.users import ADMIN, Mode, Permissions, UsersOp
 from raftkv.storage.store import Store
 
 log = logging.getLogger(__name__)
@@ -55,30 +58,20 @@ class Poll(NamedTuple):
 
 
 class ControllerRole:
-    """Answers requests for the shard map and for changes of it, and founds a new cluster.
+    """Answers requests for the shard map and for changes of it, and founds a new cluster."""
 
-    `founded_at` are the addresses of the controllers, as long as their log doesn't say where they live.
-    """
-
-    def __init__(
-        self,
-        store: Store,
-        shards: int,
-        entropy: Callable[[int], bytes],
-        tasks: Tasks,
-        founded_at: Sequence[str],
-    ) -> None:
+    def __init__(self, options: DaemonOptions, store: Store, tasks: Tasks) -> None:
         self.machine = ShardMapMachine()
-        self._founded_at = founded_at
+        self._options = options
+        self._founded_at = [address for _, address in sorted(options.peers.items())]
+        """The controllers' addresses, as long as their log doesn't have them."""
         self._tasks = tasks
         self._founding: asyncio.Task[None] | None = None
         self._store = store
-        self._shards = shards
-        self._entropy = entropy
         self._replica: Replica | None = None
         self._loop = asyncio.get_running_loop()
         self._parked: dict[Poll, asyncio.TimerHandle] = {}
-        self._announced_num = 0
+        self._announced = 0, 0
         self._tick_timer: asyncio.TimerHandle | None = None
         self.verbs: dict[int, Verb] = {
             messages.Verb.CONFIG: self._config,
@@ -104,7 +97,7 @@ class ControllerRole:
         if self._tick_timer is not None:
             self._tick_timer.cancel()
 
-    def status(self) -> dict[str, Any]:
+    def status(self, shows_secrets: bool) -> dict[str, Any]:
         return {
             "config_num": self.machine.config_num,
             "map_time_ms": self.machine.map_time_ms,
@@ -133,8 +126,8 @@ class ControllerRole:
         if machine.cluster_id and not self._store.identity.cluster_id:
             self._store.set_cluster_id(machine.cluster_id)
             log.info("this is cluster %s with %d shards", machine.cluster_id.hex(), machine.config(0).shards)
-        if machine.config_num > self._announced_num:
-            self._announced_num = machine.config_num
+        if (machine.config_num, machine.users.num) != self._announced:
+            self._announced = machine.config_num, machine.users.num
             parked, self._parked = self._parked, {}
             for poll, timer in parked.items():
                 timer.cancel()
@@ -160,6 +153,8 @@ class ControllerRole:
                 await asyncio.sleep(FOUNDING_PAUSE_S)
         if self.machine.cluster_id:
             return
+        if self._options.auth == "on":
+            await self._raise_to_users_level()
         deadline_s = self._loop.time() + FOUNDING_WAIT_S
         while not self._store.level.number and self._loop.time() < deadline_s:
             highest = self._replica.known_by_all()
@@ -176,8 +171,27 @@ class ControllerRole:
                 "the new cluster starts at cluster version 0, because a controller runs release 0.1.0 or has not "
                 "reported its release; run `raftkv-ctl upgrade` to raise the cluster version"
             )
-        command = [INIT, self._entropy(ID_BYTES), self._shards]
+        command = [
+            INIT_CLOSED if self._options.auth == "on" else INIT,
+            self._store.entropy(ID_BYTES),
+            self._options.shards,
+        ]
         self._replica.submit(msgpack.packb(command), command, _ignore, None)
+
+    async def _raise_to_users_level(self) -> None:
+        """Wait, however long it takes, until the controllers are at a cluster version that has authentication."""
+        assert self._replica is not None
+        while self._store.level.number < USERS_LEVEL:
+            highest = self._replica.known_by_all()
+            try:
+                if highest is not None and highest >= USERS_LEVEL:
+                    await raise_level(self._replica, self._store.release.level(highest), new_cluster=True)
+            except RaftKVError as error:
+                log.debug("the cluster is not initialized yet: %s", error)
+            await asyncio.sleep(FOUNDING_PAUSE_S)
+
+    async def is_initialized(self) -> bool:
+        return bool(self.machine.cluster_id)
 
     def _tick(self) -> None:
         """Log an entry that advances map time, the cluster's clock, if something waits for that or it is TICK_S
@@ -194,9 +208,34 @@ class ControllerRole:
     def _control(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         replica = self._ready()
         raw = decode_control_body(body)
-        command = decode_command(raw)
+        command = client.command(raw)
         self.machine.validate(command)
+        if command[0] == AUTH and command[-1] == Mode.ON:
+            self._check_not_locked_out(client.login)
         replica.submit(raw, command, client.deliver, request_id)
+
+    def _check_not_locked_out(self, login: Login) -> None:
+        """Raise BadRequest unless the daemons and the operator can still connect once authentication is on."""
+        if self._options.cluster_key is None:
+            raise BadRequest(f"{self._options.name} has no cluster key; restart all daemons with --cluster-key first")
+        if not login.is_node and (login.user is None or not Permissions(login.user.grants).allows(ADMIN)):
+            raise BadRequest(
+                "only an admin can turn authentication on; set RAFTKV_USER and RAFTKV_PASSWORD, or use --cluster-key"
+            )
+
+    def users(self, client: ClientConnection, request_id: int, operation: int, since: int) -> None:
+        """Answer a LIST or a FETCH of the user table."""
+        self._ready().read(self._answer_users, (client, request_id, operation, since), follower_ok=True)
+
+    def _answer_users(self, token: tuple[ClientConnection, int, int, int], error: RaftKVError | None) -> None:
+        client, request_id, operation, since = token
+        table = self.machine.users
+        if error is not None:
+            client.refuse(request_id, error)
+        elif operation == UsersOp.FETCH:
+            client.reply(request_id, table.changes_since(since))
+        else:
+            client.reply(request_id, table.listing())
 
     def _raise_level(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         """Handle a LEVEL request: raise the controllers' level, the number that says what all replicas understand.
@@ -242,7 +281,9 @@ class ControllerRole:
             poll.client.refuse(poll.request_id, refusal)
             return
         wait_s = poll.wait_until_s - self._loop.time()
-        if poll.num == -1 and config.num <= poll.wait_after and wait_s > 0 and not poll.client.closed:
+        users = self.machine.users
+        has_news = config.num > poll.wait_after or (poll.client.is_daemon and users.num > poll.client.users_num_sent)
+        if poll.num == -1 and not has_news and wait_s > 0 and not poll.client.closed:
             if len(self._parked) >= PARKED_POLLS_MAX:
                 poll.client.refuse(poll.request_id, Busy("too many clients are waiting for a configuration"))
                 return
@@ -263,7 +304,10 @@ class ControllerRole:
             list(machine.moved_away.items()),
             encode_losses(machine.losses(config.num)),
             machine.restore,
+            [users.num, int(users.mode)],
         ]
+        if poll.num == -1:
+            poll.client.users_num_sent = users.num
         poll.client.reply(poll.request_id, answer)
 
     def _waited_enough(self, poll: Poll) -> None:

@@ -12,10 +12,14 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from raftkv.daemons.access.freshness import confirm_table, controllers_are_open, warn_if_exposed
+from raftkv.daemons.access.logins import Login, Logins
 from raftkv.daemons.announcement import announce
 from raftkv.daemons.certificate_watch import certificate_checks, warn_of_expiry
+from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.control import known_controllers
 from raftkv.daemons.controller import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
@@ -32,7 +36,7 @@ from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.replica.readiness import Check, readiness
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.service import ClientConnection, Service
+from raftkv.daemons.service import Service
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.kv import KvMachine
@@ -42,6 +46,7 @@ from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, TlsRefuse
 from raftkv.protocol.holdings import Holdings
 from raftkv.protocol.levels import PRESENT, Release
 from raftkv.protocol.messages import Hello, Verb, decode_transfer_body
+from raftkv.protocol.users import UsersOp, decode_users_body
 from raftkv.raft.actions import HardState
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
@@ -73,6 +78,9 @@ FOUNDING_AGAIN_S = 2.0
 WAITING_NOTICE_S = 5.0
 """How often a daemon whose group isn't formed yet logs what it waits for."""
 
+PUBLIC_STATUS = ("role", "gid", "replica", "state", "leader", "admission", "not_ready", "level", "auth")
+"""The part of the status that HEALTH shows without a login."""
+
 Role = ControllerRole | ShardKvRole | CoordinatorRole
 
 
@@ -93,7 +101,7 @@ class Daemon:
         fatal: Callable[[str], None],
         pid: int = 0,
         failpoints: Failpoints | None = None,
-        make_client: Callable[[Connection], ClientConnection] = ClientConnection,
+        make_client: Callable[[Connection, Login], ClientConnection] = ClientConnection,
         release: Release = PRESENT,
         make_kv: Callable[[int], KvMachine] = KvMachine,
         launch_worker: Launch | None = None,
@@ -153,14 +161,18 @@ class Daemon:
             await asyncio.sleep(ELECTION_TIMEOUT_MS_FOR_LEASES / 1000)
         self._store = store
         store.wal.on_failure = self._wal_failed
+        if store.is_fresh:
+            store.require_key(options.cluster_key is not None)
+        elif store.identity.requires_key and options.cluster_key is None:
+            self._fatal(ForGood(f"{options.name}: the cluster requires authentication; start with --cluster-key"))
         if options.role == "controller":
-            founded_at = [address for _, address in sorted(options.peers.items())]
-            self._role = ControllerRole(store, options.shards, self._disk.entropy, self._tasks, founded_at)
+            self._role = ControllerRole(options, store, self._tasks)
         elif options.role == "coordinator":
             self._role = CoordinatorRole(options, store, self._tasks, self._rng, self._failpoints)
         else:
             machine = self._make_kv(options.gid)
             self._role = ShardKvRole(options, store, machine, self._tasks, self._rng, self._failpoints)
+        self.logins = Logins(options, store, self._role.machine.users)
         self._peers = Peers(
             options,
             store,
@@ -176,14 +188,16 @@ class Daemon:
         verbs = {
             **self._role.verbs,
             Verb.STATUS: self._status,
+            Verb.HEALTH: self._health,
+            Verb.USERS: self._users,
             Verb.TRANSFER: self._transfer,
             Verb.MEMBERS: self._members.change,
             Verb.BACKUP: self._backups.handle,
             Verb.GATEWAY: self._gateway,
         }
-        self._relay = Relay(options, store, self._tasks, verbs)
+        self._relay = Relay(options, store, self.logins, self._tasks, verbs)
         verbs[Verb.RELAY] = self._relay.pass_on
-        self._service = Service(self._peers, verbs, options.name, self._make_client)
+        self._service = Service(self._peers, verbs, options.name, self.logins, self._make_client)
         if not isinstance(self._role, ControllerRole):
             self._service.on_controller = self._role.controller_is_at
         host, port = parse_address(options.listen)
@@ -210,6 +224,8 @@ class Daemon:
         if not store.is_fresh:
             self._begin()
         self._peers.start()
+        if options.cluster_key is None:
+            warn_if_exposed(options)
         if options.certificate_expiry is not None:
             self._tasks.start(warn_of_expiry(options.name, options.certificate_expiry), "certificate-watch")
         elif options.tls is not None:
@@ -235,7 +251,15 @@ class Daemon:
         assert isinstance(self._role, ShardKvRole)
         rng = random.Random(self._disk.entropy(16))
         self._redis = RedisListener(
-            self.options, self._role, store, self._tasks, rng, self._pid, self._holdings, self._launch_worker
+            self.options,
+            self._role,
+            store,
+            self.logins,
+            self._tasks,
+            rng,
+            self._pid,
+            self._holdings,
+            self._launch_worker,
         )
         try:
             await self._redis.listen()
@@ -344,14 +368,17 @@ class Daemon:
             lease_reads=options.reads == "lease",
         )
         replica.on_role = self._role_changed
-        replica.on_applied = self._role.applied
+        replica.on_applied = self._applied
         replica.on_regressed = self._peers.inbound.regressed
         replica.known_by_all = self._peers.versions.known_by_all
         self.replica = replica
         self._members.replica = self._relay.replica = self._backups.replica = replica
         self._peers.attach(replica)
         self._role.attach(replica)
+        self.logins.applied()
         replica.start()
+        if options.cluster_key is not None:
+            self._tasks.start(self._confirm_users(replica), "confirm-users")
         if self._probes_lag:
             self._lag_probe = LagProbe(replica, options.election_timeout_ms)
             self._tasks.start(self._lag_probe.run(), "lag-probe")
@@ -359,6 +386,21 @@ class Daemon:
             self._tasks.start(announce(options, store, self._role.replicas), "announcement")
         if not self._formed.done():
             self._formed.set_result(None)
+
+    def _applied(self) -> None:
+        self.logins.applied()
+        self._role.applied()
+
+    async def _confirm_users(self, replica: Replica) -> None:
+        role, options = self._role, self.options
+        is_open = (
+            role.is_initialized
+            if isinstance(role, ControllerRole)
+            else partial(controllers_are_open, options, self.store)
+        )
+        await confirm_table(self.logins, replica, is_open)
+        if not self.logins.is_on:
+            warn_if_exposed(options)
 
     def _role_changed(self, role: str, term: int, leader: int | None) -> None:
         self._members.role_changed(role)
@@ -432,6 +474,7 @@ class Daemon:
         if self._server is not None:
             self._role.stop()
             self._service.close()
+            self.logins.audit.flush()
             self._peers.transport.close()
             self._relay.close()
             if self._redis is not None:
@@ -466,10 +509,24 @@ class Daemon:
     def _status(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         if body:
             raise Malformed("STATUS takes no arguments")
-        client.reply(request_id, self.status())
+        client.reply(request_id, self.status(client.sees_txids))
 
-    def status(self) -> dict[str, Any]:
-        """Return the answer to a STATUS request, which `raftkv-ctl Status` shows, for instance."""
+    def _health(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+        client.reply(request_id, {name: value for name, value in self.status(False).items() if name in PUBLIC_STATUS})
+
+    def _users(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+        operation, number = decode_users_body(body)
+        if operation == UsersOp.FORWARDS:
+            if client.login.users_num >= 0:
+                self.logins.trust(client.login, number)
+            client.end(request_id, 0)
+        elif isinstance(self._role, ControllerRole):
+            self._role.users(client, request_id, operation, number)
+        else:
+            raise BadRequest(f"{self.options.name} is not a controller")
+
+    def status(self, shows_secrets: bool = True) -> dict[str, Any]:
+        """Return the answer to a STATUS request. Without `shows_secrets` it has no keys and no transaction IDs."""
         options = self.options
         store = self.store
         identity = store.identity
@@ -492,7 +549,8 @@ class Daemon:
             "foreign": self._service.foreign(),
             "doubles": list(self._peers.inbound.claims.doubles(self._loop.time()).values()),
             "not_ready": [[name, problem] for name, problem in self.readiness() if problem is not None],
-            **self._role.status(),
+            "auth": self.logins.status(),
+            **self._role.status(shows_secrets),
         }
         if options.certificate_expiry is not None:
             report["certificate_expiry"] = list(options.certificate_expiry)

@@ -13,13 +13,16 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from raftkv.daemons.access.node import node_key
 from raftkv.daemons.options import DaemonOptions
 from raftkv.protocol.channel import Channel
+from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import (
     ConnectFailed,
     ConnectionLost,
     HandshakeRefused,
     NoAnswer,
+    NotAuthenticated,
     NotLeader,
     OutcomeUnknown,
     RaftKVError,
@@ -54,9 +57,12 @@ class Relayed(NamedTuple):
     look_at_s: float
 
 
-def named_client(options: DaemonOptions, store: Store) -> Callable[[], Hello]:
-    """Return a function that makes this daemon's hello as a client: the first message to another daemon, which says who
-    asks."""
+def named_client(options: DaemonOptions, store: Store, key: ClusterKey | None = None) -> Callable[[], Hello]:
+    """Return a function that makes this daemon's hello for requests to other daemons.
+
+    `key` must be `Logins.forwarding_key` if the requests are those of users.
+    """
+    credentials = key or node_key(options, store)
 
     def hello() -> Hello:
         return Hello(
@@ -68,6 +74,7 @@ def named_client(options: DaemonOptions, store: Store) -> Callable[[], Hello]:
             highest=store.release.highest,
             release=store.release.name,
             address=options.address,
+            credentials=credentials,
         )
 
     return hello
@@ -245,7 +252,7 @@ def _nobody(name: str, addresses: Sequence[str], tried: dict[str, RaftKVError]) 
     if any(isinstance(error, (NotLeader, OutcomeUnknown)) for error in tried.values()):
         return Unavailable(f"{name} has no leader")
     for error in tried.values():
-        if isinstance(error, TlsRefused):
+        if isinstance(error, (TlsRefused, NotAuthenticated)):
             return Unavailable(f"{name} can't be asked: {error}")
     where = ", ".join(addresses) or "an address that any configuration names"
     return Unavailable(f"{name} does not answer at {where}")

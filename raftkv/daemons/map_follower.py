@@ -4,7 +4,8 @@ A configuration takes effect with its entry in the group's log, and so at the sa
 (the controllers' clock) is logged when the group's copy is a minute behind. While explicit locks are held it is logged
 every second, because locks expire by cluster time.
 
-The leader also reports its members' addresses to the controllers.
+The leader also logs the changes of the user table, before any configuration, and reports its members' addresses to the
+controllers.
 
 Every group uses `ControllerPolls`. Groups that serve shards use `MapFollower`.
 """
@@ -24,15 +25,17 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import propose, raise_level
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.addresses import Addresses
-from raftkv.machines.commands import LOCATE, LOCATED, RESTORE_OPEN, SERVE_AGAIN, TXN_SWEEP
+from raftkv.machines.commands import LOCATE, LOCATED, RESTORE_OPEN, SERVE_AGAIN, TXN_SWEEP, USERS
 from raftkv.machines.kv import CONFIG, CONFIG_LOST, MAP_TIME, KvMachine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.users import UserTable
 from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable, WrongPeer
-from raftkv.protocol.levels import VOTES_LEVEL
+from raftkv.protocol.levels import USERS_LEVEL, VOTES_LEVEL
 from raftkv.protocol.losses import NOTHING_LOST
 from raftkv.protocol.messages import ConfigReply, Hello, Verb, decode_config_reply
+from raftkv.protocol.users import Mode, UsersOp
 from raftkv.raft.membership import Membership
 from raftkv.storage.store import Store
 
@@ -80,12 +83,15 @@ class ControllerPolls(ABC):
     `addresses` is what the group's log says of where others live.
     """
 
-    def __init__(self, options: DaemonOptions, store: Store, addresses: Addresses, rng: random.Random) -> None:
+    def __init__(
+        self, options: DaemonOptions, store: Store, addresses: Addresses, users: UserTable, rng: random.Random
+    ) -> None:
         self._name = options.name
         self._options = options
         self._ssl = options.client_ssl
         self._store = store
         self._addresses = addresses
+        self._users = users
         self._hello = named_client(options, store)
         self._calls = GroupCalls(self._hello, "controller", ssl=options.client_ssl)
         self._heard_of: dict[str, None] = {}
@@ -198,6 +204,14 @@ class ControllerPolls(ABC):
                 self.level_waits_for = str(error)
                 log.warning("%s: can't upgrade to cluster version %d yet: %s", self._name, level.number, error)
 
+    async def _follow_users(self, channel: Channel, reply: ConfigReply) -> None:
+        """Log the changes of the controllers' user table, once the group's cluster version has the command."""
+        if reply.users_num > self._users.num and self._store.level.number >= USERS_LEVEL:
+            fields = await channel.request(Verb.USERS, [UsersOp.FETCH, self._users.num], timeout_s=ANSWER_TIMEOUT_S)
+            if type(fields) is not list:
+                raise Malformed("invalid response to a USERS request")
+            await self._log([USERS, *fields])
+
     async def _tell_addresses(self, reply: ConfigReply, standing: Hashable = None) -> None:
         """Tell the controllers where the members of this group live.
 
@@ -246,7 +260,7 @@ class MapFollower(ControllerPolls):
     """Learns the shard map for a group that serves shards: logs each new configuration, and map time when it is due."""
 
     def __init__(self, options: DaemonOptions, store: Store, machine: KvMachine, rng: random.Random) -> None:
-        super().__init__(options, store, machine.shards.addresses, rng)
+        super().__init__(options, store, machine.shards.addresses, machine.users, rng)
         self._machine = machine
 
     async def _poll(self, channel: Channel) -> None:
@@ -255,6 +269,10 @@ class MapFollower(ControllerPolls):
         wait_ms = DRAIN_POLL_MS if machine.drain.num or machine.refill.closed_for else LONG_POLL_MS
         config, reply = await self._query(channel, -1, machine.config_num, wait_ms)
         await self._follow_level(reply)
+        await self._follow_users(channel, reply)
+        if reply.auth_mode == Mode.ON and machine.users.num < reply.users_num:
+            await asyncio.sleep(RETRY_S)  # it must not get shards while it would serve them to anyone
+            return
         if machine.refill.closed_for and reply.restore.is_over(machine.refill.closed_for):
             is_complete = machine.refill.closed_for == reply.restore.completed
             await self._log([RESTORE_OPEN, machine.refill.closed_for, is_complete])

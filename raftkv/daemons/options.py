@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     import ssl
 
     from raftkv.protocol.certificates import Expiry
+    from raftkv.protocol.credentials import ClusterKey
     from raftkv.protocol.tls import Tls
 
 SNAPSHOT_BYTES_DEFAULT = 16 * 1024 * 1024
@@ -59,6 +60,11 @@ class DaemonOptions:
       leaders of their keys.
     - `move_bytes_per_s` bounds how fast the group copies shards that move to it.
     - With `tls` every connection is encrypted.
+    - `tls_mode` is a step towards that: "accept" also accepts plain connections and dials without TLS, "dial" also
+      accepts them and dials with TLS. With `tls_clients` "optional", a client may present a secret instead of a
+      certificate.
+    - With `cluster_key` the daemon proves to others that it belongs to the cluster. With `auth` "on", controllers
+      create a new cluster with authentication on. `audit_log` is the file for audit records.
     - `code` says whether the daemon's code is compiled or interpreted, for the log and the status.
     """
 
@@ -87,6 +93,11 @@ class DaemonOptions:
     code: str = ""
     election_timeout_ms: int = ELECTION_TIMEOUT_MS_DEFAULT
     heartbeat_interval_ms: int | None = None
+    tls_mode: str = "require"
+    tls_clients: str = "require"
+    cluster_key: ClusterKey | None = None
+    auth: str = "off"
+    audit_log: str | None = None
 
     def __post_init__(self) -> None:
         if self.role not in ("controller", "shardkv", "coordinator"):
@@ -132,6 +143,15 @@ class DaemonOptions:
         if self.reads not in ("readindex", "lease"):
             raise BadOptions(f"--reads must be readindex or lease, not {self.reads!r}")
         self._check_timing()
+        self._check_security()
+
+    def _check_security(self) -> None:
+        if self.tls is None and (self.tls_mode, self.tls_clients) != ("require", "require"):
+            raise BadOptions("--tls-mode and --tls-clients need --tls-cert, --tls-key and --tls-ca")
+        if self.cluster_key is None and self.auth == "on":
+            raise BadOptions("--auth on needs --cluster-key; `raftkv secure` generates a key")
+        if self.cluster_key is None and self.tls_clients == "optional":
+            raise BadOptions("--tls-clients optional needs --cluster-key and users, or anyone could connect")
 
     def _check_timing(self) -> None:
         timeout_ms, heartbeat_ms = self.election_timeout_ms, self.heartbeat_ms
@@ -182,7 +202,12 @@ class DaemonOptions:
     @property
     def client_ssl(self) -> ssl.SSLContext | None:
         """The TLS context for connections that this replica opens; None without TLS."""
-        return self.tls.client if self.tls is not None else None
+        return self.tls.client if self.tls is not None and self.tls_mode != "accept" else None
+
+    @property
+    def needs_secret_or_certificate(self) -> bool:
+        """Whether a client without a certificate must log in, even while authentication is off."""
+        return self.tls_clients == "optional" and self.tls_mode == "require"
 
     @property
     def name(self) -> str:

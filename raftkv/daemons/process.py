@@ -24,12 +24,12 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from raftkv import __version__
 from raftkv.daemons import garbage
+from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.failpoints import from_environment
 from raftkv.daemons.last_words import ForGood, last_words
 from raftkv.daemons.logs import configure_logging, flush, say_last
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.service import ClientConnection
 from raftkv.daemons.service_manager import ServiceManager
 from raftkv.protocol.descriptors import raise_limit
 from raftkv.raft import core

@@ -12,10 +12,11 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
+from raftkv.daemons.access.logins import Logins
+from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.group_calls import named_client
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.service import ClientConnection, Verb
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol import messages
 from raftkv.protocol.channel import Channel
@@ -43,8 +44,10 @@ class Relay:
     `verbs` are the replica's own handlers: if it leads itself by the time that it is asked, it answers with these.
     """
 
-    def __init__(self, options: DaemonOptions, store: Store, tasks: Tasks, verbs: Mapping[int, Verb]) -> None:
-        self._hello = named_client(options, store)
+    def __init__(
+        self, options: DaemonOptions, store: Store, logins: Logins, tasks: Tasks, verbs: Mapping[int, Verb]
+    ) -> None:
+        self._hello = named_client(options, store, logins.forwarding_key)
         self._ssl = options.client_ssl
         self._tasks = tasks
         self._verbs = verbs

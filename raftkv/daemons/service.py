@@ -1,31 +1,39 @@
 """Serves a daemon's incoming connections: the handshake, then peer messages or client requests.
 
-The role (controller, shardkv, coordinator) supplies a handler for each verb. Each request gets one response through its
-`ClientConnection`, immediately or later, in any order. Responses to a closed connection are dropped. A malformed frame
-closes its connection and never terminates the daemon.
+The role (controller, shardkv, coordinator) supplies a handler for each verb. A request reaches its handler only after
+the permission check (`access/checks.py`). A malformed frame closes its connection and never terminates the daemon.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from raftkv.daemons.access.checks import AUDITED_VERBS, check
+from raftkv.daemons.access.handshake import Handshake
+from raftkv.daemons.access.logins import NO_CREDENTIALS, Login, Logins
+from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.protocol.connection import Connection
-from raftkv.protocol.errors import BadRequest, BadVersion, Busy, Malformed, RaftKVError, WrongCluster, WrongPeer
+from raftkv.protocol.errors import (
+    BadRequest,
+    BadVersion,
+    Busy,
+    Malformed,
+    NotAuthenticated,
+    RaftKVError,
+    WrongCluster,
+    WrongPeer,
+)
 from raftkv.protocol.levels import too_old
-from raftkv.protocol.limits import HELLO_TIMEOUT_S
+from raftkv.protocol.limits import HELLO_TIMEOUT_S, LOGIN_FAILURES_MAX, LOGIN_TIMEOUT_S
 from raftkv.protocol.messages import (
     PROTOCOL_VERSION,
     Hello,
-    decode_hello,
     decode_request,
-    encode_error_reply,
     encode_hello_reply,
-    encode_reply,
 )
 
 log = logging.getLogger(__name__)
@@ -37,69 +45,6 @@ FOREIGN_S = 10.0
 SAID_MAX = 1_000
 """How many refusals (pairs of host and reason) are remembered, so that the log doesn't repeat them."""
 
-Verb = Callable[["ClientConnection", int, list[Any]], None]
-"""The handler of a verb, which is a kind of request. It is called as verb(client, request_id, body). A RaftKVError that
-it raises is the answer."""
-
-
-class ClientConnection:
-    """The connection of a client that has been admitted.
-
-    Handlers make large answers in `when_writable`, so only once the client has read earlier ones. If a client asks for
-    much and reads little, the daemon thus keeps its requests, which are small, and not the answers.
-    """
-
-    __slots__ = ("_backlog", "connection", "level")
-
-    def __init__(self, connection: Connection) -> None:
-        self.connection = connection
-        self.level = 0
-        """The level of the group whose leader asks, which says what its replicas understand; 0 for clients."""
-        self._backlog: deque[tuple[Callable[[Any], None], Any]] = deque()
-        connection.on_drained = self._work_off
-
-    @property
-    def closed(self) -> bool:
-        return self.connection.closing
-
-    def begin(self, request_id: int, verb: int) -> None:
-        """Take note of a request that has come in. Only a connection that measures its requests does anything."""
-
-    def when_writable(self, answer: Callable[[Any], None], token: Any) -> None:
-        """Call `answer(token)` as soon as the client has read enough of its earlier answers, which may be at once."""
-        if self._backlog or self.connection.congested:
-            self._backlog.append((answer, token))
-            self.connection.hold()
-        else:
-            answer(token)
-
-    def reply(self, request_id: int, body: Any) -> None:
-        self.connection.send(encode_reply(request_id, body))
-
-    def refuse(self, request_id: int, error: RaftKVError) -> None:
-        code, fields = error.to_wire()
-        self.connection.send(encode_error_reply(request_id, code, fields))
-
-    def deliver(self, request_id: int, result: Any) -> None:
-        """Answer with the result array of the request's command ([0, …] or [error code, …]), or with the error that
-        kept it out of the log."""
-        if isinstance(result, RaftKVError):
-            self.refuse(request_id, result)
-        elif result[0] == 0:
-            self.connection.send(encode_reply(request_id, result))
-        else:
-            self.connection.send(encode_error_reply(request_id, result[0], result[1:]))
-
-    def _work_off(self) -> None:
-        backlog = self._backlog
-        if not backlog:
-            return
-        while backlog and not self.connection.congested:
-            answer, token = backlog.popleft()
-            answer(token)
-        if not backlog:
-            self.connection.release()
-
 
 class Service:
     """Admits each new connection by its hello, and has its messages handled by `peers` or by the handlers in
@@ -110,14 +55,17 @@ class Service:
         peers: Peers,
         verbs: Mapping[int, Verb],
         name: str,
-        make_client: Callable[[Connection], ClientConnection] = ClientConnection,
+        logins: Logins,
+        make_client: Callable[[Connection, Login], ClientConnection] = ClientConnection,
     ) -> None:
+        self._logins = logins
         self._make_client = make_client
         self._peers = peers
         self._verbs = verbs
         self._name = name
         self._loop = asyncio.get_running_loop()
-        self._handshakes: dict[Connection, asyncio.TimerHandle] = {}
+        self._timers: dict[Connection, asyncio.TimerHandle] = {}
+        """The deadline of each connection that hasn't finished its handshake, or hasn't logged in."""
         self._said_s: dict[tuple[str, str], float] = {}
         self.on_controller: Callable[[str], None] = lambda address: None
         """Called with the address of a controller that makes itself known."""
@@ -126,9 +74,15 @@ class Service:
 
     def accept(self, connection: Connection) -> None:
         """Take a new connection. Its first message, the hello that says who it is, must come within HELLO_TIMEOUT_S."""
-        connection.on_frame = self._handshake
-        connection.on_lost = self._stranger_lost
-        self._handshakes[connection] = self._loop.call_later(HELLO_TIMEOUT_S, self._too_late, connection)
+        handshake = Handshake(self._logins, self._admit)
+
+        def on_lost(_: Connection, error: Exception | None) -> None:
+            if handshake.login is not None:
+                self._logins.disconnect(handshake.login)
+            self._stranger_lost(connection, error)
+
+        connection.on_frame, connection.on_lost, connection.is_stranger = handshake.on_hello, on_lost, lambda: True
+        self._timers[connection] = self._loop.call_later(HELLO_TIMEOUT_S, self._too_late, connection)
 
     def foreign(self) -> str | None:
         """Return, in words for people, that daemons of another cluster ask here; None if none does at present.
@@ -144,20 +98,25 @@ class Service:
         )
 
     def close(self) -> None:
-        for timer in self._handshakes.values():
+        for timer in self._timers.values():
             timer.cancel()
-        self._handshakes.clear()
+        self._timers.clear()
 
     def _too_late(self, connection: Connection) -> None:
         connection.refuse(WrongPeer(f"no handshake within {HELLO_TIMEOUT_S:g} s"))
 
-    def _end_handshake(self, connection: Connection) -> None:
-        timer = self._handshakes.pop(connection, None)
+    def _close_if_stranger(self, connection: Connection) -> None:
+        del self._timers[connection]
+        if connection.is_stranger is not None and connection.is_stranger():
+            connection.refuse(NotAuthenticated(f"no login within {LOGIN_TIMEOUT_S:g} s"))
+
+    def _cancel_timer(self, connection: Connection) -> None:
+        timer = self._timers.pop(connection, None)
         if timer is not None:
             timer.cancel()
 
     def _stranger_lost(self, connection: Connection, error: Exception | None) -> None:
-        self._end_handshake(connection)
+        self._cancel_timer(connection)
         if isinstance(error, RaftKVError) and not self._said_lately(connection.peername.rpartition(":")[0], str(error)):
             self._log_loss(connection, error)
 
@@ -178,24 +137,25 @@ class Service:
         if isinstance(error, RaftKVError):
             log.warning("%s: connection from %s refused: %s", self._name, connection.peername, error)
 
-    def _handshake(self, connection: Connection, frame: list[Any]) -> None:
-        hello = decode_hello(frame)
-        self._end_handshake(connection)
+    def _admit(self, connection: Connection, hello: Hello, login: Login) -> None:
+        self._cancel_timer(connection)
         if hello.purpose == "peer":
-            self._admit_peer(connection, hello)
+            self._admit_peer(connection, hello, login)
         else:
-            self._admit_client(connection, hello)
+            self._admit_client(connection, hello, login)
 
-    def _admit_peer(self, connection: Connection, hello: Hello) -> None:
+    def _admit_peer(self, connection: Connection, hello: Hello, login: Login) -> None:
         transport = self._peers.transport
 
         def admitted(peer: int) -> None:
             connection.trust()
+            connection.is_stranger = None
 
             def on_frame(_: Connection, frame: list[Any]) -> None:
                 transport.on_frame(peer, frame)
 
             def on_lost(_: Connection, error: Exception | None) -> None:
+                self._logins.disconnect(login)
                 transport.inbound_lost(peer, connection)
                 self._log_loss(connection, error)
 
@@ -204,7 +164,7 @@ class Service:
 
         self._peers.inbound.admit(connection, hello, admitted)
 
-    def _admit_client(self, connection: Connection, hello: Hello) -> None:
+    def _admit_client(self, connection: Connection, hello: Hello, login: Login) -> None:
         mine = self._peers.hello.for_client()
         if hello.version != PROTOCOL_VERSION:
             raise BadVersion(PROTOCOL_VERSION, hello.version)
@@ -218,9 +178,10 @@ class Service:
             self.on_controller(hello.address)
         if hello.role == "client" and (reason := connection.shortage(is_client=True)) is not None:
             raise Busy(reason)
-        client = self._make_client(connection)
+        client = self._make_client(connection, login)
         client.level = hello.level
-        verbs = self._verbs
+        client.is_daemon = hello.role != "client"
+        verbs, logins = self._verbs, self._logins
 
         def on_frame(_: Connection, frame: list[Any]) -> None:
             request_id, verb, body = decode_request(frame)
@@ -229,12 +190,30 @@ class Service:
                 handler = verbs.get(verb)
                 if handler is None:
                     raise BadRequest(f"{self._name} does not support request type {verb}")
-                handler(client, request_id, body)
-            except Malformed as error:
-                client.refuse(request_id, BadRequest(error.reason))
-            except RaftKVError as problem:
-                client.refuse(request_id, problem)
+                needs_check = login.is_checked or verb in AUDITED_VERBS
+                if not needs_check or check(logins, client, request_id, verb, body):
+                    handler(client, request_id, body)
+            except RaftKVError as error:
+                self._refuse(client, request_id, error)
 
-        connection.on_frame = on_frame
-        connection.on_lost = self._log_loss
+        def on_lost(_: Connection, error: Exception | None) -> None:
+            logins.disconnect(login)
+            self._cancel_timer(connection)
+            if not isinstance(error, NotAuthenticated):  # the audit log has it
+                self._log_loss(connection, error)
+
+        def is_stranger() -> bool:
+            return login.is_anonymous and logins.is_enforced(login)
+
+        connection.on_frame, connection.on_lost, connection.is_stranger = on_frame, on_lost, is_stranger
+        if is_stranger():
+            self._timers[connection] = self._loop.call_later(LOGIN_TIMEOUT_S, self._close_if_stranger, connection)
         connection.send(encode_hello_reply(mine))
+
+    def _refuse(self, client: ClientConnection, request_id: int, error: RaftKVError) -> None:
+        client.forget_command()
+        client.refuse(request_id, BadRequest(error.reason) if isinstance(error, Malformed) else error)
+        if isinstance(error, NotAuthenticated):
+            client.login.failures += 1
+            if client.login.failures >= LOGIN_FAILURES_MAX:
+                client.connection.refuse(NotAuthenticated(NO_CREDENTIALS))

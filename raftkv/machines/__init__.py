@@ -19,12 +19,14 @@ Controllers and coordinators:
     controller     the numbered configurations; balance rebalances shards, drains lets the last group leave
     directory      each group's initial members and current addresses
     losses         records of groups that were declared lost
+    user_changes   the commands that change users, permissions and the authentication mode
     coordinator    the records of cross-group transactions
 
 Shared modules:
 
     machine        the interface between the runtime and a state machine
     sessions       deduplicates retried writes (exactly-once)
+    users          the user table, and the groups' copies of it
     restores       restores a backup, at the controllers and at the groups
     sweeps         garbage collection of old transaction outcomes and records
     leveled        enables commands by cluster version

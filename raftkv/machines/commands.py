@@ -47,6 +47,9 @@ The following fields need explanation. `_ms` stands for milliseconds, and a gid 
     shards             in TXN_VOTE: all shards of the transaction, including those of other groups
     safe_ms            the safe point: no shard holds, or will hold, a vote for a txid older than this cluster time
     digest             a 16-byte hash of the parts: a txid must not be reused with different parts
+
+    credential         the SHA-256 of a secret, or empty for a certificate; nil drops the user's older credential
+    permissions, mode  the bits and the `Mode` of `protocol/users.py`; `users.py` explains the fields of USERS
 """
 
 from __future__ import annotations
@@ -96,6 +99,7 @@ TXN_VOTE: Final = 57  # like TXN_PREPARE, but a yes in all of `shards` is the co
 TXN_PROBE: Final = 58  # make the votes of these shards final: seal another leader's yes, or else abort
 TXN_ABORT: Final = 59  # abort a transaction of which some shard has a tombstone, even if these have voted yes
 TXN_SWEEP: Final = 60  # take a safe point, drop old outcomes, and report how far the safe point may advance
+USERS: Final = 61  # update the copy of the user table
 
 # Controllers
 INIT: Final = 64  # found the cluster
@@ -114,8 +118,15 @@ RESTORE_BEGIN: Final = 76  # keep the map as it is while a backup is restored
 RESTORE_MARK: Final = 77  # keep how far the restore has got
 RESTORE_END: Final = 78  # complete the restore, or cancel it
 BACKED_UP: Final = 79  # keep the map time of a backup that is complete
+INIT_CLOSED: Final = 96  # create the cluster with authentication on
+SECRET: Final = 97  # give a user a credential, and create the user if needed
+ALLOW: Final = 98
+DENY: Final = 99
+REMOVE_USER: Final = 100
+ADD_USER: Final = 101  # create a user from a backup, unless it exists
+AUTH: Final = 102  # set the authentication mode
 
-# Coordinators, beside MAP_TIME and LOCATED
+# Coordinators, beside MAP_TIME, LOCATED and USERS
 BEGIN: Final = 80
 DECIDE: Final = 81  # commit or abort a transaction that has begun
 FENCE: Final = 82  # keep a transaction that isn't known from beginning
@@ -161,6 +172,7 @@ _HEADER: Final = ("shard", "client_id", "seq", "first_unacked", "first_sent_ms")
 often it is sent (`sessions.py`)."""
 _CLIENT, _LEADER, _GROUP, _COORDINATOR = Sender.CLIENT, Sender.LEADER, Sender.GROUP, Sender.COORDINATOR
 _LOCATED: Final = CommandSpec(LOCATED, "LOCATED", ("controllers", "groups"), _LEADER, 1)
+_USERS: Final = CommandSpec(USERS, "USERS", ("since", "num", "mode", "revoked_num", "rows", "names"), _LEADER, 2)
 
 
 def table_of(commands: Iterable[CommandSpec]) -> CommandTable:
@@ -246,6 +258,7 @@ GROUP_COMMANDS: Final[CommandTable] = table_of(
         CommandSpec(TXN_PROBE, "TXN_PROBE", ("txid", "coordinator", "term", "shards"), _COORDINATOR, 2),
         CommandSpec(TXN_ABORT, "TXN_ABORT", ("txid", "shards"), _COORDINATOR, 2),
         CommandSpec(TXN_SWEEP, "TXN_SWEEP", ("safe_ms", "shards"), _COORDINATOR, 2),
+        _USERS,
     )
 )
 
@@ -267,6 +280,13 @@ CONTROLLER_COMMANDS: Final[CommandTable] = table_of(
         CommandSpec(RESTORE_MARK, "RESTORE_MARK", (*_HEADER, "restore", "mark"), _CLIENT, 1),
         CommandSpec(RESTORE_END, "RESTORE_END", (*_HEADER, "restore", "is_complete"), _CLIENT, 1),
         CommandSpec(BACKED_UP, "BACKED_UP", (*_HEADER, "map_time_ms"), _CLIENT, 1),
+        CommandSpec(INIT_CLOSED, "INIT_CLOSED", ("cluster_id", "shards"), _LEADER, 2),
+        CommandSpec(SECRET, "SECRET", (*_HEADER, "name", "credential", "keeps_old"), _CLIENT, 2),
+        CommandSpec(ALLOW, "ALLOW", (*_HEADER, "name", "permissions", "prefix"), _CLIENT, 2),
+        CommandSpec(DENY, "DENY", (*_HEADER, "name", "permissions", "prefix"), _CLIENT, 2),
+        CommandSpec(REMOVE_USER, "REMOVE_USER", (*_HEADER, "name"), _CLIENT, 2),
+        CommandSpec(ADD_USER, "ADD_USER", (*_HEADER, "name", "credentials", "grants"), _CLIENT, 2),
+        CommandSpec(AUTH, "AUTH", (*_HEADER, "mode"), _CLIENT, 2),
     )
 )
 
@@ -274,6 +294,7 @@ COORDINATOR_COMMANDS: Final[CommandTable] = table_of(
     (
         CommandSpec(MAP_TIME, "MAP_TIME", ("map_time_ms",), _LEADER),
         _LOCATED,
+        _USERS,
         CommandSpec(BEGIN, "BEGIN", ("txid", "digest", "shards"), _LEADER),
         CommandSpec(DECIDE, "DECIDE", ("txid", "commit"), _LEADER),
         CommandSpec(FENCE, "FENCE", ("txid", "shards"), _LEADER),

@@ -1,8 +1,8 @@
 """The controllers' state machine: the numbered configurations of the shard map, and the commands that change it.
 
 Every configuration is kept. A rejected change never creates one. Outside the configurations, the controllers also store
-the coordinators' addresses and a `Directory` of each group's initial members and current addresses. Applying a command
-from the log must never raise, unless the command is from a newer release.
+the user table, the coordinators' addresses and a `Directory` of each group's initial members and current addresses.
+Applying a command from the log must never raise, unless the command is from a newer release.
 """
 
 from __future__ import annotations
@@ -15,7 +15,14 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from raftkv.machines.balance import rebalance
-from raftkv.machines.commands import BACKED_UP, CONTROLLER_COMMANDS, RESTORE_BEGIN, RESTORE_END, RESTORE_MARK
+from raftkv.machines.commands import (
+    BACKED_UP,
+    CONTROLLER_COMMANDS,
+    INIT_CLOSED,
+    RESTORE_BEGIN,
+    RESTORE_END,
+    RESTORE_MARK,
+)
 from raftkv.machines.commands import DRAIN as DRAIN
 from raftkv.machines.commands import FOUND as FOUND
 from raftkv.machines.commands import GIVE_UP as GIVE_UP
@@ -61,10 +68,13 @@ from raftkv.machines.rows import (
 )
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
+from raftkv.machines.user_changes import USER_OPS, UserChanges, refuse_user_fields
+from raftkv.machines.users import UserTable
 from raftkv.protocol import errors
 from raftkv.protocol.limits import GID_MAX, ID_BYTES, NUMBER_MAX, SHARDS_MAX
 from raftkv.protocol.losses import Loss, Losses, loss_problem
 from raftkv.protocol.restores import CLOSED, Restore
+from raftkv.protocol.users import Mode
 from raftkv.raft.entry import Entry, EntryKind
 
 if TYPE_CHECKING:
@@ -97,7 +107,9 @@ class ShardMapMachine(SessionedMachine):
     ) -> None:
         super().__init__(CONTROLLER_COMMANDS, session_lifetime_ms, cache_weight)
         self._engine: StorageEngine | None = None
-        self._system = {INIT: self._found}
+        self._system = {INIT: self._found, INIT_CLOSED: self._found_closed}
+        self.users = UserTable()
+        self._user_changes = UserChanges(self.users)
         self._restores = RestoreBook()
         self._others: dict[int, Callable[..., Result]] = {
             DRAIN: self._drain,
@@ -110,6 +122,7 @@ class ShardMapMachine(SessionedMachine):
             RESTORE_MARK: self._restores.mark,
             RESTORE_END: self._end_restore,
             BACKED_UP: self._backed_up,
+            **self._user_changes.handlers,
         }
         """The handlers of the commands that change more or less than the shard map, by the command's number. They get
         the view, for what they change, and the fields behind the header."""
@@ -133,6 +146,7 @@ class ShardMapMachine(SessionedMachine):
         self._recent: OrderedDict[int, ShardMap] = OrderedDict()
         self._cluster_id = b""
         self._coordinators: dict[int, tuple[str, ...]] = {}
+        self.users.load(engine)
         self._intents.load(engine)
         self._directory.load(engine)
         self._losses.load(engine)
@@ -247,7 +261,7 @@ class ShardMapMachine(SessionedMachine):
         items = _ITEMS.get(number)
         if items is None:
             return bad_request("unknown command")
-        if number == INIT:
+        if number in (INIT, INIT_CLOSED):
             return _refuse_init(command)
         problem = header_problem(command, items)
         if problem is not None:
@@ -257,6 +271,8 @@ class ShardMapMachine(SessionedMachine):
         _, _, _, _, _, _, *fields = command
         if number in BACKUP_OPS:
             return refuse_backup_fields(number, fields)
+        if number in USER_OPS:
+            return refuse_user_fields(number, fields)
         if number == JOIN:
             return _refuse_join(*fields)
         if number in (LEAVE, GIVE_UP, DRAIN, LEAVE_DRAINED):
@@ -303,6 +319,12 @@ class ShardMapMachine(SessionedMachine):
             view.put(CLUSTER_KEY, msgpack.packb([self._cluster_id, shards]))
             self._keep(view, ShardMap.initial(shards))
         return [OK, self.config_num]
+
+    def _found_closed(self, view: Overlay, cluster_id: bytes, shards: int) -> Result:
+        """Like `_found`, but with authentication on. Until there are users, only the cluster key gives access."""
+        if not self._cluster_id:
+            self._user_changes.set_mode(view, Mode.ON)
+        return self._found(view, cluster_id, shards)
 
     def _answer(self, view: Overlay, command: Command) -> Result:
         session_key = _SESSION_PREFIX + command[CLIENT_ID]

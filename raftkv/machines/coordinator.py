@@ -23,7 +23,7 @@ import msgpack
 
 from raftkv.machines.addresses import Addresses, located_problem
 from raftkv.machines.commands import BEGIN as BEGIN
-from raftkv.machines.commands import COORDINATOR_COMMANDS, LOCATED
+from raftkv.machines.commands import COORDINATOR_COMMANDS, LOCATED, USERS
 from raftkv.machines.commands import DECIDE as DECIDE
 from raftkv.machines.commands import END as END
 from raftkv.machines.commands import FENCE as FENCE
@@ -47,6 +47,7 @@ from raftkv.machines.rows import (
 )
 from raftkv.machines.sweeps import sweep
 from raftkv.machines.txn_commands import are_shards, is_txid, txid_ms
+from raftkv.machines.users import UserTable, users_problem
 from raftkv.protocol.limits import ARRAY_LEN_MAX, ID_BYTES, NUMBER_MAX
 from raftkv.raft.entry import Entry, EntryKind
 
@@ -89,9 +90,11 @@ class CoordinatorMachine(Leveled):
     def __init__(self) -> None:
         super().__init__(COORDINATOR_COMMANDS)
         self.addresses = Addresses()
+        self.users = UserTable()
         self._handlers: dict[int, Callable[..., Result]] = {
             MAP_TIME: self._map_time,
             LOCATED: self.addresses.located,
+            USERS: self.users.take,
             BEGIN: self._begin,
             DECIDE: self._decide,
             FENCE: self._fence,
@@ -108,6 +111,7 @@ class CoordinatorMachine(Leveled):
     def _reset(self, engine: StorageEngine | None) -> None:
         self.open: dict[bytes, Record] = {}
         self.addresses.load(engine)
+        self.users.load(engine)
         row = None if engine is None else engine.get(MAP_TIME_KEY)
         self.map_time_ms = 0 if row is None else unpack_u64(row)
         self.sweep_pending = engine is not None and engine.get(OUTCOME_CURSOR_KEY) is not None
@@ -272,6 +276,8 @@ def _shape_problem(command: Any) -> str | None:
         return None
     if number == LOCATED:
         return located_problem(*fields)
+    if number == USERS:
+        return users_problem(*fields)
     first, *others = fields
     if number == MAP_TIME:
         return None if type(first) is int and 0 <= first <= NUMBER_MAX else "the cluster time is not a number"

@@ -40,6 +40,7 @@ from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS
 from raftkv.machines.shapes import refuse_shape
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shards import Shards
+from raftkv.machines.users import UserTable
 from raftkv.protocol.limits import GID_MAX
 from raftkv.raft.entry import Entry, EntryKind
 
@@ -55,6 +56,7 @@ class KvMachine(SessionedMachine):
     - `participants`: transactions and their locks.
     - `imports` and `exports`: the two sides of a move.
     - `drain` and `refill`: close the shards before the last group leaves, and for a restore.
+    - `users`: the group's copy of the user table.
     """
 
     def __init__(
@@ -67,6 +69,7 @@ class KvMachine(SessionedMachine):
         assert 0 < gid <= GID_MAX, gid
         super().__init__(op.GROUP_COMMANDS, session_lifetime_ms, cache_weight)
         self.gid = gid
+        self.users = UserTable()
         self.shards = shards = Shards(gid)
         self.keyspace = Keyspace(shards)
         self.imports = Imports(shards)
@@ -91,6 +94,7 @@ class KvMachine(SessionedMachine):
             op.RESTORE_OPEN: self.refill.open,
             op.PURGE: self.keyspace.purge,
             op.LOCATED: shards.located,
+            op.USERS: self.users.take,
             op.IMPORT_START: self.imports.start,
             op.IMPORT_CHUNK: self.imports.chunk,
             op.IMPORT_ASK: self.imports.ask,
@@ -133,6 +137,7 @@ class KvMachine(SessionedMachine):
     # ---- the runtime's interface
 
     def load(self, engine: StorageEngine | None) -> None:
+        self.users.load(engine)
         self.shards.load(engine)
         self.imports.load(engine)
         self.exports.load(engine)

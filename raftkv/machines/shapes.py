@@ -27,6 +27,7 @@ from raftkv.machines.commands import (
     SERVE_AGAIN,
     SET,
     STOP_SERVING,
+    USERS,
 )
 from raftkv.machines.counters import is_step
 from raftkv.machines.header import KEY, SHARD, header_problem
@@ -36,6 +37,7 @@ from raftkv.machines.restores import BACKUP_OPS, refuse_backup_fields
 from raftkv.machines.results import TOO_LARGE, Result, bad_request
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import TXN_OPS, is_number, is_term, refuse_txn_shape
+from raftkv.machines.users import users_problem
 from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.losses import loss_problem
 
@@ -139,8 +141,8 @@ def _refuse_system(number: int, command: Command, shards: int, level: int) -> Re
         least = 0 if number == PURGE else 1
         good = all(type(field) is int and least <= field <= NUMBER_MAX for field in fields)
         return None if good else bad_request("an argument is not a number")
-    if number == LOCATED:
-        problem = located_problem(*fields)
+    if number in (LOCATED, USERS):
+        problem = located_problem(*fields) if number == LOCATED else users_problem(*fields)
         return None if problem is None else bad_request(problem)
     field, *loss = fields
     if number in (CONFIG, CONFIG_LOST) and type(field) is not bytes:

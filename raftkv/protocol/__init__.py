@@ -9,6 +9,8 @@ Messages:
     member_messages   membership change requests
     txn_messages      transaction requests to groups and coordinators
     backup_messages   backup requests: write barriers, and reading a group's copy
+    users             users, permissions, and requests for the user table
+    credentials       secrets, the cluster key, and their part of the handshake
     restores          the progress of a restore
     losses            groups and shards that were declared lost
     errors            the error hierarchy, with wire codes and retry policies

@@ -14,16 +14,20 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.connection import Connection
+from raftkv.protocol.connection import Connection, OnFrame
+from raftkv.protocol.credentials import KIND_CHALLENGE, ClusterKey, answer_challenge
 from raftkv.protocol.errors import (
+    Busy,
     ConnectFailed,
     ConnectionLost,
     HandshakeRefused,
     Malformed,
     NoAnswer,
+    NotAuthenticated,
     RaftKVError,
     TlsRefused,
 )
+from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.happy_eyeballs import connect_to_any
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S
 from raftkv.protocol.lookup import look_up
@@ -34,8 +38,8 @@ from raftkv.protocol.messages import (
     decode_hello,
     decode_refused,
     decode_reply,
-    encode_hello,
     encode_request,
+    hello_array,
 )
 
 if TYPE_CHECKING:
@@ -47,26 +51,27 @@ P = TypeVar("P", bound=asyncio.Protocol)
 async def dial(
     address: str,
     factory: Callable[[], Connection],
-    hello: Callable[[], bytes],
+    hello: Callable[[], Hello],
     greeting: asyncio.Future[Hello],
     *,
     ssl: ssl.SSLContext | None,
     timeout_s: float,
 ) -> Connection:
-    """Connect, send the frame that `hello` returns, and wait for the other end's hello.
+    """Connect, send the hello that `hello` returns then, authenticate, and wait for the other end's hello.
 
     When that arrives, the connection's owner must set it as the result of `greeting`. Raise ConnectFailed,
     HandshakeRefused, or the error with which the other end has refused. After an error the connection is closed.
     """
     host, port = parse_address(address)
     connection: Connection | None = None
+    opening = _Opening(address, factory, hello)
     try:
         async with asyncio.timeout(timeout_s):
             if ssl is None:
-                connection = await _connect(factory, host, port, timeout_s)
+                connection = await _connect(opening.connection, host, port, timeout_s)
             else:
-                connection = await _connect_with_tls(factory(), host, port, ssl, timeout_s)
-            connection.send(hello())
+                connection = await _connect_with_tls(opening.connection(), host, port, ssl, timeout_s)
+            opening.send_hello(connection)
             await greeting
     except TimeoutError:
         step = "no connection" if connection is None else "no handshake reply"
@@ -85,6 +90,41 @@ async def dial(
         if connection is not None and not good:
             connection.abort()
     return connection
+
+
+class _Opening:
+    """The dialler's side of the proof of the cluster key. The connection's owner gets no frame before it."""
+
+    def __init__(self, address: str, factory: Callable[[], Connection], hello: Callable[[], Hello]) -> None:
+        self._address = address
+        self._factory = factory
+        self._hello = hello
+        self._sent: list[Any] = []
+
+    def connection(self) -> Connection:
+        connection = self._factory()
+        connection.on_frame = partial(self._on_first_frame, connection.on_frame)
+        return connection
+
+    def send_hello(self, connection: Connection) -> None:
+        self._sent = hello_array(self._hello())
+        connection.send(encode_frame(self._sent))
+
+    def _on_first_frame(self, on_frame: OnFrame, connection: Connection, frame: list[Any]) -> None:
+        key = self._hello().credentials
+        connection.on_frame = on_frame
+        if isinstance(key, ClusterKey) and self._sent and frame[0] == KIND_CHALLENGE:
+            connection.send(answer_challenge(key, self._sent, frame))
+            key.proved(connection)
+        elif isinstance(key, ClusterKey) and key.demands_proof and not _is_harmless(frame):
+            raise NotAuthenticated(f"{self._address} did not prove the cluster key; start it with --cluster-key")
+        else:
+            on_frame(connection, frame)
+
+
+def _is_harmless(frame: list[Any]) -> bool:
+    """Whether this is a refusal that a server sends before the proof, and that only makes the dialler try again."""
+    return frame[0] == KIND_REFUSED and isinstance(decode_refused(frame), (Busy, TlsRefused))
 
 
 async def _connect(factory: Callable[[], P], host: str, port: int, timeout_s: float) -> P:
@@ -166,7 +206,7 @@ class Channel:
         channel._connection = await dial(
             address,
             channel._make_connection,
-            lambda: encode_hello(hello),
+            lambda: hello,
             greeting,
             ssl=ssl,
             timeout_s=timeout_s,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from raftkv.protocol.addresses import format_address, listening_hosts
 from raftkv.protocol.descriptors import backlog, shortage
-from raftkv.protocol.errors import Busy, Malformed, RaftKVError
+from raftkv.protocol.errors import Busy, Malformed, NotAuthenticated, RaftKVError
 from raftkv.protocol.frames import FrameParser
 from raftkv.protocol.holdings import NOTED_BYTES_MIN, Holdings
 from raftkv.protocol.limits import (
@@ -106,6 +106,8 @@ class Connection(asyncio.Protocol):
         self._drained: list[asyncio.Future[None]] = []
         self.on_drained: Callable[[], None] | None = None
         """Called when the owner may send more: when congestion has ended, and after each write that causes none."""
+        self.is_stranger: Callable[[], bool] | None = None
+        """While this returns true, the other end hasn't logged in, and an incomplete frame must stay small."""
         self.holdings: Holdings | None = None
         """Where the bytes that this connection holds are counted, together with those of other clients; None if they
         aren't counted."""
@@ -220,6 +222,11 @@ class Connection(asyncio.Protocol):
         sock = self._transport.get_extra_info("socket") if self._transport is not None else None
         return -1 if sock is None else int(sock.fileno())
 
+    def certificate_name(self) -> str | None:
+        """Return the common name of the other end's verified certificate; None if it has presented none."""
+        name: str | None = None if self._transport is None else self._transport.get_extra_info("common_name")
+        return name
+
     def set_user_timeout(self, timeout_ms: int) -> None:
         """Have TCP end the connection when the other end doesn't acknowledge data for so long.
 
@@ -257,12 +264,14 @@ class Connection(asyncio.Protocol):
             self._note()
             if self.closing:
                 return
-        on_frame = self.on_frame
         try:
             for frame in frames:
-                on_frame(self, frame)
+                self.on_frame(self, frame)
                 if self.closing:
                     return
+            if self._parser.held_bytes > HELLO_BYTES_MAX and self.is_stranger is not None and self.is_stranger():
+                self._parser = FrameParser()
+                raise NotAuthenticated(f"a message before login is limited to {HELLO_BYTES_MAX} bytes")
             if self._parser.error is not None:
                 raise self._parser.error
         except RaftKVError as error:

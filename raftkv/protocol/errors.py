@@ -23,6 +23,7 @@
     ├── OutcomeUnknown            11   redirect   the write may have been applied, or may be applied later
     │   ├── Interrupted            –   never      client side: interrupted by Ctrl-C
     │   └── CommitUnknown          –   never      client side: the transaction's outcome could not be determined
+    ├── Unconfirmed                –   never      client side: a revocation is committed, but some replicas may lack it
     ├── MigrationRefused           –   never      the source group refuses to hand over a shard
     │   ├── Superseded            27   never      a later configuration assigned the shard to another group
     │   ├── ListLost              28   never      the copy must restart as a new attempt
@@ -31,12 +32,14 @@
     ├── CasMismatch               12   never      final: logged as this request's reply
     ├── VersionMismatch           13   never      final: logged as this request's reply
     ├── BadCounter                32   never      final: the value is not an integer, or the sum would overflow
+    ├── Denied                    34   never      the user lacks a permission
     ├── HandshakeRefused           –   never      the two sides are incompatible
     │   ├── WrongCluster          14
     │   ├── WrongPeer             15
     │   ├── ReplicaMustBeReplaced 16
     │   ├── BadVersion            17
-    │   └── TlsRefused            31
+    │   ├── TlsRefused            31
+    │   └── NotAuthenticated      33              the credentials are missing, wrong or revoked
     ├── Malformed                 24   never      the data violates the protocol
     ├── ConnectionLost             –   redirect   client side: the connection broke after the request was sent
     │   └── NoAnswer               –   redirect   client side: sent, but no reply arrived in time
@@ -162,7 +165,7 @@ class WrongGroup(RaftKVError):
 
 
 class Locked(RaftKVError):
-    """The key is locked by the transaction with ID `txn`."""
+    """The key is locked by the transaction with ID `txn`. With authentication, `txn` is empty except for admins."""
 
     code: ClassVar[int] = 3
     retry = "same"
@@ -173,7 +176,8 @@ class Locked(RaftKVError):
         self.txn = txn
 
     def __str__(self) -> str:
-        return f"the key is locked by transaction {self.txn.hex()}; retry after that transaction ends"
+        holder = f"transaction {self.txn.hex()}" if self.txn else "another transaction"
+        return f"the key is locked by {holder}; retry after that transaction ends"
 
 
 class Conflict(RaftKVError):
@@ -364,6 +368,26 @@ class CommitUnknown(OutcomeUnknown):
         )
 
 
+class Unconfirmed(RaftKVError):
+    """A revocation is committed, but the replicas in `lagging` have not confirmed it and may still allow access.
+
+    If the revocation replaced a secret, `secret` is the new one.
+    """
+
+    definite = False
+
+    def __init__(self, lagging: tuple[str, ...], secret: str = "") -> None:
+        super().__init__(lagging)
+        self.lagging = lagging
+        self.secret = secret
+
+    def __str__(self) -> str:
+        return (
+            f"the change is committed, but is not confirmed by {', '.join(self.lagging)}; until then the old access "
+            "may still work there; run `raftkv-ctl auth --wait` once they are back"
+        )
+
+
 class MigrationRefused(RaftKVError):
     """The source group refuses to hand over a shard to the destination group. Clients never see this error."""
 
@@ -493,6 +517,19 @@ class BadCounter(RaftKVError):
         return f"the value {shown} is not {'a 64-bit' if is_too_large else 'an'} integer; nothing was written"
 
 
+class Denied(RaftKVError):
+    """The user lacks a permission that the request needs. The request had no effect."""
+
+    code: ClassVar[int] = 34
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return f"permission denied: {self.reason}"
+
+
 class HandshakeRefused(RaftKVError):
     """The handshake failed because the two sides of the connection are incompatible."""
 
@@ -572,6 +609,19 @@ class TlsRefused(HandshakeRefused):
 
     def __str__(self) -> str:
         return f"{self.subject} {self.reason}"
+
+
+class NotAuthenticated(HandshakeRefused):
+    """The credentials are missing, wrong or revoked. The request had no effect."""
+
+    code: ClassVar[int] = 33
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return f"not authenticated: {self.reason}"
 
 
 class NoSuchGroup(BadRequest):

@@ -58,6 +58,9 @@ VOTES_LEVEL: Final = 2
 INCR_LEVEL: Final = 2
 """From this level on an increment is one command. Below it, clients use a transaction."""
 
+USERS_LEVEL: Final = 2
+"""From this level on a cluster has users. A daemon that knows this level answers HEALTH."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

@@ -49,6 +49,19 @@ ID_BYTES = 16
 
 SNAPSHOT_ID_BYTES_MAX = 64
 
+USERS_MAX = 10_000
+USER_TABLE_BYTES_MAX = 8 * 1024 * 1024
+"""The number of users, and the bytes of their names, hashes and prefixes. The whole table fits into one log entry."""
+USER_NAME_BYTES_MAX = 64
+"""As for a certificate's common name (RFC 5280)."""
+GRANTS_MAX = 64
+GRANT_PREFIX_BYTES_MAX = 1024
+"""On how many prefixes a user may have permissions, and the length of each. Every key is compared with all of them."""
+CREDENTIALS_MAX = 2
+"""A user has an old and a new secret during a rotation."""
+SECRET_BYTES_MAX = 1024
+CLUSTER_KEYS_MAX = 4
+
 SCAN_PAIRS_MAX = 10_000
 SCAN_BYTES_MAX = 4 * 1024 * 1024
 """The keys and values of one page of a scan. A page has at least one pair, even if the request allows fewer bytes."""
@@ -92,6 +105,11 @@ connect goes on by itself. This is for addresses where nothing answers, not even
 container that was just stopped."""
 HELLO_TIMEOUT_S = 3.0
 """A new connection is cut off if its hello doesn't come in this time."""
+
+LOGIN_TIMEOUT_S = 10.0
+LOGIN_FAILURES_MAX = 3
+"""While authentication is on, a connection that hasn't logged in is closed after this time, or after so many refusals.
+Until then it may buffer HELLO_BYTES_MAX."""
 
 CLOSE_TIMEOUT_S = 2.0
 """How long a closing connection may take to send its queued frames, before it is cut off."""

@@ -1,9 +1,11 @@
 """Message formats: handshakes, requests, replies and Raft messages. Each message is one array in one frame.
 
     [1, version, cluster_id, role, gid, replica, store_id, purpose, formed, stores, peers,
-        level, highest level known, release, number, address, boot, membership, meant]       Hello
+        level, highest level known, release, number, address, boot, membership, meant,       Hello
+        breaks leases, credentials]           the last two are optional
     [2, … the same fields, for the acceptor]                                                 HelloReply
     [3, error code, fields]                   Refused: instead of a HelloReply, or before closing
+    [4, …] [5, …]                             the proof of the cluster key: `credentials`
     [10, request id, verb, … body]            Request
     [11, request id, 0, body]                 Reply; [11, request id, error code, fields] when refused
     [20 … 28, term, source, …]                Raft messages: `raft_codec`
@@ -33,8 +35,10 @@ Bodies by verb (each decoder returns exactly this form, or raises Malformed):
     CONFIG    [num (-1: latest), wait_after (-1: don't wait), wait_ms]
                                                → [encoded shard map, map_time_ms, drains_over, [[gid, [address …]] …],
                                                   [level, release that it needs], [address …], [[gid, [address …]] …],
-                                                  losses, restore]
+                                                  losses, restore, [user table number, authentication mode]]
     STATUS    []                                                   → a map
+    HEALTH    []                                                   → the part of that map which needs no login
+    USERS     the user table: `users`
     CONTROL   [command]                                            → the command's result array
     TRANSFER  [target or -1]                                       → []
     SHARD     shard migration: `move_messages`
@@ -64,7 +68,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.protocol.errors import BadVersion, Malformed, RaftKVError, from_wire, show_value
 from raftkv.protocol.frames import encode_frame
@@ -92,6 +96,9 @@ from raftkv.protocol.restores import NO_RESTORE, Restore, decode_restore
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 
+if TYPE_CHECKING:
+    from raftkv.protocol.credentials import Credentials
+
 __all__ = [
     "FOLLOWER_OK",
     "KEYS_ONLY",
@@ -117,6 +124,7 @@ __all__ = [
     "ScanBody",
     "ShardsBody",
     "Verb",
+    "credentials_in",
     "decode_config_body",
     "decode_config_reply",
     "decode_control_body",
@@ -138,6 +146,7 @@ __all__ = [
     "encode_refused",
     "encode_reply",
     "encode_request",
+    "hello_array",
 ]
 
 KIND_HELLO = 1
@@ -185,6 +194,8 @@ class Verb(IntEnum):
     BACKUP = 14
     RESTORE = 15
     GATEWAY = 16
+    HEALTH = 17
+    USERS = 18
 
 
 class ReadOp(IntEnum):
@@ -225,6 +236,8 @@ class Hello:
 
     A replica says that it `breaks_leases` if its election timeout is shorter than a lease needs. The field is sent only
     if it is true.
+
+    The dialler authenticates with `credentials`. A decoded hello doesn't keep them; see `credentials_in`.
     """
 
     version: int = PROTOCOL_VERSION
@@ -246,10 +259,11 @@ class Hello:
     membership: Membership | None = None
     meant: bytes = b""
     breaks_leases: bool = False
+    credentials: Credentials | None = None
 
     @classmethod
-    def of_client(cls, cluster_id: bytes = b"") -> Hello:
-        return cls(cluster_id=cluster_id)
+    def of_client(cls, cluster_id: bytes = b"", credentials: Credentials | None = None) -> Hello:
+        return cls(cluster_id=cluster_id, credentials=credentials)
 
     def __str__(self) -> str:
         group = f" of group {self.gid}" if self.role == "shardkv" else ""
@@ -257,7 +271,20 @@ class Hello:
 
 
 def encode_hello(hello: Hello) -> bytes:
-    return encode_frame(_hello_array(KIND_HELLO, hello))
+    return encode_frame(hello_array(hello))
+
+
+def hello_array(hello: Hello) -> list[Any]:
+    """Return a dialler's hello with its credentials. For a cluster key, each call makes a new nonce."""
+    array = _hello_array(KIND_HELLO, hello)
+    if hello.credentials is None:
+        return array
+    return [*array[:HELLO_ITEMS], hello.breaks_leases, hello.credentials.to_wire()]
+
+
+def credentials_in(array: list[Any]) -> Any:
+    """Return the field of a received hello that `credentials.decode_claim` decodes; None if it is missing."""
+    return array[HELLO_ITEMS + 1] if len(array) > HELLO_ITEMS + 1 else None
 
 
 def encode_hello_reply(hello: Hello) -> bytes:
@@ -487,7 +514,8 @@ class ConfigReply(NamedTuple):
 
     `controllers` are the present addresses of the controllers. `locations` has those of groups that have left the map
     and have moved since they joined, by gid. The latest map itself names the others at their present addresses.
-    `losses` says what was given up as lost, and `restore` how far the latest restore of a backup is.
+    `losses` says what was given up as lost, and `restore` how far the latest restore of a backup is. `users_num` is the
+    number of the controllers' user table, and `auth_mode` its `users.Mode`.
     """
 
     encoded_map: bytes
@@ -499,6 +527,8 @@ class ConfigReply(NamedTuple):
     locations: Mapping[int, tuple[str, ...]] = {}
     losses: Losses = NOTHING_LOST
     restore: Restore = NO_RESTORE
+    users_num: int = 0
+    auth_mode: int = 0
 
 
 def decode_write_body(body: list[Any]) -> tuple[int, bytes]:
@@ -574,10 +604,14 @@ def decode_config_reply(body: Any) -> ConfigReply:
         [],
         encode_losses(NOTHING_LOST),
         list(NO_RESTORE),
+        [0, 0],
     ]
     fields = [*body, *left_out[len(body) - 2 :]]
-    encoded_map, map_time_ms, drains_over, coordinators, level, controllers, locations, losses, restore, *_ = fields
-    good = _in_range(map_time_ms, 0, NUMBER_MAX) and _in_range(drains_over, 0, NUMBER_MAX)
+    encoded_map, map_time_ms, drains_over, coordinators, level, controllers, locations, losses, restore, auth = fields[
+        :10
+    ]
+    numbers = [map_time_ms, drains_over, *auth[:2]] if type(auth) is list and len(auth) >= 2 else [None]
+    good = all(_in_range(number, 0, NUMBER_MAX) for number in numbers)
     _require(good and _are_addresses(controllers), "invalid CONFIG reply:", body)
     return ConfigReply(
         encoded_map,
@@ -589,6 +623,8 @@ def decode_config_reply(body: Any) -> ConfigReply:
         decode_locations(locations),
         decode_losses(losses),
         decode_restore(restore),
+        auth[0],
+        auth[1],
     )
 
 

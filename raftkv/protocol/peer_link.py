@@ -22,7 +22,6 @@ from raftkv.protocol.messages import (
     Hello,
     decode_hello,
     decode_refused,
-    encode_hello,
 )
 
 if TYPE_CHECKING:
@@ -143,7 +142,7 @@ class PeerLink:
                 connection = await dial(
                     self.address,
                     self._make_connection,
-                    lambda: encode_hello(self._hello()),
+                    self._hello,
                     self._greeting,
                     ssl=self._ssl,
                     timeout_s=CONNECT_TIMEOUT_S,

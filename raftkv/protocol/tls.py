@@ -31,35 +31,40 @@ class Tls:
     """None if the dates could not be read."""
 
     @classmethod
-    def load(cls, cert: str, key: str, ca: str) -> Tls:
+    def load(cls, cert: str, key: str, ca: str, *, clients_optional: bool = False) -> Tls:
         """Make both contexts. The arguments are paths of PEM files. Raise BadTls."""
-        contexts = server_context(cert, key, ca), client_context(cert, key, ca)
+        contexts = server_context(cert, key, ca, clients_optional=clients_optional), client_context(cert, key, ca)
         try:
             return cls(*contexts, expiry_of(cert, ca))
         except (OSError, ValueError):  # OpenSSL accepts the files, so they must work
             return cls(*contexts)
 
 
-def server_context(cert: str, key: str, ca: str) -> ssl.SSLContext:
+def server_context(cert: str, key: str, ca: str, *, clients_optional: bool = False) -> ssl.SSLContext:
     """Make the context for `Server.listen`. The arguments are paths of PEM files. Raise BadTls."""
     context = _context(ssl.PROTOCOL_TLS_SERVER, cert, key, ca)
-    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_mode = ssl.CERT_OPTIONAL if clients_optional else ssl.CERT_REQUIRED
     context.num_tickets = 0  # tickets are for resuming sessions, which nobody does
     return context
 
 
-def client_context(cert: str, key: str, ca: str) -> ssl.SSLContext:
+def client_context(cert: str | None, key: str | None, ca: str) -> ssl.SSLContext:
     """Return a client-side TLS context, for `RaftKV(…, ssl=…)`.
 
-    The arguments are paths of PEM files. Raise BadTls if a file can't be used.
+    The arguments are paths of PEM files. `cert` and `key` may be None if the daemons run with `--tls-clients optional`.
+    Raise BadTls if a file can't be used.
     """
     context = _context(ssl.PROTOCOL_TLS_CLIENT, cert, key, ca)
     context.hostname_checks_common_name = False
     return context
 
 
-def _context(protocol: int, cert: str, key: str, ca: str) -> ssl.SSLContext:
+def _context(protocol: int, cert: str | None, key: str | None, ca: str) -> ssl.SSLContext:
+    if (cert is None) != (key is None):
+        raise BadTls("--tls-cert and --tls-key must be given together")
     for option, path in zip(OPTIONS, (cert, key, ca), strict=True):
+        if path is None:
+            continue
         try:
             with Path(path).open("rb") as file:
                 file.read(1)
@@ -70,6 +75,14 @@ def _context(protocol: int, cert: str, key: str, ca: str) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # An intermediate CA in --tls-ca is trusted by itself: with its root, all that the root vouches for would come in.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    if cert is not None and key is not None:
+        _load_certificate(context, cert, key)
+    if not _trusts(context, ca):
+        raise BadTls(f"--tls-ca {ca}: the file contains no PEM certificate")
+    return context
+
+
+def _load_certificate(context: ssl.SSLContext, cert: str, key: str) -> None:
     is_encrypted = False
 
     def no_passphrase() -> str:
@@ -81,7 +94,7 @@ def _context(protocol: int, cert: str, key: str, ca: str) -> ssl.SSLContext:
         context.load_cert_chain(cert, key, no_passphrase)
     except (ssl.SSLError, OSError) as error:
         reason = getattr(error, "reason", None) or str(error)
-        if not _trusts(ssl.SSLContext(protocol), cert):
+        if not _trusts(ssl.SSLContext(context.protocol), cert):
             raise BadTls(f"--tls-cert {cert}: the file contains no PEM certificate") from None
         if reason in _MISMATCHES:
             raise BadTls(f"--tls-key {key}: the key does not match the certificate in --tls-cert {cert}") from None
@@ -90,9 +103,6 @@ def _context(protocol: int, cert: str, key: str, ca: str) -> ssl.SSLContext:
         if reason in _WEAK:
             raise BadTls(f"--tls-cert {cert}: too weak for OpenSSL ({_words(reason)})") from None
         raise BadTls(f"--tls-key {key}: the file contains no PEM private key") from None
-    if not _trusts(context, ca):
-        raise BadTls(f"--tls-ca {ca}: the file contains no PEM certificate")
-    return context
 
 
 _MISMATCHES = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")

@@ -138,7 +138,14 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         return self._transport.get_write_buffer_size() + sum(map(len, self._early))
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return self._transport.get_extra_info(name, default)
+        """Also answer "common_name": that of the other end's verified certificate, or "" unless it has exactly one."""
+        if name != "common_name":
+            return self._transport.get_extra_info(name, default)
+        certificate: Any = self._tls.getpeercert() if self._up else None
+        if not certificate:
+            return default
+        names = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
+        return names[0] if len(names) == 1 else ""
 
     # ---- inside
 

@@ -4,6 +4,8 @@ File format 1 is for a group at cluster version 0. Format 2 adds the highest clu
 contained. That is written before any data of the new version, so a release that doesn't support the version never opens
 the directory. It is not lowered even if the entry that raised it is truncated from the log. Format 2 also holds the
 member ID that the group assigned to the directory, unless the replica is an initial member.
+
+In both formats, a last field is present while the daemon must refuse peers that don't prove the cluster key.
 """
 
 from __future__ import annotations
@@ -30,7 +32,8 @@ class Identity:
     """The daemon to which a data directory belongs.
 
     `cluster_id` is empty until it is known. `store_id` is random, and made with the directory. `given` is the number by
-    which Raft knows it, or `NOBODY` if that is `replica`, the daemon's id.
+    which Raft knows it, or `NOBODY` if that is `replica`, the daemon's id. `requires_key` says that authentication
+    is on, or that a new directory doesn't know yet.
     """
 
     role: str
@@ -41,6 +44,7 @@ class Identity:
     store_id: bytes = b""
     level: Level = GROUND
     given: int = NOBODY
+    requires_key: bool = False
 
     @property
     def number(self) -> int:
@@ -53,6 +57,8 @@ class Identity:
         fields = [version, self.role, self.gid, self.replica, sorted(self.peers), self.cluster_id, self.store_id]
         if self.level.number:
             fields += [self.level.number, self.level.release, self.given]
+        if self.requires_key:
+            fields.append(True)
         body: bytes = msgpack.packb(fields)
         return zlib.crc32(body).to_bytes(4, "big") + body
 
@@ -69,10 +75,10 @@ class Identity:
         if fields[0] > VERSION:
             raise FormatTooNew(path, int(fields[0]), VERSION)
         role, gid, replica, peers, cluster_id, store_id = fields[1:7]
-        level, given = GROUND, NOBODY
+        level, given, rest = GROUND, NOBODY, fields[7:]
         if fields[0] != VERSION_WITHOUT_LEVEL:
-            level, given = Level(*fields[7:9]), fields[9]
-        return cls(role, gid, replica, tuple(peers), cluster_id, store_id, level, given)
+            level, given, rest = Level(*fields[7:9]), fields[9], fields[10:]
+        return cls(role, gid, replica, tuple(peers), cluster_id, store_id, level, given, rest[:1] == [True])
 
 
 def check_identity(directory: str, found: Identity, expected: Identity, release: Release = PRESENT) -> None:

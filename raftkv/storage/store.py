@@ -244,6 +244,13 @@ class Store:
         self.expect_level(level)
         self._set_identity(replace(self.identity, given=NOBODY if number == self.identity.replica else number))
 
+    def require_key(self, is_required: bool) -> None:
+        """Record durably whether this daemon's peers must prove the cluster key."""
+        self._set_identity(replace(self.identity, requires_key=is_required))
+
+    def entropy(self, size: int) -> bytes:
+        return self._disk.entropy(size)
+
     def _set_identity(self, wanted: Identity) -> None:
         if wanted != self.identity:
             try:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from raftkv.daemons.service import ClientConnection
+from raftkv.daemons.client_connection import ClientConnection
 from raftkv.machines.coordinator import TxnState
 from raftkv.protocol.errors import Aborted, BadRequest, Busy, OutcomeUnknown, RaftKVError
 from raftkv.protocol.txn_messages import State

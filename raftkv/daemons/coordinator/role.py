@@ -13,6 +13,7 @@ from collections import Counter
 from itertools import islice
 from typing import Any
 
+from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.coordinator.broadcasts import Groups
 from raftkv.daemons.coordinator.locations import ShardLocations
 from raftkv.daemons.coordinator.open_transactions import wire_state
@@ -23,7 +24,6 @@ from raftkv.daemons.map_follower import LONG_POLL_MS, MAP_TIME_STEP_MS, SWEEPS_P
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import raise_level
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.service import ClientConnection, Verb
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.controller import REGISTER
 from raftkv.machines.coordinator import MAP_TIME, CoordinatorMachine, TxnState
@@ -58,7 +58,7 @@ class CoordinatorFollower(ControllerPolls):
         locations: ShardLocations,
         rng: random.Random,
     ) -> None:
-        super().__init__(options, store, machine.addresses, rng)
+        super().__init__(options, store, machine.addresses, machine.users, rng)
         self._machine = machine
         self._locations = locations
         self.transactions: TwoPhaseCommit | None = None
@@ -79,6 +79,7 @@ class CoordinatorFollower(ControllerPolls):
         if reply.level.number >= VOTES_LEVEL:
             transactions.safe_point.start()
         await self._follow_level(reply)
+        await self._follow_users(channel, reply)
         if machine.sweep_pending or reply.map_time_ms - machine.map_time_ms >= MAP_TIME_STEP_MS:
             await self._log([MAP_TIME, reply.map_time_ms])
         for _ in range(SWEEPS_PER_POLL):
@@ -140,13 +141,13 @@ class CoordinatorRole:
     def stop(self) -> None:
         self._stop_leading()
 
-    def status(self) -> dict[str, Any]:
+    def status(self, shows_secrets: bool) -> dict[str, Any]:
         now_ms = max(self._follower.time_now_ms(), self.machine.map_time_ms)
         logged = self.machine.open
         unlogged = {} if self._transactions is None else self._transactions.unlogged
         rows = (
             {
-                "txid": txid,
+                "txid": txid if shows_secrets else b"",
                 "state": txn.state.name.lower(),
                 "shards": list(txn.shards),
                 "age_ms": max(0, now_ms - txid_ms(txid)),

@@ -24,6 +24,7 @@ from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from typing import Any
 
+from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.coordinator import open_transactions
 from raftkv.daemons.coordinator.broadcasts import BACKOFF_S_MAX, BACKOFF_S_MIN, Groups, VoteRequests, states_of
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction, OpenTransactions, wire_state
@@ -32,7 +33,6 @@ from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import propose, submit
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.service import ClientConnection
 from raftkv.machines import coordinator as op
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.participants import FORGOTTEN, YES

@@ -13,11 +13,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from raftkv.daemons.access.logins import Login
+from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.histogram import LAG_BOUNDS_S, LONG_BOUNDS_S, REQUEST_BOUNDS_S, SYNC_BOUNDS_S, Histogram
-from raftkv.daemons.service import ClientConnection
 from raftkv.protocol.connection import Connection
-from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.messages import Verb, encode_error_reply, encode_reply
+from raftkv.protocol.messages import Verb
 from raftkv.storage.disk import DiskFile, Done, OsDisk
 from raftkv.storage.rocks import RocksEngine
 
@@ -49,8 +49,8 @@ class RequestMeter:
         self.clock = clock
         self.verbs = {0: VerbMeter(), **{int(verb): VerbMeter() for verb in Verb}}
 
-    def client(self, connection: Connection) -> MeteredConnection:
-        return MeteredConnection(connection, self)
+    def client(self, connection: Connection, login: Login) -> MeteredConnection:
+        return MeteredConnection(connection, login, self)
 
 
 class MeteredConnection(ClientConnection):
@@ -58,8 +58,8 @@ class MeteredConnection(ClientConnection):
 
     __slots__ = ("_began", "_clock", "_verbs")
 
-    def __init__(self, connection: Connection, meter: RequestMeter) -> None:
-        super().__init__(connection)
+    def __init__(self, connection: Connection, login: Login, meter: RequestMeter) -> None:
+        super().__init__(connection, login)
         self._clock = meter.clock
         self._verbs = meter.verbs
         self._began: dict[int, tuple[VerbMeter, float]] = {}
@@ -68,26 +68,7 @@ class MeteredConnection(ClientConnection):
         """Note the time at which a request has come in."""
         self._began[request_id] = (self._verbs.get(verb) or self._verbs[0], self._clock())
 
-    def reply(self, request_id: int, body: Any) -> None:
-        self._end(request_id)
-        self.connection.send(encode_reply(request_id, body))
-
-    def refuse(self, request_id: int, error: RaftKVError) -> None:
-        code, fields = error.to_wire()
-        self._end(request_id, code)
-        self.connection.send(encode_error_reply(request_id, code, fields))
-
-    def deliver(self, request_id: int, result: Any) -> None:
-        if isinstance(result, RaftKVError):
-            self.refuse(request_id, result)
-        elif result[0] == 0:
-            self._end(request_id)
-            self.connection.send(encode_reply(request_id, result))
-        else:
-            self._end(request_id, result[0])
-            self.connection.send(encode_error_reply(request_id, result[0], result[1:]))
-
-    def _end(self, request_id: int, code: int = 0) -> None:
+    def end(self, request_id: int, code: int) -> None:
         begun = self._began.pop(request_id, None)
         if begun is None:  # a client that gave two requests the same id
             return

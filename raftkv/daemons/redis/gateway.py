@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftkv.client.kv import RaftKV
+from raftkv.daemons.access.node import node_key
 from raftkv.daemons.control import known_controllers
 from raftkv.daemons.group_calls import named_client
 from raftkv.daemons.redis.execution.census import Census
@@ -32,6 +33,7 @@ from raftkv.protocol.levels import DATABASES_PREFIX, GATEWAY_LEVEL
 from raftkv.protocol.limits import CONNECTIONS_MAX
 
 if TYPE_CHECKING:
+    from raftkv.daemons.access.logins import Logins
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.daemons.tasks import Tasks
@@ -57,6 +59,7 @@ class Gateway:
         options: DaemonOptions,
         role: ShardKvRole,
         store: Store,
+        logins: Logins,
         tasks: Tasks,
         rng: random.Random,
         pid: int,
@@ -66,6 +69,7 @@ class Gateway:
     ) -> None:
         self.options = options
         self.role = role
+        self.logins = logins
         self.tasks = tasks
         self.pid = pid
         self._store = store
@@ -73,11 +77,17 @@ class Gateway:
         self.now_s = asyncio.get_running_loop().time
         self.started_s = self.now_s()
         self.boot = self._last_id = rng.getrandbits(ID_BITS)
-        self.nodes = Nodes(options, role, rng) if options.redis_mode == "cluster" else None
+        self.nodes = Nodes(options, role, rng, node_key(options, store)) if options.redis_mode == "cluster" else None
         """None outside of cluster mode, where commands are forwarded instead of redirected."""
         self.is_cluster = self.nodes is not None
         local = LocalStore(role, store, rng, tasks)
-        kv = RaftKV(known_controllers(options, store), timeout_s=SDK_TIMEOUT_S, ssl=options.client_ssl, rng=rng)
+        kv = RaftKV(
+            known_controllers(options, store),
+            timeout_s=SDK_TIMEOUT_S,
+            ssl=options.client_ssl,
+            rng=rng,
+            cluster_key=logins.forwarding_key,
+        )
         self.pool = Pool(launch_worker, tasks)
         serves = (lambda key: local.shard_here(key) >= 0) if self.is_cluster else None
         self.runner = Runner(self.pool, self.databases_obstacle, serves, partial(answer_worker, self))
@@ -85,7 +95,14 @@ class Gateway:
         self.executor = Executor(local, RemoteStore(kv, self.runner.run, tasks), redirect, rng)
         self.scanner = Scanner(kv, rng, local.shards if self.is_cluster else None)
         self.census = Census(self.scanner, tasks)
-        self.bus = Bus(options, self.boot, named_client(options, store), self._groups, self._answer_node, tasks)
+        self.bus = Bus(
+            options,
+            self.boot,
+            named_client(options, store, logins.forwarding_key),
+            self._groups,
+            self._answer_node,
+            tasks,
+        )
         self.sources = Sources()
         self.pause = Pause()
         self.sessions: dict[Session, None] = {}

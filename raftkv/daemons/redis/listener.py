@@ -20,6 +20,7 @@ from raftkv.protocol.addresses import listening_hosts, parse_address
 from raftkv.protocol.descriptors import backlog
 
 if TYPE_CHECKING:
+    from raftkv.daemons.access.logins import Logins
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.daemons.tasks import Tasks
@@ -37,6 +38,7 @@ class RedisListener:
         options: DaemonOptions,
         role: ShardKvRole,
         store: Store,
+        logins: Logins,
         tasks: Tasks,
         rng: random.Random,
         pid: int,
@@ -44,7 +46,7 @@ class RedisListener:
         launch_worker: Launch | None = None,
     ) -> None:
         launch = launch_worker or ProcessWorker.launch
-        self.gateway = Gateway(options, role, store, tasks, rng, pid, launch, _answer_broadcast, _answer_worker)
+        self.gateway = Gateway(options, role, store, logins, tasks, rng, pid, launch, _answer_broadcast, _answer_worker)
         self._holdings = holdings
         self._server: asyncio.Server | None = None
 

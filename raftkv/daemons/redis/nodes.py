@@ -24,6 +24,7 @@ from raftkv.protocol.messages import Hello, Verb
 if TYPE_CHECKING:
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.shardkv.role import ShardKvRole
+    from raftkv.protocol.credentials import ClusterKey
 
 REFRESH_S = 1.0
 """How often each of the other nodes is asked for its status, if they are few."""
@@ -56,7 +57,10 @@ class Node(NamedTuple):
 class Nodes:
     """All nodes of the cluster, as far as this one knows them."""
 
-    def __init__(self, options: DaemonOptions, role: ShardKvRole, rng: random.Random) -> None:
+    def __init__(
+        self, options: DaemonOptions, role: ShardKvRole, rng: random.Random, key: ClusterKey | None = None
+    ) -> None:
+        self._key = key
         self._options = options
         self._role = role
         self._rng = rng
@@ -243,7 +247,7 @@ class Nodes:
         try:
             channel = self._channels.get(address)
             if channel is None or channel.closed:
-                channel = await Channel.open(address, Hello.of_client(), ssl=self._options.client_ssl)
+                channel = await Channel.open(address, Hello.of_client(b"", self._key), ssl=self._options.client_ssl)
                 self._channels[address] = channel
             status = await channel.request(Verb.STATUS, [], timeout_s=ANSWER_TIMEOUT_S)
         except (RaftKVError, OSError):

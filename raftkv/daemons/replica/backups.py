@@ -12,8 +12,8 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.service import ClientConnection
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.backup_messages import (
     DESCRIBE_WAIT_S,

@@ -13,12 +13,12 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.group_calls import named_client
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.replica.proposals import caught_up
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.service import ClientConnection
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.controller import ADDRESSES_MAX
 from raftkv.protocol.addresses import parse_address

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raftkv.daemons.service import ClientConnection
+from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.slots import shard_of

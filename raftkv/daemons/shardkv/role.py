@@ -15,11 +15,11 @@ from typing import Any
 
 import msgpack
 
+from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.service import ClientConnection, Verb
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
 from raftkv.daemons.shardkv.moves import Moves
 from raftkv.daemons.shardkv.purges import Purges
@@ -130,7 +130,8 @@ class ShardKvRole:
         self._transactions.clear()
         self._stop_leading()
 
-    def status(self) -> dict[str, Any]:
+    def status(self, shows_secrets: bool) -> dict[str, Any]:
+        """Without `shows_secrets`, the txids and keys of locks are left empty."""
         machine = self.machine
         now_ms = max(self._follower.time_now_ms(), machine.map_time_ms)
         in_doubt = machine.participants.in_doubt()
@@ -144,7 +145,13 @@ class ShardKvRole:
             "prepared": len(in_doubt),
             "in_doubt": sorted(Counter(gid for _, gid in coordinated).items()),
             "locks": [
-                {"txid": txid, "shard": shard, "kind": kind, "keys": keys, "age_ms": max(0, now_ms - since_ms)}
+                {
+                    "txid": txid if shows_secrets else b"",
+                    "shard": shard,
+                    "kind": kind,
+                    "keys": keys if shows_secrets else [],
+                    "age_ms": max(0, now_ms - since_ms),
+                }
                 for txid, shard, kind, keys, since_ms in machine.participants.held_locks(LOCKS_SHOWN_MAX)
             ],
             "explicit_locks": self.machine.participants.explicit_locks,
@@ -226,7 +233,7 @@ class ShardKvRole:
         if not replica.is_leader:
             raise replica.not_leader()
         _, raw = decode_write_body(body)
-        command = decode_command(raw)
+        command = client.command(raw)
         self.machine.validate(command)
         shard = command[SHARD]
         if not self.machine.serves(shard):

@@ -7,15 +7,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.service import ClientConnection
 from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks, Grant
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.machines.kv import MAP_TIME, KvMachine
-from raftkv.machines.machine import Command, decode_command
+from raftkv.machines.machine import Command
 from raftkv.machines.results import ABORTED, CONFLICT, LOCKED, OK, raise_if_refused
 from raftkv.machines.txn_commands import (
     TXN_ABORT,
@@ -114,7 +114,7 @@ class Transactions:
     def handle(self, client: ClientConnection, request_id: int, raw: bytes) -> None:
         """Log an encoded command, and answer with its result. This replica must lead."""
         machine = self._machine
-        command = decode_command(raw)
+        command = client.command(raw)
         if not command or type(command[0]) is not int or command[0] not in TXN_OPS:
             raise BadRequest("not a transaction command")
         raise_if_refused(refuse_txn_shape(command, machine.shard_count, machine.level))

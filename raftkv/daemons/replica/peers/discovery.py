@@ -14,6 +14,7 @@ from raftkv.daemons.replica.peers.directory import Directory
 from raftkv.daemons.replica.peers.identity import IdentityCheck, JoinRequests
 from raftkv.daemons.replica.peers.transport import Transport
 from raftkv.protocol.channel import Channel
+from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello
 from raftkv.raft.membership import Seat
@@ -32,7 +33,9 @@ class Discovery:
         join_requests: JoinRequests,
         bootstrap: Bootstrap,
         open_link: Callable[[int], None],
+        key: ClusterKey | None = None,
     ) -> None:
+        self._key = key
         self._options = options
         self._directory = directory
         self._transport = transport
@@ -99,7 +102,7 @@ class Discovery:
     async def probe(self, address: str) -> Hello | None:
         """Return the hello of the daemon at `address`; None if no daemon answers there."""
         try:
-            channel = await Channel.open(address, Hello.of_client(), ssl=self._options.client_ssl)
+            channel = await Channel.open(address, Hello.of_client(b"", self._key), ssl=self._options.client_ssl)
         except (RaftKVError, OSError):
             return None
         channel.close()

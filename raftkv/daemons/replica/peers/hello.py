@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+from raftkv.daemons.access.node import node_key
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers.directory import Directory
 from raftkv.protocol.levels import MEMBERS_LEVEL
@@ -21,6 +22,7 @@ class OwnHello:
         self._options = options
         self._store = store
         self._directory = directory
+        self._key = node_key(options, store)
         self._boot = rng.randbytes(BOOT_ID_BYTES)
         """The boot ID, which distinguishes this process from others with the same store ID."""
 
@@ -51,6 +53,7 @@ class OwnHello:
     def for_peer(self, peer: int) -> Hello:
         """Return the hello for a peer, which also has the membership and the store ID that the peer should have."""
         hello = self.for_client()
+        hello.credentials = self._key
         replica = self._directory.replica
         if replica is not None:
             raft = replica.raft

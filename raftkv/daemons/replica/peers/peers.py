@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
+from raftkv.daemons.access.node import node_key
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers.bootstrap import Bootstrap, OnFormed
 from raftkv.daemons.replica.peers.directory import Directory
@@ -53,6 +54,7 @@ class Peers:
             join_requests=self.join_requests,
             bootstrap=self.bootstrap,
             open_link=lambda peer: self.outbound.open_link(peer),
+            key=node_key(options, store),
         )
         self.outbound: Outbound = Outbound(
             options,

@@ -1,0 +1,13 @@
+"""Authentication, permissions and the audit log (docs/decisions/0024-authentication.md).
+
+    logins      who each connection is, and what it may do; closes connections on revocation
+    operations  the permission that each operation of the native protocol needs
+    checks      checks a native request against that table
+    handshake   authenticates a native connection
+    node        this daemon's credentials towards other daemons
+    freshness   confirms after a start that the user table is current
+    audit       the audit log
+
+A request is checked once, by the daemon that receives it from the user. That daemon then acts with the cluster key.
+The Redis gateway has its own table of permissions, and shares everything else.
+"""

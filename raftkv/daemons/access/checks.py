@@ -1,0 +1,114 @@
+"""Checks a native request against its connection's permissions, and audits administrative requests."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from raftkv.daemons.access.operations import ANYONE, COMMAND_AT, OPERATIONS, RELAYED_STATUS, Operation, operation_of
+from raftkv.machines.header import KEY
+from raftkv.protocol.errors import Malformed, NotLeader, RaftKVError
+from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.users import MONITOR, Permissions, UsersOp
+
+if TYPE_CHECKING:
+    from raftkv.daemons.access.logins import Login, Logins
+    from raftkv.daemons.client_connection import ClientConnection
+
+_READ: Final = int(Verb.READ)
+_WRITE: Final = int(Verb.WRITE)
+_GET: Final = int(ReadOp.GET)
+_KEY_COMMANDS: Final = frozenset([number for verb, number in OPERATIONS if verb == Verb.WRITE])
+AUDITED_VERBS: Final = frozenset(
+    [int(Verb.RELAY), *[int(verb) for (verb, _), row in OPERATIONS.items() if row.details is not None]]
+)
+"""`check` must see requests with these verbs even if the connection may do everything."""
+_STATUS: Final = operation_of(Verb.STATUS, [])
+_QUEUE: Final = OPERATIONS[Verb.READ, ReadOp.QUEUE]
+
+
+def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, body: list[Any]) -> bool:
+    """Raise the refusal of a request that isn't allowed. Return False if the request has been answered here."""
+    login = client.login
+    permissions = login.permissions
+    if _is_allowed_key_request(client, permissions, verb, body):
+        return True
+    is_relayed = verb == Verb.RELAY and len(body) > 0 and type(body[0]) is int
+    if is_relayed:
+        verb, body = body[0], body[1:]
+    fields = _fields_of(client, verb, body)
+    if is_relayed:
+        client.forget_command()
+    operation = operation_of(verb, fields)
+    if operation is _STATUS and is_relayed:
+        operation = RELAYED_STATUS
+    if login.is_checked and not _is_exempt(logins, login, operation, verb, body):
+        _require(logins, login, operation, fields)
+        if operation is _QUEUE and logins.is_enforced(login):
+            return _may_queue(client, request_id, permissions, fields)
+    if operation.details is not None and login.users_num < 0:  # otherwise the daemon that forwards it audits it
+        details = operation.details(fields)
+        client.watch(request_id, partial(_audit, logins, login, operation.name, details))
+    return True
+
+
+def _is_allowed_key_request(client: ClientConnection, permissions: Permissions, verb: int, body: list[Any]) -> bool:
+    """Whether this is an allowed get or write of one key. It is a shortcut: the table gives the same answer."""
+    if verb == _READ:
+        if len(body) == 5 and type(body[2]) is int and body[2] == _GET and type(body[4]) is bytes:
+            key: bytes = body[4]
+            return key.startswith(permissions.read)
+    elif verb == _WRITE and len(body) == 2 and type(body[1]) is bytes:
+        command = client.decode(body[1])
+        if len(command) > KEY and type(command[0]) is int and type(command[KEY]) is bytes:
+            key = command[KEY]
+            return command[0] in _KEY_COMMANDS and key.startswith(permissions.write)
+    return False
+
+
+def _fields_of(client: ClientConnection, verb: int, body: list[Any]) -> list[Any]:
+    index = COMMAND_AT.get(verb)
+    if index is None:
+        return body
+    if index >= len(body) or type(body[index]) is not bytes:
+        return []
+    return client.decode(body[index])
+
+
+def _is_exempt(logins: Logins, login: Login, operation: Operation, verb: int, body: list[Any]) -> bool:
+    """Whether a request passes although its connection has no permissions at present.
+
+    Operators need the status of a replica that can't confirm its table, and so can't serve users. The table at hand
+    decides who may see it. A daemon that has no table has no data either, and shows its status to anyone.
+    """
+    if login.is_node:
+        return verb == Verb.USERS and body[:1] == [UsersOp.FORWARDS]
+    if operation is _STATUS and not logins.is_ready:
+        return not logins.table.num or (login.user is not None and Permissions(login.user.grants).allows(MONITOR))
+    return operation.permission == ANYONE
+
+
+def _require(logins: Logins, login: Login, operation: Operation, fields: list[Any]) -> None:
+    permissions = login.permissions
+    if not permissions.allows(operation.permission):
+        logins.refuse(login, operation.name, operation.permission)
+    elif operation.needs is not None:
+        for permission, subject in operation.needs(fields):
+            if not permissions.allows(permission, subject):
+                logins.refuse(login, operation.name, permission, subject)
+                return
+
+
+def _may_queue(client: ClientConnection, request_id: int, permissions: Permissions, body: list[Any]) -> bool:
+    """Only writers may make other transactions wait for a key. A reader is told to proceed without the locks."""
+    if len(body) != 6:
+        raise Malformed("READ: bad keys")
+    if not all(key.startswith(permissions.write) for key in body[5]):
+        client.reply(request_id, [])
+        return False
+    return True
+
+
+def _audit(logins: Logins, login: Login, name: str, details: dict[str, Any], error: RaftKVError | None) -> None:
+    if not isinstance(error, NotLeader):
+        logins.changed(login, name, "ok" if error is None else f"failed: {error}", details)

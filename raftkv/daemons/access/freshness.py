@@ -1,0 +1,81 @@
+"""Confirms after a start that this replica's user table is current, and warns if the daemon is open to the network.
+
+The storage engine is not synced, so a restarted replica may hold a table from before a revocation that it has already
+acknowledged. An empty data directory doesn't even know whether authentication is on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from raftkv.daemons.control import CONTROLLERS_GID, known_controllers
+from raftkv.daemons.group_calls import GroupCalls, named_client
+from raftkv.daemons.replica.proposals import caught_up
+from raftkv.protocol.addresses import parse_address
+from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.messages import Verb, decode_config_reply
+from raftkv.protocol.users import Mode
+
+if TYPE_CHECKING:
+    from raftkv.daemons.access.logins import Logins
+    from raftkv.daemons.options import DaemonOptions
+    from raftkv.daemons.replica.replica import Replica
+    from raftkv.storage.store import Store
+
+log = logging.getLogger("raftkv.daemons.access")
+
+RETRY_S = 0.05
+ASK_AGAIN_S = 0.2
+
+
+async def confirm_table(logins: Logins, replica: Replica, is_open: Callable[[], Awaitable[bool]]) -> None:
+    """Catch up with the group, then confirm the table.
+
+    A new group has no table until its leader has logged one. `is_open()` says whether the cluster is known to have
+    authentication off, so that there is nothing to wait for.
+    """
+    while True:
+        try:
+            await caught_up(replica, follower_ok=True)
+            break
+        except RaftKVError:
+            await asyncio.sleep(RETRY_S)
+    while logins.is_on and not logins.table.num and not await is_open():  # noqa: ASYNC110 - `is_open` polls
+        await asyncio.sleep(ASK_AGAIN_S)
+    logins.confirm()
+
+
+async def controllers_are_open(options: DaemonOptions, store: Store) -> bool:
+    """Return whether the controllers say that authentication is not on; False if they don't answer."""
+    calls = GroupCalls(named_client(options, store), "controller", ssl=options.client_ssl)
+    try:
+        body = await calls.ask(CONTROLLERS_GID, known_controllers(options, store), Verb.CONFIG, [-1, -1, 0])
+        return decode_config_reply(body).auth_mode != Mode.ON
+    except RaftKVError:
+        return False
+    finally:
+        calls.close()
+
+
+def warn_if_exposed(options: DaemonOptions) -> None:
+    """Log a warning if the daemon listens beyond loopback. Call this once, if authentication is not on."""
+    exposed = [each for each in (options.listen, options.redis_listen) if each and not _is_loopback(each)]
+    if exposed:
+        log.warning(
+            "%s: listening on %s without authentication; any client that can connect can read and delete all data; "
+            "see `raftkv secure --help`",
+            options.name,
+            " and ".join(exposed),
+        )
+
+
+def _is_loopback(address: str) -> bool:
+    host = parse_address(address)[0]
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"

@@ -1,0 +1,220 @@
+"""The permission that each operation of the native protocol needs; `checks.py` checks requests against it.
+
+Permissions belong to operations, not verbs: TXN carries both a client's commit and a coordinator's vote. A request that
+has no row is refused. The check runs before the handler has validated the request, so it must accept any body.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftkv.machines import commands as op
+from raftkv.machines.header import KEY
+from raftkv.protocol.backup_messages import BackupOp
+from raftkv.protocol.errors import Malformed
+from raftkv.protocol.member_messages import MemberOp
+from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.txn_messages import CoordinateOp
+from raftkv.protocol.users import ADMIN, BACKUP, MONITOR, NODE, READ, USER, WRITE, Mode, UsersOp, names_of
+
+if TYPE_CHECKING:
+    from raftkv.machines.commands import CommandTable
+
+ANYONE: Final = 0
+WHOLE_VERB: Final = -1
+"""In place of an operation's number: the verb has no operations, or they all need the same permission."""
+
+Need = tuple[int, bytes]
+"""A permission, and the key or prefix on which it is needed."""
+
+
+class Operation(NamedTuple):
+    """One row of the table.
+
+    A request needs `permission` cluster-wide, and all that `needs(fields)` yields. `fields` is the command if the verb
+    carries one, and otherwise the body. If `details` is given, the request is audited with `details(fields)`.
+    """
+
+    name: str
+    permission: int
+    needs: Callable[[list[Any]], Iterator[Need]] | None = None
+    details: Callable[[list[Any]], dict[str, Any]] | None = None
+
+
+def _at(index: int, permission: int) -> Callable[[list[Any]], Iterator[Need]]:
+    """Need `permission` on the key or prefix in this field."""
+    return lambda fields: _each(fields[index : index + 1] or [None], permission)
+
+
+def _all_at(index: int, permission: int) -> Callable[[list[Any]], Iterator[Need]]:
+    """Need `permission` on all keys in this field."""
+    return lambda fields: _each(fields[index] if index < len(fields) else None, permission)
+
+
+def _each(keys: Any, permission: int) -> Iterator[Need]:
+    for key in _array(keys):
+        if type(key) is not bytes:
+            raise Malformed("a key or prefix is not a bin")
+        yield permission, key
+
+
+def _parts(fields: list[Any]) -> Iterator[Need]:
+    """Need read on the keys that a transaction has read, and write on those that it writes."""
+    for part in _array(fields[-1]):
+        _, reads, writes = _array(part, 3)
+        yield from _each([_array(pair, 2)[0] for pair in _array(reads)], READ)
+        yield from _each([_array(pair, 2)[0] for pair in _array(writes)], WRITE)
+
+
+def _only_abort(command: list[Any]) -> Iterator[Need]:
+    """A client releases its locks with an abort, which has no effect on a vote. Only coordinators commit."""
+    if len(command) < 3 or command[2] is not False:
+        yield NODE, b""
+
+
+def _array(value: Any, length: int = -1) -> list[Any]:
+    if type(value) is not list or length not in (-1, len(value)):
+        raise Malformed("a field of the request is not an array of the expected length")
+    return value
+
+
+def _named(start: int, *names: str) -> Callable[[list[Any]], dict[str, Any]]:
+    """Audit the fields from `start` on under these names. A field without a name is left out."""
+    return lambda fields: {name: _plain(field) for name, field in zip(names, fields[start:], strict=False) if name}
+
+
+def _plain(value: Any, depth: int = 0) -> Any:
+    """Return a field as JSON, cut to a bounded size."""
+    if type(value) is list:
+        return [_plain(item, depth + 1) for item in value[:16]] if depth < 3 else "…"
+    if type(value) is bytes:
+        return value[:256].decode("utf-8", "backslashreplace")
+    return value[:256] if type(value) is str else value if type(value) in (int, bool) else None
+
+
+def _grant(command: list[Any]) -> dict[str, Any]:
+    details = _named(KEY, "target", "permissions", "prefix")(command)
+    bits = details.get("permissions")
+    return {**details, "permissions": names_of(bits) if type(bits) is int else None}
+
+
+def _mode(command: list[Any]) -> dict[str, Any]:
+    return {"mode": next((mode.name.lower() for mode in Mode if command[KEY:] == [mode]), None)}
+
+
+def _secret(command: list[Any]) -> dict[str, Any]:
+    credential = command[KEY + 1 : KEY + 2]
+    new = None if credential == [None] else "certificate" if credential == [b""] else "secret"
+    return {**_named(KEY, "target", "", "keeps_old")(command), "new": new}
+
+
+def _commands(verb: Verb, table: CommandTable, row: Operation, *numbers: int) -> dict[tuple[int, int], Operation]:
+    return {(verb, number): row._replace(name=table[number].name.lower()) for number in numbers}
+
+
+def _group(verb: Verb, row: Operation, *numbers: int) -> dict[tuple[int, int], Operation]:
+    return _commands(verb, op.GROUP_COMMANDS, row, *numbers)
+
+
+def _control(permission: int, details: Any, *numbers: int) -> dict[tuple[int, int], Operation]:
+    return _commands(Verb.CONTROL, op.CONTROLLER_COMMANDS, Operation("", permission, details=details), *numbers)
+
+
+_NO_DETAILS: Final = _named(0)
+
+OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
+    # keys
+    **_group(
+        Verb.WRITE,
+        Operation("", USER, _at(KEY, WRITE)),
+        *(op.PUT, op.APPEND, op.DELETE, op.CAS, op.PUT_EXPIRING, op.APPEND_IF, op.EXPIRE_IF, op.DELETE_IF, op.INCR),
+        op.CLEAR,
+    ),
+    (Verb.READ, ReadOp.GET): Operation("get", USER, _at(4, READ)),
+    (Verb.READ, ReadOp.SCAN): Operation("scan", USER, _at(4, READ)),
+    (Verb.READ, ReadOp.PAGES): Operation("scan", USER, _at(4, READ)),
+    (Verb.READ, ReadOp.GETS): Operation("get", USER, _all_at(4, READ)),
+    (Verb.READ, ReadOp.EXISTS): Operation("exists", USER, _all_at(4, READ)),
+    (Verb.READ, ReadOp.CHECK): Operation("check", USER, _all_at(4, READ)),
+    (Verb.READ, ReadOp.SHARDS): Operation("shards", USER),
+    # transactions; a request that has only a txid needs no permission, because other users' txids are secret
+    (Verb.READ, ReadOp.QUEUE): Operation("queue", USER, _all_at(5, READ)),
+    (Verb.READ, ReadOp.OUTCOME): Operation("txn_status", USER),
+    **_group(Verb.TXN, Operation("", USER, _parts), op.TXN_COMMIT),
+    **_group(Verb.TXN, Operation("", USER, _all_at(4, WRITE)), op.TXN_LOCK),
+    **_group(Verb.TXN, Operation("", USER), op.TXN_BEAT),
+    **_group(Verb.TXN, Operation("", USER, _only_abort), op.TXN_DECIDE),
+    **_group(
+        Verb.TXN,
+        Operation("", NODE),
+        op.TXN_PREPARE,
+        op.TXN_RESOLVE,
+        op.TXN_VOTE,
+        op.TXN_PROBE,
+        op.TXN_ABORT,
+        op.TXN_SWEEP,
+    ),
+    (Verb.COORDINATE, CoordinateOp.COMMIT): Operation("txn_commit", USER, _parts),
+    (Verb.COORDINATE, CoordinateOp.RESOLVE): Operation("txn_resolve", USER),
+    (Verb.COORDINATE, CoordinateOp.STATUS): Operation("txn_status", USER),
+    (Verb.COORDINATE, CoordinateOp.DOUBT): Operation("txn_doubt", NODE),
+    (Verb.COORDINATE, CoordinateOp.RECOVER): Operation("txn_recover", NODE),
+    # the cluster
+    (Verb.HEALTH, WHOLE_VERB): Operation("health", ANYONE),
+    (Verb.CONFIG, WHOLE_VERB): Operation("query", USER),
+    (Verb.STATUS, WHOLE_VERB): Operation("status", MONITOR),
+    **_control(ADMIN, _named(KEY, "groups"), op.JOIN, op.LEAVE, op.GIVE_UP, op.DRAIN, op.LEAVE_DRAINED),
+    **_control(ADMIN, _named(KEY, "shard", "gid"), op.MOVE),
+    **_control(ADMIN, _named(KEY, "role", "groups"), op.LOSE),
+    **_control(ADMIN, _NO_DETAILS, op.LIFT),
+    (Verb.DRAIN, WHOLE_VERB): Operation("stop_serving", ADMIN, details=_NO_DETAILS),
+    (Verb.TRANSFER, WHOLE_VERB): Operation("transfer", ADMIN, details=_named(0, "replica")),
+    (Verb.LEVEL, WHOLE_VERB): Operation("upgrade", ADMIN, details=_named(0, "level")),
+    **{
+        (Verb.MEMBERS, each): Operation(f"{each.name.lower()}_replica", ADMIN, details=_named(1, "replica", "at"))
+        for each in MemberOp
+    },
+    # users
+    **_control(ADMIN, _secret, op.SECRET),
+    **_control(ADMIN, _grant, op.ALLOW, op.DENY),
+    **_control(ADMIN, _named(KEY, "target"), op.REMOVE_USER, op.ADD_USER),
+    **_control(ADMIN, _mode, op.AUTH),
+    (Verb.USERS, UsersOp.LIST): Operation("users", ADMIN),
+    # backup and restore; a backup has all keys and the hashes of all secrets
+    **{
+        (Verb.BACKUP, each): Operation(
+            f"backup_{each.name.lower()}",
+            BACKUP,
+            details=_NO_DETAILS if each in (BackupOp.HALT, BackupOp.PREPARE) else None,
+        )
+        for each in BackupOp
+    },
+    **_control(BACKUP, _NO_DETAILS, op.BACKED_UP),
+    **_control(ADMIN, _NO_DETAILS, op.RESTORE_BEGIN),
+    **_control(ADMIN, _named(KEY, "", "is_complete"), op.RESTORE_END),
+    **_control(ADMIN, None, op.RESTORE_MARK),
+    (Verb.RESTORE, WHOLE_VERB): Operation("restore", ADMIN),
+    # between daemons
+    **_control(NODE, None, op.REGISTER, op.FOUND, op.LOCATE),
+    (Verb.USERS, UsersOp.FETCH): Operation("fetch_users", NODE),
+    (Verb.USERS, UsersOp.FORWARDS): Operation("forward", NODE),
+    (Verb.SHARD, WHOLE_VERB): Operation("migration", NODE),
+    (Verb.GATEWAY, WHOLE_VERB): Operation("gateway", NODE),
+}
+"""The row of each operation, by its verb and its number. A RELAY needs what the request inside it needs."""
+
+UNKNOWN: Final = Operation("an internal or unknown request", NODE)
+RELAYED_STATUS: Final = Operation("status", ADMIN)
+"""The leader takes a relay for a daemon, and shows it the transaction IDs."""
+
+COMMAND_AT: Final[dict[int, int]] = {Verb.WRITE: 1, Verb.TXN: 1, Verb.CONTROL: 0}
+"""Where the body has the encoded command, for verbs whose operation is the command's number."""
+_NUMBER_AT: Final[dict[int, int]] = {Verb.READ: 2}
+
+
+def operation_of(verb: int, fields: list[Any]) -> Operation:
+    """Return the row of a request. `fields` is its command if the verb is in COMMAND_AT, and otherwise its body."""
+    index = _NUMBER_AT.get(verb, 0)
+    number = fields[index] if index < len(fields) and type(fields[index]) is int else WHOLE_VERB
+    return OPERATIONS.get((verb, number)) or OPERATIONS.get((verb, WHOLE_VERB), UNKNOWN)

@@ -1,0 +1,140 @@
+"""`ClientConnection`: an admitted client's connection, through which handlers answer its requests.
+
+Each request gets one response, immediately or later, in any order. Responses to a closed connection are dropped.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from raftkv.daemons.access.logins import Login
+from raftkv.machines.machine import Command, decode_command
+from raftkv.protocol.connection import Connection
+from raftkv.protocol.errors import Locked, Malformed, RaftKVError, from_wire
+from raftkv.protocol.messages import encode_error_reply, encode_reply
+from raftkv.protocol.users import ADMIN
+
+Verb = Callable[["ClientConnection", int, list[Any]], None]
+"""The handler of a verb, which is a kind of request. It is called as verb(client, request_id, body). A RaftKVError that
+it raises is the answer."""
+
+
+class ClientConnection:
+    """The connection of a client that has been admitted.
+
+    Handlers build large responses in `when_writable`, so only once the client has read earlier ones. If a client
+    requests much and reads little, the daemon thus buffers its requests, which are small, and not the responses.
+    """
+
+    __slots__ = (
+        "_backlog",
+        "_command",
+        "_encoded",
+        "_watched",
+        "connection",
+        "is_daemon",
+        "level",
+        "login",
+        "users_num_sent",
+    )
+
+    def __init__(self, connection: Connection, login: Login) -> None:
+        self.connection = connection
+        self.login = login
+        self.is_daemon = False
+        self.level = 0
+        """The cluster version of the group whose leader asks; 0 for clients."""
+        self.users_num_sent = 0
+        """At a controller: the number of the user table in the last CONFIG reply."""
+        self._backlog: deque[tuple[Callable[[Any], None], Any]] = deque()
+        self._watched: dict[int, Callable[[RaftKVError | None], None]] = {}
+        self._encoded: Any = None
+        self._command: Any = None
+        connection.on_drained = self._work_off
+
+    @property
+    def closed(self) -> bool:
+        return self.connection.closing
+
+    @property
+    def sees_txids(self) -> bool:
+        """Whether the client may learn the IDs of other clients' transactions. With an ID, it could abort one."""
+        return self.login.permissions.allows(ADMIN)
+
+    def begin(self, request_id: int, verb: int) -> None:
+        """Record that a request has arrived. Only a connection that measures its requests does anything."""
+
+    def end(self, request_id: int, code: int) -> None:
+        """Record the response to a request: its error code, or 0."""
+
+    def decode(self, encoded: Any) -> Command:
+        """Decode a request's command for the permission check, and keep it for the handler. Raise BadRequest."""
+        if encoded is not self._encoded:
+            self._command, self._encoded = decode_command(encoded), encoded
+        command: Command = self._command
+        return command
+
+    def command(self, encoded: Any) -> Command:
+        """Return a request's command, which the permission check may have decoded. Raise BadRequest."""
+        command: Command = self._command if encoded is self._encoded else decode_command(encoded)
+        self._command = self._encoded = None
+        return command
+
+    def forget_command(self) -> None:
+        """Free the command of a request that was refused or forwarded."""
+        self._command = self._encoded = None
+
+    def watch(self, request_id: int, watcher: Callable[[RaftKVError | None], None]) -> None:
+        """Call `watcher` with the error of the response to a request, or with None. Raise Malformed."""
+        if request_id in self._watched:
+            raise Malformed(f"request ID {request_id} is in use")
+        self._watched[request_id] = watcher
+
+    def when_writable(self, answer: Callable[[Any], None], token: Any) -> None:
+        """Call `answer(token)` as soon as the client has read enough of its earlier responses, possibly at once."""
+        if self._backlog or self.connection.congested:
+            self._backlog.append((answer, token))
+            self.connection.hold()
+        else:
+            answer(token)
+
+    def reply(self, request_id: int, body: Any) -> None:
+        if self._watched and request_id in self._watched:
+            self._watched.pop(request_id)(None)
+        if type(body) is bytes and not self.sees_txids:  # the holder of an advisory lock
+            body = b""
+        self.end(request_id, 0)
+        self.connection.send(encode_reply(request_id, body))
+
+    def refuse(self, request_id: int, error: RaftKVError) -> None:
+        code, fields = error.to_wire()
+        self._send_error(request_id, code, fields)
+
+    def deliver(self, request_id: int, result: Any) -> None:
+        """Respond with a command's result, [0, …] or [error code, …], or with the error that kept it out of the log."""
+        if isinstance(result, RaftKVError):
+            self.refuse(request_id, result)
+        elif result[0] == 0:
+            self.reply(request_id, result)
+        else:
+            self._send_error(request_id, result[0], result[1:])
+
+    def _send_error(self, request_id: int, code: int, fields: list[Any]) -> None:
+        if request_id in self._watched:
+            self._watched.pop(request_id)(from_wire(code, fields))
+        if code == Locked.code and not self.sees_txids:
+            fields = [b""]
+        self.end(request_id, code)
+        self.connection.send(encode_error_reply(request_id, code, fields))
+
+    def _work_off(self) -> None:
+        backlog = self._backlog
+        if not backlog:
+            return
+        while backlog and not self.connection.congested:
+            answer, token = backlog.popleft()
+            answer(token)
+        if not backlog:
+            self.connection.release()

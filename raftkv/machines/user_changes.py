@@ -1,0 +1,207 @@
+"""The controllers' commands that change the user table, and their rules.
+
+Each command returns [0, a packed `Outcome`]. A command that changes nothing succeeds, so that an operator can repeat it
+and wait for the replicas again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from raftkv.machines.commands import ADD_USER, ALLOW, AUTH, DENY, REMOVE_USER, SECRET
+from raftkv.machines.results import OK, Result, bad_request
+from raftkv.machines.users import UserTable, are_grants, size_of
+from raftkv.protocol.errors import show
+from raftkv.protocol.limits import CREDENTIALS_MAX, GRANT_PREFIX_BYTES_MAX, GRANTS_MAX, USER_TABLE_BYTES_MAX, USERS_MAX
+from raftkv.protocol.users import (
+    ADMIN,
+    BACKUP,
+    BY_PREFIX,
+    CERTIFICATE,
+    CLUSTER_WIDE,
+    SECRET_HASH_BYTES,
+    Mode,
+    Outcome,
+    Permissions,
+    User,
+    name_problem,
+    names_of,
+    with_implied,
+)
+
+if TYPE_CHECKING:
+    from raftkv.storage.engine import Overlay
+
+USER_OPS: Final = frozenset((SECRET, ALLOW, DENY, REMOVE_USER, ADD_USER, AUTH))
+
+
+class UserChanges:
+    """Executes the commands in USER_OPS. `handlers` get the view, and the fields after the command's header."""
+
+    def __init__(self, table: UserTable) -> None:
+        self._table = table
+        self.handlers: dict[int, Callable[..., Result]] = {
+            SECRET: self._secret,
+            ALLOW: self._allow,
+            DENY: self._deny,
+            REMOVE_USER: self._remove,
+            ADD_USER: self._add,
+            AUTH: self._auth,
+        }
+
+    def set_mode(self, view: Overlay, mode: Mode) -> Result:
+        table = self._table
+        if mode == table.mode:
+            return [OK, Outcome(table.num).pack()]
+        table.mode = mode
+        return self._changed(view, revokes=mode == Mode.ON)
+
+    def _auth(self, view: Overlay, mode: int) -> Result:
+        if mode == Mode.ON != self._table.mode and not self._has_admin():
+            return bad_request("no user is an admin; run `secret NAME` and `allow NAME admin` first")
+        return self.set_mode(view, Mode(mode))
+
+    def _secret(self, view: Overlay, name: str, credential: bytes | None, keeps_old: bool) -> Result:
+        """Give a user a new credential, and create the user if needed. With None, drop the older credential."""
+        user = self._table.users.get(name)
+        if credential is None:
+            if user is None:
+                return _no_such_user(name)
+            return self._store(view, name, User(user.credentials[-1:], user.grants))
+        user = user or User((), {})
+        kept = [each for each in user.credentials if each != credential] if keeps_old else []
+        if len(kept) >= CREDENTIALS_MAX:
+            return bad_request(f"user '{name}' already has {CREDENTIALS_MAX} credentials; use --drop-old first")
+        return self._store(view, name, User((*kept, credential), user.grants))
+
+    def _allow(self, view: Overlay, name: str, permissions: int, prefix: bytes) -> Result:
+        user = self._table.users.get(name)
+        if user is None:
+            return _no_such_user(name)
+        grants = dict(user.grants)
+        for where, bits in ((prefix, permissions & BY_PREFIX), (b"", permissions & CLUSTER_WIDE)):
+            if bits:
+                grants[where] = grants.get(where, 0) | bits
+        if len(grants) > GRANTS_MAX:
+            return bad_request(f"a user can have permissions on at most {GRANTS_MAX} prefixes; use a shorter prefix")
+        return self._store(view, name, User(user.credentials, grants))
+
+    def _deny(self, view: Overlay, name: str, permissions: int, prefix: bytes) -> Result:
+        """Take permissions away under a prefix, including the grants of longer prefixes.
+
+        Grants only add. So this is refused if a grant that it doesn't name would still give one of the permissions.
+        """
+        user = self._table.users.get(name)
+        if user is None:
+            return _no_such_user(name)
+        grants: dict[bytes, int] = {}
+        for where in sorted(user.grants):
+            bits = user.grants[where] & ~(permissions if where.startswith(prefix) else permissions & CLUSTER_WIDE)
+            overlaps = where.startswith(prefix) or prefix.startswith(where)
+            still = with_implied(bits) & permissions
+            if overlaps and still:
+                return _still_granted(name, still, bits, where)
+            if bits:
+                grants[where] = bits
+        return self._store(view, name, User(user.credentials, grants))
+
+    def _remove(self, view: Overlay, name: str) -> Result:
+        return self._store(view, name, None) if name in self._table.users else _no_such_user(name)
+
+    def _add(self, view: Overlay, name: str, credentials: list[bytes], grants: list[Any]) -> Result:
+        """Create a user from a backup. An existing user is left alone, because the backup may hold revoked secrets."""
+        if name in self._table.users:
+            return [OK, Outcome(self._table.num).pack()]
+        return self._store(view, name, User(tuple(credentials), dict(grants)))
+
+    def _store(self, view: Overlay, name: str, user: User | None) -> Result:
+        table = self._table
+        before = table.users.get(name)
+        if before is not None and user is not None and before[:2] == user[:2]:
+            return [OK, Outcome(table.num).pack()]
+        if before is None and len(table.users) >= USERS_MAX:
+            return bad_request(f"the cluster can't have more than {USERS_MAX} users")
+        if table.size_bytes + size_of(name, user) - size_of(name, before) > USER_TABLE_BYTES_MAX:
+            return bad_request(f"the user table is limited to {USER_TABLE_BYTES_MAX} bytes of names and prefixes")
+        if table.mode != Mode.OFF and _is_admin(before) and not _is_admin(user) and not self._has_admin(name):
+            return bad_request(f"user '{name}' is the last admin; make another user an admin first")
+        table.put(view, name, None if user is None else User(user.credentials, user.grants, table.num + 1))
+        if user is None:
+            table.removed_num = table.num + 1
+        return self._changed(view, revokes=before is not None and (user is None or _loses(before, user)))
+
+    def _changed(self, view: Overlay, *, revokes: bool) -> Result:
+        table = self._table
+        table.num += 1
+        if revokes and table.mode == Mode.ON:
+            table.revoked_num = table.num
+        table.save(view)
+        return [OK, Outcome(table.num, True, revokes).pack()]
+
+    def _has_admin(self, other_than: str = "") -> bool:
+        return any(_is_admin(user) and name != other_than for name, user in self._table.users.items())
+
+
+def _is_admin(user: User | None) -> bool:
+    return user is not None and user.grants.get(b"", 0) & ADMIN != 0
+
+
+def _loses(before: User, after: User) -> bool:
+    keeps_credentials = set(before.credentials) <= set(after.credentials)
+    return not keeps_credentials or not Permissions(after.grants).includes(Permissions(before.grants))
+
+
+def _no_such_user(name: str) -> Result:
+    return bad_request(f"there is no user '{name}'; `users` lists the users, and `secret NAME` creates one")
+
+
+def _still_granted(name: str, still: int, bits: int, prefix: bytes) -> Result:
+    giving = sum(bit for bit in (1 << shift for shift in range(bits.bit_length())) if with_implied(bits & bit) & still)
+    where = f" on prefix {show(prefix)}" if prefix else " on everything" if giving & BY_PREFIX else ""
+    return bad_request(
+        f"user '{name}' would keep {','.join(names_of(still))} through the grant of {','.join(names_of(giving))}"
+        f"{where}; nothing was changed; deny that grant too, and allow again what the user should keep"
+    )
+
+
+def refuse_user_fields(number: int, fields: list[Any]) -> Result | None:
+    """Return the refusal of a malformed command in USER_OPS; None if it is well-formed."""
+    first, *others = fields
+    if number == AUTH:
+        return None if type(first) is int and Mode.OFF <= first <= Mode.ON else bad_request("unknown mode")
+    problem = name_problem(first)
+    if problem is None and number == SECRET:
+        credential, keeps_old = others
+        good = type(keeps_old) is bool and (credential is None or _is_credential(credential))
+        problem = None if good else "the credential is not a SHA-256 hash"
+    elif problem is None and number in (ALLOW, DENY):
+        problem = _grant_problem(others[1], others[0])
+    elif problem is None and number == ADD_USER:
+        problem = _user_problem(*others)
+    return None if problem is None else bad_request(problem)
+
+
+def _is_credential(value: Any) -> bool:
+    return type(value) is bytes and (value == CERTIFICATE or len(value) == SECRET_HASH_BYTES)
+
+
+def _grant_problem(prefix: Any, bits: Any) -> str | None:
+    if type(bits) is not int or not 0 < bits <= BY_PREFIX | CLUSTER_WIDE or type(prefix) is not bytes:
+        return "expected at least one known permission, and a prefix"
+    if len(prefix) > GRANT_PREFIX_BYTES_MAX:
+        return f"the prefix of a permission is limited to {GRANT_PREFIX_BYTES_MAX} bytes"
+    if prefix and (bits & (ADMIN | BACKUP) or not bits & BY_PREFIX):
+        names = ",".join(names_of(bits & CLUSTER_WIDE))
+        return f"{names} applies to the whole cluster, and can't be limited to a prefix; omit the prefix"
+    return None
+
+
+def _user_problem(credentials: Any, grants: Any) -> str | None:
+    good = type(credentials) is list and 0 < len(credentials) <= CREDENTIALS_MAX
+    if not good or not all(map(_is_credential, credentials)) or not are_grants(grants) or len(grants) > GRANTS_MAX:
+        return "malformed user: invalid credentials or grants"
+    for prefix, bits in grants:
+        if _grant_problem(prefix, bits) is not None or (prefix and bits & CLUSTER_WIDE):
+            return "malformed user: invalid grant"
+    return None

@@ -1,0 +1,208 @@
+"""What a connection authenticates with: a user's secret, or the cluster key.
+
+A user's name and secret are part of the hello. The cluster key is never sent. Both ends prove that they hold it:
+
+    dialler   hello, with [KEY, nonce, number of its user table or -1]
+    acceptor  [4, nonce, [MAC for each of its keys]]        Challenge
+    dialler   [5, MAC with a key that both hold]            Proof
+    acceptor  its hello, or a refusal
+
+A MAC is the HMAC-SHA256 of the sender's side, the dialler's hello and the acceptor's nonce. An acceptor without a key
+answers the hello directly. Secrets and keys must never appear in an error or a `repr`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import os
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftkv.protocol.errors import BadRequest, Malformed, NotAuthenticated
+from raftkv.protocol.frames import encode_body, encode_frame
+from raftkv.protocol.limits import CLUSTER_KEYS_MAX, NUMBER_MAX, SECRET_BYTES_MAX
+from raftkv.protocol.users import name_problem
+
+if TYPE_CHECKING:
+    from raftkv.protocol.connection import Connection
+
+KIND_CHALLENGE: Final = 4
+KIND_PROOF: Final = 5
+
+BY_PASSWORD: Final = 1
+BY_KEY: Final = 2
+
+NONCE_BYTES: Final = 16
+SECRET_PREFIX: Final = "rkv_"
+"""Secrets begin with this, so that scanners and history filters recognize them."""
+KEY_CHARACTERS_MIN: Final = 32
+KEY_FILE_BYTES_MAX: Final = 4096
+
+NO_COMMON_KEY: Final = "the two sides have different cluster keys; check --cluster-key"
+
+
+def new_secret() -> str:
+    """Return a secret of 256 random bits. It needs no quoting in a URL or a shell. It also serves as a cluster key."""
+    return SECRET_PREFIX + os.urandom(32).hex()
+
+
+def hash_secret(secret: bytes) -> bytes:
+    """Return what the user table stores of a secret. Secrets are random, so a slow hash would add nothing."""
+    return hashlib.sha256(secret).digest()
+
+
+class Password:
+    """A user's name and secret. Without a secret, the client certificate must have that common name."""
+
+    def __init__(self, user: str, secret: str = "") -> None:
+        """Raise BadRequest if the name or the secret can't be valid."""
+        problem = name_problem(user)
+        if problem is not None:
+            raise BadRequest(problem)
+        self.user = user
+        self.secret = secret.encode("utf-8", "replace")
+        if len(self.secret) > SECRET_BYTES_MAX:
+            raise BadRequest(f"a secret is limited to {SECRET_BYTES_MAX} bytes")
+
+    def to_wire(self) -> list[Any]:
+        return [BY_PASSWORD, self.user, self.secret]
+
+
+class ClusterKey:
+    """The cluster key; during a rotation, the old and the new one. Any key that both sides hold is accepted.
+
+    Daemons override the other members (`daemons/access/node.py`).
+    """
+
+    def __init__(self, keys: Sequence[bytes]) -> None:
+        self.keys = tuple(keys)
+
+    @classmethod
+    def load(cls, path: str | os.PathLike[str]) -> ClusterKey:
+        """Read a file with one key per line. Empty lines and lines that begin with # are ignored. Raise BadRequest."""
+        try:
+            with open(path, "rb") as file:
+                return cls(_parse_keys(file.read(KEY_FILE_BYTES_MAX + 1)))
+        except (OSError, ValueError) as error:
+            raise BadRequest(f"cluster key file {path}: {getattr(error, 'strerror', None) or error}") from None
+
+    @property
+    def ids(self) -> list[str]:
+        """Public fingerprints of the keys."""
+        return [hmac.digest(key, b"id", "sha256")[:4].hex() for key in self.keys]
+
+    @property
+    def demands_proof(self) -> bool:
+        """Whether a server that doesn't prove the key is refused."""
+        return False
+
+    def to_wire(self) -> list[Any]:
+        return [BY_KEY, os.urandom(NONCE_BYTES), -1]
+
+    def proved(self, connection: Connection) -> None:
+        """Called when this side has sent its proof on `connection`."""
+
+
+Credentials = Password | ClusterKey
+
+
+def credentials_of(user: str | None, password: str | None, cluster_key: ClusterKey | None) -> Credentials | None:
+    """Return the credentials for a client's arguments. Raise BadRequest if they contradict each other."""
+    if cluster_key is not None and (user or password):
+        raise BadRequest("specify either a user or the cluster key, not both")
+    if password and not user:
+        raise BadRequest("a password was given without a user")
+    return Password(user, password or "") if user else cluster_key
+
+
+class Claim(NamedTuple):
+    """What a received hello says about its sender: a user and a secret, or that it holds the cluster key.
+
+    A daemon that forwards users' requests sends `users_num`, the number of the table that it checks them against.
+    """
+
+    user: str = ""
+    secret_hash: bytes = b""
+    has_key: bool = False
+    users_num: int = -1
+
+
+def decode_claim(field: Any) -> Claim:
+    """Decode the credentials in a hello, which may be None. Raise Malformed."""
+    if field is None:
+        return Claim()
+    if type(field) is list and len(field) >= 3 and type(field[0]) is int:
+        how, first, second = field[:3]
+        if how == BY_PASSWORD and name_problem(first) is None and type(second) is bytes:
+            return Claim(first, hash_secret(second) if second else b"")
+        if how == BY_KEY and _is_nonce(first) and type(second) is int and -1 <= second <= NUMBER_MAX:
+            return Claim(has_key=True, users_num=second)
+    raise Malformed("handshake: bad credentials")
+
+
+class Challenge:
+    """The acceptor's side of the proof. Send `frame`, and pass the reply to `verify`."""
+
+    def __init__(self, key: ClusterKey, hello: list[Any], nonce: bytes) -> None:
+        transcript = _transcript(hello, nonce)
+        self.frame = encode_frame([KIND_CHALLENGE, nonce, [_mac(each, b"acceptor", transcript) for each in key.keys]])
+        self._expected = [_mac(each, b"dialler", transcript) for each in key.keys]
+
+    def verify(self, frame: list[Any]) -> None:
+        """Raise NotAuthenticated unless the frame proves that the dialler holds one of the keys."""
+        if len(frame) < 2 or frame[0] != KIND_PROOF or not _matches(frame[1], self._expected):
+            raise NotAuthenticated(NO_COMMON_KEY)
+
+
+def answer_challenge(key: ClusterKey, hello: list[Any], frame: list[Any]) -> bytes:
+    """Return the dialler's proof. Raise NotAuthenticated unless the challenge proves that the acceptor holds a key."""
+    if len(frame) < 3 or not _is_nonce(frame[1]) or type(frame[2]) is not list or len(frame[2]) > CLUSTER_KEYS_MAX:
+        raise Malformed("handshake: bad challenge")
+    transcript = _transcript(hello, frame[1])
+    for each in key.keys:
+        expected = [_mac(each, b"acceptor", transcript)]
+        if any(_matches(offered, expected) for offered in frame[2]):
+            return encode_frame([KIND_PROOF, _mac(each, b"dialler", transcript)])
+    raise NotAuthenticated(NO_COMMON_KEY)
+
+
+def _transcript(hello: list[Any], nonce: bytes) -> bytes:
+    try:
+        return encode_body(hello) + nonce
+    except (ValueError, TypeError):
+        raise Malformed("handshake: a field can't be encoded") from None
+
+
+def _mac(key: bytes, side: bytes, transcript: bytes) -> bytes:
+    return hmac.digest(key, b"raftkv " + side + b"\0" + transcript, "sha256")
+
+
+def _matches(offered: Any, expected: list[bytes]) -> bool:
+    return type(offered) is bytes and any(hmac.compare_digest(offered, each) for each in expected)
+
+
+def _is_nonce(value: Any) -> bool:
+    return type(value) is bytes and len(value) == NONCE_BYTES
+
+
+def _parse_keys(data: bytes) -> list[bytes]:
+    if len(data) > KEY_FILE_BYTES_MAX:
+        raise ValueError(f"larger than {KEY_FILE_BYTES_MAX} bytes, so it is not a key file")
+    try:
+        text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
+    except UnicodeError:
+        raise ValueError("not a text file; it must contain one key per line") from None
+    keys: dict[bytes, None] = {}
+    for number, line in enumerate(map(str.strip, text.splitlines()), 1):
+        if not line or line.startswith("#"):
+            continue
+        if len(line) < KEY_CHARACTERS_MIN or not (line.isascii() and line.isprintable()) or " " in line:
+            raise ValueError(
+                f"line {number} is not a key: expected at least {KEY_CHARACTERS_MIN} ASCII characters without spaces; "
+                "`raftkv secure` generates a key"
+            )
+        keys[line.encode()] = None
+    if not 0 < len(keys) <= CLUSTER_KEYS_MAX:
+        raise ValueError(f"it contains {len(keys)} keys; expected 1 to {CLUSTER_KEYS_MAX}")
+    return list(keys)
