@@ -65,6 +65,7 @@ map_time_ms clock_ms
 2 GROUP 58 TXN_PROBE txid coordinator term shards
 2 GROUP 59 TXN_ABORT txid shards
 2 GROUP 60 TXN_SWEEP safe_ms shards
+2 GROUP 61 USERS since num mode revoked_num rows names
 0 CONTROLLER 64 INIT cluster_id shards
 0 CONTROLLER 65 JOIN … groups
 0 CONTROLLER 66 LEAVE … gids
@@ -81,8 +82,16 @@ map_time_ms clock_ms
 1 CONTROLLER 77 RESTORE_MARK … restore mark
 1 CONTROLLER 78 RESTORE_END … restore is_complete
 1 CONTROLLER 79 BACKED_UP … map_time_ms
+2 CONTROLLER 96 INIT_CLOSED cluster_id shards
+2 CONTROLLER 97 SECRET … name credential keeps_old
+2 CONTROLLER 98 ALLOW … name permissions prefix
+2 CONTROLLER 99 DENY … name permissions prefix
+2 CONTROLLER 100 REMOVE_USER … name
+2 CONTROLLER 101 ADD_USER … name credentials grants
+2 CONTROLLER 102 AUTH … mode
 0 COORDINATOR 33 MAP_TIME map_time_ms
 1 COORDINATOR 46 LOCATED controllers groups
+2 COORDINATOR 61 USERS since num mode revoked_num rows names
 0 COORDINATOR 80 BEGIN txid digest shards
 0 COORDINATOR 81 DECIDE txid commit
 0 COORDINATOR 82 FENCE txid shards

@@ -54,11 +54,13 @@ EXAMPLES: list[tuple[int, RaftKVError]] = [
     (31, errors.TlsRefused("speaks TLS")),
     (32, errors.BadCounter(b"x" * 65, False)),
     (32, errors.BadCounter(b"9223372036854775807", True)),
+    (33, errors.NotAuthenticated("wrong user name or secret")),
+    (34, errors.Denied("only daemons may send migration")),
 ]
 
 
 def test_every_class_with_a_code_has_an_example() -> None:
-    assert {code for code, _ in EXAMPLES} == set(BY_CODE) == set(range(1, 33)) - {21}
+    assert {code for code, _ in EXAMPLES} == set(BY_CODE) == set(range(1, 35)) - {21}
 
 
 @pytest.mark.parametrize(("code", "error"), EXAMPLES, ids=[type(e).__name__ for _, e in EXAMPLES])
@@ -112,6 +114,7 @@ def test_only_logged_refusals_are_final_and_only_unknown_fates_indefinite() -> N
         errors.OutcomeUnknown,
         errors.Interrupted,
         errors.CommitUnknown,
+        errors.Unconfirmed,
         errors.ConnectionLost,
         errors.NoAnswer,
         errors.ServerError,

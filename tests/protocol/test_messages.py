@@ -257,11 +257,14 @@ def test_the_answer_to_a_config_of_any_release() -> None:
     lost = [[70, [3], [1, 2], [[4, 1]]], [[3, 9]], [[1, 60]]]
     losses = Losses(Loss(70, [3], [1, 2], [[4, 1]]), {3: 9}, {1: 60})
     whole = [b"map", 5, 2, [[1, ["t:1", "t:2"]], [7, []]], [3, "0.9.0"], ["c:1"], [[4, ["g:1"]]], lost]
-    whole += [[2, b"backup", b"mark", 99, 1, "a later field"], "a later field"]
+    whole += [[2, b"backup", b"mark", 99, 1, "a later field"], [8, 2, "a later field"], "a later field"]
     groups: dict[int, tuple[str, ...]] = {1: ("t:1", "t:2"), 7: ()}
     reply = messages.ConfigReply
-    assert messages.decode_config_reply(whole) == reply(
+    assert messages.decode_config_reply(whole[:9]) == reply(
         b"map", 5, 2, groups, Level(3, "0.9.0"), ("c:1",), {4: ("g:1",)}, losses, Restore(2, b"backup", b"mark", 99, 1)
+    )
+    assert messages.decode_config_reply(whole) == messages.decode_config_reply(whole[:9])._replace(
+        users_num=8, auth_mode=2
     )
     assert messages.decode_config_reply(whole[:5]) == reply(b"map", 5, 2, groups, Level(3, "0.9.0"))
     assert messages.decode_config_reply(whole[:4]) == reply(b"map", 5, 2, groups, GROUND)
