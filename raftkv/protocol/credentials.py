@@ -16,6 +16,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import os
+import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -38,6 +39,8 @@ SECRET_PREFIX: Final = "rkv_"
 """Secrets begin with this, so that scanners and history filters recognize them."""
 KEY_CHARACTERS_MIN: Final = 32
 KEY_FILE_BYTES_MAX: Final = 4096
+_LOOKS_LIKE_KEY: Final = re.compile(rf"^\W*{SECRET_PREFIX}[0-9a-f]{{16}}|^\s*\w[\w+=-]{{{KEY_CHARACTERS_MIN - 1},}}\s*$")
+"""An error must not quote a path like this."""
 
 NO_COMMON_KEY: Final = "the two sides have different cluster keys; check --cluster-key"
 
@@ -60,6 +63,8 @@ class Password:
         problem = name_problem(user)
         if problem is not None:
             raise BadRequest(problem)
+        if type(secret) is not str:
+            raise BadRequest(f"a password must be a string, not {type(secret).__name__}")
         self.user = user
         self.secret = secret.encode("utf-8", "replace")
         if len(self.secret) > SECRET_BYTES_MAX:
@@ -85,6 +90,8 @@ class ClusterKey:
             with open(path, "rb") as file:
                 return cls(_parse_keys(file.read(KEY_FILE_BYTES_MAX + 1)))
         except (OSError, ValueError) as error:
+            if _LOOKS_LIKE_KEY.search(str(path)) and not os.path.exists(path):
+                raise BadRequest("cluster key file not found; specify the path of the file, not the key") from None
             raise BadRequest(f"cluster key file {path}: {getattr(error, 'strerror', None) or error}") from None
 
     @property
@@ -109,6 +116,8 @@ Credentials = Password | ClusterKey
 
 def credentials_of(user: str | None, password: str | None, cluster_key: ClusterKey | None) -> Credentials | None:
     """Return the credentials for a client's arguments. Raise BadRequest if they contradict each other."""
+    if cluster_key is not None and not isinstance(cluster_key, ClusterKey):
+        raise BadRequest("cluster_key must be a ClusterKey; use ClusterKey.load(path)")
     if cluster_key is not None and (user or password):
         raise BadRequest("specify either a user or the cluster key, not both")
     if password and not user:
@@ -138,7 +147,7 @@ def decode_claim(field: Any) -> Claim:
             return Claim(first, hash_secret(second) if second else b"")
         if how == BY_KEY and _is_nonce(first) and type(second) is int and -1 <= second <= NUMBER_MAX:
             return Claim(has_key=True, users_num=second)
-    raise Malformed("handshake: bad credentials")
+    raise Malformed(f"handshake: bad credentials; expected [{BY_PASSWORD}, user name as str, secret as bin]")
 
 
 class Challenge:
@@ -189,18 +198,15 @@ def _is_nonce(value: Any) -> bool:
 def _parse_keys(data: bytes) -> list[bytes]:
     if len(data) > KEY_FILE_BYTES_MAX:
         raise ValueError(f"larger than {KEY_FILE_BYTES_MAX} bytes, so it is not a key file")
-    try:
-        text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
-    except UnicodeError:
-        raise ValueError("not a text file; it must contain one key per line") from None
+    text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig", "replace")
     keys: dict[bytes, None] = {}
     for number, line in enumerate(map(str.strip, text.splitlines()), 1):
         if not line or line.startswith("#"):
             continue
-        if len(line) < KEY_CHARACTERS_MIN or not (line.isascii() and line.isprintable()) or " " in line:
+        if len(line) < KEY_CHARACTERS_MIN or not all("!" <= char <= "~" and char not in "\"'" for char in line):
             raise ValueError(
-                f"line {number} is not a key: expected at least {KEY_CHARACTERS_MIN} ASCII characters without spaces; "
-                "`raftkv secure` generates a key"
+                f"line {number} is not a key: expected at least {KEY_CHARACTERS_MIN} ASCII characters without spaces "
+                "or quotes; `raftkv secure` generates a key"
             )
         keys[line.encode()] = None
     if not 0 < len(keys) <= CLUSTER_KEYS_MAX:
