@@ -12,13 +12,14 @@ from typing import Any
 from raftkv.daemons.access.logins import Login
 from raftkv.machines.machine import Command, decode_command
 from raftkv.protocol.connection import Connection
-from raftkv.protocol.errors import Locked, Malformed, RaftKVError, from_wire
+from raftkv.protocol.errors import Locked, RaftKVError, from_wire
 from raftkv.protocol.messages import encode_error_reply, encode_reply
 from raftkv.protocol.users import ADMIN
 
 Verb = Callable[["ClientConnection", int, list[Any]], None]
 """The handler of a verb, which is a kind of request. It is called as verb(client, request_id, body). A RaftKVError that
 it raises is the answer."""
+Watcher = Callable[[RaftKVError | None], None]
 
 
 class ClientConnection:
@@ -33,6 +34,7 @@ class ClientConnection:
         "_command",
         "_encoded",
         "_watched",
+        "_watches",
         "connection",
         "is_daemon",
         "level",
@@ -49,7 +51,9 @@ class ClientConnection:
         self.users_num_sent = 0
         """At a controller: the number of the user table in the last CONFIG reply."""
         self._backlog: deque[tuple[Callable[[Any], None], Any]] = deque()
-        self._watched: dict[int, Callable[[RaftKVError | None], None]] = {}
+        self._watched: dict[int, tuple[int, Watcher]] = {}
+        """The request ID and the watcher of each watched request, by the negative ID that its handler has."""
+        self._watches = 0
         self._encoded: Any = None
         self._command: Any = None
         connection.on_drained = self._work_off
@@ -86,11 +90,14 @@ class ClientConnection:
         """Free the command of a request that was refused or forwarded."""
         self._command = self._encoded = None
 
-    def watch(self, request_id: int, watcher: Callable[[RaftKVError | None], None]) -> None:
-        """Call `watcher` with the error of the response to a request, or with None. Raise Malformed."""
-        if request_id in self._watched:
-            raise Malformed(f"request ID {request_id} is in use")
-        self._watched[request_id] = watcher
+    def watch(self, request_id: int, watcher: Watcher) -> int:
+        """Call `watcher` with the error of the response to a request, or with None. Return the ID for its handler.
+
+        The client may reuse its own IDs, so that another request's response could pass for this one's.
+        """
+        self._watches += 1
+        self._watched[-self._watches] = request_id, watcher
+        return -self._watches
 
     def when_writable(self, answer: Callable[[Any], None], token: Any) -> None:
         """Call `answer(token)` as soon as the client has read enough of its earlier responses, possibly at once."""
@@ -101,8 +108,8 @@ class ClientConnection:
             answer(token)
 
     def reply(self, request_id: int, body: Any) -> None:
-        if self._watched and request_id in self._watched:
-            self._watched.pop(request_id)(None)
+        if request_id < 0:
+            request_id = self._report(request_id, None)
         if type(body) is bytes and not self.sees_txids:  # the holder of an advisory lock
             body = b""
         self.end(request_id, 0)
@@ -122,12 +129,17 @@ class ClientConnection:
             self._send_error(request_id, result[0], result[1:])
 
     def _send_error(self, request_id: int, code: int, fields: list[Any]) -> None:
-        if request_id in self._watched:
-            self._watched.pop(request_id)(from_wire(code, fields))
+        if request_id < 0:
+            request_id = self._report(request_id, from_wire(code, fields))
         if code == Locked.code and not self.sees_txids:
             fields = [b""]
         self.end(request_id, code)
         self.connection.send(encode_error_reply(request_id, code, fields))
+
+    def _report(self, watched_id: int, error: RaftKVError | None) -> int:
+        request_id, watcher = self._watched.pop(watched_id)
+        watcher(error)
+        return request_id
 
     def _work_off(self) -> None:
         backlog = self._backlog

@@ -190,9 +190,12 @@ class Service:
                 handler = verbs.get(verb)
                 if handler is None:
                     raise BadRequest(f"{self._name} does not support request type {verb}")
-                needs_check = login.is_checked or verb in AUDITED_VERBS
-                if not needs_check or check(logins, client, request_id, verb, body):
-                    handler(client, request_id, body)
+                if login.is_checked or verb in AUDITED_VERBS:
+                    checked_id = check(logins, client, request_id, verb, body)
+                    if checked_id is None:
+                        return
+                    request_id = checked_id
+                handler(client, request_id, body)
             except RaftKVError as error:
                 self._refuse(client, request_id, error)
 

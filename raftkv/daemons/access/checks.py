@@ -27,12 +27,12 @@ _STATUS: Final = operation_of(Verb.STATUS, [])
 _QUEUE: Final = OPERATIONS[Verb.READ, ReadOp.QUEUE]
 
 
-def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, body: list[Any]) -> bool:
-    """Raise the refusal of a request that isn't allowed. Return False if the request has been answered here."""
+def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, body: list[Any]) -> int | None:
+    """Raise the refusal of a request that isn't allowed. Return the ID for its handler; None if it is answered."""
     login = client.login
     permissions = login.permissions
     if _is_allowed_key_request(client, permissions, verb, body):
-        return True
+        return request_id
     is_relayed = verb == Verb.RELAY and len(body) > 0 and type(body[0]) is int
     if is_relayed:
         verb, body = body[0], body[1:]
@@ -45,11 +45,10 @@ def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, 
     if login.is_checked and not _is_exempt(logins, login, operation, verb, body):
         _require(logins, login, operation, fields)
         if operation is _QUEUE and logins.is_enforced(login):
-            return _may_queue(client, request_id, permissions, fields)
+            return request_id if _may_queue(client, request_id, permissions, fields) else None
     if operation.details is not None and login.users_num < 0:  # otherwise the daemon that forwards it audits it
-        details = operation.details(fields)
-        client.watch(request_id, partial(_audit, logins, login, operation.name, details))
-    return True
+        return client.watch(request_id, partial(_audit, logins, login, operation.name, operation.details(fields)))
+    return request_id
 
 
 def _is_allowed_key_request(client: ClientConnection, permissions: Permissions, verb: int, body: list[Any]) -> bool:
@@ -110,5 +109,7 @@ def _may_queue(client: ClientConnection, request_id: int, permissions: Permissio
 
 
 def _audit(logins: Logins, login: Login, name: str, details: dict[str, Any], error: RaftKVError | None) -> None:
-    if not isinstance(error, NotLeader):
-        logins.changed(login, name, "ok" if error is None else f"failed: {error}", details)
+    if error is None:
+        logins.changed(login, name, "ok", details)
+    elif not isinstance(error, NotLeader):
+        logins.changed(login, name, f"{'failed' if error.definite else 'unknown'}: {error}", details)

@@ -16,7 +16,7 @@ from raftkv.protocol.errors import Malformed
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import ReadOp, Verb
 from raftkv.protocol.txn_messages import CoordinateOp
-from raftkv.protocol.users import ADMIN, BACKUP, MONITOR, NODE, READ, USER, WRITE, Mode, UsersOp, names_of
+from raftkv.protocol.users import ADMIN, BACKUP, MONITOR, NODE, READ, USER, WRITE, Mode, UsersOp, name_problem, names_of
 
 if TYPE_CHECKING:
     from raftkv.machines.commands import CommandTable
@@ -93,10 +93,15 @@ def _plain(value: Any, depth: int = 0) -> Any:
     return value[:256] if type(value) is str else value if type(value) in (int, bool) else None
 
 
+def _target(command: list[Any]) -> dict[str, Any]:
+    """Audit the user's name only if it is valid. A secret in its place is too long for a name."""
+    return {"target": command[KEY] if len(command) > KEY and name_problem(command[KEY]) is None else None}
+
+
 def _grant(command: list[Any]) -> dict[str, Any]:
-    details = _named(KEY, "target", "permissions", "prefix")(command)
+    details = _named(KEY + 1, "permissions", "prefix")(command)
     bits = details.get("permissions")
-    return {**details, "permissions": names_of(bits) if type(bits) is int else None}
+    return {**_target(command), **details, "permissions": names_of(bits) if type(bits) is int else None}
 
 
 def _mode(command: list[Any]) -> dict[str, Any]:
@@ -106,7 +111,7 @@ def _mode(command: list[Any]) -> dict[str, Any]:
 def _secret(command: list[Any]) -> dict[str, Any]:
     credential = command[KEY + 1 : KEY + 2]
     new = None if credential == [None] else "certificate" if credential == [b""] else "secret"
-    return {**_named(KEY, "target", "", "keeps_old")(command), "new": new}
+    return {**_target(command), **_named(KEY + 2, "keeps_old")(command), "new": new}
 
 
 def _commands(verb: Verb, table: CommandTable, row: Operation, *numbers: int) -> dict[tuple[int, int], Operation]:
@@ -178,7 +183,7 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
     # users
     **_control(ADMIN, _secret, op.SECRET),
     **_control(ADMIN, _grant, op.ALLOW, op.DENY),
-    **_control(ADMIN, _named(KEY, "target"), op.REMOVE_USER, op.ADD_USER),
+    **_control(ADMIN, _target, op.REMOVE_USER, op.ADD_USER),
     **_control(ADMIN, _mode, op.AUTH),
     (Verb.USERS, UsersOp.LIST): Operation("users", ADMIN),
     # backup and restore; a backup has all keys and the hashes of all secrets
