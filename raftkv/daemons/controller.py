@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from raftkv.daemons.access.logins import Login
 from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.map_follower import seats_of
 from raftkv.daemons.options import DaemonOptions
@@ -27,7 +26,7 @@ from raftkv.protocol.levels import USERS_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.losses import encode_losses
 from raftkv.protocol.messages import decode_config_body, decode_control_body, decode_level_body
-from raftkv.protocol.users import ADMIN, Mode, Permissions, UsersOp
+from raftkv.protocol.users import Mode, UsersOp
 from raftkv.storage.store import Store
 
 log = logging.getLogger(__name__)
@@ -210,18 +209,9 @@ class ControllerRole:
         raw = decode_control_body(body)
         command = client.command(raw)
         self.machine.validate(command)
-        if command[0] == AUTH and command[-1] == Mode.ON:
-            self._check_not_locked_out(client.login)
-        replica.submit(raw, command, client.deliver, request_id)
-
-    def _check_not_locked_out(self, login: Login) -> None:
-        """Raise BadRequest unless the daemons and the operator can still connect once authentication is on."""
-        if self._options.cluster_key is None:
+        if command[0] == AUTH and command[-1] == Mode.ON and self._options.cluster_key is None:
             raise BadRequest(f"{self._options.name} has no cluster key; restart all daemons with --cluster-key first")
-        if not login.is_node and (login.user is None or not Permissions(login.user.grants).allows(ADMIN)):
-            raise BadRequest(
-                "only an admin can turn authentication on; set RAFTKV_USER and RAFTKV_PASSWORD, or use --cluster-key"
-            )
+        replica.submit(raw, command, client.deliver, request_id)
 
     def users(self, client: ClientConnection, request_id: int, operation: int, since: int) -> None:
         """Answer a LIST or a FETCH of the user table."""

@@ -30,6 +30,7 @@ from raftkv.protocol.errors import (
     RaftKVError,
     Unavailable,
 )
+from raftkv.protocol.users import UsersOp, decode_users_body
 from raftkv.storage.store import Store
 
 ANSWER_TIMEOUT_S = 10.0
@@ -64,6 +65,8 @@ class Relay:
         if not body or type(body[0]) is not int or body[0] == messages.Verb.RELAY:
             raise Malformed("the body of a RELAY request must be [verb, arguments…]")
         verb, *inner = body
+        if verb == messages.Verb.USERS and decode_users_body(inner)[0] == UsersOp.FORWARDS:
+            raise Malformed("FORWARDS can't be relayed")  # it would apply to this relay's own connection
         if self.replica is None:
             raise Unavailable("the group has not bootstrapped yet")
         if self.replica.is_leader:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.daemons.access.operations import ANYONE, COMMAND_AT, OPERATIONS, RELAYED_STATUS, Operation, operation_of
+from raftkv.daemons.access.operations import ANYONE, COMMAND_AT, OPERATIONS, RELAYED, Operation, operation_of
+from raftkv.machines.commands import AUTH
 from raftkv.machines.header import KEY
-from raftkv.protocol.errors import Malformed, NotLeader, RaftKVError
+from raftkv.protocol.errors import BadRequest, Malformed, NotLeader, RaftKVError
 from raftkv.protocol.messages import ReadOp, Verb
-from raftkv.protocol.users import MONITOR, Permissions, UsersOp
+from raftkv.protocol.users import ADMIN, MONITOR, Mode, Permissions, UsersOp
 
 if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Login, Logins
@@ -25,6 +26,8 @@ AUDITED_VERBS: Final = frozenset(
 """`check` must see requests with these verbs even if the connection may do everything."""
 _STATUS: Final = operation_of(Verb.STATUS, [])
 _QUEUE: Final = OPERATIONS[Verb.READ, ReadOp.QUEUE]
+_FORWARDS: Final = OPERATIONS[Verb.USERS, UsersOp.FORWARDS]
+_AUTH: Final = OPERATIONS[Verb.CONTROL, AUTH]
 
 
 def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, body: list[Any]) -> int | None:
@@ -37,15 +40,18 @@ def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, 
     if is_relayed:
         verb, body = body[0], body[1:]
     fields = _fields_of(client, verb, body)
+    operation = operation_of(verb, fields)
     if is_relayed:
         client.forget_command()
-    operation = operation_of(verb, fields)
-    if operation is _STATUS and is_relayed:
-        operation = RELAYED_STATUS
-    if login.is_checked and not _is_exempt(logins, login, operation, verb, body):
+        operation = RELAYED.get(verb, operation)
+    if login.is_checked and not _is_exempt(logins, login, operation):
         _require(logins, login, operation, fields)
         if operation is _QUEUE and logins.is_enforced(login):
             return request_id if _may_queue(client, request_id, permissions, fields) else None
+    if operation is _AUTH and fields[KEY:] == [Mode.ON] and not login.is_node and not _is_granted(login, ADMIN):
+        raise BadRequest(  # the caller would be locked out
+            "only an admin can turn authentication on; set RAFTKV_USER and RAFTKV_PASSWORD, or use --cluster-key"
+        )
     if operation.details is not None and login.users_num < 0:  # otherwise the daemon that forwards it audits it
         return client.watch(request_id, partial(_audit, logins, login, operation.name, operation.details(fields)))
     return request_id
@@ -74,17 +80,22 @@ def _fields_of(client: ClientConnection, verb: int, body: list[Any]) -> list[Any
     return client.decode(body[index])
 
 
-def _is_exempt(logins: Logins, login: Login, operation: Operation, verb: int, body: list[Any]) -> bool:
+def _is_exempt(logins: Logins, login: Login, operation: Operation) -> bool:
     """Whether a request passes although its connection has no permissions at present.
 
     Operators need the status of a replica that can't confirm its table, and so can't serve users. The table at hand
     decides who may see it. A daemon that has no table has no data either, and shows its status to anyone.
     """
     if login.is_node:
-        return verb == Verb.USERS and body[:1] == [UsersOp.FORWARDS]
+        return operation is _FORWARDS
     if operation is _STATUS and not logins.is_ready:
-        return not logins.table.num or (login.user is not None and Permissions(login.user.grants).allows(MONITOR))
+        return not logins.table.num or _is_granted(login, MONITOR)
     return operation.permission == ANYONE
+
+
+def _is_granted(login: Login, permission: int) -> bool:
+    """Whether the user's row has the permission, whatever the mode."""
+    return login.user is not None and Permissions(login.user.grants).allows(permission)
 
 
 def _require(logins: Logins, login: Login, operation: Operation, fields: list[Any]) -> None:

@@ -207,11 +207,15 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
     (Verb.SHARD, WHOLE_VERB): Operation("migration", NODE),
     (Verb.GATEWAY, WHOLE_VERB): Operation("gateway", NODE),
 }
-"""The row of each operation, by its verb and its number. A RELAY needs what the request inside it needs."""
+"""The row of each operation, by its verb and its number. A RELAY needs what the request inside it needs, or RELAYED."""
 
 UNKNOWN: Final = Operation("an internal or unknown request", NODE)
-RELAYED_STATUS: Final = Operation("status", ADMIN)
-"""The leader takes a relay for a daemon, and shows it the transaction IDs."""
+RELAYED: Final[dict[int, Operation]] = {
+    Verb.STATUS: Operation("status", ADMIN),
+    Verb.HEALTH: Operation("health", USER),
+}
+"""The verbs that need more inside a RELAY. The leader takes the relay for a daemon, and shows it the transaction IDs.
+Relayed requests occupy a limited number of slots, which anonymous clients must not use up."""
 
 COMMAND_AT: Final[dict[int, int]] = {Verb.WRITE: 1, Verb.TXN: 1, Verb.CONTROL: 0}
 """Where the body has the encoded command, for verbs whose operation is the command's number."""
