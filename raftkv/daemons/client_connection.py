@@ -14,7 +14,6 @@ from raftkv.machines.machine import Command, decode_command
 from raftkv.protocol.connection import Connection
 from raftkv.protocol.errors import Locked, RaftKVError, from_wire
 from raftkv.protocol.messages import encode_error_reply, encode_reply
-from raftkv.protocol.users import ADMIN
 
 Verb = Callable[["ClientConnection", int, list[Any]], None]
 """The handler of a verb, which is a kind of request. It is called as verb(client, request_id, body). A RaftKVError that
@@ -65,7 +64,7 @@ class ClientConnection:
     @property
     def sees_txids(self) -> bool:
         """Whether the client may learn the IDs of other clients' transactions. With an ID, it could abort one."""
-        return self.login.permissions.allows(ADMIN)
+        return not self.login.hides_txids
 
     def begin(self, request_id: int, verb: int) -> None:
         """Record that a request has arrived. Only a connection that measures its requests does anything."""

@@ -15,6 +15,7 @@ from raftkv.daemons.access.audit import AuditLog
 from raftkv.daemons.access.node import ForwardingKey
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, Unavailable, show
 from raftkv.protocol.users import (
+    ADMIN,
     BY_PREFIX,
     CERTIFICATE,
     CHANNEL,
@@ -49,6 +50,7 @@ class Login:
     - `certificate` is the common name of the client certificate; None without one.
     - `is_node` says that the other side has proved the cluster key. If it forwards users' requests, `users_num` is the
       number of the table that it checks them against; otherwise -1.
+    - `hides_txids` says that replies must not name other clients' transactions.
     - `close(reason)` must end the connection at once, and whatever it has queued.
     - `is_within()` says whether what the connection has set up, such as subscriptions, is within its `permissions`. It
       is asked when authentication is turned on.
@@ -60,6 +62,7 @@ class Login:
         "close",
         "credential",
         "failures",
+        "hides_txids",
         "is_checked",
         "is_node",
         "is_within",
@@ -83,6 +86,7 @@ class Login:
         self.users_num = -1
         self.permissions = NOTHING
         self.is_checked = True
+        self.hides_txids = True
 
     @property
     def is_anonymous(self) -> bool:
@@ -276,6 +280,7 @@ class Logins:
         if login.is_node:
             login.user, login.is_checked = None, 0 <= login.users_num < table.revoked_num
             login.permissions = NOTHING if login.is_checked else EVERYTHING
+            login.hides_txids = False
             return
         name = login.name or login.certificate or ""
         user = table.users.get(name)
@@ -290,6 +295,7 @@ class Logins:
             if name not in cache:
                 cache[name] = Permissions(login.user.grants)
             login.permissions = cache[name]
+        login.hides_txids = self.is_enforced(login) and not login.permissions.allows(ADMIN)
 
 
 def name_of(login: Login) -> str:
