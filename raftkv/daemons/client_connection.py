@@ -7,18 +7,20 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from raftkv.daemons.access.logins import Login
 from raftkv.machines.machine import Command, decode_command
 from raftkv.protocol.connection import Connection
 from raftkv.protocol.errors import Locked, RaftKVError, from_wire
+from raftkv.protocol.limits import NUMBER_MAX
 from raftkv.protocol.messages import encode_error_reply, encode_reply
 
 Verb = Callable[["ClientConnection", int, list[Any]], None]
 """The handler of a verb, which is a kind of request. It is called as verb(client, request_id, body). A RaftKVError that
 it raises is the answer."""
 Watcher = Callable[[RaftKVError | None], None]
+_REQUEST_IDS: Final = NUMBER_MAX + 1
 
 
 class ClientConnection:
@@ -50,8 +52,7 @@ class ClientConnection:
         self.users_num_sent = 0
         """At a controller: the number of the user table in the last CONFIG reply."""
         self._backlog: deque[tuple[Callable[[Any], None], Any]] = deque()
-        self._watched: dict[int, tuple[int, Watcher]] = {}
-        """The request ID and the watcher of each watched request, by the negative ID that its handler has."""
+        self._watched: dict[int, Watcher] = {}
         self._watches = 0
         self._encoded: Any = None
         self._command: Any = None
@@ -92,11 +93,12 @@ class ClientConnection:
     def watch(self, request_id: int, watcher: Watcher) -> int:
         """Call `watcher` with the error of the response to a request, or with None. Return the ID for its handler.
 
-        The client may reuse its own IDs, so that another request's response could pass for this one's.
+        That ID is negative and unique. The client may reuse its own, and so pass off another response as this one.
         """
         self._watches += 1
-        self._watched[-self._watches] = request_id, watcher
-        return -self._watches
+        watched_id = request_id - self._watches * _REQUEST_IDS
+        self._watched[watched_id] = watcher
+        return watched_id
 
     def when_writable(self, answer: Callable[[Any], None], token: Any) -> None:
         """Call `answer(token)` as soon as the client has read enough of its earlier responses, possibly at once."""
@@ -136,9 +138,10 @@ class ClientConnection:
         self.connection.send(encode_error_reply(request_id, code, fields))
 
     def _report(self, watched_id: int, error: RaftKVError | None) -> int:
-        request_id, watcher = self._watched.pop(watched_id)
-        watcher(error)
-        return request_id
+        """Tell the watcher, and return the client's request ID."""
+        if watched_id in self._watched:
+            self._watched.pop(watched_id)(error)
+        return watched_id % _REQUEST_IDS
 
     def _work_off(self) -> None:
         backlog = self._backlog

@@ -39,7 +39,9 @@ SECRET_PREFIX: Final = "rkv_"
 """Secrets begin with this, so that scanners and history filters recognize them."""
 KEY_CHARACTERS_MIN: Final = 32
 KEY_FILE_BYTES_MAX: Final = 4096
-_LOOKS_LIKE_KEY: Final = re.compile(rf"^\W*{SECRET_PREFIX}[0-9a-f]{{16}}|^\s*\w[\w+=-]{{{KEY_CHARACTERS_MIN - 1},}}\s*$")
+_LOOKS_LIKE_KEY: Final = re.compile(
+    rf"^\W*{SECRET_PREFIX}[0-9a-f]{{16}}|^\s*\w[\w+=-]{{{KEY_CHARACTERS_MIN - 1},}}\s*$"
+)
 """An error must not quote a path like this."""
 
 NO_COMMON_KEY: Final = "the two sides have different cluster keys; check --cluster-key"
@@ -90,7 +92,7 @@ class ClusterKey:
             with open(path, "rb") as file:
                 return cls(_parse_keys(file.read(KEY_FILE_BYTES_MAX + 1)))
         except (OSError, ValueError) as error:
-            if _LOOKS_LIKE_KEY.search(str(path)) and not os.path.exists(path):
+            if _LOOKS_LIKE_KEY.search(str(path)) and isinstance(error, FileNotFoundError):
                 raise BadRequest("cluster key file not found; specify the path of the file, not the key") from None
             raise BadRequest(f"cluster key file {path}: {getattr(error, 'strerror', None) or error}") from None
 
