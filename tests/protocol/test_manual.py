@@ -16,6 +16,7 @@ from raftkv.machines.shapes import refuse_shape
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import SLOTS, shard_of, slot_of
 from raftkv.protocol import errors, limits, messages
+from raftkv.protocol.credentials import Claim, decode_claim, hash_secret
 from raftkv.protocol.frames import FrameParser
 from raftkv.protocol.messages import GetBody, ReadOp, Verb
 from tests.manual import blocks, read
@@ -62,6 +63,12 @@ def test_the_handshake() -> None:
     assert (hello.cluster_id, hello.role, hello.purpose) == (CLUSTER_ID, "client", "client")
     reply = messages.encode_hello_reply(messages.Hello(cluster_id=CLUSTER_ID, role="shardkv", gid=7))
     assert decoded(reply)[:5] == frame("handshake reply", cluster_id=CLUSTER_ID, role="shardkv", gid=7)
+
+
+def test_the_handshake_with_a_password() -> None:
+    sent = array(block("Logging in"), cluster_id=CLUSTER_ID, user="zoë", secret=b"rkv_1")
+    assert messages.decode_hello(sent) == messages.decode_hello(frame("handshake", cluster_id=CLUSTER_ID))
+    assert decode_claim(messages.credentials_in(sent)) == Claim("zoë", hash_secret(b"rkv_1"))
 
 
 def test_the_other_frames() -> None:
@@ -113,7 +120,7 @@ def test_the_error_codes_and_actions() -> None:
             assert len(error.shape) == fields.count(",") + 1 if fields else error.shape == ((str,),), name
             assert error.final == ("nothing was written" in action), name
             listed.add(error)
-    assert len(listed) == 18
+    assert len(listed) == 20
     assert {error for error in listed if not error.definite} == {errors.OutcomeUnknown, errors.ServerError}
 
 
@@ -122,6 +129,8 @@ def test_the_limits_and_other_numbers() -> None:
         f"protocol version {limits.PROTOCOL_VERSION} ",
         f"from 0 to 2^{limits.NUMBER_MAX.bit_length() - 1}.",
         f"within {limits.HELLO_TIMEOUT_S:g} s of connecting",
+        f"after {limits.LOGIN_FAILURES_MAX} such replies, after {limits.LOGIN_TIMEOUT_S:g} s",
+        f"more than {limits.HELLO_BYTES_MAX:,} bytes of one frame",
         f"`client_id`: {limits.ID_BYTES} random bytes",
         f"mod {SLOTS}`",
         f"number_of_shards / {SLOTS})",
