@@ -1,0 +1,111 @@
+"""What the native port audits, and that no record or log line has a value or a secret."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from raftkv.daemons.access.audit import WINDOW_S
+from raftkv.machines.commands import ADD_USER, ALLOW, PUT, REMOVE_USER, SECRET
+from raftkv.protocol.credentials import Password, hash_secret, new_secret
+from raftkv.protocol.errors import Denied, NotAuthenticated
+from raftkv.protocol.messages import KIND_REQUEST, Hello, ReadOp, Verb, hello_array
+from raftkv.protocol.users import READ
+from tests.daemons.access.rig import KEY, SecureRig, Wire, daemon_of, packed, read, relayed
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[SecureRig]:
+    with SecureRig(servers=1, controllers=3) as rig:
+        yield rig
+
+
+@pytest.fixture
+def rig(shared: SecureRig) -> SecureRig:
+    shared.sleep(WINDOW_S)
+    return shared
+
+
+def essentials(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [{name: each[name] for name in each.keys() - {"daemon", "address", "table"}} for each in records]
+
+
+def test_refusals_and_failed_logins(rig: SecureRig) -> None:
+    user, leader = rig.user("zoë", "read"), rig.leader()
+    rig.logged.clear()
+    assert type(rig.ask(rig.open(leader, user), rig.write(PUT, b"k\xff", b"the value", None))) is Denied
+    for name in ("zoë", "a mistyped password"):
+        with pytest.raises(NotAuthenticated):
+            rig.open(leader, Password(name, "a wrong secret"))
+    assert not any(text in rig.log for text in ("the value", "mistyped", "a wrong secret"))
+    records = rig.audited()
+    login = {"event": "login", "operation": "login", "reason": "wrong user name or secret", "result": "refused"}
+    assert essentials(records) == [
+        {"event": "refusal", "user": "zoë", "operation": "put", "needs": "write", "key": "k\\xff", "result": "refused"},
+        {**login, "user": "zoë"},
+        {**login, "user": None},
+    ]
+    assert {(each["address"].partition(":")[0], each["table"]) for each in records} == {
+        (rig.clerks[0].host, daemon_of(leader).logins.table.num)
+    }
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_a_change_is_audited_once_with_its_user(rig: SecureRig, is_relayed: bool) -> None:
+    process = rig.follower(rig.controllers) if is_relayed else rig.leader(rig.controllers)
+    channel = rig.open(process, rig.user("root", "admin"))
+    rig.logged.clear()
+    for request in (rig.control(SECRET, "app", bytes(32), False), rig.control(ALLOW, "app", READ, b"a/")):
+        assert rig.ask(channel, relayed(request) if is_relayed else request)[0] == 0
+    change = {"event": "change", "user": "root", "target": "app", "result": "ok"}
+    assert essentials(rig.audited()) == [
+        {**change, "operation": "secret", "new": "secret", "keeps_old": False},
+        {**change, "operation": "allow", "permissions": ["read"], "prefix": "a/"},
+    ]
+
+
+def test_a_reused_request_id_does_not_change_a_result(rig: SecureRig) -> None:
+    wire = Wire(rig, rig.leader(rig.controllers))
+    wire.send(hello_array(Hello(credentials=rig.user("root", "admin"))))
+    rig.logged.clear()
+    requests = rig.control(SECRET, "app", b"a" * 32, False), rig.control(REMOVE_USER, "nobody"), (99, [])
+    replies = wire.send(*([KIND_REQUEST, 7, verb, *body] for verb, body in requests))
+    assert [reply[1] for reply in replies] == [7] * 3
+    assert [(each["operation"], each["result"].partition(":")[0]) for each in rig.audited()] == [
+        ("secret", "ok"),
+        ("remove_user", "failed"),
+    ]
+
+
+def test_a_misplaced_secret_is_in_no_log_line_or_reply(rig: SecureRig) -> None:
+    secret, leader = new_secret(), rig.leader(rig.controllers)
+    channel, replies = rig.open(leader, KEY), []
+    for each in (secret, secret.encode()):
+        for number, *fields in ((SECRET, each, each, False), (SECRET, "u", each, False), (ALLOW, each, READ, b"")):
+            replies.append(rig.ask(channel, rig.control(number, *fields)))
+        replies.append(rig.ask(channel, rig.control(ADD_USER, "u", [each], [])))
+        for field in (each, [1, each, each], [1, "u", each], [2, each, -1]):
+            replies.append(Wire(rig, leader).send([*hello_array(Hello()), False, field]))
+    assert "audit" in rig.log
+    assert secret[:20] not in rig.log + str(replies)
+    known = hash_secret(rig.user("u").secret)
+    for request in ((Verb.USERS, [1]), (Verb.STATUS, []), (Verb.CONFIG, [-1, -1, 0])):
+        assert known not in packed(rig.ask(channel, request))
+
+
+def test_a_flood_of_refusals_is_counted(rig: SecureRig) -> None:
+    channel = rig.open(rig.leader(), rig.user("flood"))
+    rig.logged.clear()
+
+    async def flood() -> None:
+        requests = [read(ReadOp.GET, b"%d" % (number % 200)) for number in range(1000)]
+        await asyncio.gather(*(channel.request(*each, timeout_s=1) for each in requests), return_exceptions=True)
+
+    rig.do(flood())
+    rig.sleep(WINDOW_S)
+    records = rig.audited()
+    assert len(records) <= 100
+    assert sum(each.get("count", 1) for each in records) == 1000
