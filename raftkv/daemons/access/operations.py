@@ -212,10 +212,10 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
 UNKNOWN: Final = Operation("an internal or unknown request", NODE)
 RELAYED: Final[dict[int, Operation]] = {
     Verb.STATUS: Operation("status", ADMIN),
-    Verb.HEALTH: Operation("health", USER),
+    Verb.HEALTH: Operation("health", ADMIN),
 }
 """The verbs that need more inside a RELAY. The leader takes the relay for a daemon, and shows it the transaction IDs.
-Relayed requests occupy a limited number of slots, which anonymous clients must not use up."""
+Relayed requests also occupy a limited number of slots, which anonymous clients must not use up."""
 
 COMMAND_AT: Final[dict[int, int]] = {Verb.WRITE: 1, Verb.TXN: 1, Verb.CONTROL: 0}
 """Where the body has the encoded command, for verbs whose operation is the command's number."""

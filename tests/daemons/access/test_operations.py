@@ -210,7 +210,7 @@ def shared() -> Iterator[Shared]:
 @pytest.mark.parametrize("row", OPERATIONS, ids=lambda row: f"{Verb(row[0]).name} {row[1]:d} {OPERATIONS[row].name}")
 def test_an_operation_needs_exactly_its_permission(shared: Shared, row: tuple[int, int]) -> None:
     allowed, request = samples(shared.rig)[row]
-    through_relay = {Verb.STATUS: ADMINS, Verb.HEALTH: USERS}.get(Verb(row[0]), allowed)
+    through_relay = ADMINS if row[0] in (Verb.STATUS, Verb.HEALTH) else allowed
     cases = [(name, False, name in allowed) for name in sorted(EVERYONE)]
     cases += [(name, True, name in through_relay) for name in sorted(EVERYONE)]
     before = shared.state()
