@@ -401,12 +401,6 @@ class Daemon:
         await confirm_table(self.logins, replica, is_open)
         if not self.logins.is_on:
             warn_if_exposed(options)
-            if options.auth == "on":
-                log.warning(
-                    "%s: authentication is not on, because --auth on applies only to a new cluster; "
-                    "run `raftkv-ctl auth on`",
-                    options.name,
-                )
 
     def _role_changed(self, role: str, term: int, leader: int | None) -> None:
         self._members.role_changed(role)

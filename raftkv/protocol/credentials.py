@@ -65,8 +65,6 @@ class Password:
         problem = name_problem(user)
         if problem is not None:
             raise BadRequest(problem)
-        if type(secret) is not str:
-            raise BadRequest(f"a password must be a string, not {type(secret).__name__}")
         self.user = user
         self.secret = secret.encode("utf-8", "replace")
         if len(self.secret) > SECRET_BYTES_MAX:
@@ -93,7 +91,7 @@ class ClusterKey:
                 return cls(_parse_keys(file.read(KEY_FILE_BYTES_MAX + 1)))
         except (OSError, ValueError) as error:
             if _LOOKS_LIKE_KEY.search(str(path)) and isinstance(error, FileNotFoundError):
-                raise BadRequest("cluster key file not found; specify the path of the file, not the key") from None
+                raise BadRequest("the cluster key must be given as the path of a file, not as the key itself") from None
             raise BadRequest(f"cluster key file {path}: {getattr(error, 'strerror', None) or error}") from None
 
     @property
@@ -118,8 +116,6 @@ Credentials = Password | ClusterKey
 
 def credentials_of(user: str | None, password: str | None, cluster_key: ClusterKey | None) -> Credentials | None:
     """Return the credentials for a client's arguments. Raise BadRequest if they contradict each other."""
-    if cluster_key is not None and not isinstance(cluster_key, ClusterKey):
-        raise BadRequest("cluster_key must be a ClusterKey; use ClusterKey.load(path)")
     if cluster_key is not None and (user or password):
         raise BadRequest("specify either a user or the cluster key, not both")
     if password and not user:

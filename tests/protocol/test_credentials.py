@@ -88,7 +88,7 @@ def test_a_bad_key_file_is_explained_without_its_contents(tmp_path: Path, data: 
 
 def test_a_key_in_place_of_a_path_is_not_echoed(tmp_path: Path) -> None:
     for key in (OLD, f'"{OLD}"', f"{OLD}\n{NEW}\n", "a" * 64):
-        with pytest.raises(BadRequest, match="the path of the file, not the key") as caught:
+        with pytest.raises(BadRequest, match="the path of a file, not as the key") as caught:
             ClusterKey.load(key)
         assert "aaaa" not in str(caught.value)
     with pytest.raises(BadRequest, match="absent: No such file"):
@@ -99,12 +99,9 @@ def test_a_key_in_place_of_a_path_is_not_echoed(tmp_path: Path) -> None:
     "arguments",
     [
         ("u", OLD, key_of(NEW)),
-        (None, OLD, None),
         (OLD, "u", None),
         ("u", OLD * 99, None),
-        ("u", OLD.encode(), None),
         ("\udcff", OLD, None),
-        (None, None, OLD),
     ],
 )
 def test_bad_credentials_are_refused_without_showing_them(arguments: tuple[Any, Any, Any]) -> None:

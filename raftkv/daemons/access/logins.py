@@ -132,6 +132,12 @@ class Logins:
         """Note that the table is at least as new as its group's was when this process started."""
         self.current.set()
         self._refresh()
+        if self._options.auth == "on" and not self.is_on:
+            log.warning(
+                "%s: authentication is not on, because --auth on applies only to a new cluster; "
+                "run `raftkv-ctl auth on`",
+                self._options.name,
+            )
 
     def applied(self) -> None:
         """Call this whenever entries have been applied, before any read that waits for them is answered."""
