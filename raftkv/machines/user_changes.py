@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.machines.commands import ADD_USER, ALLOW, AUTH, DENY, REMOVE_USER, SECRET
 from raftkv.machines.results import OK, Result, bad_request
-from raftkv.machines.users import UserTable, are_grants, size_of
+from raftkv.machines.users import UserTable, size_of
 from raftkv.protocol.errors import show
 from raftkv.protocol.limits import CREDENTIALS_MAX, GRANT_PREFIX_BYTES_MAX, GRANTS_MAX, USER_TABLE_BYTES_MAX, USERS_MAX
 from raftkv.protocol.users import (
@@ -199,7 +199,8 @@ def _grant_problem(prefix: Any, bits: Any) -> str | None:
 
 def _user_problem(credentials: Any, grants: Any) -> str | None:
     good = type(credentials) is list and 0 < len(credentials) <= CREDENTIALS_MAX
-    if not good or not all(map(_is_credential, credentials)) or not are_grants(grants) or len(grants) > GRANTS_MAX:
+    good = good and all(map(_is_credential, credentials)) and type(grants) is list and len(grants) <= GRANTS_MAX
+    if not good or not all(type(grant) is list and len(grant) == 2 for grant in grants):
         return "malformed user: invalid credentials or grants"
     for prefix, bits in grants:
         if _grant_problem(prefix, bits) is not None or (prefix and bits & CLUSTER_WIDE):

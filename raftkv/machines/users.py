@@ -5,6 +5,9 @@ the changed rows, so their copies don't depend on the controllers being up.
 
 Only a daemon's entrances read the table. Applying a command must never depend on it: a replica's result would then
 depend on which user asked, and the log doesn't say that.
+
+A new group takes the whole table in one entry, while its event loop is blocked. So grants are encoded as a msgpack map,
+and no Python code runs per grant. Their order is the same on all replicas, because rows preserve it.
 """
 
 from __future__ import annotations
@@ -63,7 +66,7 @@ class UserTable:
         """Return the reply to a LIST, which has no hashes."""
         rows = []
         for name in sorted(self.users):
-            credentials, grants, _ = _to_wire(self.users[name])
+            credentials, grants, _ = self.users[name]
             rows.append([name, len(credentials) - credentials.count(CERTIFICATE), CERTIFICATE in credentials, grants])
         return [self.num, int(self.mode), rows]
 
@@ -106,16 +109,14 @@ def users_problem(since: Any, num: Any, mode: Any, revoked_num: Any, rows: Any, 
     return None if good else "malformed user table: invalid row"
 
 
-def are_grants(value: Any) -> bool:
-    """Whether the value is an array of [prefix, permission bits]."""
-    return type(value) is list and all(
-        type(grant) is list and len(grant) == 2 and type(grant[0]) is bytes and _is_number(grant[1]) for grant in value
-    )
-
-
 def _is_row(name: Any, credentials: Any, grants: Any, num: Any) -> bool:
-    good = type(credentials) is list and all(type(each) is bytes for each in credentials)
-    return good and name_problem(name) is None and are_grants(grants) and _is_number(num)
+    if type(credentials) is not list or type(grants) is not dict or name_problem(name) is not None:
+        return False
+    return (
+        {*map(type, credentials), *map(type, grants)} <= {bytes}
+        and {*map(type, grants.values())} <= {int}
+        and _is_number(num)
+    )
 
 
 def _is_number(value: Any) -> bool:
@@ -123,8 +124,8 @@ def _is_number(value: Any) -> bool:
 
 
 def _to_wire(user: User) -> list[Any]:
-    return [list(user.credentials), [[prefix, user.grants[prefix]] for prefix in sorted(user.grants)], user.num]
+    return [list(user.credentials), user.grants, user.num]
 
 
-def _from_wire(credentials: list[bytes], grants: list[Any], num: int) -> User:
-    return User(tuple(credentials), dict(grants), num)
+def _from_wire(credentials: list[bytes], grants: dict[bytes, int], num: int) -> User:
+    return User(tuple(credentials), grants, num)

@@ -4,12 +4,13 @@
            [FETCH, since]   → the fields of the USERS command that brings a table at number `since` up to date
            [FORWARDS, num]  → no reply: the sender now checks the users that it acts for against table number `num`
 
-A grant is [prefix, permission bits]. Cluster-wide permissions are granted under the empty prefix. This module must
+`grants` maps prefixes to permission bits. Cluster-wide permissions are granted under the empty prefix. This module must
 never do I/O.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
@@ -45,6 +46,9 @@ BY_NAME: Final = {
 CERTIFICATE: Final = b""
 """Among a user's credentials, this stands for a client certificate whose common name is the user's name."""
 SECRET_HASH_BYTES: Final = 32
+
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
+_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 class Mode(IntEnum):
@@ -165,11 +169,11 @@ def name_problem(name: Any) -> str | None:
     """
     if type(name) is not str or not name:
         return "a user name must be a non-empty string"
-    if any(0xD800 <= ord(char) <= 0xDFFF for char in name):
+    if _SURROGATE.search(name):
         return "a user name must be valid UTF-8"
     if len(name.encode()) > USER_NAME_BYTES_MAX:
         return f"a user name is limited to {USER_NAME_BYTES_MAX} bytes of UTF-8"
-    if any(ord(char) < 0x20 or 0x7F <= ord(char) <= 0x9F for char in name):
+    if _CONTROL.search(name):
         return "a user name must not contain control characters"
     return None
 

@@ -68,6 +68,10 @@ def reloaded(replica: Replica[Any]) -> UserTable:
     return table
 
 
+def user_rows(replica: Replica[Any]) -> dict[bytes, bytes]:
+    return {key: row for key, row in replica.engine.rows.items() if key.startswith(USER_PREFIX)}
+
+
 def copy_at(level: int = USERS_LEVEL, *, is_group: bool = True) -> Replica[Any]:
     replica: Replica[Any] = Replica(KvMachine(1) if is_group else CoordinatorMachine())
     replica.machine.set_level(level)
@@ -143,7 +147,7 @@ def test_credentials_rotate() -> None:
         assert table.change(SECRET, "u", credential, keeps_old).has_revoked == revokes
         assert table.users.users["u"].credentials == expected
     table.refuses("--drop-old", SECRET, "u", C, True)
-    assert table.users.listing() == [4, 0, [["u", 1, True, []]]]
+    assert table.users.listing() == [4, 0, [["u", 1, True, {}]]]
     assert not table.change(ADD_USER, "u", [A], [[b"", ADMIN]]).has_changed
     assert table.change(SECRET, "u", C, False).has_revoked
     assert table.users.users["u"] == User((C,), {}, 5)
@@ -189,7 +193,7 @@ def test_the_rows() -> None:
     table = Table()
     table.change(ADD_USER, "é", [A, CERTIFICATE], [[b"b", WRITE], [b"a", READ]])
     table.change(AUTH, Mode.TRIAL)
-    assert msgpack.unpackb(table.engine.rows["gué".encode()]) == [[A, b""], [[b"a", 1], [b"b", 2]], 1]
+    assert msgpack.unpackb(table.engine.rows["gué".encode()]) == [[A, b""], {b"b": 2, b"a": 1}, 1]
     assert msgpack.unpackb(table.engine.rows[b"gv"]) == [2, 1, 0, 0]
 
 
@@ -266,8 +270,10 @@ def test_a_copy_converges_from_any_number(is_group: bool) -> None:
             == states[max(num, before) if since <= before else before]
         )
     assert state(reloaded(table)) == state(table.users)
+    for copy in copies:
+        copy.run_one([USERS, *table.users.changes_since(copy.machine.users.num)])
+        assert user_rows(copy) == user_rows(table)
     assert reloaded(table).removed_num == table.users.removed_num > 0
-    assert min(copy.machine.users.num for copy in copies) > table.users.num // 2
 
 
 @pytest.mark.parametrize("level", range(USERS_LEVEL))
@@ -275,7 +281,7 @@ def test_nothing_is_stored_below_the_users_level(level: int) -> None:
     rng, table = random.Random(0), Table(level, init=False)
     replicas = [table, copy_at(level), copy_at(level, is_group=False)]
     results = [table.run_one([INIT_CLOSED, CLUSTER_ID, 10])]
-    results += [copy.run_one([USERS, 0, 1, 2, 1, [["u", [A], [], 1]], None]) for copy in replicas[1:]]
+    results += [copy.run_one([USERS, 0, 1, 2, 1, [["u", [A], {}, 1]], None]) for copy in replicas[1:]]
     replicas.append(table := Table(level))
     results += [table.run_one(table.client.command(*random_change(rng), shard=-1)) for _ in range(50)]
     assert all(result[0] != 0 for result in results)
@@ -284,7 +290,23 @@ def test_nothing_is_stored_below_the_users_level(level: int) -> None:
 
 def variants(value: Any) -> list[Any]:
     """Return copies of a value in which one item, at any depth, is replaced or missing."""
-    found: list[Any] = [None, True, -1, 3, 2**63, 1.0, "", "x" * 99, b"", b"x" * 2000, [], [[]], {}, {"a": 1}]
+    found: list[Any] = [
+        None,
+        True,
+        -1,
+        3,
+        2**63,
+        1.0,
+        "",
+        "x" * 99,
+        b"",
+        b"x" * 2000,
+        [],
+        [[]],
+        {},
+        {"a": 1},
+        {b"a": None},
+    ]
     for index, item in enumerate(value if type(value) is list else ()):
         found.append([*value[:index], *value[index + 1 :]])
         found += [[*value[:index], variant, *value[index + 1 :]] for variant in variants(item)]
@@ -308,9 +330,7 @@ def test_a_malformed_command_never_raises_and_leaves_a_table_that_can_be_copied(
             copy = copy_at()
             copy.run_one([USERS, *table.users.changes_since(0)])
             assert state(copy.machine.users) == state(reloaded(table))
-    for is_group, fields in itertools.product(
-        (True, False), variants([0, 2, 2, 1, [["u", [A], [[b"p", 1]], 1]], ["u"]])
-    ):
+    for is_group, fields in itertools.product((True, False), variants([0, 2, 2, 1, [["u", [A], {b"p": 1}, 1]], ["u"]])):
         copy = copy_at(is_group=is_group)
         refusals += copy.run_one([USERS, *fields] if type(fields) is list else [USERS, fields])[0] != 0
         assert state(copy.machine.users) == state(reloaded(copy))
