@@ -250,9 +250,13 @@ def _decode_users(body: Any) -> Users:
     try:
         num, mode, rows = body[:3]
         users = [
-            UserInfo(name, secrets, certificate, tuple(Grant(prefix, tuple(names_of(bits))) for prefix, bits in grants))
+            UserInfo(name, secrets, certificate, _decode_grants(grants))
             for name, secrets, certificate, grants in rows
         ]
         return Users(Mode(mode).name.lower(), num, tuple(users))
     except (TypeError, ValueError):
         raise bad_reply("a request for the users") from None
+
+
+def _decode_grants(grants: Any) -> tuple[Grant, ...]:
+    return tuple(Grant(prefix, tuple(names_of(bits))) for prefix, bits in sorted(dict(grants).items()))

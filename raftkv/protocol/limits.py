@@ -28,7 +28,7 @@ ARRAY_LEN_MAX = 65_536
 """The items of one array. That is more than the entries in an AppendEntries, even if all are as small as can be."""
 
 MAP_LEN_MAX = 4_096
-"""The items of one map. Only status replies have maps."""
+"""The items of one map. Only status replies and users' grants have maps."""
 
 NUMBER_MAX = 2**62
 """The greatest term, index, byte count or time. Something can be added to it, and the sum still fits in 64 bits."""
