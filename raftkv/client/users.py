@@ -250,8 +250,7 @@ def _decode_users(body: Any) -> Users:
     try:
         num, mode, rows = body[:3]
         users = [
-            UserInfo(name, secrets, certificate, _decode_grants(grants))
-            for name, secrets, certificate, grants in rows
+            UserInfo(name, secrets, certificate, _decode_grants(grants)) for name, secrets, certificate, grants in rows
         ]
         return Users(Mode(mode).name.lower(), num, tuple(users))
     except (TypeError, ValueError):
