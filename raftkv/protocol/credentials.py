@@ -18,15 +18,12 @@ import hmac
 import os
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftkv.protocol.errors import BadRequest, Malformed, NotAuthenticated
 from raftkv.protocol.frames import encode_body, encode_frame
 from raftkv.protocol.limits import CLUSTER_KEYS_MAX, NUMBER_MAX, SECRET_BYTES_MAX
 from raftkv.protocol.users import name_problem
-
-if TYPE_CHECKING:
-    from raftkv.protocol.connection import Connection
 
 KIND_CHALLENGE: Final = 4
 KIND_PROOF: Final = 5
@@ -74,6 +71,14 @@ class Password:
         return [BY_PASSWORD, self.user, self.secret]
 
 
+class Link(Protocol):
+    """The part of a `Connection` that a key uses after its proof."""
+
+    closing: bool
+
+    def send(self, frame: bytes) -> None: ...
+
+
 class ClusterKey:
     """The cluster key; during a rotation, the old and the new one. Any key that both sides hold is accepted.
 
@@ -107,7 +112,7 @@ class ClusterKey:
     def to_wire(self) -> list[Any]:
         return [BY_KEY, os.urandom(NONCE_BYTES), -1]
 
-    def proved(self, connection: Connection) -> None:
+    def proved(self, connection: Link) -> None:
         """Called when this side has sent its proof on `connection`."""
 
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, ClusterKey
+from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, ClusterKey, Link
 from raftkv.protocol.limits import NUMBER_MAX
 from raftkv.protocol.messages import Verb, encode_request
 from raftkv.protocol.users import UsersOp
 
 if TYPE_CHECKING:
     from raftkv.daemons.options import DaemonOptions
-    from raftkv.protocol.connection import Connection
     from raftkv.storage.store import Store
 
 
@@ -40,12 +39,12 @@ class ForwardingKey(NodeKey):
     def __init__(self, key: ClusterKey, store: Store) -> None:
         super().__init__(key, store)
         self._users_num = 0
-        self._connections: list[Connection] = []
+        self._connections: list[Link] = []
 
     def to_wire(self) -> list[Any]:
         return [*super().to_wire()[:2], self._users_num]
 
-    def proved(self, connection: Connection) -> None:
+    def proved(self, connection: Link) -> None:
         self._connections = [*(each for each in self._connections if not each.closing), connection]
         self._announce(connection)  # the table may have changed since the hello
 
@@ -55,7 +54,7 @@ class ForwardingKey(NodeKey):
         for connection in self._connections:
             self._announce(connection)
 
-    def _announce(self, connection: Connection) -> None:
+    def _announce(self, connection: Link) -> None:
         connection.send(encode_request(NUMBER_MAX, Verb.USERS, [UsersOp.FORWARDS, self._users_num]))
 
 
