@@ -10,6 +10,8 @@ from packaging.utils import canonicalize_name
 
 from tests.docker.stack import ROOT
 
+IMAGE = {"sys_platform": "linux", "python_version": "3.11"}
+
 
 def pins_of(name: str) -> dict[str, str]:
     """The version of each package in a lock file."""
@@ -27,4 +29,6 @@ def test_the_lock_file_fits_what_the_project_asks_for() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     for text in [*project["project"]["dependencies"], *project["build-system"]["requires"]]:
         wanted = Requirement(text)
+        if wanted.marker is not None and not wanted.marker.evaluate(IMAGE):
+            continue
         assert wanted.specifier.contains(pins[canonicalize_name(wanted.name)]), text
