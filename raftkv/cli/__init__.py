@@ -21,6 +21,7 @@ Other commands of `raftkv`:
 
     daemons        controller, shardkv and coordinator; daemon_health implements `health`
     local/         a complete cluster on this machine
+    secure/        certificates, the cluster key and settings for real hosts
     top/           live monitor
     bench          front end of `raftkv/bench`
     verification   `sim` and `check`, the front ends of `raftkv/sim`
