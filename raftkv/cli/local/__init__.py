@@ -5,6 +5,7 @@
     ready      waits until the cluster is ready
     members    adds and removes individual replicas
     admission  runs the membership changes for that
+    security   TLS, the cluster key and the admin user of a secure cluster
     state      the state file in the cluster's data directory, and the port layout
     notes      a second state file, because the format of the first is frozen
     traces     finds the cluster's processes if the state file can't be read

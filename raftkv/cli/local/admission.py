@@ -5,13 +5,14 @@ It is the equivalent of `raftkv-ctl Replace`, `Add` and `Remove`, and never star
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.members import Place, change, find_group
+from raftkv.cli.local.security import Access
 from raftkv.cli.local.state import LocalProcess, LocalState
-from raftkv.cli.session import Session, Settings
+from raftkv.cli.session import SdkConnector, Session, Settings
 from raftkv.client.members import look
 from raftkv.protocol.member_messages import MemberOp
 
@@ -30,13 +31,13 @@ async def can_admit(client: ControllersClient, state: LocalState, process: Local
     return view.members is not None and view.members.index >= 0 and len(view.living) >= view.members.quorum
 
 
-async def admit(state: LocalState, process: LocalProcess, timeout_s: float) -> None:
+async def admit(state: LocalState, access: Access, process: LocalProcess, timeout_s: float) -> None:
     """Have its group take in the daemon `process`: in place of the replica that was there, or as one more.
 
     Return when it has the data. Raises LocalFailure and RaftKVError.
     """
     place = place_of(process)
-    async with _session(state, timeout_s) as session:
+    async with _session(state, access, timeout_s) as session:
         client = session.controllers({})
         group = await find_group(client, state.controllers, str(place), place)
         members = (await look(client, group.addresses)).members
@@ -44,23 +45,34 @@ async def admit(state: LocalState, process: LocalProcess, timeout_s: float) -> N
         await change(session, f"{op.name.title()} {place}", op, place, process.addr, {})
 
 
-async def dismiss(state: LocalState, process: LocalProcess, timeout_s: float) -> None:
+async def dismiss(state: LocalState, access: Access, process: LocalProcess, timeout_s: float) -> None:
     """Let the replica `process` leave its group. Raises LocalFailure and RaftKVError."""
     place = place_of(process)
-    async with _session(state, timeout_s) as session:
+    async with _session(state, access, timeout_s) as session:
         await change(session, f"Remove {place}", MemberOp.REMOVE, place, None, {})
 
 
-async def level_of(state: LocalState, timeout_s: float) -> int | None:
+async def level_of(state: LocalState, access: Access, timeout_s: float) -> int | None:
     """Return the level of the cluster; None if no controller answers."""
-    async with _session(state, timeout_s) as session:
+    async with _session(state, access, timeout_s) as session:
         answers = (await look(session.controllers({}), state.controllers)).answers.values()
     return max((int(answer.get("level", 0)) for answer in answers), default=None)
 
 
+class _Connector(SdkConnector):
+    def __init__(self, access: Access) -> None:
+        super().__init__()
+        self._local_access = access
+
+    def controllers(self, controllers: Sequence[str], timeout_s: float) -> ControllersClient:
+        from raftkv.client.controllers import Controllers
+
+        return Controllers(controllers, timeout_s=timeout_s, **self._local_access)
+
+
 @asynccontextmanager
-async def _session(state: LocalState, timeout_s: float) -> AsyncIterator[Session]:
-    session = Session(Settings("raftkv local", state.controllers, timeout_s))
+async def _session(state: LocalState, access: Access, timeout_s: float) -> AsyncIterator[Session]:
+    session = Session(Settings("raftkv local", state.controllers, timeout_s), _Connector(access))
     try:
         yield session
     finally:

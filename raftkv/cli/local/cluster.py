@@ -24,9 +24,17 @@ from raftkv.cli import interrupts
 from raftkv.cli.commands.health import ask
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.local import notes as local_notes
+from raftkv.cli.local import security
 from raftkv.cli.local import state as local_state
 from raftkv.cli.local import traces as local_traces
-from raftkv.cli.local.ready import LOG_DIRECTORY, STATUS_TIMEOUT_S, NotOurs, log_path, wait_until_served
+from raftkv.cli.local.ready import (
+    ADMISSION_S_MIN,
+    LOG_DIRECTORY,
+    STATUS_TIMEOUT_S,
+    NotOurs,
+    log_path,
+    wait_until_served,
+)
 from raftkv.cli.local.state import LocalProcess, LocalState, is_running
 from raftkv.cli.local.wiping import wipe_cluster
 from raftkv.cli.results import count
@@ -37,6 +45,11 @@ LOCK_FILE = "local.lock"
 PRIVATE = 0o700
 """The mode of a folder that only its owner can use."""
 _POLL_S = 0.05
+_NOT_INHERITED = (
+    *("RAFTKV_ADVERTISE", "RAFTKV_METRICS_LISTEN", "RAFTKV_REDIS_LISTEN"),  # can't be the same for several daemons
+    *("RAFTKV_TLS_", "RAFTKV_AUTH", "RAFTKV_CLUSTER_KEY", "RAFTKV_USER", "RAFTKV_PASSWORD"),  # meant for other clusters
+)
+"""The prefixes of the environment variables that are not passed on to the daemons."""
 
 Say = Callable[[str], None]
 
@@ -117,6 +130,7 @@ def up(
     coordinators: int | None = None,
     metrics: bool = False,
     redis: bool = False,
+    secure: bool = False,
     base_port: int | None,
     timeout_s: float,
     say: Say,
@@ -149,6 +163,11 @@ def up(
                 coordinators = usual.coordinators
             state = _new_cluster(data_dir, *shape, coordinators, metrics, redis)
         else:
+            if secure and not security.is_secure(data_dir) and _has_running(data_dir, state):
+                raise UsageError(
+                    f"local up: the cluster in {data_dir} runs without --secure; restart it, which keeps its data: "
+                    f"{security.restart_command(data_dir)}"
+                )
             if groups is not None and groups > state.groups:
                 _add_groups(data_dir, state, groups, say)
             _check_shape(
@@ -166,7 +185,9 @@ def up(
                 _turn_redis_on(data_dir, state)
         _keep_private(data_dir, state)
         with claimed(state.base_port):
-            start_dead_and_wait(data_dir, state, is_new, timeout_s, say)
+            if secure or security.is_secure(data_dir):
+                security.create_files(data_dir, is_new)
+            start_dead_and_wait(data_dir, state, is_new, timeout_s, say, secure=secure)
     return state
 
 
@@ -194,8 +215,14 @@ def _keep_private(data_dir: Path, state: LocalState) -> None:
             (data_dir / name).chmod(PRIVATE)
 
 
-def start_dead_and_wait(data_dir: Path, state: LocalState, is_new: bool, timeout_s: float, say: Say) -> None:
-    """Start the processes that don't run, and wait until the cluster serves. Raises LocalFailure."""
+def start_dead_and_wait(
+    data_dir: Path, state: LocalState, is_new: bool, timeout_s: float, say: Say, *, secure: bool = False
+) -> None:
+    """Start the processes that don't run, and wait until the cluster serves. Raises LocalFailure.
+
+    With `secure`, it also restores the admin user and the authentication mode if the user has changed them.
+    """
+    access = security.access_to(data_dir)
     dead = [process for process in state.processes if not is_running(data_dir, process)]
     _check_ports(dead)
     local_state.save(data_dir, state)
@@ -212,10 +239,12 @@ def start_dead_and_wait(data_dir: Path, state: LocalState, is_new: bool, timeout
         with _notes(data_dir) as notes:
             # An `up` that was refused may have noted groups that were never made.
             joining = [gid for gid in notes.get(local_notes.JOINING, []) if state.addresses_of(gid)]
-        interrupts.run(wait_until_served(data_dir, state, started, is_new, timeout_s, joining))
+        interrupts.run(wait_until_served(data_dir, state, access, started, is_new, timeout_s, joining))
         if joining:
             with _notes(data_dir) as notes:
                 del notes[local_notes.JOINING]
+        if access:
+            interrupts.run(security.settle_admin(data_dir, state, max(timeout_s, ADMISSION_S_MIN), say, repairs=secure))
     except NotOurs:
         _end_children(started)
         raise
@@ -308,9 +337,13 @@ def _turn_redis_on(data_dir: Path, state: LocalState) -> None:
     local_state.add_redis(state)
 
 
+def _has_running(data_dir: Path, state: LocalState) -> bool:
+    return any(is_running(data_dir, process) for process in state.processes)
+
+
 def _check_stopped(data_dir: Path, state: LocalState, option: str) -> None:
     """Raise UsageError while some of the cluster runs: `option` only has effect on daemons that are started with it."""
-    if any(is_running(data_dir, process) for process in state.processes):
+    if _has_running(data_dir, state):
         raise UsageError(
             f"local up: the cluster in {data_dir} runs without {option}; stop it first: "
             f"`raftkv local down --data-dir {shlex.quote(str(data_dir))}`"
@@ -406,12 +439,8 @@ def daemon_arguments(data_dir: Path, state: LocalState, process: LocalProcess) -
 
 def _start(data_dir: Path, state: LocalState, process: LocalProcess) -> subprocess.Popen[bytes]:
     """Start one daemon, detached from this terminal, its output appended to its log."""
-    own = ("RAFTKV_ADVERTISE", "RAFTKV_METRICS_LISTEN", "RAFTKV_REDIS_LISTEN")  # can't be the same for several
-    environment = {
-        name: value
-        for name, value in os.environ.items()
-        if name not in own and not name.startswith("RAFTKV_TLS_")  # local clusters are plain
-    }
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)}
+    environment |= security.daemon_settings(data_dir)
     environment[settings.VARIABLE] = ""  # the configuration file may ask for TLS, too
     with log_path(data_dir, process).open("ab") as log:
         return subprocess.Popen(
@@ -518,7 +547,7 @@ async def _process_states(data_dir: Path, state: LocalState, timeout_s: float) -
     from raftkv.client.controllers import Controllers
 
     running = {process.addr: process.pid for process in state.processes if is_running(data_dir, process)}
-    controllers = Controllers(state.controllers, timeout_s=timeout_s)
+    controllers = Controllers(state.controllers, timeout_s=timeout_s, **security.access_to(data_dir))
     try:
         answers = await ask(controllers, list(running), timeout_s)
     finally:

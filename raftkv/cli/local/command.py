@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 from pathlib import Path
 
 import click
@@ -15,6 +16,7 @@ from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.forms import table
 from raftkv.cli.local import cluster as local_cluster
 from raftkv.cli.local import members as local_members
+from raftkv.cli.local import security
 from raftkv.cli.local.ready import STATUS_TIMEOUT_S
 from raftkv.cli.local.state import COORDINATORS, COORDINATORS_MAX
 from raftkv.cli.printers import note
@@ -81,6 +83,11 @@ def local() -> None:
 )
 @option("--redis", is_flag=True, help="Accept Redis clients on each group replica; `local status` lists the addresses.")
 @option(
+    "--secure",
+    is_flag=True,
+    help="Turn on TLS and authentication, and create the user admin. The cluster stays secure without this option.",
+)
+@option(
     "--base-port", type=click.IntRange(1024, 65336), help="First of 200 consecutive ports.  [default: a free block]"
 )
 @option(
@@ -99,6 +106,7 @@ def up(
     data_dir: Path | None,
     metrics: bool,
     redis: bool,
+    secure: bool,
     base_port: int | None,
     timeout_s: float,
 ) -> None:
@@ -107,9 +115,11 @@ def up(
     \b
       raftkv local up
       raftkv local up --groups 3 --replicas 5 --data-dir /tmp/five --metrics
+      raftkv local up --secure --redis
       raftkv local up --base-port 20000 --timeout 120
 
     Prints the command for connecting to the cluster. The processes run in the background until `down`.
+    In a secure cluster, clients that use its data directory (RAFTKV_DATA_DIR, or the default) log in as admin.
     """
     directory = _directory(data_dir)
     state = local_cluster.up(
@@ -120,11 +130,15 @@ def up(
         coordinators=coordinators,
         metrics=metrics,
         redis=redis,
+        secure=secure,
         base_port=base_port,
         timeout_s=timeout_s,
         say=note,
     )
-    click.echo(f"raftkv-kv --controllers {','.join(state.controllers)}")
+    login = security.client_options(directory)
+    if login and (listener := next((process.redis for process in state.processes if process.redis), None)):
+        note(f"for Redis clients: {security.redis_command(directory, listener)}")
+    click.echo(shlex.join(["raftkv-kv", *login, "--controllers", ",".join(state.controllers)]))
 
 
 @local.command()

@@ -12,6 +12,7 @@ from raftkv.cli.local import cluster
 from raftkv.cli.local import state as local_state
 from raftkv.cli.local.admission import dismiss, level_of, place_of
 from raftkv.cli.local.cluster import Say
+from raftkv.cli.local.security import access_to
 from raftkv.cli.local.state import LocalProcess, LocalState
 from raftkv.cli.local.wiping import wipe_daemons
 from raftkv.protocol.errors import RaftKVError
@@ -43,7 +44,7 @@ def remove(data_dir: Path, place: Place, timeout_s: float, say: Say) -> None:
         if process is None:
             raise UsageError(f"local remove: there is no {place}; `raftkv local status` lists the replicas")
         try:
-            interrupts.run(dismiss(state, process, CHANGE_TIMEOUT_S))
+            interrupts.run(dismiss(state, access_to(data_dir), process, CHANGE_TIMEOUT_S))
         except RaftKVError as error:
             raise LocalFailure(describe(error, controllers=state.controllers), exit_code_of(error)) from None
         cluster.stop_processes(data_dir, [process], timeout_s, lambda line: None)  # it ends by itself, if it was told
@@ -76,7 +77,7 @@ def _changeable(data_dir: Path) -> LocalState:
     state = cluster.load_state(data_dir)
     if state is None:
         raise LocalFailure(f"there is no cluster in {data_dir}; `raftkv local up` starts one")
-    level = interrupts.run(level_of(state, CHANGE_TIMEOUT_S))
+    level = interrupts.run(level_of(state, access_to(data_dir), CHANGE_TIMEOUT_S))
     if level is None:
         raise LocalFailure(
             f"no controller responds: start the cluster with `raftkv local up --data-dir {shlex.quote(str(data_dir))}`"

@@ -18,6 +18,7 @@ from raftkv.cli.commands.arrival import wait_for_level
 from raftkv.cli.commands.health import ask, coordinators_of
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.local.admission import admit, can_admit, place_of
+from raftkv.cli.local.security import Access
 from raftkv.cli.local.state import LocalProcess, LocalState
 from raftkv.cli.printers import note
 
@@ -52,6 +53,7 @@ def log_path(data_dir: Path, process: LocalProcess) -> Path:
 async def wait_until_served(
     data_dir: Path,
     state: LocalState,
+    access: Access,
     started: Children,
     is_new: bool,
     timeout_s: float,
@@ -71,7 +73,7 @@ async def wait_until_served(
     deadline = time.monotonic() + timeout_s
     failures: dict[str, LocalFailure] = {}
     unadmitted: list[LocalProcess] = []
-    async with Controllers(state.controllers, timeout_s=STATUS_TIMEOUT_S) as controllers:
+    async with Controllers(state.controllers, timeout_s=STATUS_TIMEOUT_S, **access) as controllers:
         for process in state.processes:
             try:
                 await _wait_for_process(data_dir, state, process, started, controllers, deadline)
@@ -93,7 +95,7 @@ async def wait_until_served(
                     "still have theirs: restore its data directory, or start over after `raftkv local down --wipe`"
                 )
         try:
-            await _join_and_read(state, joining, max(2.0, deadline - time.monotonic()))
+            await _join_and_read(state, access, joining, max(2.0, deadline - time.monotonic()))
             await _wait_for_coordinators(state, controllers, deadline)
         except RaftKVError as error:
             failures |= _ended(data_dir, state, started)
@@ -108,7 +110,7 @@ async def wait_until_served(
                 note(f"raftkv: {behind}")
         for process in unadmitted:
             try:
-                await admit(state, process, max(ADMISSION_S_MIN, deadline - time.monotonic()))
+                await admit(state, access, process, max(ADMISSION_S_MIN, deadline - time.monotonic()))
             except (LocalFailure, RaftKVError) as error:
                 failures[process.name] = LocalFailure(f"{process.title} ({process.addr}) has no data yet: {error}")
         children = {each.addr: started[each.name] for each in state.processes if each.name in started}
@@ -160,7 +162,7 @@ def _ended(data_dir: Path, state: LocalState, started: Children) -> dict[str, Lo
     }
 
 
-async def _join_and_read(state: LocalState, joining: Sequence[int], timeout_s: float) -> None:
+async def _join_and_read(state: LocalState, access: Access, joining: Sequence[int], timeout_s: float) -> None:
     """Wait until every shard is served: read a key in each. Groups that are new are joined first.
 
     Once there is a configuration, the map is up to the user: a group that has left isn't joined again, and shards
@@ -172,7 +174,7 @@ async def _join_and_read(state: LocalState, joining: Sequence[int], timeout_s: f
     from raftkv.machines.slots import shard_of
     from raftkv.protocol.errors import GroupExists
 
-    async with Controllers(state.controllers, timeout_s=timeout_s) as controllers:
+    async with Controllers(state.controllers, timeout_s=timeout_s, **access) as controllers:
         shard_map = await controllers.query()
         if shard_map.num == 0:
             with contextlib.suppress(GroupExists):  # an earlier attempt of this very Join
@@ -183,7 +185,7 @@ async def _join_and_read(state: LocalState, joining: Sequence[int], timeout_s: f
             shard_map = await controllers.query()
     waiting = {shard for shard, gid in enumerate(shard_map.owners) if gid != NO_GROUP}
     number = 0
-    async with RaftKV(state.controllers, timeout_s=timeout_s) as client:
+    async with RaftKV(state.controllers, timeout_s=timeout_s, **access) as client:
         while waiting:
             key = b"raftkv-local-%d" % number
             number += 1

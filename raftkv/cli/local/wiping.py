@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftkv.cli.exit_codes import LocalFailure
+from raftkv.cli.local import security
 from raftkv.cli.local.notes import NOTES_FILE
 from raftkv.cli.local.ready import LOG_DIRECTORY
 from raftkv.cli.local.state import STATE_FILE, LocalProcess
@@ -22,9 +23,10 @@ _POLL_S = 0.05
 
 
 def wipe_cluster(data_dir: Path, processes: list[LocalProcess]) -> None:
-    """Delete the data, logs and state of a stopped cluster. Raises LocalFailure."""
+    """Delete the data, keys, logs and state of a stopped cluster. Raises LocalFailure."""
     wipe_daemons(data_dir, processes)
     try:
+        security.remove_files(data_dir)
         # The state file goes last, so that the command can be repeated after a failure.
         for path in (*daemon_logs(data_dir), data_dir / NOTES_FILE, data_dir / STATE_FILE):
             path.unlink(missing_ok=True)
