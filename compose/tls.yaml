@@ -4,6 +4,7 @@
 #
 # At the first start, the `certificates` service creates a CA, a daemon certificate and a client certificate, all valid
 # for ten years. Each has its key in a separate volume. Neither daemons nor clients can read the CA's key.
+# Every holder of a certificate has full access; secure.yaml has users and permissions instead.
 
 x-image: &image ${RAFTKV_IMAGE:-raftkv}
 
@@ -40,18 +41,18 @@ services:
     command:
       - |
         [ ! -e /client/ca.crt ] || exit 0
-        new="req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -noenc -days 3650"
-        openssl $$new -subj "/CN=raftkv CA" -keyout /ca/ca.key -out /ca/ca.crt
-        signed="$$new -CA /ca/ca.crt -CAkey /ca/ca.key -addext basicConstraints=critical,CA:FALSE"
-        hosts=IP:127.0.0.1
+        names=daemon
         for group in controller shardkv1 shardkv2 shardkv3 coordinator; do
-            hosts=$$hosts,DNS:$$group-0,DNS:$$group-1,DNS:$$group-2
+            names=$$names+$$group-0+$$group-1+$$group-2
         done
-        openssl $$signed -subj /CN=daemon -addext "subjectAltName=$$hosts" -keyout /daemon/tls.key -out /daemon/tls.crt
-        openssl $$signed -subj /CN=client -addext extendedKeyUsage=clientAuth -keyout /client/tls.key -out /client/tls.crt
-        chown raftkv: /daemon/tls.key /client/tls.key
-        cp /ca/ca.crt /daemon
-        cp /ca/ca.crt /client
+        raftkv secure /ca --days 3650 --hosts $$names --clients client >/dev/null
+        for folder in hosts/daemon clients/client; do
+            volume=/$${folder#*/}
+            cp /ca/$$folder/tls.pem $$volume/tls.crt
+            cp /ca/$$folder/tls.key $$volume
+            chown raftkv: $$volume/tls.key
+            cp /ca/ca.pem $$volume/ca.crt
+        done
 
   controller-0: *daemon
   controller-1: *daemon

@@ -9,3 +9,4 @@ resources:
   - coordinator.yaml
   - group-1.yaml
   - group-2.yaml
+# components: [secure]  # TLS and authentication

@@ -18,8 +18,9 @@ VARIABLE = "RAFTKV_DOCKER"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """The cluster with TLS takes the place of the one that all others share, so its tests come last."""
-    items.sort(key=lambda item: item.path == Path(__file__).parent / "test_tls.py")
+    """The clusters with TLS take the place of the one that all others share, so their tests come last."""
+    last = [Path(__file__).parent / name for name in ("test_secure.py", "test_tls.py")]
+    items.sort(key=lambda item: item.path in last)
 
 
 @pytest.fixture(scope="session")

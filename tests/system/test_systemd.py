@@ -18,9 +18,11 @@ from pathlib import Path
 import pytest
 
 from raftkv.cli.exit_codes import ExitCode
+from raftkv.cli.secure.directory import INSTALLED, daemon_settings
 from raftkv.daemons.process import STOP_S_MAX
 from raftkv.protocol.descriptors import WANTED
 from tests.cli.clusters import BIN, clean_environment, until_it_works
+from tests.cli.secure.handshakes import settings_in
 from tests.manual import ROOT, script_with
 from tests.waiting import HANG_S
 
@@ -28,14 +30,15 @@ pytestmark = pytest.mark.cluster
 
 FOLDER = ROOT / "deploy" / "systemd"
 UNIT = FOLDER / "raftkv@.service"
+DROP_IN = FOLDER / "secure.conf"
 PROGRAM = "/opt/raftkv/bin/raftkv"
 NETWORK = f"127.{os.getpid() // 250 % 250 + 1}.{os.getpid() % 250 + 1}."
 """Stands for 10.0.0.: other tests have other addresses of the loopback network."""
 
 
-def settings(name: str) -> list[str]:
+def settings(name: str, file: Path = UNIT) -> list[str]:
     """The values that the unit gives to a setting, in their order."""
-    return re.findall(rf"^{name}=(.*)$", UNIT.read_text(encoding="utf-8"), re.MULTILINE)
+    return re.findall(rf"^{name}=(.*)$", file.read_text(encoding="utf-8"), re.MULTILINE)
 
 
 def verify(folder: Path, text: str) -> str:
@@ -53,6 +56,19 @@ def test_systemd_takes_the_unit(tmp_path: Path) -> None:
     text = UNIT.read_text(encoding="utf-8")
     assert verify(tmp_path, text) == ""
     assert "LimitNOFILES" in verify(tmp_path, text.replace("LimitNOFILE", "LimitNOFILES"))
+    drop_in = tmp_path / f"{UNIT.name}.d" / DROP_IN.name
+    drop_in.parent.mkdir()
+    shutil.copy(DROP_IN, drop_in)
+    assert verify(tmp_path, text) == ""
+    drop_in.write_text(DROP_IN.read_text(encoding="utf-8").replace("LoadCredential", "LoadSecret"), encoding="utf-8")
+    assert "LoadSecret" in verify(tmp_path, text)
+
+
+def test_the_drop_in_passes_the_files_of_raftkv_secure_as_credentials() -> None:
+    wanted = daemon_settings(Path("%d"))
+    assert settings_in("\n".join(settings("Environment", DROP_IN))) == wanted
+    names = [Path(value).name for value in wanted.values() if value.startswith("%d")]
+    assert settings("LoadCredential", DROP_IN) == [f"{name}:{INSTALLED / name}" for name in names]
 
 
 def test_its_numbers_are_those_of_the_daemon() -> None:
@@ -66,22 +82,29 @@ def test_script_workers_are_left_to_the_daemon() -> None:
 
 
 class Service:
-    """`systemctl start raftkv@NAME` on the machine 10.0.0.MACHINE, whose disk is `folder`."""
+    """`systemctl start raftkv@NAME` on the machine 10.0.0.MACHINE, whose disk is `folder`.
 
-    def __init__(self, folder: Path, machine: int, name: str) -> None:
+    With `credentials`, the host's folder from `raftkv secure`, the unit has the drop-in.
+    """
+
+    def __init__(
+        self, folder: Path, machine: int, name: str, network: str = NETWORK, credentials: Path | None = None
+    ) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        address = f"raftkv-test-{os.getpid()}-{machine}-{name}"
+        address = f"raftkv-test-{network}{machine}-{name}"
         self._socket.bind(f"\0{address}")
         self._socket.settimeout(HANG_S)
         variables = {"NOTIFY_SOCKET": f"@{address}"}
         assigned = settings("Environment")
+        if credentials is not None:
+            assigned += [line.replace("%d", str(credentials)) for line in settings("Environment", DROP_IN)]
         for path in settings("EnvironmentFile"):
             assigned += (FOLDER / Path(path.replace("%i", name)).name).read_text(encoding="utf-8").splitlines()
         for line in assigned:
             if line and not line.startswith("#"):
                 variable, _, value = line.partition("=")
-                variables[variable] = value.replace("%S", str(folder)).replace("%i", name).replace("10.0.0.", NETWORK)
-        variables |= {"RAFTKV_ID": str(machine), "HOST": f"{NETWORK}{machine}"}
+                variables[variable] = value.replace("%S", str(folder)).replace("%i", name).replace("10.0.0.", network)
+        variables |= {"RAFTKV_ID": str(machine), "HOST": f"{network}{machine}"}
         (command,) = settings("ExecStart")
         words = [re.sub(r"\$\{?(\w+)\}?", lambda found: variables[found[1]], word) for word in command.split()]
         assert words[0] == PROGRAM
@@ -116,6 +139,35 @@ def test_a_daemon_alone_says_what_it_waits_for(tmp_path: Path) -> None:
         assert f"waits for 2 at {NETWORK}2:7000, 3 at {NETWORK}3:7000" in ready["STATUS"]
     finally:
         assert service.stop() == 0
+
+
+@pytest.mark.release
+def test_three_secure_machines_as_the_page_sets_them_up(tmp_path: Path) -> None:
+    need_loopback()
+    network, page = f"{NETWORK}1", ("docs/deploy.md", "With TLS and authentication")
+    environment = clean_environment(PATH=f"{BIN}{os.pathsep}{os.environ['PATH']}")
+
+    def typed(line: str) -> str:
+        return until_it_works(f"cd {tmp_path}; {line}".replace("10.0.0.", network), environment)
+
+    typed(script_with("scp", *page).splitlines()[0])
+    export, *commands = script_with("admin.env", *page).splitlines()
+    folders = {machine: tmp_path / f"pki/hosts/{network}{machine}" for machine in (1, 2, 3)}
+    started = [
+        Service(folder, machine, name, network, credentials=folder)
+        for machine, folder in folders.items()
+        for name in ("controller", "group1")
+    ]
+    try:
+        host = f"set -a; . <(sed s,{INSTALLED},pki/hosts/10.0.0.1, pki/hosts/10.0.0.1/daemon.env)"
+        assert "replica 1 of group 1" in typed(f"{host}; raftkv health --listen 10.0.0.1:7100")  # before the join
+        for command in commands:
+            typed(f"{export}; {command}")
+        client = f"{export}; unset RAFTKV_CLUSTER_KEY"
+        assert typed(f"{client}; raftkv-kv --user admin --password-file admin.secret put k v") == "OK\n"
+        assert typed(f"{client}; raftkv-kv get k; echo $?") == "1\n"
+    finally:
+        assert [service.stop() for service in started] == [0] * 6
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,140 @@
+"""The secure variants of the compose and Kubernetes files. Only the last test needs a container engine."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import kubernetes_validate
+import pytest
+import yaml
+
+from raftkv.cli.secure.directory import INSTALLED, daemon_settings
+from tests.cli.secure.handshakes import handshake, settings_in
+from tests.docker import stack
+from tests.docker.pods import FOLDER, job_pod, pods
+from tests.docker.test_kubernetes import GROUPS, VERSIONS
+from tests.manual import script_with
+
+FILES = ("compose.yaml", "secure.yaml", "scale.yaml", "scale-secure.yaml")
+SECURE = [word for name in FILES for word in ("-f", f"compose/{name}")]
+DAEMONS = [*stack.DAEMONS, "shardkv3-0", "shardkv3-1", "shardkv3-2"]
+
+
+def services(*names: str) -> dict[str, Any]:
+    files = [yaml.safe_load((stack.ROOT / "compose" / name).read_text(encoding="utf-8")) for name in names]
+    return {name: service for file in files for name, service in file["services"].items()}
+
+
+def run_script(script: str, folder: Path) -> None:
+    """Run a script in `folder`, which also stands for the root of its container."""
+    script = re.sub(r"(?<=[ =])/(?!dev/)", "./", script.replace("$$", "$"))
+    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    stubs = "chown() { :; }; kubectl() { :; }\n"
+    subprocess.run(["sh", "-euc", stubs + script], cwd=folder, env=environment, check=True)
+
+
+def run_service(service: dict[str, Any], folder: Path) -> None:
+    for volume in service["volumes"]:
+        (folder / volume.split(":/")[1]).mkdir(parents=True, exist_ok=True)
+    run_script(service["command"][0], folder)
+
+
+def test_every_daemon_has_the_settings_of_raftkv_secure_and_no_client_has_a_key() -> None:
+    secured = services("secure.yaml", "scale-secure.yaml")
+    assert set(secured) == {*services("compose.yaml", "scale.yaml"), "secure-files", "secure-admin"}
+    for name in (*DAEMONS, "bootstrap"):
+        assert secured[name]["environment"] == daemon_settings(INSTALLED)
+        assert secured[name]["volumes"] == [f"secure-daemon:{INSTALLED}:ro"]
+    assert secured["kv"]["volumes"] == secured["ctl"]["volumes"] == ["secure-client:/client:ro"]
+    assert [name for name, service in secured.items() if "secure-ca" in str(service["volumes"])] == ["secure-files"]
+
+
+@pytest.mark.long
+def test_the_compose_certificate_is_valid_for_every_daemon_and_is_kept(tmp_path: Path) -> None:
+    installed = tmp_path / INSTALLED.relative_to("/")
+    run_service(services("secure.yaml")["secure-files"], tmp_path)
+    for name in DAEMONS:
+        handshake(installed, installed, name)
+    assert {path.stat().st_mode & 0o777 for path in installed.glob("*.key")} == {0o600}
+    assert [path.name for path in (tmp_path / "client").iterdir()] == ["ca.pem"]
+    before = {path: path.read_bytes() for path in installed.iterdir()}
+    run_service(services("secure.yaml")["secure-files"], tmp_path)
+    assert {path: path.read_bytes() for path in installed.iterdir()} == before
+
+
+@pytest.mark.long
+def test_the_certificates_of_tls_yaml(tmp_path: Path) -> None:
+    run_service(services("tls.yaml")["certificates"], tmp_path)
+    for name in (*DAEMONS, "127.0.0.1"):
+        for client in ("client", "daemon"):
+            handshake(tmp_path / client, tmp_path / "daemon", name, "tls.crt tls.key ca.crt")
+
+
+@pytest.mark.long
+def test_the_kubernetes_certificate_is_valid_for_every_address(tmp_path: Path) -> None:
+    script = script_with("create secret", "docs/deploy.md", "With TLS and authentication")
+    run_script(script, tmp_path)
+    folder = tmp_path / re.findall(r"--from-file=(\S+)", script)[0]
+    peers = {peer.partition("=")[2] for pod in pods(*GROUPS) for peer in pod.variables["RAFTKV_PEERS"].split(",")}
+    job = job_pod("backup")["containers"][0]["env"][0]["value"]
+    for address in (*peers, job, "raftkv-controller.raftkv.svc:8000"):
+        handshake(folder, folder, address.removesuffix(":8000"))
+
+
+@pytest.mark.long
+@pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl isn't installed")
+def test_the_component_secures_every_pod(tmp_path: Path) -> None:
+    path = shutil.copytree(FOLDER, tmp_path / "k") / "kustomization.yaml"
+    text = path.read_text(encoding="utf-8").replace("# components:", "  - backup.yaml\n  - restore.yaml\ncomponents:")
+    path.write_text(text, encoding="utf-8")
+    objects = list(yaml.safe_load_all(subprocess.check_output(["kubectl", "kustomize", path.parent])))
+    (settings,) = (each for each in objects if each["kind"] == "ConfigMap")
+    assert settings["metadata"]["namespace"] == "raftkv"
+    workloads = [each for each in objects if each["kind"] in ("StatefulSet", "CronJob")]
+    assert len(workloads) == len(GROUPS) + 2
+    for workload in workloads:
+        workload["spec"].get("updateStrategy", {}).pop("rollingUpdate", None)
+        kubernetes_validate.validate(workload, VERSIONS[0], strict=True)
+        pod = workload["spec"].get("jobTemplate", workload)["spec"]["template"]["spec"]
+        (container,) = pod["containers"]
+        assert container["envFrom"] == [{"configMapRef": {"name": settings["metadata"]["name"]}}]
+        assert container["volumeMounts"][-1] == {"name": "secure", "mountPath": str(INSTALLED), "readOnly": True}
+        assert pod["volumes"][-1] == {"name": "secure", "secret": {"secretName": "raftkv-secure", "defaultMode": 0o440}}
+        assert pod["securityContext"]["fsGroup"] == pod["securityContext"]["runAsGroup"]
+
+
+def test_the_component_has_the_settings_of_raftkv_secure() -> None:
+    component = yaml.safe_load((FOLDER / "secure" / "kustomization.yaml").read_text(encoding="utf-8"))
+    assert settings_in("\n".join(component["configMapGenerator"][0]["literals"])) == daemon_settings(INSTALLED)
+
+
+@pytest.mark.docker
+@pytest.mark.release
+@pytest.mark.timeout(stack.BUILD_TIMEOUT_S + 600)
+def test_the_compose_cluster_admits_only_users(engine: None) -> None:
+    stack.remove()
+    try:
+        stack.compose(*SECURE, "up", "--build", "-d", timeout_s=stack.BUILD_TIMEOUT_S)
+        assert stack.ctl("join", "3:shardkv3-0:8000,shardkv3-1:8000,shardkv3-2:8000") == "OK\n"
+        stack.wait_healthy()
+        assert stack.kv("put", "k", "v") == "OK\n"
+        for container in ("controller-0", "shardkv3-2", "coordinator-1"):
+            stack.out("docker", "exec", container, "raftkv", "health")
+        assert "admin" in stack.out("docker", "exec", "controller-0", "raftkv-ctl", "users")
+        nobody = ("-e", "RAFTKV_USER=", "-e", "RAFTKV_PASSWORD_FILE=")
+        refused = stack.run("docker", "exec", *nobody, "kv", "raftkv-kv", "get", "k")
+        assert (refused.returncode, refused.stdout) == (1, "")
+        for container, path in (("kv", "/client/admin.secret"), ("controller-0", f"{INSTALLED}/cluster.key")):
+            assert stack.out("docker", "exec", container, "stat", "-c", "%U %a", path) == "raftkv 600\n"
+        stack.compose(*SECURE, "down")
+        stack.compose(*SECURE, "up", "-d")
+        assert stack.kv("get", "k") == "v\n"
+    finally:
+        stack.CTL.end()
+        stack.compose(*SECURE, "down", "-v", "--remove-orphans")
