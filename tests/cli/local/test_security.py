@@ -19,6 +19,8 @@ from raftkv.cli.local import security
 from raftkv.cli.local.state import new_state, save
 from raftkv.protocol.errors import NotAuthenticated, RaftKVError
 from tests.cli.clusters import LocalCluster, local_up, run
+from tests.compatibility.old_release import old_command, old_environment
+from tests.ports import free_base_port
 from tests.waiting import HANG_S, wait_until
 
 SMALL = ("--groups", "1", "--replicas", "1", "--coordinators", "0")
@@ -160,6 +162,21 @@ def test_lost_keys_are_replaced_and_the_data_stays(tmp_path: Path) -> None:
         cluster.down()
         cluster.up()
         assert as_admin(cluster, lambda kv: kv.get("k")).text == "v"
+
+
+@pytest.mark.release
+def test_a_cluster_of_the_first_release_is_upgraded_and_secured(tmp_path: Path) -> None:
+    cluster = LocalCluster(tmp_path / "c", ("--secure",))
+    command = old_command("local", "up", *SMALL, "--data-dir", str(cluster.data_dir), f"--base-port={free_base_port()}")
+    try:
+        cluster.controllers = subprocess.check_output(command, env=old_environment(), text=True).split()[-1]
+        call(cluster, RaftKV, {}, lambda kv: kv.put("k", "v"))
+        cluster.down()
+        assert "raising the cluster version" in cluster.up().err
+        assert as_admin(cluster, lambda kv: kv.get("k")).text == "v"
+        assert_closed(cluster)
+    finally:
+        cluster.down("--wipe")
 
 
 @pytest.mark.parametrize("is_secure", [False, True])
