@@ -46,7 +46,7 @@ from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, TlsRefuse
 from raftkv.protocol.holdings import Holdings
 from raftkv.protocol.levels import PRESENT, Release
 from raftkv.protocol.messages import Hello, Verb, decode_transfer_body
-from raftkv.protocol.users import UsersOp, decode_users_body
+from raftkv.protocol.users import MONITOR, UsersOp, decode_users_body
 from raftkv.raft.actions import HardState
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
@@ -512,7 +512,12 @@ class Daemon:
         client.reply(request_id, self.status(client.sees_txids))
 
     def _health(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        client.reply(request_id, {name: value for name, value in self.status(False).items() if name in PUBLIC_STATUS})
+        """Answer with as much of the status as the client may see, so that it needn't risk a refusal to find out."""
+        status = self.status(client.sees_txids)
+        is_relayed = client.login.users_num >= 0  # the relay has the cluster key, but its user may have no permission
+        if is_relayed or not client.login.permissions.allows(MONITOR):
+            status = {name: value for name, value in status.items() if name in PUBLIC_STATUS}
+        client.reply(request_id, status)
 
     def _users(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         operation, number = decode_users_body(body)

@@ -37,7 +37,7 @@ Bodies by verb (each decoder returns exactly this form, or raises Malformed):
                                                   [level, release that it needs], [address …], [[gid, [address …]] …],
                                                   losses, restore, [user table number, authentication mode]]
     STATUS    []                                                   → a map
-    HEALTH    []                                                   → the part of that map which needs no login
+    HEALTH    []                                                   → the same, or its public part without `monitor`
     USERS     the user table: `users`
     CONTROL   [command]                                            → the command's result array
     TRANSFER  [target or -1]                                       → []

@@ -293,6 +293,9 @@ class FakeControllers:
             raise ConnectionRefusedError(address)
         return self.statuses[address]
 
+    async def health_of(self, address: str) -> Mapping[str, Any]:
+        return await self.status_of(address)
+
     async def raise_level(self, number: int) -> None:
         """Every daemon follows at once."""
         self._call("raise level", number)
