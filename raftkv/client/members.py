@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from raftkv.machines.shard_map import ShardMap
-from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 
 ANSWER_TIMEOUT_S = 3.0
 UNFORMED = "unformed"
@@ -213,20 +213,36 @@ async def groups_of(client: Asked, controllers: Sequence[str]) -> list[Group]:
 
 
 async def look(client: Asked, addresses: Iterable[str]) -> View:
-    """Ask the replicas of a group at these addresses, and those that they name as members."""
-    answers = await _ask(client, addresses)
+    """Ask the replicas of a group at these addresses, and those that they name as members.
+
+    Raise NotAuthenticated or Denied if a replica refuses the client and no leader answers. If the leader does, that
+    replica has an old user table, and counts as silent.
+    """
+    refusals: list[RaftKVError] = []
+    answers = await _ask(client, addresses, refusals)
     asked = {*addresses, *(str(answer["address"]) for answer in answers.values())}
     named = dict.fromkeys(member.address for answer in answers.values() for member in members_of(answer).members)
-    return View({**answers, **await _ask(client, [address for address in named if address not in asked])})
+    view = View({**answers, **await _ask(client, [address for address in named if address not in asked], refusals)})
+    if refusals and view.leader is None:
+        raise refusals[0]
+    return view
 
 
-async def _ask(client: Asked, addresses: Iterable[str]) -> dict[str, Answer]:
+def refused_at(address: str, error: NotAuthenticated | Denied) -> RaftKVError:
+    """Return the same error with the address of the daemon that raised it."""
+    return type(error)(f"{error.reason} (at {address})")
+
+
+async def _ask(client: Asked, addresses: Iterable[str], refusals: list[RaftKVError]) -> dict[str, Answer]:
     """Return the status of each daemon that answers, by address."""
 
     async def one(address: str) -> Answer | None:
         try:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
                 return await client.status_of(address)
+        except (NotAuthenticated, Denied) as error:
+            refusals.append(refused_at(address, error))
+            return None
         except (RaftKVError, OSError, TimeoutError):
             return None
 
