@@ -8,19 +8,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.client.cluster import CONTROLLERS_SHARD, Cluster, bad_reply
-from raftkv.client.past_owners import look_back
+from raftkv.client.members import UNFORMED
+from raftkv.client.past_owners import LOOK_BACK_MAX, look_back
 from raftkv.client.pool import Pool
 from raftkv.client.retry import brief
 from raftkv.client.routing import LATEST
 from raftkv.client.tasks import gather_ordered
+from raftkv.machines.commands import SECRET
 from raftkv.machines.shard_map import ShardMap
-from raftkv.protocol.errors import BadRequest, Denied, NoAnswer, NotAuthenticated, RaftKVError, Unavailable, Unconfirmed
-from raftkv.protocol.levels import USERS_LEVEL
-from raftkv.protocol.messages import Verb
-from raftkv.protocol.users import Mode, Outcome, UsersOp, names_of
+from raftkv.protocol.credentials import Password, hash_secret, new_secret
+from raftkv.protocol.errors import BadRequest, NoAnswer, NotAuthenticated, RaftKVError, Unavailable, Unconfirmed
+from raftkv.protocol.levels import PRESENT, USERS_LEVEL
+from raftkv.protocol.messages import ConfigReply, Verb, decode_config_reply
+from raftkv.protocol.users import Mode, Outcome, UsersOp, name_problem, names_of
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
@@ -31,6 +35,7 @@ POLL_S_MAX = 0.5
 GRANT_WAIT_S = 3.0
 """How long a change that revokes nothing waits for replicas that respond but are behind."""
 ASKED_AT_ONCE = 64
+_LONG_GONE = f"groups that left more than {LOOK_BACK_MAX} configurations ago"
 
 Answer = dict[str, Any] | RaftKVError
 
@@ -74,9 +79,29 @@ class UserChange(NamedTuple):
         return f"UserChange(table={self.table}, changed={self.changed}, lagging={self.lagging})"
 
 
-async def list_users(cluster: Cluster) -> Users:
+async def standing(client: Controllers) -> ConfigReply:
+    """Return all that the controllers tell any user with the latest shard map, such as the authentication mode."""
+    cluster = client._cluster
     route = cluster.router.controllers_route
-    return await cluster.caller.ask(cluster.call("users"), route, Verb.USERS, [UsersOp.LIST], _decode_users)
+    return await cluster.caller.ask(cluster.call("query"), route, Verb.CONFIG, [LATEST, -1, 0], decode_config_reply)
+
+
+def check_level(level: int) -> None:
+    """Raise BadRequest unless this cluster version has users."""
+    if level < USERS_LEVEL:
+        raise BadRequest(
+            f"users require cluster version {USERS_LEVEL}, and the cluster has version {level}; run `raftkv-ctl "
+            f"upgrade` once all daemons run release {PRESENT.level(USERS_LEVEL).release} or later"
+        )
+
+
+async def list_users(cluster: Cluster) -> Users:
+    """Return the user table. It is empty below the cluster version that has users."""
+    call = cluster.call("users")
+    if (await cluster.router.fetch(call, LATEST)).level < USERS_LEVEL:
+        return Users("off", 0, ())
+    route = cluster.router.controllers_route
+    return await cluster.caller.ask(call, route, Verb.USERS, [UsersOp.LIST], _decode_users)
 
 
 async def submit(cluster: Cluster, command: str, op: int, args: Sequence[Any]) -> tuple[UserChange, bool]:
@@ -87,26 +112,65 @@ async def submit(cluster: Cluster, command: str, op: int, args: Sequence[Any]) -
     return UserChange(outcome.num, outcome.has_changed), outcome.has_revoked
 
 
-class Rollout:
-    """Asks all replicas which user table they have. Use it in `async with`, which closes its connections.
+class Committed(NamedTuple):
+    """A change that the controllers have committed, and that the replicas may still lack."""
 
-    The caller may revoke its own access. So the replicas are listed before the change, and are asked without a login
-    once the caller's is refused.
+    change: UserChange
+    revokes: bool
+    rollout: Rollout
+
+    async def wait(self) -> UserChange:
+        return await self.rollout.wait(self.change, revokes=self.revokes)
+
+
+async def commit(
+    client: Controllers, command: str, op: int, args: list[Any], *, revokes: bool = False, secret: str = ""
+) -> Committed:
+    """Commit a change of the user `args[0]`. With `revokes`, the wait is that of a revocation even for a repetition.
+
+    `secret` is the user's new secret. If that is the client's own user, the client logs in with it from then on.
     """
+    name, pool = args[0], client._cluster.pool
+    if (problem := name_problem(name)) is not None:
+        raise BadRequest(problem)
+    rollout = await Rollout.begin(client, name)
+    change, has_revoked = await submit(client._cluster, command, op, args)
+    if secret and isinstance(pool.credentials, Password) and pool.credentials.user == name:
+        pool.credentials = Password(name, secret)
+    return Committed(change._replace(secret=secret), revokes or has_revoked, rollout)
 
-    def __init__(self, client: Controllers, cluster: Cluster) -> None:
+
+async def commit_secret(client: Controllers, name: str, *, keep_old: bool) -> Committed:
+    """Generate a secret for a user, and commit it."""
+    secret = new_secret()
+    return await commit(client, "secret", SECRET, [name, hash_secret(secret.encode()), keep_old], secret=secret)
+
+
+class Rollout:
+    """Asks all replicas which user table they have. Call `begin` before the change, and `wait` after it."""
+
+    def __init__(self, client: Controllers) -> None:
         self._client = client
-        self._cluster = cluster
-        self._anonymous = Pool(cluster.pool.ssl)
+        self._cluster = client._cluster
         self._map: ShardMap | None = None
         self._listed: list[str] = []
+        self._found_before: list[str] = []
+        self._is_logged_out = False
 
-    async def __aenter__(self) -> Rollout:
-        await self._list_replicas()
-        return self
+    @classmethod
+    async def begin(cls, client: Controllers, name: str | None = None) -> Rollout:
+        """Prepare for a change of the user `name`. Raise BadRequest below the cluster version that has users.
 
-    async def __aexit__(self, *_: object) -> None:
-        await self._anonymous.close()
+        The caller may revoke its own access, and then can't learn of members and departed groups any more. So if `name`
+        may be the caller, they are found now.
+        """
+        rollout = cls(client)
+        check_level(await rollout._list_replicas())
+        pool = client._cluster.pool
+        by_certificate = pool.credentials is None and pool.ssl is not None
+        if (by_certificate and name) or (isinstance(pool.credentials, Password) and pool.credentials.user == name):
+            rollout._found_before = [address for address in await rollout._survey({}) if address != _LONG_GONE]
+        return rollout
 
     async def check_keys(self) -> None:
         """Raise unless all daemons respond, have a cluster key in common, and are at a version that has users."""
@@ -120,7 +184,7 @@ class Rollout:
             raise BadRequest(f"no cluster key at {_some(keyless)}; restart all daemons with --cluster-key first")
         if not set.intersection(*keys.values()):
             raise BadRequest("the daemons have no cluster key in common; give them all the same --cluster-key file")
-        if behind := [address for address, each in statuses.items() if each.get("level", 0) < USERS_LEVEL]:
+        if behind := [address for address, each in statuses.items() if _is_below_level(each)]:
             raise BadRequest(f"cluster version below {USERS_LEVEL} at {_some(behind)}; run `raftkv-ctl upgrade` first")
 
     async def wait(self, change: UserChange, *, revokes: bool) -> UserChange:
@@ -139,7 +203,7 @@ class Rollout:
                 answers = await self._survey(confirmed)
             except RaftKVError as error:
                 answers = {"the controllers": error}
-            confirmed = {address: each for address, each in answers.items() if _table_of(each) >= change.table}
+            confirmed = {address: each for address, each in answers.items() if _has_table(each, change.table)}
             lagging = {address: each for address, each in answers.items() if address not in confirmed}
             is_hopeless = not revokes and all(isinstance(each, RaftKVError) for each in lagging.values())
             if not lagging or is_hopeless or loop.time() + pause_s >= deadline_s:
@@ -151,33 +215,40 @@ class Rollout:
             raise Unconfirmed(change.lagging, change.secret)
         return change
 
-    async def _list_replicas(self) -> None:
+    async def _list_replicas(self) -> int:
+        """Return the cluster version."""
         fetched = await self._cluster.router.fetch(self._cluster.call("query"), LATEST)
         groups = [*fetched.shard_map.groups.values(), *fetched.coordinators.values()]
         self._map = fetched.shard_map
         self._listed = [*(fetched.controllers or self._cluster.addresses), *_flat(groups)]
+        return fetched.level
 
     async def _list_again(self) -> None:
         """A group that joins after this call logs the new table before it gets a shard."""
         try:
-            await self._list_replicas()
+            if not self._is_logged_out:
+                await self._list_replicas()
         except NotAuthenticated:
-            self._map = None
+            self._is_logged_out = True
 
     async def _survey(self, known: dict[str, Answer]) -> dict[str, Answer]:
         """Ask the listed replicas, the members that they report, and departed groups that may still hold a shard."""
         answers: dict[str, Answer] = {}
-        await self._ask_all(self._listed, answers, known)
+        await self._ask_all([*self._listed, *self._found_before], answers, known)
         latest = self._map
-        if latest is not None and (moving := _not_served_by_owner(latest, answers)):
-            past = await look_back(self._client, latest, moving)
-            moved = await self._client.moved_away()
-            departed = [moved.get(gid, at) for gid, at in past.addresses.items() if gid not in latest.groups]
-            if departed:  # ask everyone again, so that the end of the migrations is noticed
-                answers = {}
-                await self._ask_all(self._listed, answers, {})
-                if _not_served_by_owner(latest, answers):
-                    await self._ask_all(_flat(departed), answers, known)
+        if latest is None or self._found_before or self._is_logged_out or not (moving := _unserved(latest, answers)):
+            return answers
+        past = await look_back(self._client, latest, moving)
+        moved = await self._client.moved_away()
+        departed = [moved.get(gid, at) for gid, at in past.addresses.items() if gid not in latest.groups]
+        if departed or not past.is_whole:  # ask everyone again, so that the end of the migrations is noticed
+            fresh: dict[str, Answer] = {}
+            await self._ask_all(self._listed, fresh, {})
+            answers.update({address: each for address, each in fresh.items() if isinstance(each, dict)})
+            if _unserved(latest, answers):
+                await self._ask_all(_flat(departed), answers, {})
+            if not past.is_whole and _unserved(latest, answers):
+                answers[_LONG_GONE] = Unavailable("no known group serves some shards")
         return answers
 
     async def _ask_all(self, addresses: Iterable[str], answers: dict[str, Answer], known: dict[str, Answer]) -> None:
@@ -189,17 +260,23 @@ class Rollout:
             addresses = _flat(_members_of(answers[address]) for address in new)
 
     async def _ask(self, address: str) -> Answer:
+        """Ask without a login if the caller's is refused: it may be revoked, or too new for this replica."""
+        anonymous = Pool(self._cluster.pool.ssl)
+        anonymous.cluster_id = self._cluster.pool.cluster_id
         try:
-            try:
-                return await _request(self._cluster.pool, address, Verb.STATUS)
-            except (NotAuthenticated, Denied):
-                return await _request(self._anonymous, address, Verb.HEALTH)
+            with suppress(NotAuthenticated):
+                if not self._is_logged_out:
+                    return await _health(self._cluster.pool, address)
+            return await _health(anonymous, address)
         except RaftKVError as error:
             return error
+        finally:
+            await anonymous.close()
 
 
-async def _request(pool: Pool, address: str, verb: int) -> dict[str, Any]:
+async def _health(pool: Pool, address: str) -> dict[str, Any]:
     channel = await pool.get(address, timeout_s=ANSWER_TIMEOUT_S)
+    verb = Verb.HEALTH if channel.server_hello.highest >= USERS_LEVEL else Verb.STATUS
     try:
         body = await channel.request(verb, [], timeout_s=ANSWER_TIMEOUT_S)
     except NoAnswer:
@@ -210,15 +287,24 @@ async def _request(pool: Pool, address: str, verb: int) -> dict[str, Any]:
     return body
 
 
-def _not_served_by_owner(latest: ShardMap, answers: dict[str, Answer]) -> list[int]:
+def _unserved(latest: ShardMap, answers: dict[str, Answer]) -> list[int]:
+    """Return the shards that a group other than those in `answers` may serve.
+
+    A group that has the latest configuration hands a shard over only to its owner in that one, or in a later one.
+    """
     served = {
-        (shard, each["gid"])
+        shard
         for each in answers.values()
-        if isinstance(each, dict) and each.get("config_num", 0) >= latest.num
+        if isinstance(each, dict) and each.get("role") == "shardkv" and each.get("config_num", 0) >= latest.num
         for shard, state in each.get("shards", ())
         if state == "serving"
     }
-    return [shard for shard, gid in enumerate(latest.owners) if gid and (shard, gid) not in served]
+    return [shard for shard, gid in enumerate(latest.owners) if gid and shard not in served]
+
+
+def _has_table(answer: Answer, table: int) -> bool:
+    """A daemon with an empty directory counts: it has no data, and gets the table with its group's log."""
+    return isinstance(answer, dict) and (answer.get("state") == UNFORMED or _table_of(answer) >= table)
 
 
 def _members_of(answer: Answer) -> list[str]:
@@ -230,10 +316,14 @@ def _table_of(answer: Answer) -> int:
     return int(answer.get("auth", {}).get("table", -1)) if isinstance(answer, dict) else -1
 
 
+def _is_below_level(status: dict[str, Any]) -> bool:
+    return status.get("state") != UNFORMED and status.get("level", 0) < USERS_LEVEL
+
+
 def _describe(address: str, answer: Answer) -> str:
     if isinstance(answer, RaftKVError):
         return f"{address} ({brief(answer)})"
-    if answer.get("level", 0) < USERS_LEVEL:
+    if _is_below_level(answer):
         return f"{address} (below cluster version {USERS_LEVEL})"
     return f"{address} (at user table {_table_of(answer)})"
 
