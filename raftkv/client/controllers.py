@@ -28,7 +28,7 @@ from raftkv.client.replicas import Replicas
 from raftkv.client.retry import Call
 from raftkv.client.routing import LATEST
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.users import Rollout, UserChange, Users, list_users, submit
+from raftkv.client.users import Rollout, UserChange, Users, commit, commit_secret, list_users, submit
 from raftkv.client.values import as_key
 from raftkv.machines.commands import (
     ALLOW,
@@ -49,7 +49,7 @@ from raftkv.machines.commands import (
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.credentials import ClusterKey, Password, credentials_of, hash_secret, new_secret
+from raftkv.protocol.credentials import ClusterKey, credentials_of
 from raftkv.protocol.errors import (
     BadRequest,
     ConnectionLost,
@@ -65,7 +65,7 @@ from raftkv.protocol.levels import USERS_LEVEL
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import ReadOp, Verb
-from raftkv.protocol.users import CERTIFICATE, Mode, bits_of, name_problem
+from raftkv.protocol.users import CERTIFICATE, Mode, bits_of
 
 if TYPE_CHECKING:
     import ssl
@@ -368,7 +368,7 @@ class Controllers:
         await self._ask_one(self._cluster.call("transfer"), address, Verb.TRANSFER, [target_id])
 
     async def health_of(self, address: str) -> Status:
-        """Like `status_of`, but return only the daemon's identity and readiness. This needs no login."""
+        """Like `status_of`, but needs no login. Without `monitor`, it has only the identity and readiness."""
         call = self._cluster.call("status")
         parse_address(address)
         channel = await self._cluster.pool.get(address, timeout_s=min(CONNECT_TIMEOUT_S, call.timeout_s))
@@ -386,8 +386,7 @@ class Controllers:
 
         The secret replaces the user's credentials, unless `keep_old` is true. Replacing is a revocation, as in `deny`.
         """
-        secret = new_secret()
-        return await self._change_users("secret", SECRET, [name, hash_secret(secret.encode()), keep_old], secret=secret)
+        return await (await commit_secret(self, name, keep_old=keep_old)).wait()
 
     async def use_certificate(self, name: str, *, keep_old: bool = False) -> UserChange:
         """Like `new_secret`, but the new credential is any client certificate whose common name is `name`."""
@@ -419,28 +418,21 @@ class Controllers:
         """
         if mode not in ("off", "trial", "on"):
             raise BadRequest(f"the authentication mode must be off, trial or on, not {mode!r}")
-        async with Rollout(self, self._cluster) as rollout:
-            if mode == "on" and (await self.users()).mode != "on":
-                await rollout.check_keys()
-            change, _ = await submit(self._cluster, "auth", AUTH, [int(Mode[mode.upper()])])
-            return await rollout.wait(change, revokes=mode == "on")
+        rollout = await Rollout.begin(self)
+        if mode == "on" and (await self.users()).mode != "on":
+            await rollout.check_keys()
+        change, _ = await submit(self._cluster, "auth", AUTH, [int(Mode[mode.upper()])])
+        return await rollout.wait(change, revokes=mode == "on")
 
     async def confirm_users(self) -> UserChange:
         """Wait until all replicas have the current user table, and so all revocations. Raise Unconfirmed."""
-        async with Rollout(self, self._cluster) as rollout:
-            return await rollout.wait(UserChange((await self.users()).table, False), revokes=True)
+        rollout = await Rollout.begin(self)
+        return await rollout.wait(UserChange((await self.users()).table, False), revokes=True)
 
     async def _change_users(
         self, command: str, op: int, args: list[Any], *, revokes: bool = False, secret: str = ""
     ) -> UserChange:
-        if (problem := name_problem(args[0])) is not None:
-            raise BadRequest(problem)
-        pool = self._cluster.pool
-        async with Rollout(self, self._cluster) as rollout:
-            change, has_revoked = await submit(self._cluster, command, op, args)
-            if secret and isinstance(pool.credentials, Password) and pool.credentials.user == args[0]:
-                pool.credentials = Password(args[0], secret)
-            return await rollout.wait(change._replace(secret=secret), revokes=revokes or has_revoked)
+        return await (await commit(self, command, op, args, revokes=revokes, secret=secret)).wait()
 
     def unsettled_writes(self, of: asyncio.Task[Any] | None = None) -> list[str]:
         """See `RaftKV.unsettled_writes`."""
