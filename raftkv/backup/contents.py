@@ -7,13 +7,14 @@ barrier sealed those votes, so the cluster can't abort it afterwards.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from raftkv.backup.manifest import Manifest
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.locks import Prepared
 from raftkv.machines.records import Pair
+from raftkv.protocol.users import User
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.store import read_level
 
@@ -33,6 +34,13 @@ class Contents:
                 self._machines[group.gid] = machine, engine
             else:
                 self._coordinators[group.gid] = machine, engine
+
+    @property
+    def users(self) -> Mapping[str, User]:
+        """The users in the newest of the groups' tables. A backup has no copy of the controllers, which keep it."""
+        tables = [each[0].users for each in self._machines.values()]
+        tables += [each[0].users for each in self._coordinators.values()]
+        return max(tables, key=lambda table: table.num).users if tables else {}
 
     def pairs(self, prefix: bytes = b"", start: tuple[int, bytes] = (0, b"")) -> Iterator[tuple[int, Pair]]:
         """Yield the pairs whose keys begin with `prefix`, each with its shard. Raise StorageError.

@@ -22,7 +22,7 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.backup_messages import IDLE_S, BackupOp
-from raftkv.protocol.errors import BadRequest, Expired, RaftKVError, Unavailable
+from raftkv.protocol.errors import BadRequest, Denied, Expired, NotAuthenticated, RaftKVError, Unavailable
 from raftkv.protocol.levels import BACKUP_LEVEL, PRESENT
 from raftkv.protocol.messages import ConfigReply
 from raftkv.protocol.restores import CLOSED
@@ -65,7 +65,7 @@ async def take(client: BackupClient, clock: Callable[[], float], stores: Sequenc
     """Have all groups copied at one instant. The replicas keep the copies until the end of the block.
 
     `clock()` is the time of day. `stores` are the ids of the replicas that should make the copies if they can, the best
-    first. Raise BackupError, or Unavailable with the last reason if all tries fail.
+    first. Raise BackupError, Denied, NotAuthenticated, or Unavailable with the last reason if all tries fail.
     """
     check_level(await client.standing())
     left: dict[int, tuple[str, ...]] = {}
@@ -74,7 +74,7 @@ async def take(client: BackupClient, clock: Callable[[], float], stores: Sequenc
         keeping = asyncio.ensure_future(attempt.keep_copies())
         try:
             instant = await attempt.run(stores, spared=max(0, number - 2))
-        except BadRequest:
+        except (BadRequest, Denied, NotAuthenticated):
             raise
         except RaftKVError as error:
             reason = error.reason if isinstance(error, Expired) else str(error)

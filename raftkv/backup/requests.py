@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -10,17 +10,28 @@ from raftkv.client.calls import Route
 from raftkv.client.cluster import bad_reply, result_of
 from raftkv.client.controllers import Controllers
 from raftkv.client.retry import Call
-from raftkv.client.routing import LATEST
-from raftkv.machines.commands import BACKED_UP, RESTORE_BEGIN, RESTORE_CLOSE, RESTORE_END, RESTORE_FILL, RESTORE_MARK
+from raftkv.client.tasks import gather_ordered
+from raftkv.client.users import Rollout, UserChange, standing, submit
+from raftkv.machines.commands import (
+    ADD_USER,
+    BACKED_UP,
+    RESTORE_BEGIN,
+    RESTORE_CLOSE,
+    RESTORE_END,
+    RESTORE_FILL,
+    RESTORE_MARK,
+)
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import OutcomeUnknown
 from raftkv.protocol.frames import encode_body
-from raftkv.protocol.messages import ConfigReply, Verb, decode_config_reply
+from raftkv.protocol.messages import ConfigReply, Verb
 from raftkv.protocol.restores import Restore
+from raftkv.protocol.users import User
 
 NUMBER_STEP_MAX = 1 << 24
+USERS_AT_ONCE = 64
 
 
 class BackupClient(Controllers):
@@ -40,9 +51,7 @@ class BackupClient(Controllers):
 
     async def standing(self) -> ConfigReply:
         """Return all that the controllers tell with the latest shard map."""
-        cluster = self._cluster
-        route = cluster.router.controllers_route
-        return await cluster.caller.ask(cluster.call("query"), route, Verb.CONFIG, [LATEST, -1, 0], decode_config_reply)
+        return await standing(self)
 
     async def backup(self, address: str, op: BackupOp, number: int, *arguments: int) -> list[Any]:
         """Send a BACKUP request to the daemon at `address`, once, and return its answer. `BackupOp` describes both."""
@@ -67,6 +76,18 @@ class BackupClient(Controllers):
         with suppress(OutcomeUnknown):  # map time jumps with it, so an attempt that is sent again has expired
             return number == await self._change(name, RESTORE_END, restore=number, is_complete=is_complete)
         return number == await self._change(name, RESTORE_END, restore=number, is_complete=is_complete)
+
+    async def add_users(self, users: Mapping[str, User]) -> tuple[int, tuple[str, ...]]:
+        """Create those of the users that don't exist. Return their number, and the replicas that lack them so far."""
+
+        async def add(name: str, user: User) -> UserChange:
+            fields = [name, list(user.credentials), [list(grant) for grant in sorted(user.grants.items())]]
+            return (await submit(self._cluster, "restore", ADD_USER, fields))[0]
+
+        rollout = await Rollout.begin(self)
+        changes = await gather_ordered((add(name, user) for name, user in users.items()), USERS_AT_ONCE)
+        last = UserChange(max((change.table for change in changes), default=0), True)
+        return sum(change.changed for change in changes), (await rollout.wait(last, revokes=False)).lagging
 
     async def close_group(self, shard_map: ShardMap, gid: int, restore: Restore) -> bool:
         """Close the shards of a group, unless they hold data. Return whether they are closed."""

@@ -91,6 +91,8 @@ RESTORE = Command(
         ),
         Option(("--into",), "with --only: replace that prefix with this PREFIX", parse_bytes, "PREFIX", variable=False),
         Option(("--overwrite",), "with --only: overwrite existing keys instead of skipping them", variable=False),
+        Option(("--users",), "also create the backup's users that don't exist, with their secrets", variable=False),
+        Option(("--only-users",), "like --users, but restore no keys", variable=False),
         Option(("--cancel",), "cancel an unfinished restore and reopen the cluster, empty", variable=False),
         _rate("0"),
     ),
@@ -99,9 +101,12 @@ RESTORE = Command(
     "BACKUP is a backup directory (its latest backup is used), a backup-NUMBER.json in such a directory, a file\n"
     "written by `Backup -`, or - for standard input. A stream is unpacked in $TMPDIR first.\n"
     "The cluster is closed to clients until a full restore completes. Run the same command to resume an\n"
-    "interrupted restore.",
+    "interrupted restore.\n"
+    "Users are restored only on request, because a backup may hold secrets that were revoked since. Existing users\n"
+    "and the authentication mode never change.",
     (
         "Restore /backups/kv",
+        "Restore /backups/kv --users",
         "Restore /backups/kv/backup-000007.json --check",
         "Restore /backups/kv --only user:7: --into old:user:7:",
     ),

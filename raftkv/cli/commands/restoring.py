@@ -1,4 +1,4 @@
-"""Implements `raftkv-ctl Restore`: a full restore, a partial restore (`--only`), or verification (`--check`)."""
+"""Implements `raftkv-ctl Restore`: a full restore, selected keys (`--only`), users, or verification (`--check`)."""
 
 from __future__ import annotations
 
@@ -26,13 +26,16 @@ from raftkv.cli.printers import note
 from raftkv.cli.results import Done, Result, count
 from raftkv.cli.words import show_word
 from raftkv.client.kv import RaftKV
-from raftkv.protocol.errors import BadRequest
+from raftkv.client.users import check_level
+from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated
+from raftkv.protocol.users import Mode
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
 CLOSED = "the cluster stays closed: run the same command to resume, or `raftkv-ctl Restore --cancel` to reopen it empty"
 OPENING = "the restore has ended, and each group reopens once the controllers notify it"
+USERS_SO_FAR = "some users may have been restored; it is safe to run the command again"
 
 
 class _Source(NamedTuple):
@@ -62,6 +65,14 @@ async def restore(session: Session, call: Call) -> Result:
             source = await _find(session, call, cleanup)
             if call.options.get("check"):
                 return await _check(await source.open(), call.options.get("only", b""))
+            if call.options.get("users") or call.options.get("only_users"):
+                await _check_may_add_users(session, call)
+            if call.options.get("only_users"):
+                stand(USERS_SO_FAR)
+                summary, users = await _users(session, call, await source.open())
+                return Done(
+                    {"summary": f"{summary} as of {source.manifest.made}", "made": source.manifest.made, **users}
+                )
             if "only" in call.options:
                 return await _some_keys(session, call, await source.open(), stand)
             return await _whole(session, call, source, stand)
@@ -73,6 +84,10 @@ def _check_options(call: Call) -> None:
         raise UsageError("Restore: --cancel can't be combined with other options")
     if "cancel" not in given and not call.words:
         raise UsageError("Restore: specify the backup: its directory, or - for standard input")
+    if "only_users" in given and len(given) > 1:
+        raise UsageError("Restore: --only-users can't be combined with other options")
+    if "users" in given and given & {"check", "only"}:
+        raise UsageError("Restore: --users is for a full restore; --only-users restores the users alone")
     if given & {"into", "overwrite"} and "only" not in given:
         raise UsageError('Restore: --into and --overwrite need --only PREFIX; --only "" selects all keys')
 
@@ -112,7 +127,8 @@ async def _check(contents: Contents, prefix: bytes) -> Result:
         f"{count(keys, 'key')} ({expiring} expiring, {size_text(size_bytes)}) as of {manifest.made}, "
         f"of cluster {manifest.cluster_id}"
     )
-    found = {"keys": keys, "expiring": expiring, "bytes": size_bytes}
+    found = {"keys": keys, "expiring": expiring, "bytes": size_bytes, "users": len(contents.users)}
+    summary += f", with {count(len(contents.users), 'user')}" if contents.users else ""
     return Done({"summary": summary, "made": manifest.made, "cluster_id": manifest.cluster_id, **found})
 
 
@@ -125,10 +141,16 @@ async def _whole(session: Session, call: Call, source: _Source, stand: Stand) ->
         try:
             stand(CLOSED)
             restoring = await Restoring.begin(client, manifest.id, floor_of(manifest, int(time.time() * 1000)))
-        except (BackupError, BadRequest):
+        except (BackupError, BadRequest, Denied, NotAuthenticated):
             stand("")
             raise
         contents = verified or await source.open()
+        added, users = "", dict[str, int]()
+        if contents.users and not call.options.get("users"):
+            note(
+                f"{session.settings.program}: {call}: the backup has {count(len(contents.users), 'user')}, which only "
+                "--users restores; to add them afterwards, run the command with --only-users"
+            )
         shard, key, before = restoring.mark
         if before:
             note(f"{session.settings.program}: {call}: resuming after {count(before, 'key')}")
@@ -137,6 +159,8 @@ async def _whole(session: Session, call: Call, source: _Source, stand: Stand) ->
             with progress("Restore", len(manifest.places), counted=False) as show:
                 pairs = contents.pairs(start=(shard, key))
                 await restoring.fill(pairs, throttle, lambda mark: show(mark.shard, count(mark.pairs, "key")))
+            if call.options.get("users"):  # before the cluster opens, so that the same command resumes it
+                added, users = await _users(session, call, contents)
             stand("all keys are restored; if `raftkv-ctl Status` reports the cluster as closed, run the command again")
             await restoring.complete()
         except (BackupError, BadRequest):  # somebody else has ended it
@@ -145,7 +169,32 @@ async def _whole(session: Session, call: Call, source: _Source, stand: Stand) ->
         stand(OPENING)
         await wait_until_open(client)
     keys = restoring.mark.pairs
-    return Done({"summary": f"{count(keys, 'key')} as of {manifest.made}", "made": manifest.made, "keys": keys})
+    summary = f"{count(keys, 'key')}{added and f' and {added}'} as of {manifest.made}"
+    return Done({"summary": summary, "made": manifest.made, "keys": keys, **users})
+
+
+async def _check_may_add_users(session: Session, call: Call) -> None:
+    async with session.own_backup_client(call.options) as client:
+        check_level((await client.standing()).level.number)
+        await client.users()  # raises unless the client is an admin
+
+
+async def _users(session: Session, call: Call, contents: Contents) -> tuple[str, dict[str, int]]:
+    """Create the backup's users. Return the words for the summary, and the fields for JSON."""
+    async with session.own_backup_client(call.options) as client:
+        added, lagging = await client.add_users(contents.users)
+        mode = Mode((await client.standing()).auth_mode)
+    kept = len(contents.users) - added
+    notes = {
+        "the backup has no users": not contents.users,
+        f"{count(kept, 'user')} already existed, and stayed unchanged": kept,
+        "restored users have the secrets and permissions of the backup, even revoked ones; check `Users`": added,
+        f"not yet applied by {', '.join(lagging)}": lagging,
+        f"the authentication mode stays {mode.name.lower()}; `Auth on` enforces permissions": added and mode != Mode.ON,
+    }
+    for text in (text for text, applies in notes.items() if applies):
+        note(f"{session.settings.program}: {call}: {text}")
+    return count(added, "user"), {"users": added, "users_kept": kept}
 
 
 async def _some_keys(session: Session, call: Call, contents: Contents, stand: Stand) -> Result:
