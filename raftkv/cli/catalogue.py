@@ -20,6 +20,7 @@ from raftkv.cli.help import about_lines
 from raftkv.cli.main import _COMMANDS, _root
 from raftkv.cli.programs import command_table
 from raftkv.cli.shell.backslash import with_backslash_commands
+from raftkv.protocol.users import BY_NAME
 
 if TYPE_CHECKING:
     import argparse
@@ -131,6 +132,8 @@ def _words(argument: Argument) -> tuple[str, ...]:
     """
     if argument.completes in _KINDS:
         return (_KINDS[argument.completes],)
+    if argument.completes == "permissions":
+        return tuple(BY_NAME)
     return ("@",) if argument.is_value else tuple(choice.lower() for choice in argument.choices)
 
 

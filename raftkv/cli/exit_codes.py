@@ -32,9 +32,11 @@ class ExitCode(IntEnum):
 
 EXIT_CODE_HELP = {
     ExitCode.DONE: "success",
-    ExitCode.REFUSED: "request rejected (CAS mismatch, unknown gid, too large, busy, …)",
+    ExitCode.REFUSED: "request rejected (CAS mismatch, permission denied, unknown gid, too large, busy, …)",
     ExitCode.USAGE: "usage error: unknown command, wrong arguments, bad option",
-    ExitCode.UNAVAILABLE: "unavailable: no server or no leader responded within --timeout",
+    ExitCode.UNAVAILABLE: (
+        "unavailable: no server or no leader responded within --timeout, or a replica did not confirm a revocation"
+    ),
     ExitCode.NOT_FOUND: "key not found",
     ExitCode.UNHEALTHY: "unhealthy (Status)",
     ExitCode.OUTCOME_UNKNOWN: (
@@ -76,6 +78,8 @@ def exit_code_of(error: BaseException) -> ExitCode:
         return ExitCode.INTERRUPTED
     if isinstance(error, errors.OutcomeUnknown | errors.Expired):
         return ExitCode.OUTCOME_UNKNOWN
+    if isinstance(error, errors.Unconfirmed):
+        return ExitCode.UNAVAILABLE
     if isinstance(error, errors.Conflict | errors.Aborted):
         return ExitCode.CONFLICT
     # NotLeader and WrongGroup are answers of one server; when they outlive all retries, nobody served.
@@ -101,7 +105,8 @@ def describe(error: BaseException, *, controllers: tuple[str, ...] = (), command
     details = error.details
     if isinstance(error, errors.Unavailable) and _is_told(details, command):
         text = one_line(details.problem)
-    if exit_code_of(error) is ExitCode.UNAVAILABLE and controllers and not details.tried:
+    names_address = bool(details.tried) or isinstance(error, errors.Unconfirmed)
+    if exit_code_of(error) is ExitCode.UNAVAILABLE and controllers and not names_address:
         text = f"{text} (controllers {', '.join(controllers)})"
     advice = _advice_if_nothing_listens(details) or _advice(error)
     if not advice:
@@ -143,6 +148,7 @@ def _advice(error: RaftKVError) -> str:
         (errors.WrongGroup, "check `raftkv-ctl Query` and `raftkv-ctl Status`"),
         (errors.ConnectionLost, "retry, or check `raftkv-ctl Status`"),
         (errors.GroupExists, "`raftkv-ctl Wait` waits for the shards that are still migrating to the group"),
+        (errors.Denied, "an admin can grant permissions with `raftkv-ctl Allow`"),
         (errors.CasMismatch, "read the key again before retrying"),
         (errors.VersionMismatch, "read the key again before retrying"),
         (

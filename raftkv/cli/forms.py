@@ -20,6 +20,7 @@ from raftkv.cli.results import (
     Done,
     Existence,
     Found,
+    HeldLocks,
     Lifetime,
     Missing,
     MoveHealth,
@@ -27,7 +28,7 @@ from raftkv.cli.results import (
     Transactions,
     count,
 )
-from raftkv.cli.words import escape_bytes
+from raftkv.cli.words import escape_bytes, quote_word
 
 LINE_END = "\N{DOWNWARDS ARROW WITH CORNER LEFTWARDS}"
 CELL_CHARS_MAX = 200
@@ -91,6 +92,20 @@ def printable(data: bytes) -> str:
     """Return bytes as text for a terminal: UTF-8 as it is, with anything escaped that could steer the terminal."""
     text = data.decode("utf-8", "backslashreplace")
     return text if text.isprintable() else "".join(map(_printable_char, text))
+
+
+def as_typed(data: bytes) -> str:
+    """Return a word that the shell reads back as `data`. Letters of any script stay, and invisible ones are escaped."""
+    chars = [(char, char.encode("utf-8", "surrogateescape")) for char in data.decode("utf-8", "surrogateescape")]
+    kept = [not char.isascii() and char.isprintable() for char, _ in chars]
+    masked = b"".join(b"a" if is_kept else raw for (_, raw), is_kept in zip(chars, kept, strict=True))
+    if quote_word(masked) == masked:
+        return data.decode()
+    inside = (
+        char if is_kept else quote_word(b" " + raw)[2:-1].decode()
+        for (char, raw), is_kept in zip(chars, kept, strict=True)
+    )
+    return f'"{"".join(inside)}"'
 
 
 def _cell(data: bytes, line_end: str = "\\n") -> str:
@@ -363,7 +378,16 @@ def _health_lines(health: ClusterHealth) -> list[str]:
     return lines
 
 
-_COLOURS = {"down": 31, "UNHEALTHY:": 31, "unformed": 33, "waiting": 33, "arriving": 33, "healthy": 32, "leader": 1}
+_COLOURS = {
+    "down": 31,
+    "refuses": 31,
+    "UNHEALTHY:": 31,
+    "unformed": 33,
+    "waiting": 33,
+    "arriving": 33,
+    "healthy": 32,
+    "leader": 1,
+}
 """The colours of Status, as codes of the terminal (SGR): a word colours the line in which it stands.
 
 If a line has several of them, the first counts.
@@ -398,6 +422,7 @@ def _health_object(result: ClusterHealth) -> Mapping[str, Any]:
         "problems": list(result.problems),
         "notices": list(result.notices),
         "config": result.config_number,
+        "auth": result.auth,
         "replicas": [
             {
                 "role": replica.role,
@@ -504,6 +529,10 @@ def _transactions_object(result: Transactions) -> Mapping[str, Any]:
     }
 
 
+def _keys_cell(lock: HeldLocks) -> str:
+    return " ".join(map(_cell, lock.keys)) if lock.txid else "-"
+
+
 def _transaction_lines(result: Transactions) -> list[str]:
     """Return the open transactions and locks as lines, for the forms plain and table.
 
@@ -512,22 +541,26 @@ def _transaction_lines(result: Transactions) -> list[str]:
     lines: list[str] = []
     if result.transactions:
         rows = [
-            [txn.txid, txn.state, str(txn.coordinator), ranges(txn.shards), f"{txn.age_s:.0f}"]
+            [txn.txid or "-", txn.state, str(txn.coordinator), ranges(txn.shards), f"{txn.age_s:.0f}"]
             for txn in result.transactions
         ]
         lines += [*table(["TXID", "STATE", "COORDINATOR", "SHARDS", "SECONDS"], rows), ""]
     if result.locks:
         rows = [
-            [lock.txid, str(lock.gid), str(lock.shard), lock.kind, f"{lock.age_s:.0f}", " ".join(map(_cell, lock.keys))]
+            [lock.txid or "-", str(lock.gid), str(lock.shard), lock.kind, f"{lock.age_s:.0f}", _keys_cell(lock)]
             for lock in result.locks
         ]
         lines += [*table(["TXID", "GROUP", "SHARD", "LOCKS", "SECONDS", "KEYS"], rows), ""]
+    if not all(txn.txid for txn in result.transactions) or not all(lock.txid for lock in result.locks):
+        lines.append("transaction IDs and keys are shown only to admins")
     lines += [f"not listed: {text}" for text in result.unlisted]
     lines += [f"UNKNOWN: no leader of {name} answers" for name in result.unanswered]
     if not result.unanswered and not result.unlisted:
         holders = {lock.txid for lock in result.locks}
         number = count(len(result.transactions), "open transaction")
-        lines.append(f"{number} over several groups; {count(len(holders), 'transaction')} with locks")
+        shards = {lock.shard for lock in result.locks}
+        locked = count(len(shards), "shard") if "" in holders else count(len(holders), "transaction")
+        lines.append(f"{number} over several groups; {locked} with locks")
     return lines
 
 

@@ -17,6 +17,8 @@ TEXT_COLUMNS_MIN = 30
 """If the second column of a list would be narrower than this, each description goes below its term."""
 OPTION_COLUMNS_MAX = 20
 """A longer option gets its own line, so that it doesn't squeeze the descriptions of the others."""
+SYNOPSIS_COLUMNS_MAX = 28
+"""A longer synopsis widens the first column of its own topic only."""
 
 
 def help_text(table: CommandTable, command: Command | None = None) -> str:
@@ -33,11 +35,11 @@ def help_text(table: CommandTable, command: Command | None = None) -> str:
 
 def overview(commands: Sequence[Command], foot: str) -> str:
     """Return one row for each command, without its options, grouped by topic. The text `foot` follows."""
-    width = max(len(command.synopsis) for command in commands)
+    width = max(len(command.synopsis) for command in commands if len(command.synopsis) <= SYNOPSIS_COLUMNS_MAX)
     lines: list[str] = []
     for topic in dict.fromkeys(command.topic for command in commands):
         rows = [(command.synopsis, command.summary) for command in commands if command.topic == topic]
-        lines += [f"{topic}:", *_two_columns(rows, width)]
+        lines += [f"{topic}:", *_two_columns(rows, max(width, *(len(synopsis) for synopsis, _ in rows)))]
     return "\n".join([*lines, "", *_paragraphs(foot.splitlines())])
 
 

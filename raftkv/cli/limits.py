@@ -179,17 +179,43 @@ _REDIS = (
         "reads its Pub/Sub messages too slowly",
     ),
 )
+_USERS = (
+    Limit("protocol.limits.USERS_MAX", "users", "the cluster can't have more than", 2),
+    Limit("protocol.limits.USER_NAME_BYTES_MAX", "size of a user name in UTF-8", "a user name is limited to", 2),
+    Limit("protocol.limits.CREDENTIALS_MAX", "credentials (secrets or a certificate) per user", "already has", 2),
+    Limit(
+        "protocol.limits.GRANTS_MAX", "prefixes with permissions per user", "a user can have permissions on at most", 2
+    ),
+    Limit(
+        "protocol.limits.GRANT_PREFIX_BYTES_MAX", "size of such a prefix", "the prefix of a permission is limited to", 2
+    ),
+    Limit(
+        "protocol.limits.USER_TABLE_BYTES_MAX",
+        "total size of all user names, credentials and prefixes",
+        "the user table is limited to",
+        2,
+    ),
+    Limit("protocol.limits.SECRET_BYTES_MAX", "size of a secret that a client presents", "a secret is limited to"),
+    Limit("protocol.limits.CLUSTER_KEYS_MAX", "keys in a cluster key file", "keys; expected 1 to"),
+    Limit("protocol.limits.LOGIN_TIMEOUT_S", "seconds until a connection must log in", "no login within"),
+    Limit(
+        "protocol.limits.LOGIN_FAILURES_MAX",
+        "refused requests of a connection that has not logged in; it is then closed",
+        "the cluster requires a user and a secret",
+    ),
+)
 SECTIONS = {
     "Data": _DATA,
     "Transactions": _TRANSACTIONS,
+    "Users": _USERS,
     "Per daemon": _DAEMON,
     "Redis clients": _REDIS,
 }
 
 
-def number(limit: Limit) -> int:
+def number(limit: Limit) -> float:
     module, name = limit.constant.rsplit(".", 1)
-    value: int = getattr(importlib.import_module(f"raftkv.{module}"), name)
+    value: float = getattr(importlib.import_module(f"raftkv.{module}"), name)
     return value
 
 
@@ -215,7 +241,7 @@ def _shown(limit: Limit) -> str:
     for unit, size in (("MiB", 1 << 20), ("KiB", 1 << 10)):
         if "_BYTES_" in limit.constant and value % size == 0:
             return f"{value // size} {unit}"
-    return f"{value:,}"
+    return f"{value:,.0f}" if isinstance(value, float) and value.is_integer() else f"{value:,}"
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from typing import IO, Any, BinaryIO
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, one_line
 from raftkv.cli.forms import Forms
-from raftkv.cli.results import Lines, Missing, Nothing, Pairs, Result, Text, Values
+from raftkv.cli.results import DoneSoFar, Lines, Missing, Nothing, Pairs, Result, Text, Values
 from raftkv.client.settings import OUTPUTS
 
 NARROWEST = 60
@@ -62,12 +62,14 @@ class Printer:
             elif not isinstance(result, Nothing):
                 lines = forms.lines(result, form, colours=self._colours, columns=columns)
                 self._write(_folded(lines, columns) if isinstance(result, Text) and columns else lines)
-            return result.exit_code
         finally:  # also after an error, which may say how to go on behind what was shown
             try:
                 self._stream.flush()
             except OSError as error:
                 raise _cannot_write(error) from None
+        if isinstance(result, DoneSoFar):
+            await result.rest()
+        return result.exit_code
 
     def _write(self, lines: Iterable[bytes]) -> None:
         data = b"".join([line + b"\n" for line in lines])

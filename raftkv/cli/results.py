@@ -5,7 +5,7 @@ Results hold data, never formatted output. Failures are raised as exceptions.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +32,13 @@ class Done(Outcome):
     """The command has succeeded. `fields` are the values that it reports, such as the new version of a key."""
 
     fields: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DoneSoFar(Done):
+    """A result that must be printed at once, because it would be lost otherwise. `rest` then finishes the command."""
+
+    rest: Callable[[], Awaitable[None]]
 
 
 class Nothing(Outcome):
@@ -119,7 +126,7 @@ class ReplicaHealth:
     gid: int | None
     replica: int | None
     address: str
-    state: str  # as the replica says (leader, follower, …, unformed), or down
+    state: str  # as the replica says (leader, follower, …, unformed), or down, or refuses
     term: int | None = None
     commit_index: int | None = None
     applied_index: int | None = None
@@ -182,6 +189,7 @@ class ClusterHealth(Outcome):
     problems: Sequence[str]
     notices: Sequence[str] = ()
     """Lines for the user that are worth knowing, but are no problem: a higher level is possible, say."""
+    auth: str = "off"
 
     @property
     def exit_code(self) -> ExitCode:
@@ -249,6 +257,34 @@ class Transactions(Outcome):
 
 
 @dataclass(frozen=True, slots=True)
+class GrantRow:
+    """Permissions on a prefix. If `database` is given, the prefix is within that database of the Redis port."""
+
+    permissions: Sequence[str]
+    prefix: bytes
+    database: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class UserRow:
+    """One user: how many secrets it has, whether a client certificate logs it in, and its grants."""
+
+    name: str
+    secrets: int
+    certificate: bool
+    grants: Sequence[GrantRow]
+
+
+@dataclass(frozen=True, slots=True)
+class UserList(Outcome):
+    """What Users returns: the authentication mode, the number of the user table, and the users."""
+
+    mode: str
+    table: int
+    users: Sequence[UserRow]
+
+
+@dataclass(frozen=True, slots=True)
 class Text(Outcome):
     """Text for people, such as help. It is the same in all output forms."""
 
@@ -259,7 +295,7 @@ Seen = ClusterHealth | ClusterReleases | Transactions
 """What the commands return that ask all daemons: Status, `Upgrade --dry-run` and Txns."""
 OfKeys = Found | Missing | Values | Existence | Lifetime | Pairs
 """What the commands return that read keys."""
-Result = Done | Nothing | OfKeys | Lines | Configuration | Moves | Seen | Text
+Result = Done | Nothing | OfKeys | Lines | Configuration | Moves | Seen | UserList | Text
 
 
 def count(number: int, noun: str) -> str:

@@ -203,6 +203,7 @@ def test_unhealthy_is_exit_5_and_says_why() -> None:
         "healthy": False,
         "problems": ["group 1: no leader"],
         "config": None,
+        "auth": "off",
         "replicas": [
             {
                 "role": "shardkv",

@@ -15,6 +15,8 @@
     members            Replace, Add, Remove and Lead
     open_transactions  Txns
     upgrading          Upgrade
+    users              Users, Secret, Allow, Deny and Auth; access implements them
+    local_admin        keeps the admin of a secure local cluster from being locked out
 
 `cli/command_table.py` defines the command table, and `cli/programs.py` the two programs.
 """

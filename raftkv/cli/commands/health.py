@@ -7,17 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.members import admission_text, mistake_text, plan_text
 from raftkv.cli.commands.past_owners import holder_of, states_of, waiting_moves
 from raftkv.cli.results import ClusterHealth, MoveHealth, ReplicaHealth, ShardHealth
-from raftkv.client.members import UNFORMED, Answer, Members, View, members_of
+from raftkv.client.members import UNFORMED, Answer, Members, View, members_of, refused_at
 from raftkv.client.past_owners import Past, look_back
 from raftkv.protocol.certificates import Expiry, expiry_of
-from raftkv.protocol.errors import RaftKVError, TlsRefused
+from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, TlsRefused
 from raftkv.protocol.restores import CLOSED
 
 if TYPE_CHECKING:
@@ -43,14 +43,18 @@ RESTORING = f"{CLOSED}: after a break the same `raftkv-ctl Restore` goes on, and
 async def cluster_health(client: ControllersClient, controllers: Sequence[str], timeout_s: float) -> ClusterHealth:
     """Ask every replica of the cluster how it is, and return the health of the whole.
 
-    Raises RaftKVError only if no controller answers at all.
+    Raises RaftKVError only if no controller answers at all, or if a group refuses this client.
     """
     problems: list[str] = []
     notices: list[str] = []
-    ask_all = partial(ask, client, timeout_s=min(timeout_s, REPLICA_TIMEOUT_S), tls_refusals=problems)
+    refused: dict[str, RaftKVError] = {}
+    ask_all = partial(ask, client, timeout_s=min(timeout_s, REPLICA_TIMEOUT_S), tls_refusals=problems, refused=refused)
+    replicas_in = partial(replicas_of, problems=problems, notices=notices, refused=refused)
     answers = await ask_all(controllers)
     controllers = all_members(without_left(controllers, answers), answers)
     answers |= await ask_all([address for address in controllers if address not in answers])
+    if refused and not any(answers.values()):
+        raise next(iter(refused.values()))
     try:
         shard_map: ShardMap | None = await client.query()
     except Exception as error:
@@ -58,7 +62,7 @@ async def cluster_health(client: ControllersClient, controllers: Sequence[str], 
             raise
         shard_map = None
         problems.append(f"the shard map can't be read: {error}")
-    replicas = replicas_of("controller", None, controllers, answers, problems, notices)
+    replicas = replicas_in("controller", None, controllers, answers)
     note_backups(answers, problems, notices)
     coordinators = coordinators_of(answers)
     shards: list[ShardHealth] = []
@@ -69,7 +73,7 @@ async def cluster_health(client: ControllersClient, controllers: Sequence[str], 
         unasked = [address for address in addresses_of(groups) if address not in group_answers]
         group_answers |= await ask_all(unasked)
         for gid in sorted(groups):
-            replicas += replicas_of("shardkv", gid, groups[gid], group_answers, problems, notices)
+            replicas += replicas_in("shardkv", gid, groups[gid], group_answers)
         leaders = leaders_of(groups, group_answers)
         moves = moves_of(leaders, problems)
         past = await _past(client, shard_map, leaders, moves, problems)
@@ -80,7 +84,7 @@ async def cluster_health(client: ControllersClient, controllers: Sequence[str], 
         states = states_of({**groups, **left}, group_answers)
         needed = {holder_of(shard, past, states) for shard in past.owners} | {move.source for move in moves}
         for gid in [gid for gid in left if gid in needed]:
-            replicas += replicas_of("shardkv", gid, left[gid], group_answers, problems, notices, has_left=True)
+            replicas += replicas_in("shardkv", gid, left[gid], group_answers, has_left=True)
         moves += waiting_moves(shard_map, past, states, leaders, moves, problems)
         moves.sort(key=lambda move: (move.shard, move.config_number))
         shards = shards_of(shard_map, leaders, moves, problems)
@@ -91,12 +95,34 @@ async def cluster_health(client: ControllersClient, controllers: Sequence[str], 
         coordinator_answers |= await ask_all(unasked)
         answers |= coordinator_answers
         label = "coordinator" if len(coordinators) == 1 else f"coordinator-{gid}"
-        replicas += replicas_of(
-            "coordinator", None, known, coordinator_answers, problems, notices, operators_name=label
-        )
+        replicas += replicas_in("coordinator", None, known, coordinator_answers, operators_name=label)
     notices += certificates_of(answers)
     notices += levels_of(answers, len(replicas), problems)
-    return ClusterHealth(shard_map.num if shard_map else None, replicas, shards, moves, problems, notices)
+    mode, lines = authentication_of({replica.address: answers.get(replica.address) for replica in replicas})
+    return ClusterHealth(shard_map.num if shard_map else None, replicas, shards, moves, problems, notices + lines, mode)
+
+
+def authentication_of(answers: Mapping[str, Answer | None]) -> tuple[str, list[str]]:
+    """Return the authentication mode, and a line on it and on the replicas that lack the key or the user table.
+
+    There is no line if the mode is off and the replicas agree.
+    """
+    said = {address: answer for address, answer in answers.items() if answer and answer["state"] != UNFORMED}
+    auth = {address: answer.get("auth", {}) for address, answer in said.items()}  # earlier releases have none
+    newest: Answer = max(auth.values(), key=lambda each: int(each.get("table", 0)), default={})
+    mode, table = str(newest.get("mode", "off")), newest.get("table", 0)
+    keys = [set(each["keys"]) for each in auth.values() if each.get("keys")]
+    wrong = {
+        "no cluster key": [at for at, each in auth.items() if not each.get("keys") and (keys or mode != "off")],
+        f"user table older than #{table}": [at for at, each in auth.items() if each.get("table", 0) < table],
+        "user table not confirmed since the restart": [
+            at for at, each in auth.items() if each.get("keys") and not each["ready"]
+        ],
+    }
+    parts = [f"{what} at {', '.join(addresses)}" for what, addresses in wrong.items() if addresses]
+    if keys and not set.intersection(*keys):
+        parts.append("the daemons have no cluster key in common")
+    return mode, ["; ".join([f"authentication: {mode}", *parts])] if parts or mode != "off" else []
 
 
 def note_backups(answers: Mapping[str, Answer | None], problems: list[str], notices: list[str]) -> None:
@@ -225,18 +251,28 @@ async def _past(
 
 
 async def ask(
-    client: ControllersClient, addresses: Sequence[str], timeout_s: float, tls_refusals: list[str] | None = None
+    client: ControllersClient,
+    addresses: Sequence[str],
+    timeout_s: float,
+    tls_refusals: list[str] | None = None,
+    refused: dict[str, RaftKVError] | None = None,
+    request: Callable[[str], Awaitable[Answer]] | None = None,
 ) -> dict[str, Answer | None]:
-    """Ask the daemons at all addresses at once for their status.
+    """Ask the daemons at all addresses at once for their status, or send them another `request`.
 
-    The answer is None if a daemon refuses, can't be reached, or takes longer than `timeout_s`. The reasons of failed
-    TLS handshakes are added to `tls_refusals`: such a daemon runs, and a restart alone won't help.
+    The answer is None if a daemon fails, can't be reached, or takes longer than `timeout_s`. The reasons of failed
+    TLS handshakes are added to `tls_refusals`: such a daemon runs, and a restart alone won't help. NotAuthenticated and
+    Denied are added to `refused` if that is given, and raised otherwise.
     """
+    errors: dict[str, RaftKVError] = {} if refused is None else refused
 
     async def one(address: str) -> Answer | None:
         try:
             async with asyncio.timeout(timeout_s):
-                return await client.status_of(address)
+                return await (request or client.status_of)(address)
+        except (NotAuthenticated, Denied) as error:
+            errors[address] = refused_at(address, error)
+            return None
         except Exception as error:
             if not _is_refusal(error):
                 raise
@@ -244,12 +280,15 @@ async def ask(
                 tls_refusals.append(str(error))
             return None
 
-    return dict(zip(addresses, await asyncio.gather(*(one(address) for address in addresses)), strict=True))
+    answers = await asyncio.gather(*(one(address) for address in addresses))
+    if errors and refused is None:
+        raise next(iter(errors.values()))
+    return dict(zip(addresses, answers, strict=True))
 
 
 def _is_refusal(error: Exception) -> bool:
-    """Return whether an error comes from a server or the network. Anything else is a bug and must surface."""
-    return isinstance(error, RaftKVError | OSError | TimeoutError)
+    """Return whether an error is the cluster's or the network's. A bug must surface, and so must a refused client."""
+    return isinstance(error, RaftKVError | OSError | TimeoutError) and not isinstance(error, NotAuthenticated | Denied)
 
 
 def replicas_of(
@@ -262,11 +301,15 @@ def replicas_of(
     *,
     has_left: bool = False,
     operators_name: str = "",
+    refused: Mapping[str, RaftKVError] | None = None,
 ) -> list[ReplicaHealth]:
     """Return the health of each replica of one Raft group, and add what is wrong to `problems`.
 
     A change of members that is under way is added to `notices`. Operators call the group `operators_name`, by default
     its gid or role. An address where a member once lived, and where nobody answers, is left out.
+
+    `refused` has the errors of the daemons that refuse this client. One is raised unless the group's leader accepts the
+    client, which shows that the replica is at fault.
     """
     name = f"group {gid}" if gid is not None else f"the {role}s"
     if has_left:
@@ -285,14 +328,20 @@ def replicas_of(
         if answer is None:
             if members is not None and members.index >= 0 and address not in places:
                 continue
-            if change != "leaves":
+            refusal = (refused or {}).get(address)
+            if refusal is not None and leader is None:
+                raise refusal
+            if refusal is not None:
+                problems.append(f"{name}: a replica has an old user table or another cluster key: {refusal}")
+            elif change != "leaves":
                 advice = ""
                 if change == "joins":
                     command = f"raftkv-ctl Remove {operators_name}/{places[address]}"
                     advice = f"; start it again, or end the change with `{command}`"
                 problems.append(f"{name}: the replica at {address} is down{advice}")
+            state = "down" if refusal is None else "refuses"
             replicas.append(
-                ReplicaHealth(role, gid, places.get(address), address, "down", has_left=has_left, change=change)
+                ReplicaHealth(role, gid, places.get(address), address, state, has_left=has_left, change=change)
             )
             continue
         if gid is not None and answer["gid"] != gid:

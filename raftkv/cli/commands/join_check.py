@@ -24,14 +24,21 @@ async def look_before_join(
     """Ask who is at the addresses of a Join, before anything is changed.
 
     Returns the addresses that don't answer, and those that the Join lacks: other replicas of the group name them as
-    members. Raises LocalFailure if a daemon can't be a replica of the group that it is to join.
+    members. Raises LocalFailure if a daemon can't be a replica of the group that it is to join, and
+    NotAuthenticated or Denied if it refuses this client.
     """
-    from raftkv.protocol.errors import HandshakeRefused, RaftKVError
+    from raftkv.client.members import refused_at
+    from raftkv.protocol.errors import Denied, HandshakeRefused, NotAuthenticated, RaftKVError
+
+    refused: dict[str, RaftKVError] = {}
 
     async def ask(address: str) -> Mapping[str, Any] | HandshakeRefused | None:
         try:
             async with asyncio.timeout(min(timeout_s, LOOK_TIMEOUT_S)):
                 return await client.status_of(address)
+        except (NotAuthenticated, Denied) as error:
+            refused[address] = refused_at(address, error)
+            return None
         except HandshakeRefused as error:
             return error
         except (RaftKVError, OSError, TimeoutError):
@@ -40,6 +47,9 @@ async def look_before_join(
     asked = [(gid, address) for gid, addresses in groups.items() for address in addresses]
     every = list(dict.fromkeys([*controllers, *(address for _, address in asked)]))
     answers = dict(zip(every, await asyncio.gather(*map(ask, every)), strict=True))
+    for address in every:  # one controller may have an old user table
+        if address in refused and (address not in controllers or not any(map(answers.get, controllers))):
+            raise refused[address]
     ids = [answer["cluster_id"] for address in controllers if isinstance(answer := answers[address], Mapping)]
     cluster_id = next((known for known in ids if known), "")
     mine = [answer for address in controllers if isinstance(answer := answers[address], Mapping)]

@@ -15,7 +15,7 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.printers import note
 from raftkv.cli.results import ClusterReleases, Done, Result, count
 from raftkv.client.upgrade import Releases, releases
-from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 from raftkv.protocol.levels import DATABASES_PREFIX, GATEWAY_LEVEL
 
 if TYPE_CHECKING:
@@ -49,6 +49,8 @@ async def _prefix_refusals(session: Session, options: Mapping[str, Any]) -> list
     try:
         pairs = session.kv(options).scan(DATABASES_PREFIX, limit=1)
         return [f"{rule}, and there are such keys: give them other names" async for _ in pairs]
+    except (NotAuthenticated, Denied):
+        raise
     except RaftKVError:
         note(f"{session.settings.program}: {rule}; could not check for such keys, because a shard is not responding")
         return []

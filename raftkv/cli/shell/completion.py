@@ -15,10 +15,11 @@ from prompt_toolkit.completion import CompleteEvent, Completer, Completion
 from prompt_toolkit.document import Document
 
 from raftkv.cli.command_table import Argument, Command, CommandTable
-from raftkv.cli.forms import ranges
+from raftkv.cli.forms import as_typed, ranges
 from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.typed_line import Role, TypedWord, begin_word, typed_commands
 from raftkv.cli.words import quote_word
+from raftkv.protocol.users import BY_NAME
 
 CANDIDATES_MAX = 200
 FILES_SEEN_MAX = 2_000
@@ -114,23 +115,21 @@ def _options(table: CommandTable, command: Command | None, roles: list[Role], wo
                 yield Candidate(word.start, shown, option.help)
 
 
-def _as_typed(key: bytes) -> str:
-    """Return a key as a user would type it: letters of any script as they are, in quotes only where needed."""
-    of_ascii = bytes(byte for byte in key if byte < 0x80)
-    text = key.decode("utf-8", "replace")
-    if of_ascii != key and text.encode() == key and text.isprintable() and quote_word(of_ascii or b"a")[:1] != b'"':
-        return text
-    return quote_word(key).decode("ascii")
-
-
 def _argument(table: CommandTable, known: Known, argument: Argument, word: TypedWord) -> Iterator[Candidate]:
     yield from _choices(argument.choices, word)
     typed = word.data
     if argument.completes == "keys":
         for key in known.keys(typed):
-            yield Candidate(word.start, _as_typed(key), "key")
+            yield Candidate(word.start, as_typed(key), "key")
     elif argument.completes == "txids":
         yield from _choices(known.txids(), word)
+    elif argument.completes == "users":
+        yield from (Candidate(word.start, as_typed(name), "user") for name in known.users(typed))
+    elif argument.completes == "permissions" and not word.quote:
+        *given, last = typed.decode("utf-8", "replace").lower().split(",")
+        yield from (
+            Candidate(word.end - len(last), name) for name in BY_NAME if name.startswith(last) and name not in given
+        )
     elif argument.completes == "commands":
         yield from _commands(table.commands, word)
     elif argument.completes == "gids" and known.shard_map is not None:

@@ -1,21 +1,25 @@
 """The shell's command history: a size-limited file in `$XDG_STATE_HOME/raftkv/` that only its owner can read.
 
-Very long lines and lines that begin with a space are not saved.
+Very long lines and lines that begin with a space are not saved. A line with a secret is kept in memory only.
 """
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 
 from prompt_toolkit.history import FileHistory, History, InMemoryHistory
 
 from raftkv.cli.printers import note
+from raftkv.protocol.credentials import SECRET_PREFIX
 
 HISTORY_BYTES_MAX = 1_000_000
 """If the history file is larger than this when a shell starts, its older half is dropped."""
 LINE_CHARS_MAX = 10_000
+_SECRET = re.compile(f"{SECRET_PREFIX}[0-9a-f]{{16}}", re.IGNORECASE)
+"""The start of a secret or a cluster key, so that one that was pasted incompletely counts too."""
 
 
 class BoundedHistory(FileHistory):
@@ -28,6 +32,8 @@ class BoundedHistory(FileHistory):
 
     def store_string(self, string: str) -> None:
         """Append a line to the file. If that fails, the session goes on without an error."""
+        if _SECRET.search(string):
+            return
         try:
             super().store_string(string)
         except OSError:

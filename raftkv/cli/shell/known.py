@@ -23,7 +23,7 @@ TXIDS_MAX = 50
 
 
 class Known:
-    """What completion can offer: the shard map, members, keys and transactions that the shell has seen so far."""
+    """What completion can offer: the shard map, members, keys, users and transactions that the shell has seen."""
 
     def __init__(self) -> None:
         self.shard_map: ShardMap | None = None
@@ -31,6 +31,7 @@ class Known:
         """Who belongs to each group and who waits to, by the group's name: 1, controller."""
         self._keys: dict[bytes, None] = {}
         self._txids: dict[str, None] = {}
+        self._users: dict[bytes, None] = {}
 
     def keys(self, prefix: bytes) -> list[bytes]:
         """Return the known keys that begin with `prefix`, in order."""
@@ -39,6 +40,15 @@ class Known:
     def txids(self) -> list[str]:
         """Return the ids of the transactions that this session began, the latest first."""
         return [*reversed(self._txids)]
+
+    def users(self, prefix: bytes) -> list[bytes]:
+        """Return the known user names that begin with `prefix`, in order."""
+        return sorted(name for name in self._users if name.startswith(prefix))
+
+    def note_users(self, names: Iterable[str]) -> None:
+        """Remember user names for completion."""
+        for name in names:
+            _note(self._users, name.encode(), KEYS_MAX)
 
     def note_call(self, call: Call) -> None:
         """Remember the keys that a command was called with, for completion."""

@@ -37,7 +37,7 @@ from raftkv.cli.confirmation import after_preview, is_yes, preview_of, question_
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.oneshot import LeaveShell, complaint, interrupted
 from raftkv.cli.printers import OutputClosed, Printer, note
-from raftkv.cli.results import Configuration, Done, Found, Result
+from raftkv.cli.results import Configuration, Done, DoneSoFar, Found, Result, UserList
 from raftkv.cli.session import Session, TransactionClient
 from raftkv.cli.shell.backslash import with_backslash_commands
 from raftkv.cli.shell.completion import LineCompleter
@@ -340,7 +340,7 @@ class Shell:
         result = await carry_out(self.session, call)
         self._known.note_call(call)
         self._note_result(call, before, result)
-        sink = await self._sink(shell_command, paged)
+        sink = await self._sink(shell_command, paged and not isinstance(result, DoneSoFar))
         form = self.session.settings.output
         printer = self._printer.onto(sink.as_stream, "plain" if shell_command and form == "table" else form)
         try:
@@ -361,8 +361,8 @@ class Shell:
     def _note_result(self, call: Call, before: TransactionClient | None, result: Result) -> None:
         """Remember of a result what the shell needs later.
 
-        That is the number of operations for the prompt, keys, transactions and the shard map for completion, and the
-        user's own changes of the map, which need no notice.
+        That is the number of operations for the prompt, keys, transactions, users and the shard map for completion, and
+        the user's own changes of the map, which need no notice.
         """
         if self.session.transaction is None or self.session.transaction is not before:
             self._operations = 0
@@ -374,6 +374,10 @@ class Shell:
             self._own_configs.add(result.fields["config"])
         elif isinstance(result, Done) and "txid" in result.fields:
             self._known.note_txid(result.fields["txid"])
+        elif isinstance(result, Done) and "user" in result.fields:
+            self._known.note_users([result.fields["user"]])
+        elif isinstance(result, UserList):
+            self._known.note_users(user.name for user in result.users)
         elif isinstance(result, Configuration):
             known = self._known.shard_map
             if known is None or known.num < result.shard_map.num:

@@ -2,6 +2,8 @@
 
 The watcher has its own client. It long-polls one controller and periodically polls each group's leader, so it also
 detects an unreachable cluster. It never prints: it passes notices to the shell, which decides when to show them.
+
+It sends only requests that every user may send, and stops if its login is refused, so it doesn't fill the audit log.
 """
 
 from __future__ import annotations
@@ -68,9 +70,13 @@ class Watcher:
     async def run(self) -> None:
         """Watch, and close the client at the end."""
         from raftkv.client.tasks import gather_ordered
+        from raftkv.protocol.errors import NotAuthenticated
 
         try:
             await gather_ordered([self._follow_map(), self._follow_leaders()], 2)
+        except NotAuthenticated as error:
+            self._set_connected(True)
+            await self._tell(Notice(f"stopped monitoring the cluster: {error}"))
         except Exception as error:  # a bug: the shell goes on without, and its user should know
             await self._tell(Notice(f"stopped monitoring the cluster: {type(error).__name__}: {error}"))
         finally:
@@ -79,12 +85,14 @@ class Watcher:
     # ---- the map
 
     async def _follow_map(self) -> None:
-        from raftkv.protocol.errors import RaftKVError
+        from raftkv.protocol.errors import NotAuthenticated, RaftKVError
 
         while True:
             before = self._known.shard_map
             try:
                 latest = await self._client.wait_beyond(before.num if before is not None else -1)
+            except NotAuthenticated:
+                raise
             except (RaftKVError, OSError):
                 self._set_connected(False)
                 await asyncio.sleep(RETRY_S)
@@ -122,22 +130,23 @@ class Watcher:
         It asks the last known leader, and all replicas only if that one doesn't lead any more.
         """
         known = self._leaders.get(gid, "")
-        answers = await ask(self._client, [known], LEADER_TIMEOUT_S) if known in addresses else {}
+        answers = await self._ask([known]) if known in addresses else {}
         if not _leads(answers.get(known)):
-            answers = await ask(self._client, addresses, LEADER_TIMEOUT_S)
+            answers = await self._ask(addresses)
         leader, term = leader_among(answers)
+        detailed = {address: answer for address, answer in answers.items() if answer and "term" in answer}
         if leader is None:
             if gid == CONTROLLERS:  # the user may have named only some of them
-                self._controllers = tuple(all_members(addresses, answers))
+                self._controllers = tuple(all_members(addresses, detailed))
             self._silent_looks[gid] = self._silent_looks.get(gid, 0) + 1
             if self._silent_looks[gid] == SILENT_LOOKS and self.connected:
                 await self._tell(Notice(f"{_name(gid)}: no leader responds"))
             return
         was_said = self._silent_looks.pop(gid, 0) >= SILENT_LOOKS
-        if term < self._terms.get(gid, 0):
+        if leader in detailed and term < self._terms.get(gid, 0):
             return  # an old leader, which doesn't know of the new one
         self._leaders[gid], self._terms[gid] = leader, term
-        if answer := answers[leader]:
+        if answer := detailed.get(leader):
             membership = members_of(answer)
             self._known.members["controller" if gid == CONTROLLERS else str(gid)] = membership
             if gid == CONTROLLERS:  # they may move one by one while the shell is open
@@ -146,10 +155,16 @@ class Watcher:
         if was_said or (known and known != leader):
             await self._tell(Notice(f"{_name(gid)}: {leader} is now the leader"))
 
+    async def _ask(self, addresses: Sequence[str]) -> dict[str, Answer | None]:
+        """Without `monitor`, the answers have no terms and no members. A replica may not know a new user yet."""
+        return await ask(self._client, addresses, LEADER_TIMEOUT_S, refused={}, request=self._client.health_of)
+
 
 def leader_among(answers: Mapping[str, Answer | None]) -> tuple[str | None, int]:
     """Return address and term of the leader with the highest term; (None, 0) if there is none."""
-    leading = [(int(answer["term"]), address) for address, answer in answers.items() if answer and _leads(answer)]
+    leading = [
+        (int(answer.get("term", 0)), address) for address, answer in answers.items() if answer and _leads(answer)
+    ]
     if not leading:
         return None, 0
     term, address = max(leading)

@@ -47,7 +47,7 @@ def texts(line: str, program: str = "kv", *, asked: bool = True) -> list[str]:
         ("get 'great ", ['"great day"']),
         ('get "b\\xf', ['"b\\xff"']),
         ("get 日", ["日本語"]),
-        ("get é", [r'"\xc3\xa9 \xc3\xa0"']),
+        ("get é", ['"é à"']),
         ("put greeting ", []),
         ("lock greeting gree", ["greeting"]),
         ("scan --limit", ["--limit"]),
@@ -131,7 +131,18 @@ def test_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_every_kind_of_word_in_the_tables_is_known_to_completion() -> None:
     kinds = {argument.completes for table in (KV, CTL) for row in table.commands for argument in row.arguments}
-    assert kinds - {""} == {"keys", "gids", "shards", "txids", "files", "commands", "places", "waiting"}
+    assert kinds - {""} == {
+        "keys",
+        "gids",
+        "shards",
+        "txids",
+        "files",
+        "commands",
+        "places",
+        "waiting",
+        "users",
+        "permissions",
+    }
 
 
 def test_what_the_session_knows_is_bounded() -> None:
