@@ -7,13 +7,13 @@ confirmed it: a follower serves reads and Redis clients, too.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from raftkv.client.cluster import CONTROLLERS_SHARD, Cluster, bad_reply
 from raftkv.client.members import UNFORMED
-from raftkv.client.past_owners import LOOK_BACK_MAX, look_back
+from raftkv.client.past_owners import LOOK_BACK_MAX, Queried, look_back
 from raftkv.client.pool import Pool
 from raftkv.client.retry import brief
 from raftkv.client.routing import LATEST
@@ -26,9 +26,6 @@ from raftkv.protocol.levels import PRESENT, USERS_LEVEL
 from raftkv.protocol.messages import ConfigReply, Verb, decode_config_reply
 from raftkv.protocol.users import Mode, Outcome, UsersOp, name_problem, names_of
 
-if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
-
 ANSWER_TIMEOUT_S = 1.0
 POLL_S = 0.02
 POLL_S_MAX = 0.5
@@ -38,6 +35,14 @@ ASKED_AT_ONCE = 64
 _LONG_GONE = f"groups that left more than {LOOK_BACK_MAX} configurations ago"
 
 Answer = dict[str, Any] | RaftKVError
+
+
+class Client(Queried, Protocol):
+    """The part of `Controllers` that is used here."""
+
+    _cluster: Cluster
+
+    async def moved_away(self) -> Mapping[int, Sequence[str]]: ...
 
 
 class Grant(NamedTuple):
@@ -79,7 +84,7 @@ class UserChange(NamedTuple):
         return f"UserChange(table={self.table}, changed={self.changed}, lagging={self.lagging})"
 
 
-async def standing(client: Controllers) -> ConfigReply:
+async def standing(client: Client) -> ConfigReply:
     """Return all that the controllers tell any user with the latest shard map, such as the authentication mode."""
     cluster = client._cluster
     route = cluster.router.controllers_route
@@ -124,7 +129,7 @@ class Committed(NamedTuple):
 
 
 async def commit(
-    client: Controllers, command: str, op: int, args: list[Any], *, revokes: bool = False, secret: str = ""
+    client: Client, command: str, op: int, args: list[Any], *, revokes: bool = False, secret: str = ""
 ) -> Committed:
     """Commit a change of the user `args[0]`. With `revokes`, the wait is that of a revocation even for a repetition.
 
@@ -140,7 +145,7 @@ async def commit(
     return Committed(change._replace(secret=secret), revokes or has_revoked, rollout)
 
 
-async def commit_secret(client: Controllers, name: str, *, keep_old: bool) -> Committed:
+async def commit_secret(client: Client, name: str, *, keep_old: bool) -> Committed:
     """Generate a secret for a user, and commit it."""
     secret = new_secret()
     return await commit(client, "secret", SECRET, [name, hash_secret(secret.encode()), keep_old], secret=secret)
@@ -149,7 +154,7 @@ async def commit_secret(client: Controllers, name: str, *, keep_old: bool) -> Co
 class Rollout:
     """Asks all replicas which user table they have. Call `begin` before the change, and `wait` after it."""
 
-    def __init__(self, client: Controllers) -> None:
+    def __init__(self, client: Client) -> None:
         self._client = client
         self._cluster = client._cluster
         self._map: ShardMap | None = None
@@ -158,7 +163,7 @@ class Rollout:
         self._is_logged_out = False
 
     @classmethod
-    async def begin(cls, client: Controllers, name: str | None = None) -> Rollout:
+    async def begin(cls, client: Client, name: str | None = None) -> Rollout:
         """Prepare for a change of the user `name`. Raise BadRequest below the cluster version that has users.
 
         The caller may revoke its own access, and then can't learn of members and departed groups any more. So if `name`
