@@ -142,6 +142,8 @@ class Caller:
                     patience_s = DIAL_PATIENCE_S if len(replicas.addresses) > 1 else CONNECT_TIMEOUT_S
                     channel = await self.pool.get(address, timeout_s=min(patience_s, call.deadline - now))
                     now = loop.time()
+                    if call.patience is not None and now >= call.patience.deadline_s:
+                        continue  # cancelled while dialling: the caller's permission may have been revoked
                 check_server(channel, replicas.role, replicas.gid)
                 question = body(route) if callable(body) else body
                 if relayed:
