@@ -8,6 +8,7 @@ A module imports only from those listed below it:
     worker/       the process that runs scripts
     admission     the checks that every command passes
     table         the command table
+    permissions   compares a command with a user's permissions
     commands/     one function for each command
     gateway       state shared by the sessions of one node
     nodes         the other nodes' listeners, for CLUSTER and MOVED

@@ -9,14 +9,19 @@ from raftkv.daemons.redis.commands.keys import check_target_database
 from raftkv.daemons.redis.commands.pubsub import check_for_subscriber
 from raftkv.daemons.redis.execution.command import Command, Kind, Spec, has_arity, wrong_arity
 from raftkv.daemons.redis.execution.view import check_key
+from raftkv.daemons.redis.permissions import Forbidden, lack_of
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.table import HELP, find
 from raftkv.daemons.redis.wire.parser import Request
-from raftkv.daemons.redis.wire.replies import SHOWN_BYTES, Refusal, shown
+from raftkv.daemons.redis.wire.replies import SHOWN_BYTES, Refusal, shown, without_secrets
+from raftkv.protocol.users import READ, WRITE, Permissions
 
 
 def admit(session: Session, request: Request) -> Command:
-    """Return the command, in the session's database. Raise Refusal if it is malformed, or not allowed there."""
+    """Return the command, in the session's database. Raise Refusal if it is malformed, or not allowed there.
+
+    If all that it lacks is a permission, the Refusal is `Forbidden`.
+    """
     spec = _spec_for_script(session, request) if session.is_script else _spec_for_client(session, request)
     if spec.subcommands is not None and len(request) > 1:
         spec = _check_subcommand(spec, spec.subcommands, request)
@@ -27,7 +32,26 @@ def admit(session: Session, request: Request) -> Command:
     if spec.uses_view:
         for key in command.keys:
             check_key(key)
+    login = session.login
+    if login.user is not None:
+        command.identity = session.identity
+    if login.is_checked and not _is_allowed_on_keys(command, login.permissions):
+        lack = lack_of(command, login.permissions)
+        if lack is not None:
+            raise Forbidden(command, lack)
     return command
+
+
+def _is_allowed_on_keys(command: Command, permissions: Permissions) -> bool:
+    """A shortcut for GET, SET and the like: `lack_of` gives the same answer."""
+    spec = command.spec
+    if not spec.is_plain or spec.find_needs is not None or spec.subcommands is not None:
+        return False
+    prefixes = permissions.read if spec.needs == READ else permissions.write if spec.needs == WRITE else ()
+    for key in command.keys:  # noqa: SIM110 - a generator would cost more than the check
+        if not key.startswith(prefixes):
+            return False
+    return True
 
 
 def _spec_for_client(session: Session, request: Request) -> Spec:
@@ -60,13 +84,14 @@ def _spec_for_script(session: Session, request: Request) -> Spec:
     return spec
 
 
-def _check_subcommand(spec: Spec, arities: dict[str, int], request: Request) -> Spec:
+def _check_subcommand(spec: Spec, subcommands: dict[str, tuple[int, int]], request: Request) -> Spec:
     """Return the row that executes the subcommand, or raise Refusal."""
-    name = shown(request[1]).lower()
-    arity = 2 if name == "help" else arities.get(name)
-    if arity is None:
+    name = shown(request[1].lower())
+    if name != "help" and name not in subcommands:
+        if spec.name == "acl":
+            raise Refusal("ERR only ACL WHOAMI is supported; manage users with `raftkv-ctl users`, `allow` and `deny`")
         raise Refusal(f"ERR unknown subcommand '{shown(request[1])}'. Try {spec.name.upper()} HELP.")
-    if not has_arity(request, arity):
+    if not has_arity(request, 2 if name == "help" else subcommands[name][0]):
         raise wrong_arity(f"{spec.name}|{name}")
     return HELP[spec.name] if name == "help" else spec
 
@@ -76,5 +101,5 @@ def _unknown(request: Request) -> Refusal:
     for arg in request[1:]:
         if len(arguments) >= SHOWN_BYTES:
             break
-        arguments += f"'{shown(arg[: SHOWN_BYTES - len(arguments)])}' "
+        arguments += f"'{shown(without_secrets(arg[: 2 * SHOWN_BYTES])[: SHOWN_BYTES - len(arguments)])}' "
     return Refusal(f"ERR unknown command '{shown(request[0])}', with args beginning with: {arguments}")

@@ -1,6 +1,7 @@
 """One Redis client's socket: feeds its pipeline, writes the replies, and applies backpressure in both directions.
 
-Reading pauses while too many requests are queued, or while the client doesn't read its replies.
+Reading pauses while too many requests are queued, or while the client doesn't read its replies. A client that must
+log in has LOGIN_TIMEOUT_S and HELLO_BYTES_MAX to do so.
 """
 
 from __future__ import annotations
@@ -10,18 +11,21 @@ import logging
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftkv.daemons.redis.pipeline import Pipeline
+from raftkv.daemons.redis.session.login import is_stranger
 from raftkv.daemons.redis.session.state import Session
-from raftkv.daemons.redis.wire.parser import Parser
+from raftkv.daemons.redis.wire.parser import Parser, ProtocolError
 from raftkv.daemons.redis.wire.replies import error_line
 from raftkv.protocol.addresses import format_address
 from raftkv.protocol.connection import keep_alive
 from raftkv.protocol.descriptors import shortage
-from raftkv.protocol.errors import Busy
+from raftkv.protocol.errors import Busy, RaftKVError
 from raftkv.protocol.holdings import NOTED_BYTES_MIN, Holdings
 from raftkv.protocol.limits import (
     CLIENT_HIGH_WATER_BYTES,
     CLIENT_LOW_WATER_BYTES,
     CLOSE_TIMEOUT_S,
+    HELLO_BYTES_MAX,
+    LOGIN_TIMEOUT_S,
     WRITE_HIGH_WATER_BYTES,
 )
 
@@ -39,6 +43,8 @@ UNREAD_BYTES_MAX: Final = 32 * 1024 * 1024
 """A subscriber that leaves this many bytes unread is closed."""
 RECOUNT_BYTES: Final = 1024 * 1024
 """The queue's size is recounted each time this much has been received. Counting each request would cost too much."""
+LOGIN_STEP_BYTES: Final = 1_024
+"""Before login, this much is parsed at a time. Each request also counts for this much, to cover its reply."""
 
 
 class RedisConnection(asyncio.Protocol):
@@ -61,6 +67,12 @@ class RedisConnection(asyncio.Protocol):
         self._is_pumping = False
         self._is_writing_paused = False
         self._is_reading = True
+        self._has_data = False
+        self._login_timer: asyncio.TimerHandle | None = None
+        """Set while the client has to log in."""
+        self._login_bytes = 0
+        self._unparsed = b""
+        """What has been received before login, and hasn't been given to the parser yet."""
 
     # ---- asyncio.Protocol
 
@@ -80,6 +92,9 @@ class RedisConnection(asyncio.Protocol):
             self._close_with("ERR max number of clients reached")
         else:
             gateway.sessions[session] = None
+            session.login = gateway.logins.connect(session.peername, None, self._revoke)
+            session.login.is_within = self.pipeline.is_within_permissions
+            self.login_changed()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._detach()
@@ -95,7 +110,13 @@ class RedisConnection(asyncio.Protocol):
         parser = self._parser
         if self.transport is None:
             return
-        self.pipeline.queue += parser.feed(data)
+        if not self._has_data:
+            self._has_data = True
+            self._note_certificate()
+        if self._login_timer is not None or self._unparsed:
+            self._unparsed += data
+        else:
+            self.pipeline.queue += parser.feed(data)
         self._uncounted_bytes += len(data)
         if self._uncounted_bytes > RECOUNT_BYTES:
             self._count_queue()
@@ -137,6 +158,14 @@ class RedisConnection(asyncio.Protocol):
         if was_accounted or self._is_accounted:
             self._holdings.note(self, held if self._is_accounted else 0)
 
+    def login_changed(self) -> None:
+        login = self.session.login
+        self.session.identity = (login.name or login.certificate or "").encode() + b"\0" + login.credential
+        if not is_stranger(self._gateway.logins, login):
+            self._cancel_login_timer()
+        elif self._login_timer is None:
+            self._login_timer, self._login_bytes = self._loop.call_later(LOGIN_TIMEOUT_S, self._login_is_due), 0
+
     def close(self) -> None:
         """Send the replies that are complete, and close. Commands in flight continue, but their replies are dropped."""
         transport = self.transport
@@ -156,6 +185,48 @@ class RedisConnection(asyncio.Protocol):
         else:
             self._close_with(f"ERR {error.what}")
 
+    # ---- logging in
+
+    def _note_certificate(self) -> None:
+        """The TLS handshake ends after `connection_made`, and before the first data."""
+        assert self.transport is not None
+        login, name = self.session.login, self.transport.get_extra_info("common_name")
+        if name != login.certificate:
+            login.certificate = name
+            self._gateway.logins.log_out(login)
+            self.login_changed()
+
+    def _parse_before_login(self) -> bool:
+        """Parse `_unparsed` until there is a request, and return whether there is one."""
+        pipeline = self.pipeline
+        self.login_changed()  # authentication may have been turned off
+        while self._unparsed and not pipeline.queue:
+            size = len(self._unparsed) if self._login_timer is None else min(len(self._unparsed), LOGIN_STEP_BYTES)
+            if self._login_timer is not None and self._login_bytes + size > HELLO_BYTES_MAX:
+                self._parser.error, self._unparsed = ProtocolError("too much data before AUTH"), b""
+            else:
+                pipeline.queue += self._parser.feed(self._unparsed[:size])
+                self._unparsed = self._unparsed[size:]
+                self._login_bytes += size + LOGIN_STEP_BYTES * len(pipeline.queue)
+        return bool(pipeline.queue)
+
+    def _login_is_due(self) -> None:
+        self._note_certificate()
+        self._cancel_login_timer()
+        if is_stranger(self._gateway.logins, self.session.login):
+            self._close_with(f"NOAUTH Authentication required within {LOGIN_TIMEOUT_S:g} s of connecting.")
+
+    def _cancel_login_timer(self) -> None:
+        if self._login_timer is not None:
+            self._login_timer.cancel()
+            self._login_timer = None
+
+    def _revoke(self, reason: RaftKVError) -> None:
+        """Close without an error: the client would take it for the reply to a command that may have been applied."""
+        self.session.is_revoked = True
+        self._gateway.unsubscribe_all(self.session)
+        self.close()
+
     # ---- internals
 
     def _pump(self) -> None:
@@ -164,7 +235,9 @@ class RedisConnection(asyncio.Protocol):
             return
         self._is_pumping = True
         pipeline, session = self.pipeline, self.session
-        while pipeline.queue and not pipeline.is_busy and not session.close_after_reply:
+        while not pipeline.is_busy and not session.close_after_reply:
+            if not pipeline.queue and not (self._unparsed and self._parse_before_login()):
+                break
             if pipeline.output_bytes > WRITE_HIGH_WATER_BYTES:
                 self._flush()
             if self._is_writing_paused or self.transport is None:
@@ -201,7 +274,7 @@ class RedisConnection(asyncio.Protocol):
     def _update_reading(self) -> None:
         if self._queue_bytes:
             self._count_queue()
-        is_full = len(self.pipeline.queue) >= QUEUE_MAX or self._queue_bytes >= QUEUE_BYTES_MAX
+        is_full = len(self.pipeline.queue) >= QUEUE_MAX or self._queue_bytes >= QUEUE_BYTES_MAX or bool(self._unparsed)
         wanted = not is_full and not self._is_writing_paused
         if wanted is not self._is_reading and self.transport is not None:
             self._is_reading = wanted
@@ -224,11 +297,13 @@ class RedisConnection(asyncio.Protocol):
     def _detach(self) -> None:
         """Stop sending and retrying the client's commands, and free their memory."""
         self.transport = self.session.client = None
+        self._gateway.logins.disconnect(self.session.login)
+        self._cancel_login_timer()
         self.session.timeout.end()
         self.session.end_transaction()
         self.pipeline.queue.clear()
         self.pipeline.output.clear()
-        self._parser = Parser()
+        self._parser, self._unparsed = Parser(), b""
 
 
 def _address(name: Any) -> str:

@@ -16,11 +16,13 @@ from raftkv.daemons.redis.execution.census import Census
 from raftkv.daemons.redis.execution.command import Command, Kind
 from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.daemons.redis.execution.executor import Executor
+from raftkv.daemons.redis.execution.jobs import WorkerJob
 from raftkv.daemons.redis.execution.local import LocalStore
 from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.execution.scanning import Scanner, Scope
 from raftkv.daemons.redis.nodes import Nodes
 from raftkv.daemons.redis.pubsub.bus import Bus
+from raftkv.daemons.redis.scripting.messages import Ask, Lacks
 from raftkv.daemons.redis.scripting.pool import Launch, Pool
 from raftkv.daemons.redis.scripting.runner import Runner
 from raftkv.daemons.redis.scripting.sources import Sources
@@ -31,6 +33,7 @@ from raftkv.daemons.redis.wire.replies import Refusal, shown
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.levels import DATABASES_PREFIX, GATEWAY_LEVEL
 from raftkv.protocol.limits import CONNECTIONS_MAX
+from raftkv.protocol.users import ADMIN
 
 if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Logins
@@ -51,7 +54,7 @@ class Gateway:
     """The Redis state of one daemon.
 
     The last two arguments need the command table, which depends on this class. `answer_broadcast(gateway, args)` is a
-    node's part of a `broadcast`. `answer_worker(gateway, database, args)` replies to a command that a worker can't run.
+    node's part of a `broadcast`. `answer_worker(gateway, job, question)` replies to a worker.
     """
 
     def __init__(
@@ -65,7 +68,7 @@ class Gateway:
         pid: int,
         launch_worker: Launch,
         answer_broadcast: Callable[[Gateway, Request], Any],
-        answer_worker: Callable[[Gateway, int, Request], Awaitable[Any]],
+        answer_worker: Callable[[Gateway, WorkerJob, Ask | Lacks], Awaitable[Any]],
     ) -> None:
         self.options = options
         self.role = role
@@ -76,7 +79,9 @@ class Gateway:
         self._answer_broadcast = answer_broadcast
         self.now_s = asyncio.get_running_loop().time
         self.started_s = self.now_s()
-        self.boot = self._last_id = rng.getrandbits(ID_BITS)
+        # The output of a generator reveals its state. So what clients see doesn't come from the one for secret IDs.
+        public_rng = random.Random(logins.entropy(16))
+        self.boot = self._last_id = public_rng.getrandbits(ID_BITS)
         self.nodes = Nodes(options, role, rng, node_key(options, store)) if options.redis_mode == "cluster" else None
         """None outside of cluster mode, where commands are forwarded instead of redirected."""
         self.is_cluster = self.nodes is not None
@@ -93,7 +98,7 @@ class Gateway:
         self.runner = Runner(self.pool, self.databases_obstacle, serves, partial(answer_worker, self))
         redirect = None if self.nodes is None else self.nodes.redirection
         self.executor = Executor(local, RemoteStore(kv, self.runner.run, tasks), redirect, rng)
-        self.scanner = Scanner(kv, rng, local.shards if self.is_cluster else None)
+        self.scanner = Scanner(kv, public_rng, local.shards if self.is_cluster else None)
         self.census = Census(self.scanner, tasks)
         self.bus = Bus(
             options,
@@ -115,6 +120,10 @@ class Gateway:
 
     def call(self, session: Session, command: Command) -> Any:
         """Execute a command that has no view. Return its reply, which may be a Refusal or an awaitable."""
+        name, permission = command.spec.permission_of(command.args)
+        if permission == ADMIN or (command.kind is Kind.SCAN and command.spec.may_write):
+            details = {"database": command.database} if name == "flushdb" else {}
+            self.logins.changed(session.login, f"redis:{name}", "requested", details)
         try:
             if command.kind is Kind.SESSION:
                 return command.spec.run(session, command.args)

@@ -10,8 +10,12 @@ from raftkv.daemons.redis.admission import admit
 from raftkv.daemons.redis.commands import clients, pubsub, scripts
 from raftkv.daemons.redis.connection import RedisConnection
 from raftkv.daemons.redis.execution.command import Kind
+from raftkv.daemons.redis.execution.jobs import WorkerJob
 from raftkv.daemons.redis.gateway import Gateway
+from raftkv.daemons.redis.permissions import Forbidden
+from raftkv.daemons.redis.scripting.messages import Ask, Lacks
 from raftkv.daemons.redis.scripting.pool import Launch, ProcessWorker
+from raftkv.daemons.redis.session.login import Lack, refuse
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.errors import resolve
 from raftkv.daemons.redis.wire.parser import Request
@@ -26,6 +30,9 @@ if TYPE_CHECKING:
     from raftkv.daemons.tasks import Tasks
     from raftkv.protocol.holdings import Holdings
     from raftkv.storage.store import Store
+
+LACKS_MAX = 1_024
+"""How many audited refusals of scripts a session remembers. A retry audits further ones again."""
 
 _BROADCASTS = {b"client": clients.answer_here, b"pubsub": pubsub.answer_here, b"script": scripts.answer_here}
 
@@ -92,11 +99,37 @@ def _answer_broadcast(gateway: Gateway, args: Request) -> Any:
     return answer(gateway, args)
 
 
-async def _answer_worker(gateway: Gateway, database: int, args: Request) -> Any:
+async def _answer_worker(gateway: Gateway, job: WorkerJob, question: Ask | Lacks) -> Any:
+    try:
+        if isinstance(question, Lacks):
+            return _refuse_script(gateway.logins, job, question.lack)
+        return await _execute_for_worker(gateway, job.owner, question.database, question.args)
+    except Refusal as refusal:
+        return Refusal(str(refusal))  # a subclass may not be picklable
+
+
+def _refuse_script(logins: Logins, job: WorkerJob, lack: Lack) -> Refusal | None:
+    """Audit a script's missing permission, once however often it is retried. Return or raise its Refusal, if any."""
+    session: Session = job.owner
+    if (job, lack) in session.script_lacks:
+        return Refusal(lack.reply) if logins.is_enforced(session.login) else None
+    if len(session.script_lacks) < LACKS_MAX:
+        session.script_lacks.add((job, lack))
+    if session.login.is_checked:
+        refuse(logins, session, lack)
+    return None
+
+
+async def _execute_for_worker(gateway: Gateway, owner: Session, database: int, args: Request) -> Any:
     """Reply to a command of a script or MULTI that its worker can't execute. The run may be retried: no effects."""
     session = Session(0, gateway.databases_obstacle)
-    session.database = database
-    command = admit(session, args)
+    session.database, session.login = database, owner.login
+    try:
+        command = admit(session, args)
+    except Forbidden as forbidden:  # it has been audited before
+        if gateway.logins.is_enforced(session.login):
+            raise
+        command = forbidden.command
     if command.spec.name in pubsub.PUBLISHING:
         return await pubsub.count_receivers(gateway, args)
     reply = gateway.call(session, command)

@@ -16,17 +16,21 @@ from inspect import isawaitable
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, final
 
+from raftkv.client.patience import with_patience
 from raftkv.daemons.redis.admission import admit
 from raftkv.daemons.redis.commands import pubsub, scripts, transactions
 from raftkv.daemons.redis.execution.command import COSTLY_MAX, Command, Kind
 from raftkv.daemons.redis.execution.local import LOAD_STEP
 from raftkv.daemons.redis.execution.queues import SCRIPTS_MAX
 from raftkv.daemons.redis.execution.router import Route, Runs, route_of
+from raftkv.daemons.redis.permissions import Forbidden, is_within
+from raftkv.daemons.redis.session.login import NotReady, refuse
 from raftkv.daemons.redis.session.state import Session
-from raftkv.daemons.redis.wire.errors import DISCONNECT, refusal_of, resolve
+from raftkv.daemons.redis.wire.errors import DISCONNECT, refusal_of, resolve, without_txids
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK, OK_BYTES, Encoded, Refusal, encode
 from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.users import ADMIN
 
 if TYPE_CHECKING:
     from raftkv.daemons.redis.gateway import Gateway
@@ -37,6 +41,8 @@ TIMEOUT_S: Final = 4.0
 """How long a run may take to enter a log: less than the 5 s after which clients resend it."""
 HALF_CLOSED_TIMEOUT_S: Final = 0.5
 """The same for a client that has closed its sending side. Most of those have gone, but some, like `nc`, still read."""
+HOLD_S: Final = 3.0
+"""How long commands wait for a node that has just started to confirm its user table."""
 RUN_MAX: Final = 1_024
 RUN_ARGUMENTS_MAX: Final = 4 * RUN_MAX
 RUN_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -67,13 +73,17 @@ class Pipeline:
         self._pause = gateway.pause
         self._now_s: Callable[[], float] = gateway.now_s
         self._runs = Runs(gateway.executor, session.timeout, self._finish)
+        self._audited = 0
+        """In trial mode, the look-ahead has audited the requests before this position in the queue."""
+        self._overdue = 0
+        """The requests before this position have waited for HOLD_S."""
 
     def step(self) -> None:
         """Answer the first request of the queue, or start a run with it."""
         session, request = self._session, self.queue[0]
         session.active_s = self._now_s()
         try:
-            command = admit(session, request)
+            command = self._admit(request, 0)
             session.last_command = command.spec.name
             session.timeout.deadline_s = session.active_s + (
                 HALF_CLOSED_TIMEOUT_S if self.is_half_closed else TIMEOUT_S
@@ -93,8 +103,45 @@ class Pipeline:
             if request[0].lower() in HTTP_LINES:
                 log.warning("%s sent an HTTP request to the Redis port; closed the connection", session.peername)
                 session.close()
+            elif isinstance(refusal, NotReady) and not self._overdue and not self._gateway.logins.current.is_set():
+                self.is_busy = True
+                self._gateway.tasks.start(self._hold(), "redis-hold")
             else:
                 self._finish(None, [transactions.note_refusal(session, request, refusal)])
+
+    def is_within_permissions(self) -> bool:
+        """Whether the session's permissions cover what it has set up, and the commands that may be in flight."""
+        for request in islice(self.queue, RUN_MAX if self.is_busy else 0):
+            try:
+                if admit(self._session, request).kind > Kind.SCRIPT and request[0].lower() not in pubsub.TOPICS:
+                    break  # it runs alone
+            except Refusal as refusal:
+                if isinstance(refusal, Forbidden):
+                    return False
+                break
+        return is_within(self._session)
+
+    def _admit(self, request: Request, position: int) -> Command:
+        """Admit the request at this position of the queue, and audit a missing permission once. Raise Refusal."""
+        try:
+            return admit(self._session, request)
+        except Forbidden as forbidden:
+            logins = self._gateway.logins
+            if logins.is_enforced(self._session.login):
+                if not position:
+                    refuse(logins, self._session, forbidden.lack)
+                raise
+            if position >= self._audited:
+                self._audited = position + 1
+                refuse(logins, self._session, forbidden.lack)
+            return forbidden.command
+
+    async def _hold(self) -> None:
+        try:
+            await asyncio.wait_for(self._gateway.logins.current.wait(), HOLD_S)
+        except TimeoutError:
+            self._overdue = len(self.queue)
+        self._finish(None, [])
 
     def half_close(self) -> bool:
         """Note that the client sends no more. Return whether it still has replies to get."""
@@ -115,7 +162,7 @@ class Pipeline:
             if arguments > arguments_max:
                 break  # before `admit`: a huge command would be admitted again for each run in front of it
             try:
-                command = admit(self._session, request)
+                command = self._admit(request, len(run))
                 if route is None:
                     joins = command.spec is first.spec
                 else:
@@ -145,6 +192,8 @@ class Pipeline:
             self._executor.remote.start(gateway.call(session, command), session.timeout, self._finish_one, None)
         else:
             reply = gateway.call(session, command)
+            if isinstance(reply, NotReady):
+                raise reply
             if session.silent_for and command.spec.name in pubsub.SUBSCRIBING and isinstance(reply, Encoded):
                 session.push(bytes(reply))  # CLIENT REPLY doesn't suppress confirmations
             self._finish_one(None, reply)
@@ -167,6 +216,8 @@ class Pipeline:
     def _finish(self, _: None, results: list[Any]) -> None:
         """Answer the first requests of the queue with these replies or errors, and continue with the next."""
         self.is_busy = False
+        if self._session.script_lacks:
+            self._session.script_lacks.clear()
         if self._session.client is not None:
             self._gateway.commands_processed += len(results)
             for result in results:
@@ -191,6 +242,7 @@ class Pipeline:
 
     async def _answer_in_order(self, replies: list[Any]) -> None:
         session = self._session
+        with_patience(session.timeout)
         for pending in replies[:-1]:
             reply = await resolve(pending)
             session.push(b"")  # so that the reply is flushed before the run ends
@@ -207,6 +259,8 @@ class Pipeline:
         if session.client is None:
             return
         self.queue.popleft()
+        if self._audited or self._overdue:
+            self._audited, self._overdue = max(0, self._audited - 1), max(0, self._overdue - 1)
         if session.silent_for:
             session.silent_for -= session.silent_for > 0
         elif result is OK:
@@ -216,7 +270,10 @@ class Pipeline:
         elif type(result) is int:
             self.send(b":%d\r\n" % result)
         else:
-            self.send(encode(refusal_of(result) if isinstance(result, RaftKVError) else result, session.resp3))
+            reply: Any = refusal_of(result) if isinstance(result, RaftKVError) else result
+            if session.login.is_checked and isinstance(reply, Refusal) and not session.login.permissions.allows(ADMIN):
+                reply = without_txids(reply)
+            self.send(encode(reply, session.resp3))
 
     def send(self, data: bytes) -> None:
         self.output.append(data)

@@ -6,6 +6,7 @@ import asyncio
 import copy
 import random
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import cache
 from types import SimpleNamespace
 from typing import Any, cast
@@ -13,6 +14,7 @@ from typing import Any, cast
 import hiredis
 
 from raftkv.client.patience import Waiting
+from raftkv.daemons.access.logins import Logins
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.redis.admission import admit
 from raftkv.daemons.redis.connection import RedisConnection
@@ -32,6 +34,7 @@ from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.records import Found, Item
 from raftkv.machines.txn_commands import TXN_PREPARE, make_txid
+from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.holdings import Holdings
 from raftkv.protocol.levels import GATEWAY_LEVEL
 from raftkv.raft.messages import RequestVote
@@ -75,6 +78,7 @@ class FakeRemote:
         self.touched: set[bytes] = set()
         """The keys that served requests have read or written."""
         self._gateway = gateway
+        self._real = gateway.executor.remote
 
     # ---- for the gateway
 
@@ -91,8 +95,10 @@ class FakeRemote:
         return key
 
     def start(self, work: Any, timeout: Waiting, deliver: Deliver, token: Any) -> None:
-        assert isinstance(work, Write | bytes), "the rig has no SDK for scans"
-        self._add((work, deliver, token))
+        if isinstance(work, Write | bytes):
+            self._add((work, deliver, token))
+        else:  # a scan, which needs a test to replace the scanner's SDK
+            self._real.start(work, timeout, deliver, token)
 
     def _add(self, request: Batch | tuple[Write | bytes, Deliver, Any]) -> None:
         self.waiting.append(request)
@@ -215,6 +221,7 @@ class FakeTransport(asyncio.Transport):
         self.reading = True
         self.closed = False
         self.socket: Any = None
+        self.common_name: str | None = None
 
     @property
     def sent(self) -> bytes:
@@ -237,7 +244,7 @@ class FakeTransport(asyncio.Transport):
         self.high = high
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return {"peername": ("127.0.0.1", 5), "socket": self.socket}.get(name, default)
+        return {"peername": ("127.0.0.1", 5), "socket": self.socket, "common_name": self.common_name}.get(name, default)
 
     def pause_reading(self) -> None:
         self.reading = False
@@ -279,7 +286,10 @@ class RedisRig:
         store: Any = SimpleNamespace(engine=self.rig.store.engine, level=SimpleNamespace(number=GATEWAY_LEVEL))
         tasks = Tasks(lambda name, error: self.crashes.append(error))
         role, rng = cast(Any, self.role), random.Random(1)
-        self.gateway = RedisListener(options, role, store, tasks, rng, 1, self.holdings, _launch_inline).gateway
+        self.logins = Logins(replace(options, cluster_key=ClusterKey([b"k" * 32])), self.rig.store, role.machine.users)
+        self.logins.confirm()
+        listener = RedisListener(options, role, store, self.logins, tasks, rng, 1, self.holdings, _launch_inline)
+        self.gateway = listener.gateway
         self.executor = self.gateway.executor
         self.remote = FakeRemote(self.gateway)
         self.executor.remote = cast(Any, self.remote)
@@ -345,7 +355,9 @@ def many(*commands: str | list[str]) -> bytes:
 
 def admitted(request: str | Request) -> Command:
     """Return the command that a new session gets for this request."""
-    return admit(Session(1, lambda: None), request.encode().split() if isinstance(request, str) else request)
+    session = Session(1, lambda: None)
+    session.login.is_checked = False
+    return admit(session, request.encode().split() if isinstance(request, str) else request)
 
 
 def decoded(data: bytes) -> list[Any]:

@@ -54,7 +54,7 @@ class Gateway:
 
     async def eval(self, keys: list[bytes], watched: dict[bytes, State], script: bytes = INCREMENT) -> Any:
         request = [b"EVAL", script, b"%d" % len(keys), *keys]
-        program = Program([Step(0, request, sha_of(script), script)], resp3=False)
+        program = Program([Step(0, request, sha_of(script), script)], resp3=False, grants=None, is_logged_in=False)
         job = WorkerJob(program, [admitted(request)], watched, Patience(0.0), _set)
         job.first_conflict_s = float("-inf")  # as after OPTIMISTIC_S of conflicts: it uses `run_transaction`
         result = await self._run(job)

@@ -11,6 +11,7 @@ from raftkv.daemons.redis.table import SPECS, find
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import Refusal, encode
 from raftkv.machines.records import Found
+from raftkv.protocol.users import WRITE
 from tests.daemons.redis.rig import RedisRig, admitted, on_a_leader
 
 
@@ -62,7 +63,7 @@ def reverse(view: View, args: Request) -> bytes:
 
 @pytest.mark.parametrize("is_forwarded", [False, True])
 def test_a_new_command_takes_one_row_and_one_function(monkeypatch: pytest.MonkeyPatch, is_forwarded: bool) -> None:
-    row = Spec("reverse", 2, Kind.UPDATE, "write fast", reverse, (1, 1, 1))
+    row = Spec("reverse", 2, Kind.UPDATE, "write fast", reverse, (1, 1, 1), needs=WRITE)
     monkeypatch.setattr(table, "SPECS", (*SPECS, row))
     monkeypatch.setitem(table._BY_NAME, b"reverse", row)  # derived from SPECS at import
 

@@ -7,7 +7,7 @@ scans         SCAN, KEYS, DBSIZE, RANDOMKEY, FLUSHDB
 transactions  MULTI, EXEC, WATCH
 scripts       EVAL, SCRIPT
 pubsub        SUBSCRIBE, PUBLISH, PUBSUB
-connection    PING, HELLO, SELECT
+connection    PING, HELLO, AUTH, SELECT
 clients       CLIENT
 server        INFO, CONFIG, CLUSTER
 """

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.daemons.redis.pubsub.subscriptions import Topic
+from raftkv.daemons.redis.session.login import DEFAULT_USER, user_of
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, Status, shown
@@ -105,6 +106,10 @@ async def _kill(gateway: Gateway, session: Session, filters: Request) -> Any:
     is_old_form = len(filters) == 1
     if is_old_form:
         filters = [b"ADDR", filters[0], b"SKIPME", b"no"]
+    for name, word in zip(filters[::2], filters[1::2], strict=False):
+        is_user = word == DEFAULT_USER or word.decode("utf-8", "surrogateescape") in gateway.logins.table.users
+        if name.upper() == b"USER" and not is_user:
+            raise Refusal(f"ERR No such user '{shown(word)}'")
     counts, silent = await gateway.broadcast([b"client", b"kill", b"%d" % session.id, *filters])
     _check_all_answered(silent)
     if is_old_form and not any(counts):
@@ -142,9 +147,7 @@ def _test_for(name: bytes, word: bytes, asker: int | None = None) -> Callable[[S
                 raise Refusal(f"ERR Unknown client type '{shown(word)}'")
             return lambda session: kind == (b"pubsub" if session.subscriber else b"normal")
         case b"USER", _:
-            if word != b"default":
-                raise Refusal(f"ERR No such user '{shown(word)}'")
-            return lambda session: True
+            return lambda session: user_of(session) == word
         case b"SKIPME", b"yes" | b"no" as skips:
             return lambda session: skips == b"no" or session.id != asker
     raise Refusal(SYNTAX)
@@ -186,6 +189,6 @@ def _described(gateway: Gateway, session: Session) -> bytes:
         "ssub": counts[Topic.SHARDED],
         "omem": 0 if session.client is None else session.client.unsent_bytes,
         "cmd": session.last_command,
-        "user": "default",
+        "user": user_of(session).decode().replace(" ", r"\x20"),
     }
     return " ".join(f"{name}={value}" for name, value in fields.items()).encode() + b"\n"

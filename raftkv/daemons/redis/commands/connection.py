@@ -1,15 +1,18 @@
-"""The commands that read or change the session, such as PING, HELLO and SELECT."""
+"""The commands that read or change the session, such as PING, HELLO, AUTH and SELECT."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftkv.daemons.redis.commands import clients, server
+from raftkv.daemons.access.logins import name_of
+from raftkv.daemons.redis.commands import clients, pubsub, server
 from raftkv.daemons.redis.commands.expiry import time_of_day
 from raftkv.daemons.redis.execution import databases
+from raftkv.daemons.redis.session import login
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.parser import Request, parse_int
-from raftkv.daemons.redis.wire.replies import OK, PONG, SYNTAX, Refusal, Status, shown
+from raftkv.daemons.redis.wire.replies import OK, PONG, SYNTAX, Refusal, Status, shown, without_secrets
+from raftkv.protocol.users import USER
 
 if TYPE_CHECKING:
     from raftkv.daemons.redis.gateway import Gateway
@@ -18,7 +21,10 @@ NO_PASSWORD = (
     "ERR AUTH <password> called without any password configured for the default user. "
     "Are you sure your configuration is correct?"
 )
-WRONG_PASSWORD = "WRONGPASS invalid username-password pair or user is disabled."
+HELLO_NOAUTH = (
+    "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO AUTH <user> <pass> option "
+    "can be used to authenticate the client and select the RESP protocol version at the same time"
+)
 
 
 def ping(session: Session, args: Request) -> Any:
@@ -53,17 +59,23 @@ def hello(gateway: Gateway, session: Session, args: Request) -> Any:
             raise Refusal("NOPROTO unsupported protocol version")
         resp3 = version == 3
     name = session.name
+    credentials: Request = []
     at = 2
     while at < len(args):
         option = args[at].upper()
         if option == b"AUTH" and at + 2 < len(args):
-            _check_user(args[at + 1])
+            credentials = args[at + 1 : at + 3]
             at += 3
         elif option == b"SETNAME" and at + 1 < len(args):
             name = clients.checked_name(args[at + 1], "Client names")
             at += 2
         else:
-            raise Refusal(f"ERR Syntax error in HELLO option '{args[at].decode('utf-8', 'surrogateescape')}'")
+            text = without_secrets(args[at]).decode("utf-8", "surrogateescape")
+            raise Refusal(f"ERR Syntax error in HELLO option '{text}'")
+    if credentials:
+        auth(gateway, session, [b"auth", *credentials])
+    elif login.is_stranger(gateway.logins, session.login):
+        login.refuse(gateway.logins, session, login.Lack("hello", USER), HELLO_NOAUTH)
     session.resp3, session.name = resp3, name
     return {
         b"server": b"redis",
@@ -76,19 +88,34 @@ def hello(gateway: Gateway, session: Session, args: Request) -> Any:
     }
 
 
-def auth(session: Session, args: Request) -> Any:
+def auth(gateway: Gateway, session: Session, args: Request) -> Any:
     if len(args) > 3:
         raise Refusal(SYNTAX)
-    if len(args) == 2:
-        raise Refusal(NO_PASSWORD)
-    _check_user(args[1])
+    name = args[1] if len(args) == 3 else login.DEFAULT_USER
+    if login.has_no_users(gateway.logins, session.login):
+        if len(args) == 2 or name != login.DEFAULT_USER:
+            raise Refusal(NO_PASSWORD if len(args) == 2 else login.WRONGPASS)
+        return OK
+    before = name_of(session.login)
+    try:
+        login.log_in(gateway.logins, session, name, args[-1])
+    finally:
+        _login_changed(gateway, session, before)
     return OK
 
 
-def _check_user(name: bytes) -> None:
-    """Raise Refusal unless `name` is that of the default user. There is no other user, and any password will do."""
-    if name != b"default":
-        raise Refusal(WRONG_PASSWORD)
+def _login_changed(gateway: Gateway, session: Session, before: str) -> None:
+    """End the subscriptions and watches of the user `before`, unless it is still the session's user."""
+    if name_of(session.login) != before:
+        pubsub.end_subscriptions(gateway, session)
+        session.multi.is_unguarded |= bool(session.multi.watched)
+        session.multi.watched = {}
+    if session.client is not None:
+        session.client.login_changed()
+
+
+def whoami(session: Session, args: Request) -> Any:
+    return login.user_of(session)
 
 
 def quit_(session: Session, args: Request) -> Any:
@@ -101,6 +128,8 @@ def reset(gateway: Gateway, session: Session, args: Request) -> Any:
     session.database, session.refused_database, session.silent_for = 0, None, 0
     gateway.unsubscribe_all(session)
     session.end_transaction()
+    gateway.logins.log_out(session.login)
+    _login_changed(gateway, session, "")
     return Status(b"RESET")
 
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from raftkv.daemons.access.logins import name_of
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriber, Topic
+from raftkv.daemons.redis.session.login import may_still_publish
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.globs import Glob
 from raftkv.daemons.redis.wire.parser import Request
@@ -71,11 +74,20 @@ def unsubscribe(gateway: Gateway, session: Session, args: Request) -> Encoded:
     return Encoded(b"".join(encode(each, session.resp3) for each in confirmations))
 
 
+def end_subscriptions(gateway: Gateway, session: Session) -> None:
+    """End all subscriptions, and tell the client so."""
+    for command in (b"unsubscribe", b"punsubscribe", b"sunsubscribe"):
+        if session.subscriber is not None and session.subscriber.names[TOPICS[command]]:
+            session.push(bytes(unsubscribe(gateway, session, [command])))
+
+
 def publish(gateway: Gateway, session: Session, args: Request) -> Awaitable[int]:
     """Send the message at once. Only the number of its receivers has to be waited for."""
     check_publish(gateway, args)
     topic = TOPICS[args[0].lower()]
-    everywhere = gateway.bus.publish(topic, args[1], args[2])
+    logins, login = gateway.logins, session.login
+    is_allowed = partial(may_still_publish, logins, logins.table.num, name_of(login), login.credential, args[1])
+    everywhere = gateway.bus.publish(topic, args[1], args[2], is_allowed)
     if gateway.is_cluster and topic is Topic.CHANNEL:  # a node of Redis Cluster counts its own
         return _after(everywhere, gateway.bus.subscriptions.receivers(topic, args[1]))
     return everywhere

@@ -84,12 +84,18 @@ def job_of(
     session: Session, commands: list[Command], steps: list[Step], watched: dict[bytes, State], deliver: Deliver
 ) -> WorkerJob:
     """Return the job that runs the steps as one transaction. Its result is a list of their `Effect`s."""
-    return WorkerJob(Program(steps, session.resp3), commands, watched, session.timeout, deliver)
+    user = session.login.user  # checked even while authentication is off, in case it is turned on during the run
+    grants = dict(user.grants) if user is not None else {} if session.login.is_checked else None
+    job = WorkerJob(
+        Program(steps, session.resp3, grants, user is not None), commands, watched, session.timeout, deliver
+    )
+    job.owner = session
+    return job
 
 
 def take_effect(gateway: Gateway, session: Session, command: Command, step: Step, effect: Effect) -> Any:
     """Do what has waited for a step's commit. Return its reply, which may be an awaitable."""
-    if isinstance(effect.reply, Refusal) and not effect.publishes:
+    if session.is_revoked or (isinstance(effect.reply, Refusal) and not effect.publishes):
         return effect.reply
     if command.loads_script:
         try:

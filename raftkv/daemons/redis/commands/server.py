@@ -17,6 +17,7 @@ from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, shown
 from raftkv.machines.slots import slot_of
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.limits import CONNECTIONS_MAX
+from raftkv.protocol.users import MONITOR
 
 if TYPE_CHECKING:
     from raftkv.daemons.redis.gateway import Gateway
@@ -29,16 +30,17 @@ NO_CLUSTER: Final = "ERR This instance has cluster support disabled"
 async def info(gateway: Gateway, session: Session, args: Request) -> bytes:
     wanted = {shown(arg).lower() for arg in args[1:]}
     wants_all = not wanted or not wanted.isdisjoint(("default", "all", "everything"))
-    if wants_all or "keyspace" in wanted:
+    sees_counts = session.login.permissions.allows(MONITOR) or not gateway.logins.is_enforced(session.login)
+    if sees_counts and (wants_all or "keyspace" in wanted):
         await gateway.census.freshen()
     return "\r\n".join(
         f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in values.items())
-        for title, values in _sections(gateway).items()
+        for title, values in _sections(gateway, sees_counts).items()
         if wants_all or title.lower() in wanted
     ).encode()
 
 
-def _sections(gateway: Gateway) -> dict[str, dict[str, Any]]:
+def _sections(gateway: Gateway, sees_counts: bool) -> dict[str, dict[str, Any]]:
     system, times, memory_bytes = os.uname(), os.times(), resident_bytes()
     uptime_s, replica = gateway.now_s() - gateway.started_s, gateway.role.replica
     subscribed = gateway.bus.subscriptions.of
@@ -92,7 +94,7 @@ def _sections(gateway: Gateway) -> dict[str, dict[str, Any]]:
         },
         "CPU": {"used_cpu_sys": f"{times.system:.6f}", "used_cpu_user": f"{times.user:.6f}"},
         "Cluster": {"cluster_enabled": int(gateway.is_cluster)},
-        "Keyspace": {f"db{number}": tally for number, tally in sorted(gateway.census.tallies.items())},
+        "Keyspace": {f"db{number}": tally for number, tally in sorted(gateway.census.tallies.items()) if sees_counts},
     }
 
 

@@ -18,6 +18,7 @@ from raftkv.daemons.redis.execution.command import COSTLY_MAX, Command, Kind
 from raftkv.daemons.redis.execution.jobs import ExecJob, WatchJob
 from raftkv.daemons.redis.execution.view import View, check_key
 from raftkv.daemons.redis.scripting.messages import Step
+from raftkv.daemons.redis.session.login import NOAUTH, has_no_users
 from raftkv.daemons.redis.session.multi import WATCHED_MAX
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.errors import resolve
@@ -38,6 +39,9 @@ def enqueue(gateway: Gateway, session: Session, command: Command) -> Status:
         raise Refusal(f"ERR {name.upper()} is not allowed inside MULTI")
     if name == "client" and args[1].upper() == b"REPLY" and args[2].upper() != b"ON":
         raise Refusal("ERR CLIENT REPLY is not allowed inside MULTI")
+    logs_in = name == "auth" or (name == "hello" and b"AUTH" in map(bytes.upper, args))
+    if logs_in and not has_no_users(gateway.logins, session.login):  # one transaction has one user
+        raise Refusal("ERR AUTH is not allowed inside MULTI")
     if name == "swapdb":
         command.spec.run(session, args)
     elif name in pubsub.PUBLISHING:
@@ -57,11 +61,14 @@ def note_refusal(session: Session, request: Request, refusal: Refusal) -> Refusa
     """Apply what a request that was neither started nor queued means for the transaction. Return the reply."""
     name = request[0].lower()
     session.multi.has_failed = True
-    if name == b"watch" and len(request) > 1 and session.refused_database is not None:
+    is_denied = str(refusal).startswith(("NOPERM ", "LOADING "))
+    if name == b"watch" and len(request) > 1 and (is_denied or session.refused_database is not None):
         session.multi.is_unguarded = True
     elif name == b"exec" and len(request) > 1:
         session.end_transaction()
         return Refusal("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command")
+    elif name == b"exec" and str(refusal) == NOAUTH:
+        return Refusal(f"EXECABORT Transaction discarded because of: {NOAUTH}")
     return refusal
 
 
@@ -170,7 +177,7 @@ def _exec_in_worker(gateway: Gateway, session: Session, done: partial[None]) -> 
 def _executed(gateway: Gateway, session: Session, reply: asyncio.Future[Any], _: None, result: Any) -> None:
     """End the transaction, execute what has waited for its commit, and set EXEC's reply."""
     session.end_transaction()
-    if isinstance(result, list):
+    if isinstance(result, list) and not session.is_revoked:
         for position, each in enumerate(result):
             if isinstance(each, Command):
                 result[position] = gateway.call(session, each)

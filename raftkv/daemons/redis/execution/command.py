@@ -10,9 +10,13 @@ from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.daemons.redis.execution.view import View, Write
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import Refusal
+from raftkv.protocol.users import NODE
 
 COSTLY_MAX: Final = 32
 """How many costly commands of one connection run in one event-loop iteration."""
+
+Needs = list[tuple[int, bytes]]
+"""Permissions, each with the key, channel or prefix on which it is needed."""
 
 
 class Kind(IntEnum):
@@ -46,8 +50,11 @@ class Spec:
 
     `keys` is (first, last, step) among the arguments, as in the reply to COMMAND; a negative `last` counts from the
     end. `find_keys(args)` replaces it for a command that may name another database. `blind(args)` returns the command's
-    effect if these arguments make it a blind write of one key. `subcommands` has the arity of each subcommand but HELP.
-    A command `is_costly` if a few bytes of it may take milliseconds, or make a large value.
+    effect if these arguments make it a blind write of one key. A command `is_costly` if a few bytes of it may take
+    milliseconds, or make a large value.
+
+    The command `needs` one permission: on each of its keys, or on the cluster. No user may run a row that names none.
+    `find_needs(command)` replaces this rule. `subcommands` has the arity and permission of each subcommand but HELP.
     """
 
     def __init__(
@@ -59,9 +66,11 @@ class Spec:
         run: Callable[..., Any] | None,
         keys: tuple[int, int, int] = (0, 0, 0),
         *,
+        needs: int = NODE,
+        find_needs: Callable[[Command], Needs] | None = None,
         find_keys: Callable[[Request], Request] | None = None,
         blind: Callable[[Request], Write | None] | None = None,
-        subcommands: dict[str, int] | None = None,
+        subcommands: dict[str, tuple[int, int]] | None = None,
         is_costly: bool = False,
     ) -> None:
         self.name = name
@@ -70,6 +79,8 @@ class Spec:
         self.flags = tuple(flags.split())
         self.run: Any = run
         self.first, self.last, self.step = keys
+        self.needs = needs
+        self.find_needs = find_needs
         self.find_keys = find_keys
         self.blind = blind
         self.subcommands = subcommands
@@ -80,6 +91,13 @@ class Spec:
         self.is_plain = kind <= Kind.TRANSACTION
         """Whether the command is about keys only, and runs in the daemon's event loop."""
         self.has_one_key = self.is_plain and self.first == self.last and find_keys is None
+
+    def permission_of(self, args: Request) -> tuple[str, int]:
+        """Return the name of the command or of its subcommand, which must exist, and the permission that it needs."""
+        if self.subcommands is None or len(args) < 2:
+            return self.name, self.needs
+        subcommand = args[1].lower().decode()
+        return f"{self.name}|{subcommand}", self.subcommands[subcommand][1]
 
     def keys(self, args: Request) -> Request:
         if self.has_one_key:
@@ -100,7 +118,7 @@ class Spec:
 class Command:
     """A `request` as the client sent it. In `args` and `keys` each key has the prefix of its `database`."""
 
-    __slots__ = ("args", "database", "follower_ok", "keys", "kind", "request", "shard", "spec", "write")
+    __slots__ = ("args", "database", "follower_ok", "identity", "keys", "kind", "request", "shard", "spec", "write")
 
     def __init__(self, spec: Spec, request: Request, database: int, follower_ok: bool) -> None:
         args = request
@@ -116,6 +134,8 @@ class Command:
         self.kind = spec.kind if self.write is None else Kind.WRITE
         self.follower_ok = follower_ok
         """Whether a follower may execute the command in cluster mode: it only reads, and follows a READONLY."""
+        self.identity = b""
+        """The `Session.identity` of its client; empty if that isn't logged in."""
         self.shard = -1
         """The shard of the last key, once the router has found that this group serves all keys."""
 

@@ -37,6 +37,10 @@ class Job:
         """The result is NO_ARRAY unless these keys still have these states."""
         self.queue_keys: list[Any] = _NONE
         """The job waits for, and is batched with, the jobs that share one of these."""
+        self.identity = b""
+        """Only jobs with the same `Command.identity` share a batch."""
+        self.owner: Any = None
+        """The session of a `WorkerJob`."""
         self.weight = 1
         """How much of a batch the job takes, in simple commands."""
         self.is_local = False
@@ -67,6 +71,7 @@ class CommandJob(Job):
         keys = command.keys if len(command.keys) == 1 else list(dict.fromkeys(command.keys))
         super().__init__(keys, command.spec.may_write, timeout, deliver, token)
         self.command = command
+        self.identity = command.identity
         self.is_local = is_local
         self.weight = len(keys)
         if not command.reads:
@@ -116,6 +121,7 @@ class ExecJob(Job):
         may_write = any(command.spec.may_write and command.spec.uses_view for command in commands)
         super().__init__(keys, may_write, timeout, deliver, None)
         self.commands = commands
+        self.identity = commands[0].identity if commands else b""
         self.watched = watched
         self.weight = sum(32 if command.spec.is_costly else len(command.args) for command in commands)
         self.queue_by_keys()
@@ -135,6 +141,7 @@ class WorkerJob(Job):
     ) -> None:
         super().__init__(list(watched), True, timeout, deliver, None)
         self.payload = payload
+        self.identity = commands[0].identity if commands else b""
         self.watched = watched
         self.runs_alone = bool(watched)
         self.prefetch = self.queue_keys = [key for each in commands for key in each.keys if len(key) <= KEY_BYTES_MAX]

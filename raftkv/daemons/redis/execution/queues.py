@@ -3,6 +3,9 @@
 A batch has one commit, so its jobs never conflict with each other: a counter that a thousand clients increment costs
 one conditional write per batch. Queues are only an optimization; atomicity never depends on them. The jobs of a batch
 commit together, so a job is still committed if its client disconnects after the batch has run.
+
+The SDK retries a commit for as long as one of the batch's clients waits. So a batch has the jobs of only one user and
+credential: a revocation closes all of their connections, which ends the retries and affects no other user.
 """
 
 from __future__ import annotations
@@ -62,17 +65,25 @@ class KeyQueue:
     def take(self) -> list[Job]:
         """Remove and return the jobs of the next batch."""
         waiting = self.waiting
-        count, weight = 1, waiting[0].weight
-        earliest_s = latest_s = float(waiting[0].timeout.deadline_s)
-        while count < len(waiting) and weight < BATCH_WEIGHT_MAX:
-            deadline_s: float = waiting[count].timeout.deadline_s
-            earliest_s, latest_s = min(earliest_s, deadline_s), max(latest_s, deadline_s)
-            if waiting[0].runs_alone or waiting[count].runs_alone or latest_s > earliest_s + DEADLINE_SPREAD_S:
-                break
-            weight += waiting[count].weight
+        first = waiting[0]
+        taken = [first]
+        skipped: list[Job] = []
+        count, weight = 1, first.weight
+        earliest_s = latest_s = float(first.timeout.deadline_s)
+        while count < len(waiting) and weight < BATCH_WEIGHT_MAX and not first.runs_alone:
+            job = waiting[count]
+            if job.identity != first.identity:
+                skipped.append(job)
+            else:
+                deadline_s: float = job.timeout.deadline_s
+                earliest_s, latest_s = min(earliest_s, deadline_s), max(latest_s, deadline_s)
+                if job.runs_alone or latest_s > earliest_s + DEADLINE_SPREAD_S:
+                    break
+                taken.append(job)
+                weight += job.weight
             count += 1
-        self.waiting = waiting[count:]
-        return waiting[:count]
+        self.waiting = skipped + waiting[count:]
+        return taken
 
     def claim_or_merge(self, first: WorkerJob, keys: Request) -> bool:
         """Claim keys that the batch which begins with `first` writes, but hasn't declared.

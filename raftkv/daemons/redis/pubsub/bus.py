@@ -9,6 +9,9 @@ The bodies of a GATEWAY request, where `boot` is a random number that identifies
     [address, boot, QUESTION, [argument …]]                                           → the answer
 
 `before` is the number of the message that precedes these, and `age_ms` is the time since that message was published.
+
+After a revocation, other nodes refuse this one's requests until it has the new user table, so it retries them. A
+message whose publisher has lost its permission meanwhile is sent as [], which keeps the numbers free of gaps.
 """
 
 from __future__ import annotations
@@ -19,14 +22,16 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from raftkv.client.patience import present_patience
 from raftkv.client.tasks import gather_ordered
+from raftkv.daemons.access.logins import STALE_FORWARDER
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.redis.pubsub.senders import Senders
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriptions, Topic
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.channel import Channel
-from raftkv.protocol.errors import BadRequest, ConnectFailed, Malformed, RaftKVError
+from raftkv.protocol.errors import BadRequest, ConnectFailed, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.messages import Hello, Verb
 
 MESSAGES: Final = 1
@@ -36,6 +41,8 @@ WAIT_S = 0.1
 """How long a publisher waits for the other nodes. A node that takes longer isn't waited for until it has answered."""
 ANSWER_TIMEOUT_S = 3.0
 """How long a node may take before the messages for it are dropped."""
+STALE_PAUSE_S = 0.01
+"""The pause before a request is retried that was refused because this node's user table is out of date."""
 BEAT_S = 1.0
 BEAT_S_PER_NODE = 0.1
 """How often a node sends a beat: once in BEAT_S, or in this time times the number of nodes if that is longer."""
@@ -59,8 +66,17 @@ class Place(NamedTuple):
 class Post:
     """A message on its way. `done` gets the number of its receivers when no node is `awaited` any more."""
 
-    def __init__(self, topic: Topic, channel: bytes, message: bytes, behind: Place, receivers: int) -> None:
+    def __init__(
+        self,
+        topic: Topic,
+        channel: bytes,
+        message: bytes,
+        is_allowed: Callable[[], bool],
+        behind: Place,
+        receivers: int,
+    ) -> None:
         self.fields = [int(topic), channel, message]
+        self.is_allowed = is_allowed
         self.size_bytes = len(channel) + len(message) + MESSAGE_COST_BYTES
         self.behind = behind
         self.receivers = receivers
@@ -153,11 +169,18 @@ class Bus:
         """Whether this node's group is in the shard map. If not, no node sends messages here."""
         return self._options.gid in self._groups()
 
-    def publish(self, topic: Topic, channel: bytes, message: bytes) -> asyncio.Future[int]:
-        """Send a message to all nodes. The result is the number of its receivers at those that answer in time."""
+    def publish(
+        self, topic: Topic, channel: bytes, message: bytes, is_allowed: Callable[[], bool]
+    ) -> asyncio.Future[int]:
+        """Send a message to all nodes. The result is the number of its receivers at those that answer in time.
+
+        `is_allowed()` is asked before each attempt to send it.
+        """
         self._follow_map()
         now_s = self._loop.time()
-        post = Post(topic, channel, message, self._latest, self.subscriptions.deliver(topic, channel, message))
+        post = Post(
+            topic, channel, message, is_allowed, self._latest, self.subscriptions.deliver(topic, channel, message)
+        )
         self._latest = Place(self._latest.number + 1, now_s)
         for link in self._links:
             if not link.is_down:
@@ -172,11 +195,17 @@ class Bus:
         """Put a question to the other nodes. Return their answers, and the addresses of those that gave none."""
         answers: list[Any] = []
         silent: list[str] = []
+        patience = present_patience()
+
+        def question(is_retry: bool) -> list[Any]:
+            if is_retry and patience is not None and self._loop.time() >= patience.deadline_s:
+                raise Unavailable("the client has gone, and may have lost its permission")
+            return [QUESTION, words]
 
         async def ask_one(link: Link) -> None:
             if link.channel is not None and self._loop.time() < link.asked_s + timeout_s:
                 with suppress(RaftKVError):
-                    answers.append(await self._request(link.channel, [QUESTION, words], timeout_s))
+                    answers.append(await self._request(link.channel, question, timeout_s))
                     return
             silent.append(link.address)
 
@@ -270,8 +299,12 @@ class Bus:
                 link.is_down = False
             posts = link.take()
             before = posts[0].behind if posts else self._latest
-            age_ms = int((self._loop.time() - before.published_s) * 1000)
-            body = [MESSAGES, before.number, age_ms, [post.fields for post in posts], is_last]
+
+            def body(is_retry: bool) -> list[Any]:
+                age_ms = int((self._loop.time() - before.published_s) * 1000)
+                messages = [post.fields if post.is_allowed() else [] for post in posts]
+                return [MESSAGES, before.number, age_ms, messages, is_last]
+
             address, boot, receivers, *_ = await self._request(link.channel, body, ANSWER_TIMEOUT_S)
         except RaftKVError as error:
             link.is_down = True
@@ -289,12 +322,24 @@ class Bus:
         for post, count in zip(posts, receivers, strict=True):
             post.answered(link.address, count)
 
-    async def _request(self, channel: Channel, body: list[Any], timeout_s: float) -> Any:
-        return await channel.request(Verb.GATEWAY, [self._options.address, self._boot, *body], timeout_s=timeout_s)
+    async def _request(self, channel: Channel, body: Callable[[bool], list[Any]], timeout_s: float) -> Any:
+        """Send `body(is_retry)`, and return the answer. Retry while this node's user table is out of date."""
+        deadline_s, is_retry = self._loop.time() + timeout_s, False
+        while True:
+            fields = [self._options.address, self._boot, *body(is_retry)]
+            try:
+                return await channel.request(Verb.GATEWAY, fields, timeout_s=timeout_s)
+            except Unavailable as error:
+                if error.reason != STALE_FORWARDER or self._loop.time() + STALE_PAUSE_S >= deadline_s:
+                    raise
+            await asyncio.sleep(STALE_PAUSE_S)
+            is_retry = True
 
 
-def _message(fields: Any) -> tuple[Topic, bytes, bytes]:
+def _message(fields: Any) -> tuple[Topic, bytes, bytes] | None:
     match fields:
+        case []:
+            return None
         case [Topic.CHANNEL | Topic.SHARDED as topic, bytes(channel), bytes(message)]:
             return Topic(topic), channel, message
     raise Malformed("invalid Pub/Sub message")

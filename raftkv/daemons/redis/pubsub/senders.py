@@ -62,7 +62,7 @@ class Senders:
         boot: int,
         before: int,
         age_s: float,
-        messages: Sequence[tuple[Topic, bytes, bytes]],
+        messages: Sequence[tuple[Topic, bytes, bytes] | None],
         is_last: bool,
     ) -> list[int]:
         """Deliver the messages that follow number `before`, which is `age_s` old. Return how many got each."""
@@ -74,7 +74,7 @@ class Senders:
         if before > sender.number:
             self._subscriptions.close(f"messages from the node at {address} were lost", sender.heard_s - age_s)
         sender.number = before + len(messages)
-        return [self._subscriptions.deliver(*message) for message in messages]
+        return [0 if message is None else self._subscriptions.deliver(*message) for message in messages]
 
     def look_for_silence(self, silence_s: float) -> None:
         for address, sender in self._at.items():

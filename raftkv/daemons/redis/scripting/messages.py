@@ -1,7 +1,7 @@
 """The protocol between a daemon and its worker. Each message is a length-prefixed pickle.
 
 The daemon sends an `Assignment`. The worker may send any number of notifications (`Began`, `Logged`) and blocking
-requests (`Read`, `Claim`, `Ask`). Its last message is `Done` or `Failed`.
+requests (`Read`, `Claim`, `Ask`, `Lacks`). Its last message is `Done` or `Failed`.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from io import BufferedIOBase
 from typing import Any, NamedTuple
 
 from raftkv.daemons.redis.execution.view import Edit
+from raftkv.daemons.redis.session.login import Lack
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.machines.records import Found, Item
 
@@ -32,10 +33,15 @@ class Step(NamedTuple):
 
 
 class Program(NamedTuple):
-    """What one client has asked for: a single command, or those of an EXEC."""
+    """What one client has asked for: a single command, or those of an EXEC.
+
+    The steps have been admitted. What their scripts call is checked against `grants`, unless that is None.
+    """
 
     steps: list[Step]
     resp3: bool
+    grants: dict[bytes, int] | None
+    is_logged_in: bool
 
 
 class Assignment(NamedTuple):
@@ -73,10 +79,18 @@ class Claim(NamedTuple):
 
 
 class Ask(NamedTuple):
-    """Asks for the reply to a command that only the daemon can execute, such as KEYS."""
+    """Asks for the reply to a command that only the daemon can execute, such as KEYS, for the job at `position`."""
 
+    position: int
     database: int
     args: Request
+
+
+class Lacks(NamedTuple):
+    """A script of the job at `position` lacks a permission. The answer is its Refusal, or None if it may go on."""
+
+    position: int
+    lack: Lack
 
 
 class Effect(NamedTuple):

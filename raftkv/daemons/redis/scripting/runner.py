@@ -16,9 +16,8 @@ from raftkv.daemons.redis.execution.jobs import WorkerJob
 from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.remote import Load
 from raftkv.daemons.redis.execution.view import View
-from raftkv.daemons.redis.scripting.messages import Ask, Assignment, Began, Claim, Done, Failed, Logged, Read
+from raftkv.daemons.redis.scripting.messages import Ask, Assignment, Began, Claim, Done, Failed, Lacks, Logged, Read
 from raftkv.daemons.redis.scripting.pool import Pool, Worker
-from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.machines.records import Found
 from raftkv.protocol.errors import Busy
@@ -56,8 +55,8 @@ class Run:
 class Runner:
     """Runs the worker jobs of one daemon.
 
-    In cluster mode `serves(key)` says whether a script may use a key that it hasn't declared. `answer(database, args)`
-    replies to a command that a worker can't execute.
+    In cluster mode `serves(key)` says whether a script may use a key that it hasn't declared. `answer(job, question)`
+    replies to what a worker asks for one of its jobs.
     """
 
     def __init__(
@@ -65,7 +64,7 @@ class Runner:
         pool: Pool,
         databases_obstacle: Callable[[], str | None],
         serves: Callable[[bytes], bool] | None,
-        answer: Callable[[int, Request], Awaitable[Any]],
+        answer: Callable[[WorkerJob, Ask | Lacks], Awaitable[Any]],
     ) -> None:
         self._pool = pool
         self._databases_obstacle = databases_obstacle
@@ -136,6 +135,8 @@ class Runner:
                     if isinstance(message, Began):
                         run.job, run.since_s = jobs[message.position], self._loop.time()
                         timeout.reschedule(deadlines_s[message.position])
+                    elif isinstance(message, (Ask, Lacks)):
+                        worker.send(await self._answer(jobs[message.position], message))
                     else:
                         await self._serve(run, message, load)
                 end = message
@@ -148,7 +149,7 @@ class Runner:
             self._pool.give_back(worker)
         return run.job, Failed("a client sent SCRIPT KILL") if run.is_killed else run.stalled_at or end
 
-    async def _serve(self, run: Run, message: Logged | Read | Claim | Ask, load: Load) -> None:
+    async def _serve(self, run: Run, message: Logged | Read | Claim, load: Load) -> None:
         match message:
             case Logged(level, text):
                 log.log(_LOG_LEVELS[level], "a Redis script logged %r", text.decode(errors="replace"))
@@ -165,8 +166,3 @@ class Runner:
                 run.worker.send(more)
             case Claim(keys):
                 run.worker.send(self._serves is None or all(map(self._serves, keys)))
-            case Ask(database, args):
-                try:
-                    run.worker.send(await self._answer(database, args))
-                except Refusal as refusal:
-                    run.worker.send(refusal)

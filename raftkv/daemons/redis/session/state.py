@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, final
+from typing import Any, Protocol, final
 
 from raftkv.client.patience import Patience
+from raftkv.daemons.access.logins import Login
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriber
 from raftkv.daemons.redis.session.multi import Multi
 
@@ -22,6 +23,9 @@ class Client(Protocol):
     def account_memory(self) -> None:
         """Report that the session's `held_bytes` have changed."""
 
+    def login_changed(self) -> None:
+        """Note that the client has logged in or out."""
+
     def close(self) -> None: ...
 
 
@@ -37,6 +41,14 @@ class Session:
         self.databases_obstacle = databases_obstacle
         self.client = client
         """None once the connection is closed, too."""
+        self.login = Login("", None, _ignore)
+        """It has no permissions. The session's owner replaces it."""
+        self.identity = b""
+        """The name and the credential with which the client has logged in."""
+        self.is_revoked = False
+        """Whether the connection was closed because it lost a permission. Nothing more may be done for it."""
+        self.script_lacks: set[Any] = set()
+        """What the scripts in flight have lacked, so that a retry isn't audited again."""
         self.peername = self.sockname = ""
         self.name = b""
         self.library: dict[bytes, bytes] = {}
@@ -81,3 +93,7 @@ class Session:
         """Drop the queued commands and the watched keys."""
         self.multi = Multi()
         self.account_memory()
+
+
+def _ignore(reason: Exception) -> None:
+    pass

@@ -15,6 +15,7 @@ DISCONNECT: Final = object()
 """Stands in for a reply: the connection is closed when it is this reply's turn."""
 
 _DATABASE_PREFIX: Final = re.compile(re.escape(DATABASES_PREFIX.decode(errors="backslashreplace")) + r"\d+:")
+_TXID: Final = re.compile(r"\b(transaction|resolve) [0-9a-f]{8,}")
 
 
 def can_forward(result: Any) -> bool:
@@ -41,6 +42,11 @@ def refusal_of(error: RaftKVError) -> Refusal:
     if isinstance(error, errors.Unavailable | errors.NotLeader | errors.WrongGroup | errors.Expired):
         return Refusal(f"CLUSTERDOWN {text}")
     return Refusal(f"ERR {text}")
+
+
+def without_txids(refusal: Refusal) -> Refusal:
+    """Return an error for a user who isn't an admin. With a transaction's ID, a native client could abort it."""
+    return Refusal(_TXID.sub(r"\1 (ID hidden)", str(refusal)))
 
 
 def reply_to_script(error: RaftKVError) -> Any:

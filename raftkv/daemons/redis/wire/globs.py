@@ -21,6 +21,16 @@ COUNT_DEFAULT = 10
 COUNT_MAX = 10_000
 """How many keys a SCAN looks at at most, whatever COUNT says."""
 
+_LITERAL = re.compile(rb"(?:[^*?[\\]|\\.?)*+", re.DOTALL)
+_ESCAPED = re.compile(rb"\\(.)", re.DOTALL)
+
+
+def literal_prefix(pattern: bytes) -> bytes:
+    """Return the pattern's `Glob.prefix`, without compiling it."""
+    literal = _LITERAL.match(pattern, 0, PATTERN_BYTES_MAX)
+    assert literal is not None
+    return _ESCAPED.sub(rb"\1", literal[0])
+
 
 def scan_options(args: Request) -> tuple[bytes, int, bytes | None]:
     """Parse the options of a SCAN: return (pattern, count, type). Raise Refusal if they are wrong."""

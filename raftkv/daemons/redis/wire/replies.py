@@ -7,7 +7,10 @@ in RESP2 both are flat arrays.
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
+
+from raftkv.protocol.credentials import SECRET_PREFIX
 
 
 class Status(bytes):
@@ -85,8 +88,14 @@ def error_line(text: str) -> bytes:
 
 
 _ONE_LINE = bytes(32 if byte in b"\r\n\0" else byte for byte in range(256))
+_SECRET = re.compile(SECRET_PREFIX.encode() + rb"[0-9a-f]{64}")
+
+
+def without_secrets(word: bytes) -> bytes:
+    """Return a client's argument for the text of an error. A mistyped AUTH must not echo its secret."""
+    return _SECRET.sub(b"(secret)", word)
 
 
 def shown(word: bytes) -> str:
     """Return a client's argument, or its beginning, for the text of an error."""
-    return word[:SHOWN_BYTES].decode("utf-8", "surrogateescape")
+    return without_secrets(word[: 2 * SHOWN_BYTES])[:SHOWN_BYTES].decode("utf-8", "surrogateescape")

@@ -14,7 +14,8 @@ from raftkv.daemons.redis.commands.pubsub import PUBLISHING
 from raftkv.daemons.redis.execution import databases
 from raftkv.daemons.redis.execution.command import Command, Kind
 from raftkv.daemons.redis.execution.view import REPLY_BYTES_MAX, View, reply_too_large
-from raftkv.daemons.redis.scripting.messages import Ask, Assignment, Claim, Done, Effect, Program, Read, Step
+from raftkv.daemons.redis.permissions import Forbidden
+from raftkv.daemons.redis.scripting.messages import Ask, Assignment, Claim, Done, Effect, Lacks, Program, Read, Step
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.globs import Glob, scan_options
 from raftkv.daemons.redis.wire.parser import Request
@@ -23,6 +24,7 @@ from raftkv.daemons.redis.worker.lua.interpreter import Interpreter
 from raftkv.machines.records import Found
 from raftkv.machines.slots import slot_of
 from raftkv.protocol.limits import TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
+from raftkv.protocol.users import NOTHING, Permissions
 
 MESSAGE_COST_BYTES = 2_048
 """What a message counts for besides its bytes: the daemon publishes all of them in one event-loop iteration."""
@@ -86,7 +88,7 @@ class Execution:
         for step in job.steps:
             self._publishes = []
             try:
-                reply = Encoded(self._reply_to(step, job.resp3))
+                reply = Encoded(self._reply_to(step, job))
                 self.reply_bytes += len(reply)
                 effects.append(Effect(reply if self.reply_bytes <= end_bytes else reply_too_large(), self._publishes))
             except Refusal as refusal:
@@ -102,9 +104,10 @@ class Execution:
     def done(self) -> Done:
         return Done(self._effects, list(self._read_set), self._view.changes, self._view.edits)
 
-    def _reply_to(self, step: Step, resp3: bool) -> bytes:
+    def _reply_to(self, step: Step, job: Program) -> bytes:
+        resp3 = job.resp3
         self._session = session = Session(0, self._session.databases_obstacle)
-        session.database = step.database
+        session.database, session.login.is_checked = step.database, False
         command = admit(session, step.args)
         keys = command.spec.keys(step.args)
         self._slots = set(map(slot_of, keys[:1]))
@@ -119,11 +122,21 @@ class Execution:
         if self._batch.is_cluster and b"no-cluster" in flags:
             raise Refusal("ERR Can not run script on cluster, 'no-cluster' flag is set.")
         session.is_script, session.is_read_only_script = True, is_read_only or b"no-writes" in flags
+        if job.grants is not None:
+            session.login.is_checked = True
+            session.login.permissions = Permissions(job.grants) if job.is_logged_in else NOTHING
         return self._interpreter.run(step.sha, step.source, keys, step.args[3 + len(keys) :], self._call, resp3)
 
     def _call(self, args: Request) -> Any:
         """Execute a script's `redis.call`."""
-        return self._execute(admit(self._session, args))
+        try:
+            command = admit(self._session, args)
+        except Forbidden as forbidden:
+            refusal = self._ask(Lacks(len(self._effects), forbidden.lack))
+            if refusal is not None:
+                raise refusal from None
+            command = forbidden.command
+        return self._execute(command)
 
     def _execute(self, command: Command) -> Any:
         spec, args, keys = command.spec, command.args, command.keys
@@ -151,7 +164,7 @@ class Execution:
         return self._receivers[name, args[1]]
 
     def _of_daemon(self, args: Request) -> Any:
-        reply = self._ask(Ask(self._session.database, args))
+        reply = self._ask(Ask(len(self._effects), self._session.database, args))
         if isinstance(reply, Refusal):
             raise reply
         return reply

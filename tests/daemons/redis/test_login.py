@@ -1,0 +1,313 @@
+"""Logging in and out, the limits before login, revocation, and a node whose user table isn't confirmed."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from raftkv.daemons.access.logins import STALE_FORWARDER
+from raftkv.daemons.redis.pipeline import HOLD_S
+from raftkv.daemons.redis.pubsub.bus import Link
+from raftkv.daemons.redis.session.login import LOADING, WRONGPASS
+from raftkv.protocol.errors import Unavailable
+from raftkv.protocol.limits import HELLO_BYTES_MAX, LOGIN_TIMEOUT_S
+from raftkv.protocol.users import ADMIN, CERTIFICATE, CHANNEL, READ, SCRIPT, WRITE, Mode, User
+from tests.daemons.redis.auth_rig import NO_KEY, NOAUTH, SECRET, AuthRig, with_users
+from tests.daemons.redis.rig import many
+
+APP = {b"a/": WRITE | CHANNEL, b"": SCRIPT}
+ROOT = {b"": ADMIN}
+AUTH = f"AUTH app {SECRET}"
+
+
+def test_without_users_auth_answers_like_a_redis_without_passwords() -> None:
+    async def script(rig: AuthRig) -> None:
+        first, *rest = await rig.client().call("AUTH x", "AUTH default x", *["AUTH app x"] * 4, "ACL WHOAMI")
+        assert first.startswith("ERR AUTH <password> called") and rest == [b"OK", *[WRONGPASS] * 4, b"default"]
+        assert rig.audit == []
+
+    with_users(script, Mode.OFF)
+
+
+@pytest.mark.parametrize("mode", list(Mode))
+def test_ways_to_log_in_and_out(mode: Mode) -> None:
+    async def script(rig: AuthRig) -> None:
+        client = rig.client()
+        assert await client.call(f"AUTH {SECRET}", "ACL WHOAMI", AUTH, "ACL WHOAMI") == [
+            b"OK", b"default", b"OK", b"app",
+        ]  # fmt: skip
+        logged_out = NOAUTH if mode == Mode.ON else b"default"
+        assert await client.call("AUTH app wrong", "ACL WHOAMI") == [WRONGPASS, logged_out]
+        hello, info = await client.call(f"HELLO 2 AUTH app {SECRET} SETNAME me", "CLIENT INFO")
+        assert b"proto" in hello and b" name=me " in info and info.endswith(b" user=app\n")
+        assert await client.call("RESET", "ACL WHOAMI") == [b"RESET", logged_out]
+        assert await client.call("HELLO 3 AUTH app wrong") == [WRONGPASS] and not client.connection.session.resp3
+
+    with_users(script, mode, app=APP, default={})
+
+
+def test_auth_takes_effect_at_its_place_in_a_pipeline() -> None:
+    async def script(rig: AuthRig) -> None:
+        client = rig.client()
+        replies = await client.call("GET b/k", f"AUTH root {SECRET}", "SET b/k 1", "GET b/k", AUTH, "GET b/k")
+        assert replies == [NOAUTH, b"OK", b"OK", b"1", b"OK", NO_KEY]
+        for log_in in (f"AUTH root {SECRET}", f"HELLO 2 AUTH root {SECRET}"):
+            _, refused, _, aborted, user = await client.call("MULTI", log_in, "GET a/k", "EXEC", "ACL WHOAMI")
+            assert (refused, aborted[:9], user) == ("ERR AUTH is not allowed inside MULTI", "EXECABORT", b"app")
+
+    with_users(script, app=APP, root=ROOT)
+
+
+def test_a_change_of_user_ends_subscriptions_and_watches() -> None:
+    async def script(rig: AuthRig) -> None:
+        client, root = rig.client("root"), rig.client("root")
+        await client.call("HELLO 3", "WATCH b/k", "SUBSCRIBE b/c", "PSUBSCRIBE *", f"AUTH root {SECRET}")
+        assert await root.call("PUBLISH b/c m") == [2]
+        replies = await client.call(AUTH, "MULTI", "EXEC")
+        assert [list(each) for each in replies[2:4]] == [[b"unsubscribe", b"b/c", 1], [b"punsubscribe", b"*", 0]]
+        assert replies[-1].startswith("EXECABORT") and await root.call("PUBLISH b/c m") == [0]
+
+    with_users(script, app=APP, root=ROOT)
+
+
+def test_a_certificate_logs_in() -> None:
+    async def script(rig: AuthRig) -> None:
+        rig.rig.logins.table.users["host"] = User((CERTIFICATE,), APP)
+        client, idle, unknown = rig.client(), rig.client(), rig.client()
+        client.transport.common_name = idle.transport.common_name = "host"
+        unknown.transport.common_name = "app"
+        assert await client.call("ACL WHOAMI", AUTH, "RESET", "ACL WHOAMI") == [b"host", b"OK", b"RESET", b"host"]
+        assert await unknown.call("PING", ["AUTH", "app", ""]) == [NOAUTH, WRONGPASS]
+        await asyncio.sleep(LOGIN_TIMEOUT_S + 1)
+        assert await idle.call("ACL WHOAMI") == [b"host"] and unknown.transport.closed
+
+    with_users(script, app=APP)
+
+
+def test_clients_are_listed_and_killed_by_user() -> None:
+    async def script(rig: AuthRig) -> None:
+        rig.change(**{"名 前": {}})  # type: ignore[arg-type]
+        app, other = rig.client("app"), rig.client()
+        assert await other.call(["AUTH", "名 前", SECRET]) == [b"OK"]
+        listed, killed, unknown = await rig.client("root").call(
+            "CLIENT LIST", "CLIENT KILL USER app", "CLIENT KILL USER x"
+        )
+        assert [line.split(" user=")[1] for line in listed.decode().splitlines()] == ["app", r"名\x20前", "root"]
+        assert (killed, unknown) == (1, "ERR No such user 'x'")
+        assert app.transport.closed and not other.transport.closed
+        assert (rig.audit[0]["user"], rig.audit[0]["operation"]) == ("root", "redis:client|kill")
+
+    with_users(script, app=APP, root=ROOT)
+
+
+def test_no_error_or_audit_record_has_a_secret() -> None:
+    async def script(rig: AuthRig) -> None:
+        mistakes = ["AUHT app {}", "AUTH {} app", "HELLO 3 {}", "{}", "ACL SETUSER u >{}", "ACL {}", "CLIENT {}"]
+        replies = [(await rig.client().call(line.format(SECRET)))[0] for line in [*mistakes, "X " + "y" * 90 + " {}"]]
+        assert all(isinstance(reply, str) for reply in replies) and "raftkv-ctl" in replies[4]
+        assert rig.audit and SECRET[:8] not in repr([replies, rig.audit])
+
+    with_users(script, app=APP)
+
+
+# ---- before login
+
+
+def test_three_failures_close_the_connection() -> None:
+    async def script(rig: AuthRig) -> None:
+        client = rig.client()
+        assert await client.call("AUTH app x", "PING", ["AUTH", "", "x"], AUTH) == [WRONGPASS, NOAUTH, WRONGPASS]
+        assert client.transport.closed
+
+    with_users(script, app=APP)
+
+
+def test_a_client_has_limited_time_to_log_in() -> None:
+    async def script(rig: AuthRig) -> None:
+        clients = stranger, app, reset = rig.client(), rig.client("app"), rig.client("app")
+        await asyncio.sleep(LOGIN_TIMEOUT_S - 1)
+        await reset.call("RESET")
+        await asyncio.sleep(2)
+        assert [client.transport.closed for client in clients] == [True, False, False]
+        await asyncio.sleep(LOGIN_TIMEOUT_S)
+        assert reset.transport.closed and not app.transport.closed and stranger.replies()[0].startswith("NOAUTH")
+
+    with_users(script, app=APP)
+
+
+@pytest.mark.parametrize("data", [b"*2\r\n$4\r\nAUTH\r\n$9999999\r\n" + b"x" * 70_000, b"x\n" * 100_000], ids=len)
+def test_memory_is_bounded_before_login(data: bytes) -> None:
+    async def script(rig: AuthRig) -> None:
+        client = rig.client()
+        client.connection.data_received(data)
+        assert client.transport.closed and len(client.transport.sent) < HELLO_BYTES_MAX
+        assert client.replies()[-1] == "ERR Protocol error: too much data before AUTH"
+
+    with_users(script)
+
+
+def test_large_requests_may_follow_auth_in_the_same_read() -> None:
+    async def script(rig: AuthRig) -> None:
+        client, data = rig.client(), many(AUTH, "SET a/j 1", ["SET", "a/k", "x" * 200_000], "STRLEN a/k")
+        client.connection.data_received(data[:100_000])
+        client.connection.data_received(data[100_000:])
+        assert await client.call() == [b"OK", b"OK", b"OK", 200_000] and client.transport.reading
+
+    with_users(script, app=APP)
+
+
+def test_commands_wait_for_the_user_table() -> None:
+    async def script(rig: AuthRig) -> None:
+        logins, early = rig.rig.logins, rig.client()
+        logins.current.clear()
+        early.send(AUTH, "GET a/k", "GET a/k", "GET a/k")
+        await asyncio.sleep(HOLD_S - 1)
+        late = rig.client()
+        late.send(AUTH, "SET a/k 1")
+        assert early.replies() == []
+        await asyncio.sleep(2)
+        assert early.replies() == [LOADING] * 4 and late.replies() == [] and rig.reached == []
+        logins.confirm()
+        assert await late.call() == [b"OK", b"OK"] and await early.call(AUTH, "GET a/k") == [b"OK", b"1"]
+        assert rig.audit == []
+
+    with_users(script, app=APP)
+
+
+# ---- revocation
+
+
+@pytest.mark.parametrize("grants", [None, {b"a/": READ}], ids=["removed", "reduced"])
+def test_a_revocation_ends_multi_subscriptions_and_paused_commands(grants: Any) -> None:
+    async def script(rig: AuthRig) -> None:
+        root, (multi, subscriber, paused) = rig.client("root"), (rig.client("app") for _ in range(3))
+        await multi.call("MULTI", "SET a/k 1")
+        await subscriber.call("SUBSCRIBE a/c")
+        await root.call("CLIENT PAUSE 5000 WRITE")
+        paused.send("SET a/k 2")
+        rig.change(app=grants)
+        multi.send("EXEC")
+        assert await root.call("CLIENT UNPAUSE", "PUBLISH a/c m", "GET a/k") == [b"OK", 0, None]
+        assert all(each.transport.closed and each.replies() == [] for each in (multi, subscriber, paused))
+
+    with_users(script, app=APP, root=ROOT)
+
+
+def test_a_revocation_ends_the_retries_of_its_user_only() -> None:
+    """The SDK retries a batch until its deadline."""
+
+    async def script(rig: AuthRig) -> None:
+        remote = rig.rig.remote
+        remote.is_serving = False
+        await rig.rig.become_follower()
+        clients = [rig.client(user) for user in ("root", "app", "root", "app", "root", "app")]
+        for client in clients[:5]:
+            client.send("INCR a/k")
+        await remote.serve()
+        [batch] = remote.batches
+        clients[5].send("INCR a/k")
+        rig.change(app=None)
+        assert len(batch.jobs) == 2 and batch.timeout.deadline_s == float("-inf")
+        remote.is_serving = True
+        await remote.serve(Unavailable(STALE_FORWARDER))
+        assert [await client.call() for client in clients[::2]] == [[1], [2], [3]]
+        assert remote.stored[b"a/k"].value == b"3"
+
+    with_users(script, app=APP, root=ROOT)
+
+
+def test_an_exec_that_is_revoked_in_flight_publishes_nothing() -> None:
+    async def script(rig: AuthRig) -> None:
+        rig.client("app").send("MULTI", "GET a/k", "PUBLISH a/c m", "EXEC")
+        rig.change(app=None)
+        await rig.rig.settle()
+        assert [name for name, _ in rig.reached] == ["look_up"]
+
+    with_users(script, app=APP)
+
+
+@pytest.mark.parametrize("before", [Mode.OFF, Mode.TRIAL])
+@pytest.mark.parametrize(
+    "commands",
+    [
+        "SUBSCRIBE {}c",
+        "PSUBSCRIBE {}*",
+        "WATCH {}k",
+        "MULTI; SET {}k 1",
+        "SET a/k 1; SET {}k 1",
+        "EVAL return(redis.call('get','{}k')) 0",
+    ],
+)
+def test_turning_on_closes_only_clients_beyond_their_permissions(commands: str, before: Mode) -> None:
+    async def script(rig: AuthRig) -> None:
+        remote = rig.rig.remote
+        remote.is_serving = False
+        if "SET a/k" in commands:
+            await rig.rig.become_follower()
+        clients = rig.client("app"), rig.client("app"), rig.client()
+        for client, prefix in zip(clients, ("a/", "b/", "a/"), strict=True):
+            await client.call(*commands.format(prefix).split("; "))
+        for batch in remote.batches if "EVAL" in commands else ():  # they have run, and aren't committed
+            await rig.rig.gateway.runner.run(batch, {}, remote._load)
+        rig.change(Mode.ON)
+        assert [client.transport.closed for client in clients] == [False, True, True]
+
+    with_users(script, before, app=APP)
+
+
+class Fenced:
+    """A channel to this very node, under another name. It refuses requests while the sender `is_stale`."""
+
+    closed = False
+
+    def __init__(self, rig: AuthRig) -> None:
+        self.is_stale = True
+        self.accepted: list[Any] = []
+        self._bus = bus = rig.rig.gateway.bus
+        bus._follow_map()
+        link = Link("b:1")
+        link.channel = self  # type: ignore[assignment]
+        bus._links[link] = rig.rig.gateway.tasks.start(bus._keep(link), "link")
+
+    async def request(self, verb: int, body: list[Any], *, timeout_s: float) -> Any:
+        if self.is_stale:
+            raise Unavailable(STALE_FORWARDER)
+        self.accepted.append(body)
+        return self._bus.handle(["b:1", 7, *body[2:]])
+
+    def abort(self) -> None:
+        pass
+
+
+def test_the_bus_retries_and_drops_only_the_messages_of_a_revoked_user() -> None:
+    async def script(rig: AuthRig) -> None:
+        other, subscriber = Fenced(rig), rig.client("root")
+        await subscriber.call("SUBSCRIBE a/c")
+        for number, user in enumerate(("root", "app", "root")):
+            client = rig.client(user)
+            await client.call(f"PUBLISH a/c {number}")
+            client.connection.connection_lost(None)
+        assert [message for *_, message in subscriber.replies()] == [b"0", b"1", b"2"]  # the local delivery
+        rig.change(app=None)
+        other.is_stale = False
+        await asyncio.sleep(1)
+        assert [message for *_, message in subscriber.replies()] == [b"0", b"2"] and not subscriber.transport.closed
+
+    with_users(script, app=APP, root=ROOT)
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_a_broadcast_is_retried_unless_its_user_is_revoked(is_revoked: bool) -> None:
+    async def script(rig: AuthRig) -> None:
+        other, client = Fenced(rig), rig.client("root")
+        client.send("SCRIPT FLUSH")
+        await asyncio.sleep(0.1)
+        rig.change(root=None if is_revoked else ROOT)
+        other.is_stale = False
+        await asyncio.sleep(0.1)
+        assert any([b"SCRIPT", b"FLUSH"] in body for body in other.accepted) is not is_revoked
+        assert client.replies() == ([] if is_revoked else [b"OK"])
+
+    with_users(script, root=ROOT)
