@@ -54,15 +54,15 @@ class Secured:
         return f"redis://{f'{user}:{self.secrets[user]}@' if user else ''}127.0.0.1:{self.ports[node]}"
 
     def cli(self, user: str, request: list[str]) -> str:
-        """Return the first line that redis-cli prints. It wouldn't exit after SUBSCRIBE."""
+        """Return the first line of the reply. It wouldn't exit after SUBSCRIBE."""
         command = ["redis-cli", "--no-auth-warning", "--no-raw", "-u", self.url(user), *request]
         with subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         ) as cli:
             assert cli.stdout is not None
-            line = cli.stdout.readline().decode(errors="replace").strip()
+            line = next(each for each in cli.stdout if not each.startswith(b"Reading messages"))
             cli.kill()
-        return line
+        return line.decode(errors="replace").strip()
 
 
 @pytest.fixture(scope="module")
