@@ -7,7 +7,9 @@ import asyncio
 import pytest
 
 from raftkv.client.patience import JointPatience, Patience, with_patience
+from raftkv.client.pool import Pool
 from raftkv.protocol import errors
+from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, Timeout
 from raftkv.protocol.messages import Verb
 from tests.client.fakes import FakeCluster, Rule, drop, on_verb, refusing, with_cluster
@@ -61,3 +63,24 @@ def test_several_wait_as_long_as_one_of_them_does() -> None:
     assert joint.deadline_s == 3.0
     members[0].end()
     assert joint.deadline_s < 0
+
+
+def test_nothing_is_sent_if_patience_ends_during_the_dial(monkeypatch: pytest.MonkeyPatch) -> None:
+    patience, get = Patience(float("inf")), Pool.get
+
+    async def dial(pool: Pool, address: str, *, timeout_s: float) -> Channel:
+        channel = await get(pool, address, timeout_s=timeout_s)
+        if channel.server_hello.role == "shardkv":
+            patience.end()
+        return channel
+
+    async def run(cluster: FakeCluster) -> None:
+        async with client(cluster) as kv:
+            with_patience(patience)
+            with pytest.raises(Timeout):
+                await kv.put(key_of(1), b"v")
+            with_patience(None)
+        assert not cluster.asked(Verb.WRITE)
+
+    monkeypatch.setattr(Pool, "get", dial)
+    with_cluster(run)
