@@ -13,6 +13,7 @@
                 a client that takes backups, each checked as a read of every key
     restore_workload
                 an interrupted restore, and a client that checks its atomicity
+    auth/       an admin who grants and revokes, and clients that try what they must not be allowed
     recorder    records the history of client operations
     nemesis/    fault injection
     invariants  safety invariants, checked after every event-loop iteration (also txn_invariants)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import random
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -19,6 +20,8 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import GroupExists, RaftKVError
 from raftkv.protocol.levels import PRESENT
+from raftkv.sim.auth.credentials import SeededKey
+from raftkv.sim.auth.workload import AuthWorkload
 from raftkv.sim.backup_workload import BackupUser
 from raftkv.sim.counter_workload import CounterRecorder
 from raftkv.sim.disk import DiskProfile
@@ -66,6 +69,12 @@ class Group:
     @property
     def hosts(self) -> list[str]:
         return [process.host for process in self.processes]
+
+    @property
+    def present_addresses(self) -> list[str]:
+        """The addresses by replica ID. A replica that is being moved has its old one."""
+        by_id = {process.options.replica: process.options.address for process in reversed(self.processes)}
+        return [by_id[number] for number in sorted(by_id)]
 
     @property
     def key(self) -> tuple[str, int]:
@@ -155,6 +164,9 @@ class Cluster:
             addresses = {number: f"t{number}:{PORT}" for number in range(plan.coordinators)}
             self.coordinators = Group("the coordinators", 0, addresses)
             self.groups.append(self.coordinators)
+        self.key = SeededKey(self.world.rng("cluster key")) if scenario.auth.probers else None
+        self.is_born_closed = self.key is not None and self.world.rng("auth").random() < scenario.auth.born_closed
+        """Whether authentication is on from the start."""
         common = DaemonOptions(
             role="controller",
             replica=0,
@@ -166,6 +178,7 @@ class Cluster:
             snapshot_entries=max(1, int(draw(rng, plan.snapshot_entries))),
             snapshot_bytes=int(draw(rng, plan.snapshot_kib) * 1024),
             wal_segment_bytes=int(draw(rng, plan.wal_segment_kib)) * 1024,
+            cluster_key=self.key,
         )
         self._group_of: dict[DaemonProcess, Group] = {}
         self._invariants: dict[Group, GroupInvariants] = {}
@@ -186,6 +199,8 @@ class Cluster:
                     options = dataclasses.replace(
                         options, role="coordinator", gid=COORDINATORS_GID, controllers=self.controllers
                     )
+                elif self.is_born_closed:
+                    options = dataclasses.replace(options, auth="on")
                 host = address.partition(":")[0]
                 process = DaemonProcess(self.world, host, options, self.failed, self._exited)
                 process.release = PRESENT._replace(first=PRESENT.first[: level + 1])
@@ -227,7 +242,11 @@ class Cluster:
         self.joined = False
         self.restorer: RestoreUser | None = None
         self.on_exit: Callable[[DaemonProcess], None] = lambda process: None
-        self.exits: list[tuple[float, str]] = []
+        self.events: list[tuple[float, str]] = []
+        """Lines for the run's timeline, other than faults."""
+        self.outgoing: set[str] = set()
+        """The hosts of replicas that an operator has ever tried to remove, alone or with their group."""
+        self.auth = None if self.key is None else AuthWorkload(self)
 
     @property
     def all_hosts(self) -> list[str]:
@@ -245,6 +264,10 @@ class Cluster:
     def present_controllers(self) -> list[str]:
         """Return the addresses that somebody gets who asks by now where the controllers are."""
         return [process.options.address for process in self.groups[0].processes]
+
+    def operator(self, timeout_s: float, rng: random.Random) -> Controllers:
+        """Return a new client of the controllers. It has the cluster key, if there is one."""
+        return Controllers(self.present_controllers(), timeout_s=timeout_s, rng=rng, cluster_key=self.key)
 
     def gateways(self) -> list[str]:
         """Return the hosts whose daemons may serve Redis clients."""
@@ -274,6 +297,10 @@ class Cluster:
             restorer = RestoreUser(self.controllers, pairs, self.world.rng("restore"), self.probes, self.violate)
             self.restorer, self.workload.is_held_back = restorer, True
             self.stranger(lambda: restorer.main(start_clients))
+        elif self.auth is not None:
+            self.workload.is_held_back = True
+            self._strangers += self.auth.processes
+            self.auth.start(start_clients)
         else:
             start_clients()
 
@@ -298,7 +325,7 @@ class Cluster:
     async def _join(self) -> None:
         """Add all groups to the shard map, trying until that works. Then keep asking for status, as monitoring does."""
         groups = {group.gid: list(group.addresses.values()) for group in self.groups if group.gid}
-        controllers = Controllers(self.controllers, timeout_s=JOIN_TIMEOUT_S, rng=self.world.rng("admin"))
+        controllers = self.operator(JOIN_TIMEOUT_S, self.world.rng("admin"))
         while not self.joined:
             try:
                 await controllers.join(groups)
@@ -333,6 +360,8 @@ class Cluster:
         successor.beside_next, successor.is_next = process.beside_next, process.is_next
         group.processes.append(successor)
         self.daemons.append(successor)
+        if process.host in self.outgoing:  # its group may have left
+            self.outgoing.add(host)
         self._group_of[successor] = group
         return successor
 
@@ -370,6 +399,8 @@ class Cluster:
             self._shards.check(process)
         if self.coordinators is not None:
             self._ends.check(process)
+        if self.auth is not None:
+            self.auth.tables.check(process)
         if not group.formed:
             group.formed = all(
                 member.daemon is not None and member.daemon.replica is not None for member in group.processes
@@ -392,7 +423,7 @@ class Cluster:
     def _exited(self, process: DaemonProcess, text: str) -> None:
         """Note the end of a daemon that ended itself. It is a violation if no fault explains it."""
         now = self.world.scheduler.now
-        self.exits.append((now, f"{process.host}: {text}"))
+        self.events.append((now, f"{process.host}: {text}"))
         if self.upgrade_ordered and not process.is_next and f" release {NEXT.name} or a later one" in text:
             self.probes.hit("exit: older than the level")
             process.is_next = True
@@ -414,6 +445,8 @@ class Cluster:
                 return problem
         if self.restorer is not None and not self.restorer.is_done:
             return "the restore is not complete"
+        if self.auth is not None and (problem := self.auth.trouble()) is not None:
+            return problem
         return self._unsettled() if self.joined else "the groups could not join"
 
     def _unsettled(self) -> str | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
 LOGGED = {
     "%s: %s in term %d, leader %s": "role changed",
@@ -71,6 +72,18 @@ NAMED = (
     "exit: full or failing disk",
     "exit: damaged data",
     "exit: must be replaced",
+    "revocation confirmed",
+    "revocation unconfirmed",
+    "revocation confirmed later",
+    "revocation lost by a crash",
+    "revoked user asks a departed replica",
+    "request before the user table is confirmed",
+    "user table changed by a snapshot",
+    "forwarder fenced",
+    "refusal in trial mode",
+    "impostor refused",
+    "workload's connections closed",
+    "group rejoined after missing changes",
 )
 
 KNOWN = tuple(dict.fromkeys((*LOGGED.values(), *NAMED, *(f"client got {name}" for name in ERRORS))))
@@ -81,6 +94,8 @@ class Probes:
 
     def __init__(self) -> None:
         self.hits: dict[str, int] = {}
+        self.on_audit: Callable[[dict[str, Any]], None] = lambda record: None
+        """Called with each record of the daemons' audit logs."""
 
     def hit(self, name: str, count: int = 1) -> None:
         self.hits[name] = self.hits.get(name, 0) + count
@@ -101,6 +116,8 @@ class _Handler(logging.Handler):
         name = LOGGED.get(str(record.msg))
         if name is not None:
             self._probes.hit(name)
+        if (audit := getattr(record, "audit", None)) is not None:
+            self._probes.on_audit(audit)
         if self._show is not None:
             self._show(record)
         return True

@@ -10,13 +10,21 @@ from typing import Any
 
 import hiredis
 
-from raftkv.protocol.errors import OutcomeUnknown, Unavailable
+from raftkv.protocol.credentials import Password
+from raftkv.protocol.errors import Denied, NotAuthenticated, OutcomeUnknown, RaftKVError, Unavailable
 from raftkv.sim.check.history import Kind, Output
 from raftkv.sim.recorder import Recorder
 from raftkv.sim.scenario import WorkPlan
 from raftkv.sim.users import KeyUser
 
 REDIS_PORT = 6379
+ERRORS: dict[str, Callable[[str], RaftKVError]] = {
+    "ERR outcome unknown": OutcomeUnknown,
+    "NOAUTH": NotAuthenticated,
+    "WRONGPASS": NotAuthenticated,
+    "NOPERM": Denied,
+}
+"""The error for a reply that begins with this text. Any other is Unavailable."""
 
 
 class RedisClient(asyncio.Protocol):
@@ -50,13 +58,13 @@ class RedisClient(asyncio.Protocol):
             elif self._reply is None or self._reply.done():
                 return
             elif isinstance(reply, hiredis.ReplyError):
-                error = OutcomeUnknown if str(reply).startswith("ERR outcome unknown") else Unavailable
+                error = next((ERRORS[text] for text in ERRORS if str(reply).startswith(text)), Unavailable)
                 self._reply.set_exception(error(str(reply)))
             else:
                 self._reply.set_result(reply)
 
     async def ask(self, *words: bytes) -> Any:
-        """Send a command, and return its reply. Raise Unavailable if it wasn't done, else OutcomeUnknown."""
+        """Send a command, and return its reply. Raise OutcomeUnknown, or another error if it wasn't done."""
         if self._transport is None:
             raise Unavailable("the connection broke")
         self._reply = asyncio.get_running_loop().create_future()
@@ -73,8 +81,11 @@ class RedisClient(asyncio.Protocol):
 class Gateways:
     """One user's way to the gateways: a connection to one of the `hosts`, whichever group that serves."""
 
-    def __init__(self, hosts: Callable[[], Sequence[str]], rng: random.Random, timeout_s: float) -> None:
+    def __init__(
+        self, hosts: Callable[[], Sequence[str]], rng: random.Random, timeout_s: float, login: Password | None = None
+    ) -> None:
         self._hosts = hosts
+        self._login = login
         self._rng = rng
         self._timeout_s = timeout_s
         self.client = RedisClient()
@@ -102,6 +113,12 @@ class Gateways:
                 _, self.client = await asyncio.get_running_loop().create_connection(RedisClient, host, REDIS_PORT)
         except (OSError, TimeoutError):
             raise Unavailable(f"{host} takes no connection") from None
+        if self._login is not None:
+            try:
+                await self.ask_same(b"AUTH", self._login.user.encode(), self._login.secret)
+            except RaftKVError as error:
+                self.client.close()
+                raise (error if error.definite else Unavailable(f"{host} doesn't answer AUTH")) from None
 
 
 class RedisUser(KeyUser):

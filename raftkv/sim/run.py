@@ -165,10 +165,14 @@ class _Run:
         left = cluster.left_behind()
         if left is not None:
             cluster.violate(f"NothingLeftBehind: {left}")
+        if cluster.auth is not None:
+            cluster.auth.revocations.check_final_data()
 
     def _enough(self) -> bool:
-        """Whether the run has had as many operations and faults as its scenario asks for."""
-        scenario = self.cluster.scenario
+        """Whether the run has had as many operations, faults and revocations as its scenario asks for."""
+        scenario, auth = self.cluster.scenario, self.cluster.auth
+        if auth is not None and auth.revocations.enforced < scenario.auth.revocations_min:
+            return False
         return self.cluster.recorder.completed >= scenario.operations_min and self.nemesis.total >= scenario.faults_min
 
     def _read_everything(self) -> None:
@@ -179,7 +183,7 @@ class _Run:
 
         async def main() -> None:
             nonlocal done
-            kv = RaftKV(cluster.present_controllers(), rng=cluster.world.rng("final"))
+            kv = RaftKV(cluster.present_controllers(), rng=cluster.world.rng("final"), cluster_key=cluster.key)
             plan = cluster.scenario.workload
             if cluster.scenario.expiry.users:
                 refused.extend(await cluster.expiry.read_all(kv))
@@ -232,7 +236,7 @@ class _Run:
         report.crashes = sum(process.incarnation - 1 for process in cluster.daemons)
         report.probes = cluster.probes.hits
         report.snapshots_installed = cluster.probes.hits.get("snapshot installed", 0)
-        report.timeline = sorted(self.nemesis.timeline + cluster.exits, key=lambda item: item[0])
+        report.timeline = sorted(self.nemesis.timeline + cluster.events, key=lambda item: item[0])
 
 
 def _clear_away(cluster: Cluster) -> None:

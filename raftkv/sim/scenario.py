@@ -144,6 +144,25 @@ class BackupPlan:
 
 
 @dataclass(frozen=True)
+class AuthPlan:
+    """Authentication. With `probers`, the number of users whose access keeps changing, the daemons have a cluster key.
+
+    In the share `born_closed` of the seeds, authentication is on from the start. In the others it is off and then in
+    trial mode, for about `open_s` in all. The admin pauses for `think_s` between changes, and waits `timeout_s` for
+    each. A prober sends a request every `probe_s` on average. The safety phase is extended, as for `operations_min`,
+    until `revocations_min` revocations were confirmed with authentication on.
+    """
+
+    probers: int = 0
+    revocations_min: int = 0
+    born_closed: float = 0.5
+    open_s: Range = (0.5, 4.0)
+    think_s: Range = (0.05, 0.6)
+    timeout_s: Range = (0.8, 3.0)
+    probe_s: Range = (0.04, 0.12)
+
+
+@dataclass(frozen=True)
 class NetworkPlan:
     latency_ms: Range = (0.5, 2.0)
     jitter_ms: Range = (0.1, 2.0)
@@ -190,6 +209,7 @@ class Scenario:
     expiry: ExpiryPlan = field(default_factory=ExpiryPlan)
     counters: CounterPlan = field(default_factory=CounterPlan)
     backups: BackupPlan = field(default_factory=BackupPlan)
+    auth: AuthPlan = field(default_factory=AuthPlan)
     network: NetworkPlan = field(default_factory=NetworkPlan)
     disk: DiskPlan = field(default_factory=DiskPlan)
     nemesis: NemesisPlan = field(default_factory=NemesisPlan)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from raftkv.client.kv import RaftKV
+from raftkv.protocol.credentials import Password
 from raftkv.sim.counter_workload import CounterRecorder, CounterUser
 from raftkv.sim.expiry_workload import ExpiryRecorder, ExpiryUser
 from raftkv.sim.gateway_workload import GatewayUsers
@@ -48,7 +49,8 @@ class Workload:
         self.counters = counters
         self.stopping = False
         self.is_held_back = False
-        """Whether no client may start yet, because the cluster has to be empty for a restore."""
+        """Whether no client may start yet, because the cluster has to be empty for a restore, or has no users."""
+        self.login: Password | None = None
         self._controllers = controllers
         self._gateways = gateways
         rng = world.rng("workload")
@@ -99,6 +101,8 @@ class Workload:
             timeout_s=self._timeouts_s[number],
             rng=rng,
             reads="follower" if self._follower_reads[number] else "leader",
+            user=None if self.login is None else self.login.user,
+            password=None if self.login is None else self.login.secret.decode(),
         )
         self.clients[number] = kv
         loop = asyncio.get_running_loop()
@@ -137,7 +141,7 @@ class Workload:
         self.idle[number] = incarnation
 
     def _gateways_of(self, number: int, rng: random.Random) -> Gateways:
-        return Gateways(self._gateways, rng, self._timeouts_s[number])
+        return Gateways(self._gateways, rng, self._timeouts_s[number], self.login)
 
     async def _use(self, user: KeyUser, keys: list[bytes], rng: random.Random) -> None:
         scans = self.plan.scans

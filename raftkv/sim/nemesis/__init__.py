@@ -14,6 +14,7 @@ functions that inject faults are grouped by kind:
     failpoints   crashes and stalls at specific steps of a transaction
     halts        crashes and stalls during a backup's write barrier
     releases     rolling upgrades and rollbacks
+    revocations  partitions and crashes that keep a revocation from replicas
     clocks       clock drift and jumps
 
 `table.py` registers all faults by name, and `nemesis.py` has the class that chooses, injects and heals them. The
@@ -35,6 +36,7 @@ from raftkv.sim.nemesis import (
     partitions,
     processes,
     releases,
+    revocations,
 )
 from raftkv.sim.nemesis.nemesis import Nemesis
 from raftkv.sim.nemesis.partitions import machine
@@ -60,6 +62,7 @@ __all__ = [
     "partitions",
     "processes",
     "releases",
+    "revocations",
 ]
 
 globals().update(FAULTS)  # so that `from raftkv.sim.nemesis import kill` works, too

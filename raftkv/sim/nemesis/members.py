@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.client.controllers import Controllers
 from raftkv.client.members import members_of
-from raftkv.protocol.errors import BadRequest, RaftKVError
+from raftkv.protocol.errors import BadRequest, NoSuchGroup, RaftKVError
 from raftkv.protocol.levels import MEMBERS_LEVEL
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.sim.nemesis.nemesis import Nemesis
 from raftkv.sim.nemesis.table import Undo, an_instant, fault, lasting, nothing
+from raftkv.sim.network import cut_between
 from raftkv.sim.process import DaemonProcess
 from raftkv.sim.scenario import draw
 
@@ -44,7 +46,7 @@ class Operator:
 
     def _connect(self) -> Controllers:
         cluster = self._nemesis.cluster
-        return Controllers(cluster.present_controllers(), timeout_s=TIMEOUT_S, rng=cluster.world.rng("operator"))
+        return cluster.operator(TIMEOUT_S, cluster.world.rng("operator"))
 
     async def until_done(self, op: MemberOp, place: int, address: str | None = None) -> None:
         """Ask for a change again and again, until the group says that it is over."""
@@ -56,6 +58,7 @@ class Operator:
             except BadRequest as refusal:
                 self._nemesis.cluster.probes.hit("change of members refused")
                 self._nemesis.say(f"refused: {refusal}")
+                await self._rejoin_if_departed(refusal)
             except RaftKVError:
                 self._nemesis.cluster.probes.hit("change of members without an answer")
                 await self._client.close()  # all controllers that it knew may have moved meanwhile
@@ -75,16 +78,26 @@ class Operator:
             return False
         await asyncio.sleep(self._nemesis.rng.random())  # meanwhile somebody else may decide by the same picture
         place = process.options.replica
+        self._nemesis.cluster.outgoing.add(process.host)
         while True:
             try:
                 await self._client.change_members(*self._group.key, MemberOp.REMOVE, place, seen=seen.index)
                 return True
             except BadRequest as refusal:
                 self._nemesis.say(f"refused: {refusal}")
-                self._nemesis.cluster.probes.hit("removal refused")
-                return False
+                if not await self._rejoin_if_departed(refusal):
+                    self._nemesis.cluster.probes.hit("removal refused")
+                    return False
             except RaftKVError:
                 await asyncio.sleep(AGAIN_S)
+
+    async def _rejoin_if_departed(self, refusal: BadRequest) -> bool:
+        """Try to join the group if it has left the shard map, where its members can't be changed. Return whether so."""
+        if not isinstance(refusal, NoSuchGroup) or not self._group.gid:
+            return False
+        with suppress(RaftKVError):
+            await self._client.join({self._group.gid: self._group.present_addresses})
+        return True
 
 
 def _is_open_to_change(nemesis: Nemesis, group: Group) -> bool:
@@ -179,6 +192,16 @@ def new_machine(nemesis: Nemesis) -> Undo | None:
 
     Then it comes back once more, with all that it had promised, and campaigns until it is sent away again.
     """
+    return _move_replica(nemesis, is_cut_off=False)
+
+
+@lasting(an_instant)
+def replace_unreachable(nemesis: Nemesis) -> Undo | None:
+    """Like `new_machine`, but the old machine is cut off from its group, so it never learns that it was replaced."""
+    return _move_replica(nemesis, is_cut_off=True)
+
+
+def _move_replica(nemesis: Nemesis, *, is_cut_off: bool) -> Undo | None:
     process = nemesis.undamaged_victim()
     if process is None or not _is_open_to_change(nemesis, nemesis.cluster.group_of(process)):
         return None
@@ -188,6 +211,10 @@ def new_machine(nemesis: Nemesis) -> Undo | None:
     successor = cluster.add_machine(process)
     nemesis.damage(successor)
     nemesis.say(f"{process.host} is to move to {successor.host}")
+    cluster.outgoing.add(process.host)
+    if is_cut_off:
+        nemesis.say(f"cut {process.host} from its group")
+        cut_between(cluster.world.network, [process.host], group.hosts)
 
     async def replace(operator: Operator) -> None:
         successor.start()

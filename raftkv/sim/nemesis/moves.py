@@ -58,7 +58,7 @@ def _change_map(nemesis: Nemesis, kind: str) -> Undo:
     nemesis.say(f"the map changes: {kind}")
 
     async def main() -> None:
-        controllers = Controllers(cluster.present_controllers(), timeout_s=MAP_TIMEOUT_S, rng=rng)
+        controllers = cluster.operator(MAP_TIMEOUT_S, rng)
         try:
             await _apply_change(cluster, controllers, kind, rng)
             cluster.probes.hit(f"map changed by {kind}")
@@ -76,14 +76,16 @@ async def _apply_change(cluster: Cluster, controllers: Controllers, kind: str, r
     absent = [group for group in cluster.groups if group.gid and group.gid not in latest.groups]
     if kind == "join" and absent:
         groups = rng.sample(absent, rng.randint(1, len(absent)))
-        await controllers.join({group.gid: list(group.addresses.values()) for group in groups})
+        await controllers.join({group.gid: group.present_addresses for group in groups})
     elif kind == "leave" and members:
+        leaving = rng.sample(members, rng.randint(1, len(members)))
+        cluster.outgoing.update(host for group in cluster.groups if group.gid in leaving for host in group.hosts)
         try:
-            await controllers.leave(rng.sample(members, rng.randint(1, len(members))))
+            await controllers.leave(leaving)
         except LastGroup:
             cluster.probes.hit("last group stayed")
         finally:
-            await _come_back(cluster, controllers, {gid: latest.groups[gid] for gid in members})
+            await come_back(cluster, controllers, {gid: latest.groups[gid] for gid in members})
     elif kind == "move" and len(members) > 1:
         one, other = rng.sample(members, 2)
         held = [latest.shards_of(one), latest.shards_of(other)]
@@ -92,7 +94,7 @@ async def _apply_change(cluster: Cluster, controllers: Controllers, kind: str, r
                 await controllers.move(rng.choice(shards), gid)
 
 
-async def _come_back(cluster: Cluster, controllers: Controllers, groups: dict[int, tuple[str, ...]]) -> None:
+async def come_back(cluster: Cluster, controllers: Controllers, groups: dict[int, tuple[str, ...]]) -> None:
     """Let `groups` join again if the map has no group any more: clients would wait for ever."""
     while True:
         try:

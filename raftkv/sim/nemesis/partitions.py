@@ -39,6 +39,18 @@ def isolate_leader(nemesis: Nemesis) -> Undo | None:
 
 
 @fault
+def isolate_follower(nemesis: Nemesis) -> Undo | None:
+    """A follower is cut off from its group; clients and other groups still reach it."""
+    group = nemesis.some_group()
+    followers = [process for process in group.processes if process is not group.leader()]
+    if not followers:
+        return None
+    host = nemesis.rng.choice(followers).host
+    nemesis.say(f"isolate the follower {host}")
+    return cut_between(nemesis.cluster.world.network, [host], group.hosts)
+
+
+@fault
 def partial_partition(nemesis: Nemesis) -> Undo | None:
     """Two replicas of a group don't hear each other, and both hear the others."""
     group = nemesis.some_group()
@@ -90,6 +102,16 @@ def cut_controllers(nemesis: Nemesis) -> Undo | None:
         others = [host for host in others if host.startswith("g")]
     nemesis.say("cut the controllers off")
     return cut_between(cluster.world.network, controllers, others)
+
+
+@fault
+def cut_group_from_controllers(nemesis: Nemesis) -> Undo | None:
+    controllers, *others = nemesis.cluster.groups
+    if not others:
+        return None
+    group = nemesis.rng.choice(others)
+    nemesis.say(f"cut {group.name} from the controllers")
+    return cut_between(nemesis.cluster.world.network, group.hosts, controllers.hosts)
 
 
 @fault

@@ -1,0 +1,105 @@
+"""The impostor: a client without the cluster key that sends what only daemons may send.
+
+The invariant OnlyDaemonsActAsDaemons: once authentication is on, each attempt is refused before a handler sees it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from raftkv.client.pool import Pool
+from raftkv.machines.commands import TXN_DECIDE, TXN_PREPARE, TXN_VOTE
+from raftkv.machines.txn_commands import make_txid
+from raftkv.protocol.channel import Channel
+from raftkv.protocol.errors import (
+    ConnectFailed,
+    ConnectionLost,
+    Denied,
+    NotAuthenticated,
+    RaftKVError,
+    Unavailable,
+)
+from raftkv.protocol.frames import encode_body
+from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.move_messages import ShardBody, ShardOp, encode_shard_body
+from raftkv.protocol.txn_messages import CoordinateOp
+from raftkv.protocol.users import UsersOp
+from raftkv.sim.auth.credentials import SeededKey
+from raftkv.sim.auth.probers import TIMEOUT_S, ask, cluster_time_ms
+from raftkv.sim.auth.revocations import PROBER, Revocations
+from raftkv.sim.process import DaemonProcess
+
+if TYPE_CHECKING:
+    from raftkv.sim.cluster import Cluster
+
+HOST = f"{PROBER}-impostor"
+THINK_S = 0.2
+
+
+class Impostor:
+    """Half of its attempts are anonymous, and half are made as the workloads' user."""
+
+    def __init__(self, cluster: Cluster, revocations: Revocations) -> None:
+        self._cluster = cluster
+        self._revocations = revocations
+        self._rng = cluster.world.rng("impostor")
+
+    async def main(self) -> None:
+        cluster, rng = self._cluster, self._rng
+        pools = Pool(), Pool(None, cluster.workload.login)
+        while not cluster.workload.stopping:
+            await asyncio.sleep(rng.expovariate(1 / THINK_S))
+            target = rng.choice(cluster.daemons)
+            may_be_open = target.host in cluster.outgoing and not cluster.is_born_closed
+            if self._revocations.is_enforced and not may_be_open:
+                await self._attempt(target, rng.choice(pools))
+
+    async def _attempt(self, target: DaemonProcess, pool: Pool) -> None:
+        cluster, address = self._cluster, target.options.address
+        outcome = "accepted"
+        try:
+            if self._rng.random() < 0.4:
+                hello = self._hello(target, pool)
+                what = f"a {hello.purpose} hello of {hello}"
+                (await Channel.open(address, hello, timeout_s=TIMEOUT_S)).close()
+            else:
+                verb, body = self._request(target)
+                what = f"a {verb.name} request"
+                await ask(pool, address, *((Verb.RELAY, [verb, *body]) if self._rng.random() < 0.3 else (verb, body)))
+        except (Denied, NotAuthenticated):
+            return cluster.probes.hit("impostor refused")
+        except (ConnectFailed, ConnectionLost, Unavailable):
+            return None
+        except RaftKVError as error:
+            outcome = f"handled, with the result: {error}"
+        return cluster.violate(f"OnlyDaemonsActAsDaemons: {what} from a client to {target.host} was {outcome}")
+
+    def _hello(self, target: DaemonProcess, pool: Pool) -> Hello:
+        """Return a copy of a daemon's hello, with a user's credentials, another key, or none."""
+        rng = self._rng
+        purpose = rng.choice(("peer", "client"))
+        model = rng.choice(self._cluster.group_of(target).processes if purpose == "peer" else self._cluster.daemons)
+        hello = model.daemon._peers.hello.for_client() if model.started and model.daemon else Hello(role="controller")
+        return replace(hello, purpose=purpose, credentials=SeededKey(rng) if rng.random() < 0.3 else pool.credentials)
+
+    def _request(self, target: DaemonProcess) -> tuple[Verb, list[Any]]:
+        rng, role = self._rng, target.options.role
+        txid = make_txid(cluster_time_ms(self._cluster), rng.randbytes(8))
+        shard = rng.randrange(self._cluster.scenario.cluster.shards)
+        if role == "controller":
+            return Verb.USERS, [UsersOp.FETCH, 0]
+        if role == "coordinator":
+            return Verb.COORDINATE, rng.choice(
+                ([CoordinateOp.DOUBT, [txid]], [CoordinateOp.RECOVER, [[txid, [shard]]]])
+            )
+        if rng.random() < 0.5:
+            return Verb.SHARD, encode_shard_body(ShardBody(rng.choice(list(ShardOp)), shard, 1, 1))
+        parts = [[shard, [], [[b"k1", b"forged"]]]]
+        commands = (
+            [TXN_PREPARE, txid, 1, 1, parts],
+            [TXN_VOTE, txid, 1, 1, [shard], parts],
+            [TXN_DECIDE, txid, True, [shard]],
+        )
+        return Verb.TXN, [0, encode_body(rng.choice(commands))]
