@@ -7,6 +7,7 @@ import pytest
 from raftkv.sim.run import Report, run_seed
 from tests.sim import ablations
 from tests.sim.ablations import FORGED_MAPS, Ablation, nothing_refused_before_the_log
+from tests.sim.auth_ablations import AUTH_ABLATIONS
 from tests.sim.backup_ablations import BACKUP_ABLATIONS
 from tests.sim.counter_ablations import COUNTER_ABLATIONS
 from tests.sim.expiry_ablations import EXPIRY_ABLATIONS
@@ -28,6 +29,7 @@ ABLATIONS = (
     | BACKUP_ABLATIONS
     | READINESS_ABLATIONS
     | COUNTER_ABLATIONS
+    | AUTH_ABLATIONS
 )
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")
@@ -59,6 +61,8 @@ LIKELY_SEEDS = {
     "torn log tail not truncated": 3,
     "unconfirmed read escapes": 2,
     "log writes share disk sectors": 4,
+    "user table not confirmed after a restart": 2,
+    "no forwarding fence": 2,
 }
 """Seeds that are tried first, which saves minutes. When a change gives them other histories, the rest is searched."""
 
