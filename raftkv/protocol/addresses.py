@@ -24,6 +24,8 @@ def parse_address(text: str) -> tuple[str, int]:
 
 def split_address(text: str) -> tuple[str, int]:
     """Like `parse_address`, but raise ValueError."""
+    if "@" in text:  # not quoted: it may contain a password
+        raise ValueError("an address must be HOST:PORT, without a user or password")
     scheme, slashes, rest = text.partition("://")
     if slashes:
         raise ValueError(f"{text!r}: write it without {scheme}://, as in {rest.rstrip('/') or 'HOST:PORT'}")

@@ -220,6 +220,11 @@ class Channel:
         return self._connection is None or self._connection.closing
 
     @property
+    def revocation(self) -> NotAuthenticated | None:
+        """The reason, if the server has closed the connection because of its credentials."""
+        return self._lost if isinstance(self._lost, NotAuthenticated) else None
+
+    @property
     def in_flight(self) -> int:
         return len(self._pending)
 

@@ -34,6 +34,8 @@ BY_KEY: Final = 2
 NONCE_BYTES: Final = 16
 SECRET_PREFIX: Final = "rkv_"
 """Secrets begin with this, so that scanners and history filters recognize them."""
+DEFAULT_USER: Final = "default"
+"""The user of a password that comes without a name, as in Redis."""
 KEY_CHARACTERS_MIN: Final = 32
 KEY_FILE_BYTES_MAX: Final = 4096
 _LOOKS_LIKE_KEY: Final = re.compile(
@@ -119,13 +121,22 @@ class ClusterKey:
 Credentials = Password | ClusterKey
 
 
-def credentials_of(user: str | None, password: str | None, cluster_key: ClusterKey | None) -> Credentials | None:
-    """Return the credentials for a client's arguments. Raise BadRequest if they contradict each other."""
+def credentials_of(
+    user: str | None, password: str | None, cluster_key: ClusterKey | str | os.PathLike[str] | None
+) -> Credentials | None:
+    """Return the credentials for a client's arguments. Raise BadRequest if they contradict each other.
+
+    Secrets contain no white space, so the newline of one that was read from a file is dropped.
+    """
+    if password is not None and not isinstance(password, str):
+        raise TypeError(f"the password must be a str, not {type(password).__name__}")
     if cluster_key is not None and (user or password):
         raise BadRequest("specify either a user or the cluster key, not both")
-    if password and not user:
-        raise BadRequest("a password was given without a user")
-    return Password(user, password or "") if user else cluster_key
+    if user or password:
+        return Password(user or DEFAULT_USER, (password or "").strip())
+    if cluster_key is None or isinstance(cluster_key, ClusterKey):
+        return cluster_key
+    return ClusterKey.load(os.fspath(cluster_key))
 
 
 class Claim(NamedTuple):
