@@ -22,15 +22,17 @@ _NAMES = {
     "client.sync_transactions": "SyncTransaction",
     "client.transactions": "Transaction TxnPhase",
     "client.txn_status": "TxnStatus",
+    "client.users": "Grant UserChange UserInfo Users",
     "client.values": "Values",
     "machines.shard_map": "ShardMap",
     "machines.slots": "shard_of",
+    "protocol.credentials": "ClusterKey",
     "protocol.errors": """
         Aborted BadCounter BadRequest BadShard BadVersion Busy CasMismatch CommitUnknown Conflict ConnectFailed
-        ConnectionLost DrainOver Expired GroupExists HandshakeRefused Interrupted LastGroup ListLost Locked Malformed
-        MigrationRefused NoAnswer NoSuchConfig NoSuchGroup NotHolder NotLeader OutcomeUnknown RaftKVError
-        ReplicaMustBeReplaced ServerError ShuttingDown Superseded Timeout TlsRefused TooLarge TooOld Unavailable
-        VersionMismatch WrongCluster WrongGroup WrongPeer
+        ConnectionLost Denied DrainOver Expired GroupExists HandshakeRefused Interrupted LastGroup ListLost Locked
+        Malformed MigrationRefused NoAnswer NoSuchConfig NoSuchGroup NotAuthenticated NotHolder NotLeader OutcomeUnknown
+        RaftKVError ReplicaMustBeReplaced ServerError ShuttingDown Superseded Timeout TlsRefused TooLarge TooOld
+        Unavailable Unconfirmed VersionMismatch WrongCluster WrongGroup WrongPeer
     """,
     "protocol.member_messages": "MemberOp",
     "protocol.tls": "BadTls client_context",

@@ -17,9 +17,14 @@ from raftkv.client.sync_transactions import SyncTransaction as SyncTransaction
 from raftkv.client.transactions import Transaction as Transaction
 from raftkv.client.transactions import TxnPhase as TxnPhase
 from raftkv.client.txn_status import TxnStatus as TxnStatus
+from raftkv.client.users import Grant as Grant
+from raftkv.client.users import UserChange as UserChange
+from raftkv.client.users import UserInfo as UserInfo
+from raftkv.client.users import Users as Users
 from raftkv.client.values import Values as Values
 from raftkv.machines.shard_map import ShardMap as ShardMap
 from raftkv.machines.slots import shard_of as shard_of
+from raftkv.protocol.credentials import ClusterKey as ClusterKey
 from raftkv.protocol.errors import Aborted as Aborted
 from raftkv.protocol.errors import BadCounter as BadCounter
 from raftkv.protocol.errors import BadRequest as BadRequest
@@ -31,6 +36,7 @@ from raftkv.protocol.errors import CommitUnknown as CommitUnknown
 from raftkv.protocol.errors import Conflict as Conflict
 from raftkv.protocol.errors import ConnectFailed as ConnectFailed
 from raftkv.protocol.errors import ConnectionLost as ConnectionLost
+from raftkv.protocol.errors import Denied as Denied
 from raftkv.protocol.errors import DrainOver as DrainOver
 from raftkv.protocol.errors import Expired as Expired
 from raftkv.protocol.errors import GroupExists as GroupExists
@@ -44,6 +50,7 @@ from raftkv.protocol.errors import MigrationRefused as MigrationRefused
 from raftkv.protocol.errors import NoAnswer as NoAnswer
 from raftkv.protocol.errors import NoSuchConfig as NoSuchConfig
 from raftkv.protocol.errors import NoSuchGroup as NoSuchGroup
+from raftkv.protocol.errors import NotAuthenticated as NotAuthenticated
 from raftkv.protocol.errors import NotHolder as NotHolder
 from raftkv.protocol.errors import NotLeader as NotLeader
 from raftkv.protocol.errors import OutcomeUnknown as OutcomeUnknown
@@ -57,6 +64,7 @@ from raftkv.protocol.errors import TlsRefused as TlsRefused
 from raftkv.protocol.errors import TooLarge as TooLarge
 from raftkv.protocol.errors import TooOld as TooOld
 from raftkv.protocol.errors import Unavailable as Unavailable
+from raftkv.protocol.errors import Unconfirmed as Unconfirmed
 from raftkv.protocol.errors import VersionMismatch as VersionMismatch
 from raftkv.protocol.errors import WrongCluster as WrongCluster
 from raftkv.protocol.errors import WrongGroup as WrongGroup

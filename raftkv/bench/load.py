@@ -23,7 +23,7 @@ from raftkv.bench.generator import Ending, LoadGenerator, Schedule, poisson
 from raftkv.bench.plan import Plan, Series, Tally
 from raftkv.bench.scenarios import SCENARIOS, Client, KeyMissing, Operation, World
 from raftkv.client.tasks import gather_ordered
-from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, Unavailable
+from raftkv.protocol.errors import Denied, NotAuthenticated, OutcomeUnknown, RaftKVError, Unavailable
 
 REPORT_S = 0.2
 LAST_REQUESTS_S = 1.0
@@ -121,6 +121,8 @@ class Load:
         error: Exception | None = None
         try:
             await operate(self._world, client)
+        except (Denied, NotAuthenticated):
+            raise  # the rate of refusals is not a measurement
         except (RaftKVError, KeyMissing) as failure:
             error = failure
         ended_s = self._now()

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv.bench.histogram import Histogram
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
+from raftkv.protocol.credentials import ClusterKey
 
 if TYPE_CHECKING:
     import ssl
@@ -32,6 +33,7 @@ class Plan:
       it.
     - `batch`: how many keys one transaction of the batch scenarios writes.
     - `tls`: the files of certificate, key and CA, if the cluster speaks TLS.
+    - `user` and `password`, or `cluster_keys`: the credentials. A plan reaches other processes only through a pipe.
     """
 
     scenario: str
@@ -48,24 +50,32 @@ class Plan:
     batch: int
     rate: float | None
     seed: int
-    tls: tuple[str, str, str] | None = None
+    tls: tuple[str | None, str | None, str] | None = None
+    user: str | None = None
+    password: str | None = field(default=None, repr=False)
+    cluster_keys: tuple[str, ...] = field(default=(), repr=False)
 
     def client(self) -> RaftKV:
         """Return a new client of the store. The caller has to close it."""
-        return RaftKV(self.controllers, timeout_s=self.timeout_s, ssl=self._ssl())
+        return RaftKV(self.controllers, **self._arguments())
 
     def admin(self) -> Controllers:
         """Return a new client of the controllers. The caller has to close it."""
-        return Controllers(self.controllers, timeout_s=self.timeout_s, ssl=self._ssl())
+        return Controllers(self.controllers, **self._arguments())
 
-    def _ssl(self) -> ssl.SSLContext | None:
-        return None if self.tls is None else _context(*self.tls)
+    def _arguments(self) -> dict[str, Any]:
+        return {
+            "timeout_s": self.timeout_s,
+            "ssl": None if self.tls is None else _context(*self.tls),
+            "user": self.user,
+            "password": self.password,
+            "cluster_key": ClusterKey([key.encode() for key in self.cluster_keys]) if self.cluster_keys else None,
+        }
 
     @classmethod
     def decode(cls, encoded: dict[str, Any]) -> Plan:
         """Return the plan that was sent as JSON, in the form of `asdict`."""
-        tls = encoded["tls"]
-        return cls(**{**encoded, "controllers": tuple(encoded["controllers"]), "tls": tls and tuple(tls)})
+        return cls(**{name: tuple(value) if type(value) is list else value for name, value in encoded.items()})
 
     def clients_of(self, process: int) -> range:
         """Return the numbers of the clients that run in the loading process with the number `process`."""
@@ -73,7 +83,7 @@ class Plan:
 
 
 @cache
-def _context(cert: str, key: str, ca: str) -> ssl.SSLContext:
+def _context(cert: str | None, key: str | None, ca: str) -> ssl.SSLContext:
     """Return the TLS context, the same for all clients of a process."""
     from raftkv.protocol.tls import client_context
 

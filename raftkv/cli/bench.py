@@ -23,12 +23,12 @@ from raftkv.bench.processes import LoadFailed, Measured, Run, Show, Stopped, del
 from raftkv.bench.report import Report
 from raftkv.bench.scenarios import SCENARIOS
 from raftkv.cli import interrupts
+from raftkv.cli.credentials import click_access, client_arguments, credential_options
 from raftkv.cli.daemons import CONTROLLERS_HELP, AddressesType, Seconds, tls_options
 from raftkv.cli.daemons import option as setting
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.printers import note
 from raftkv.cli.session import NO_CONTROLLERS, TIMEOUT_S_DEFAULT
-from raftkv.cli.tls_files import client_ssl
 from raftkv.client.settings import local_controllers
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import VALUE_BYTES_MAX
@@ -127,6 +127,7 @@ def _option(*names: str, **details: Any) -> Callable[[F], F]:
 @setting("--controllers", "--ctrl-peers", type=AddressesType(), help=CONTROLLERS_HELP)
 @setting("--timeout", "timeout_s", type=Seconds(), default=str(TIMEOUT_S_DEFAULT), help="Timeout of each request.")
 @tls_options
+@credential_options
 @setting(
     "-o",
     "--output",
@@ -191,6 +192,9 @@ def _plan(options: dict[str, Any]) -> Plan:
     if processes > options["clients"]:
         raise UsageError(f"--processes {processes} exceeds the number of clients ({options['clients']})")
     conflict = options["conflict"]
+    access = click_access(controllers)
+    arguments = client_arguments(access)
+    keys = arguments["cluster_key"].keys if "cluster_key" in arguments else ()
     return Plan(
         scenario=options["scenario"],
         controllers=controllers,
@@ -206,14 +210,11 @@ def _plan(options: dict[str, Any]) -> Plan:
         batch=options["batch"],
         rate=options["rate"],
         seed=options["seed"],
-        tls=_tls(options["tls_cert"], options["tls_key"], options["tls_ca"]),
+        tls=None if arguments["ssl"] is None else access.tls,
+        user=access.user,
+        password=arguments.get("password"),
+        cluster_keys=tuple(key.decode() for key in keys),
     )
-
-
-def _tls(cert: str | None, key: str | None, ca: str | None) -> tuple[str, str, str] | None:
-    """Check that the three TLS files can be used, and return their paths; None if none is given. Raises UsageError."""
-    client_ssl(cert, key, ca)
-    return (cert, key, ca) if cert and key and ca else None
 
 
 def _measure(plan: Plan, show: Show) -> Measured:

@@ -26,13 +26,14 @@ from raftkv.cli.command_table import (
     parse_count,
 )
 from raftkv.cli.confirmation import after_preview, ask_once, can_ask, preview_of
+from raftkv.cli.credentials import CREDENTIAL_OPTIONS, client_arguments, reads_stdin, select_access
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.forms import TEXT
 from raftkv.cli.oneshot import LeaveShell, run_one
 from raftkv.cli.printers import OutputClosed, Printer, note, settle_stdout
 from raftkv.cli.results import Result, Text
 from raftkv.cli.session import TIMEOUT_S_DEFAULT, SdkConnector, Session, Settings
-from raftkv.cli.tls_files import TLS_OPTIONS, client_ssl
+from raftkv.cli.tls_files import TLS_OPTIONS
 from raftkv.cli.words import Word
 from raftkv.client.settings import OUTPUTS, local_controllers, parse_controllers, parse_output, parse_seconds
 
@@ -77,6 +78,7 @@ OPTIONS = (
         program_only=True,
     ),
     *(Option((name,), text, str, "FILE", program_only=True) for name, text in TLS_OPTIONS.items()),
+    *(Option((name,), text, str, metavar, program_only=True) for name, (metavar, text) in CREDENTIAL_OPTIONS.items()),
     Option(("--version",), "show the version", program_only=True, variable=False),
     Option(("-h", "--help"), "show help on the program or the command", program_only=True, variable=False),
 )
@@ -189,7 +191,8 @@ def main(program: str, arguments: Sequence[str]) -> int:
 
 def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str]) -> ExitCode:
     table = command_table(program)
-    parsed = parse(table, [Word(os.fsencode(argument)) for argument in arguments], environment=environment)
+    words = [Word(os.fsencode(argument)) for argument in arguments]
+    parsed = parse(table, words, environment=environment)
     if parsed.options.get("help"):
         from raftkv.cli.help import help_text
 
@@ -202,21 +205,29 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         sys.stdout.buffer.write(f"{program}, version {__version__}\n".encode())
         sys.stdout.buffer.flush()
         return ExitCode.DONE
-    for key, value in config_file.load(environment).client.items():
+    file = config_file.load(environment).client
+    for key, value in file.items():
         parsed.options.setdefault(key, value)
-    cert, tls_key, ca = (parsed.options.get(name) for name in ("tls_cert", "tls_key", "tls_ca"))
+    controllers = parsed.options.get("controllers") or local_controllers()
+    access = select_access(controllers, parse(table, words, environment={}).options, environment, file)
+    cert, _, ca = access.tls
     settings = Settings(
         program,
-        parsed.options.get("controllers") or local_controllers(),
+        controllers,
         parsed.options.get("timeout", TIMEOUT_S_DEFAULT),
         parsed.options.get("output") or ("table" if sys.stdout.isatty() else "plain"),
         cert,
         ca,
     )
-    session = Session(settings, SdkConnector(client_ssl(cert, tls_key, ca)))
+    call = None if parsed.command is None else parsed.call()
+    if reads_stdin(access) and (call is None or b"-" in call.words):
+        raise UsageError(
+            "standard input can't supply both the credentials and the input; use a file or RAFTKV_PASSWORD"
+        )
+    needs_login = call is None or call.command.name != "Help"
+    session = Session(settings, SdkConnector(**client_arguments(access) if needs_login else {}))
     out = sys.stdout.buffer
-    if parsed.command is not None:
-        call = parsed.call()
+    if call is not None:
         preview = preview_of(call)
         if preview is not None:
             code = interrupts.run(run_one(session, Printer(settings.output, out), preview), session.interrupt)

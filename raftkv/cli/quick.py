@@ -14,6 +14,7 @@ from time import monotonic
 
 from raftkv.cli import interrupts
 from raftkv.client import settings as known
+from raftkv.client.access import Access
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 TYPE_CHECKING = False
@@ -106,25 +107,41 @@ def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, A
     key, *values = map(os.fsencode, words)
     if len(key) > KEY_BYTES_MAX or any(value[:1] == b"@" or len(value) > VALUE_BYTES_MAX for value in values):
         raise ValueError("too large, or a file")
-    path = known.path_of(os.environ)
-    if path and path != os.devnull and os.path.exists(path) and not os.path.isfile(path):  # noqa: PTH110, PTH113
-        raise ValueError("a pipe, which the general path could not read again")
-    settings = {"timeout": known.TIMEOUT_S_DEFAULT, **known.client_settings(os.environ), **given}
+    _decline_pipe(known.path_of(os.environ))
+    variables, file = known.client_settings(os.environ)
+    settings = {"timeout": known.TIMEOUT_S_DEFAULT, **file, **variables, **given}
     settings["controllers"] = settings.get("controllers") or known.local_controllers()
     if not settings["controllers"] or settings["timeout"] < TIMEOUT_S_MIN or sys.stdout is None:
         raise ValueError("no cluster, no time, or no output")
-    settings["ssl"] = _tls([settings.get(key) for key in ("tls_cert", "tls_key", "tls_ca")])
+    access = Access(settings["controllers"], [given], [variables, file])
+    settings["ssl"], settings["login"] = _tls(*access.tls), _login(access)
     return name, key, [*args, *values, None] if name == "put" else [*args, *values], settings
 
 
-def _tls(files: list[Any]) -> ssl.SSLContext | None:
-    if not any(files):
+def _decline_pipe(path: str | None) -> None:
+    if path and path != os.devnull and os.path.exists(path):  # noqa: PTH110, SIM102
+        if not os.path.isfile(path) or path.startswith(("/dev/stdin", "/dev/fd/")):  # noqa: PTH113
+            raise ValueError("a pipe, which the general path could not read again")
+
+
+def _login(access: Access) -> tuple[str, bytes] | None:
+    if access.cluster_key or access.lacks_password:
+        raise ValueError("a proof of the cluster key, or a prompt")
+    if access.user is None:
         return None
-    if not all(files):
-        raise ValueError("some TLS files are missing")
+    _decline_pipe(access.password_file)
+    access.read_password()
+    return access.user, (access.password or "").strip().encode()
+
+
+def _tls(cert: str | None, key: str | None, ca: str | None) -> ssl.SSLContext | None:
+    if not (cert or key or ca):
+        return None
+    if not ca:
+        raise ValueError("no CA")
     from raftkv.protocol.tls import client_context
 
-    return client_context(*files)
+    return client_context(cert, key, ca)
 
 
 def _attempt(
@@ -145,7 +162,7 @@ def _attempt(
         nonlocal cluster_id
         address = addresses[os.getpid() % len(addresses)]
         for _ in range(2):
-            link = direct.Link(address, role, gid, cluster_id, settings["ssl"], settings["timeout"])
+            link = direct.Link(address, role, gid, cluster_id, settings["ssl"], settings["timeout"], settings["login"])
             try:
                 cluster_id = cluster_id or link.cluster_id
                 reply = ask(link) or b""

@@ -142,26 +142,27 @@ class Connector(Protocol):
 class SdkConnector:
     """Makes the clients of the SDK, which is imported only when the first is needed."""
 
-    def __init__(self, ssl: ssl.SSLContext | None = None) -> None:
-        self._ssl = ssl
+    def __init__(self, ssl: ssl.SSLContext | None = None, **credentials: Any) -> None:
+        """`credentials` are the clients' arguments `user` and `password`, or `cluster_key`."""
+        self._arguments = {"ssl": ssl, **credentials}
 
     def kv(self, controllers: Sequence[str], timeout_s: float) -> KvClient:
         """Return a client of the key-value store."""
         from raftkv.client.kv import RaftKV
 
-        return RaftKV(controllers, timeout_s=timeout_s, ssl=self._ssl)
+        return RaftKV(controllers, timeout_s=timeout_s, **self._arguments)
 
     def controllers(self, controllers: Sequence[str], timeout_s: float) -> ControllersClient:
         """Return a client of the controllers."""
         from raftkv.client.controllers import Controllers
 
-        return Controllers(controllers, timeout_s=timeout_s, ssl=self._ssl)
+        return Controllers(controllers, timeout_s=timeout_s, **self._arguments)
 
     def backups(self, controllers: Sequence[str], timeout_s: float) -> BackupClient:
         """Return a client that makes and restores backups."""
         from raftkv.backup.requests import BackupClient
 
-        return BackupClient(controllers, timeout_s=timeout_s, ssl=self._ssl)
+        return BackupClient(controllers, timeout_s=timeout_s, **self._arguments)
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 Public API (imported from `raftkv`; see docs/python.md):
 
     connecting         `connect` and `connect_async`; settings locates the cluster, also for the CLI
+    access             selects the TLS files and credentials, also for the CLI
     kv                 `RaftKV`: the asyncio key-value client
     controllers        `Controllers`: the shard map, and the status of any daemon
     sync               blocking, thread-safe versions of both
@@ -42,5 +43,5 @@ Also: runner (the event loop behind `sync`), forks (fork safety), tasks (concurr
 membership), past_owners (previous owners of shards), upgrade (the releases of all daemons) and losses (the data lost
 with groups whose disks are gone).
 
-The SDK never imports storage or daemons. `direct` and `settings` avoid slow imports, for one-shot commands.
+The SDK never imports storage or daemons. `direct`, `settings` and `access` avoid slow imports, for one-shot commands.
 """

@@ -5,7 +5,8 @@
    that are only read are not queued for, because that would serialize their readers.
 3. After `OPTIMISTIC_MAX` failures, an attempt takes explicit locks on all its keys, ordered by shard and key. These
    also block plain writes and older clients. The transaction keeps the age of its first attempt with explicit locks,
-   and younger transactions yield to older ones, so no transaction starves.
+   and younger transactions yield to older ones, so no transaction starves. A lock needs the write permission: if one
+   is denied, only the written keys are locked, and writers of the other keys can still make the attempt fail.
 
 An attempt whose outcome is unknown is never retried.
 """
@@ -20,7 +21,7 @@ from typing import TypeVar
 from raftkv.client.cluster import Cluster
 from raftkv.client.patience import present_patience
 from raftkv.client.transactions import ReadAt, Transaction, TxnPhase
-from raftkv.protocol.errors import Aborted, Conflict, TooOld
+from raftkv.protocol.errors import Aborted, Conflict, Denied, TooOld
 from raftkv.protocol.messages import TELL_CONTENDED, UNCONFIRMED
 
 T = TypeVar("T")
@@ -49,6 +50,7 @@ class Attempts:
         self._written: list[bytes] = []
         """The keys that the last attempt wrote, ascending."""
         self._can_queue = True
+        self._can_lock_reads = True
 
     @property
     def failures(self) -> int:
@@ -75,7 +77,7 @@ class Attempts:
         Raise Conflict or Aborted if the attempt fails at this stage.
         """
         if self._failures >= OPTIMISTIC_MAX and self._keys:
-            await txn.lock(*self._keys)
+            await self._lock(txn)
         elif self._will_queue(txn) and not await txn._queue_for(self._written):
             self._can_queue = False
             await self._pause()
@@ -102,6 +104,14 @@ class Attempts:
             raise error
         if not (isinstance(error, Conflict) and self._will_queue(txn)):
             await self._pause()
+
+    async def _lock(self, txn: Transaction) -> None:
+        if self._can_lock_reads:
+            try:
+                return await txn.lock(*self._keys)
+            except Denied:
+                self._can_lock_reads = False
+        await txn.lock(*self._written)
 
     def _will_queue(self, txn: Transaction) -> bool:
         """Whether an attempt takes advisory locks. Those of `next` don't: their callers might never release them."""

@@ -15,7 +15,17 @@ from typing import Generic, Protocol, TypeVar, runtime_checkable
 
 from raftkv.client.values import as_key, as_value
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import Aborted, Busy, Conflict, Interrupted, Locked, OutcomeUnknown, Unavailable
+from raftkv.protocol.errors import (
+    Aborted,
+    Busy,
+    Conflict,
+    Denied,
+    Interrupted,
+    Locked,
+    NotAuthenticated,
+    OutcomeUnknown,
+    Unavailable,
+)
 
 R = TypeVar("R")
 V_co = TypeVar("V_co", covariant=True)
@@ -44,12 +54,44 @@ CHUNK_BYTES = 2 * IN_FLIGHT_BYTES
 class BulkWrite:
     """The context of a write of several requests. Once it `has_begun`, no error may imply that nothing was written.
 
-    So a transient failure becomes OutcomeUnknown, with the original error as its cause. Any other error gets a note.
+    So a transient failure becomes OutcomeUnknown, with the original error as its cause. Denied and NotAuthenticated
+    say how many keys were changed, unless there are none. Any other error gets a note.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.has_begun = False
+        self._changed = 0
+        self._is_exact = True
+        self._running = 0
+        self._refusal: Denied | NotAuthenticated | None = None
+        self._settled = asyncio.Event()
+
+    async def step(self, write: Callable[[], Awaitable[int]]) -> int:
+        """Run one atomic write, which returns how many keys it has changed.
+
+        After a refusal no step starts. It is raised only when the running steps have ended, because cancelling them
+        would leave their outcomes unknown.
+        """
+        count = 0
+        if self._refusal is None:
+            self._running += 1
+            try:
+                count = await write()
+                self._changed += count
+            except (Denied, NotAuthenticated) as error:
+                self._refusal = self._refusal or error
+            except BaseException:
+                self._is_exact = False
+                raise
+            finally:
+                self._running -= 1
+                if self._refusal is not None and not self._running:
+                    self._settled.set()
+        if self._refusal is not None:
+            await self._settled.wait()
+            raise self._refusal
+        return count
 
     def __enter__(self) -> BulkWrite:
         return self
@@ -58,6 +100,11 @@ class BulkWrite:
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
         if not self.has_begun or not isinstance(error, Exception) or isinstance(error, Interrupted):
+            return
+        if isinstance(error, (Denied, NotAuthenticated)):
+            if self._changed or not self._is_exact:
+                count = f"{'' if self._is_exact else 'at least '}{self._changed:,} of the keys"
+                raise type(error)(f"{error.reason}; {self.name} is not atomic, and has changed {count}") from None
             return
         if isinstance(error, (Unavailable, OutcomeUnknown, Locked, Busy, Conflict, Aborted)):
             problem = error.details.problem or str(error).partition("; ")[0]  # the rest is about one batch only

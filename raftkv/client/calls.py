@@ -157,6 +157,8 @@ class Caller:
             except RaftKVError as error:
                 self._learn(replicas, address, error, loop.time(), relayed=relayed)
                 step = call.judge(error, address)
+                if call.login_refusal is not None and address in call.unreached:
+                    _end_if_hopeless(call, replicas, call.login_refusal)
             else:
                 call.in_flight = False
                 if not any_replica and not relayed:
@@ -206,22 +208,18 @@ class Caller:
             replicas.answered(address)
 
     def _not_ours(self, call: Call, replicas: Replicas, address: str, error: HandshakeRefused, now: float) -> None:
-        """Take note that another node answers at this address, or refuses our TLS.
+        """Take note that another node answers at this address, or refuses our TLS or our login.
 
-        Other replicas of the group may still take the request. If all of them refuse, or after a TlsRefused if the
-        others refuse or can't be reached, the group may have moved, and its route is asked for once more. Raise `error`
-        if all refuse again, or if they were to be controllers.
+        Other replicas of the group may still take the request: this one may not have the latest user table.
         """
         call.in_flight = False
         call.last_error = error
         call.note_tried(address, error)
         call.refused.add(address)
         replicas.failed(address, now, silent=False)
-        hopeless = call.refused | call.unreached if isinstance(error, (TlsRefused, NotAuthenticated)) else call.refused
-        if hopeless.issuperset(replicas.addresses):
-            if call.is_lost or replicas.role == "controller":
-                raise call.judge_final(error)
-            call.is_lost = True
+        if isinstance(error, NotAuthenticated):
+            call.login_refusal = error
+        _end_if_hopeless(call, replicas, error)
 
     async def _pause(self, call: Call, replicas: Replicas, address: str, step: Step, any_replica: bool) -> None:
         """Wait before the next attempt, so that servers aren't flooded.
@@ -241,6 +239,18 @@ class Caller:
         pause_s = min(call.next_backoff_s(), call.deadline - now)
         if pause_s > 0:
             await asyncio.sleep(pause_s)
+
+
+def _end_if_hopeless(call: Call, replicas: Replicas, error: HandshakeRefused) -> None:
+    """If all replicas refuse, the group may have moved: have its route fetched once more. Then raise `error`.
+
+    Controllers get no second round. After a refusal of our TLS or login, unreachable replicas count as refusing.
+    """
+    hopeless = call.refused | call.unreached if isinstance(error, (TlsRefused, NotAuthenticated)) else call.refused
+    if hopeless.issuperset(replicas.addresses) and not call.refused.isdisjoint(replicas.addresses):
+        if call.is_lost or replicas.role == "controller":
+            raise call.judge_final(error)
+        call.is_lost = True
 
 
 def _outcome_of(first: FirstAttempt) -> Any:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import os
+from collections import ChainMap
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, Literal
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, unquote
 
+from raftkv.client.access import Access, secure_local_dir
 from raftkv.client.kv import RaftKV
 from raftkv.client.settings import (
+    FILE_KEYS,
     TIMEOUT_S_DEFAULT,
+    TLS_KEYS,
     BadSettings,
+    access_variables,
     client_settings,
     local_controllers,
     parse_controllers,
@@ -22,8 +27,13 @@ from raftkv.protocol.errors import BadRequest
 if TYPE_CHECKING:
     import ssl
 
-TLS_KEYS = ("tls_cert", "tls_key", "tls_ca")
-URL_KEYS = ("timeout", "reads", *TLS_KEYS)
+    from raftkv.protocol.credentials import ClusterKey
+
+URL_KEYS = ("timeout", "reads", *FILE_KEYS)
+BAD_URL = (
+    "a URL must have the form raftkv://[USER:SECRET@]HOST:PORT,HOST:PORT?timeout=5, with at least one HOST:PORT and no "
+    "path; percent-encode special characters in USER and SECRET as UTF-8"
+)
 
 
 def connect(
@@ -32,18 +42,25 @@ def connect(
     timeout_s: float | None = None,
     ssl: ssl.SSLContext | None = None,
     reads: Literal["leader", "follower"] | None = None,
+    user: str | None = None,
+    password: str | None = None,
+    cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
 ) -> SyncRaftKV:
     """Return a blocking client. It connects on its first request.
 
     `target` specifies one or more controllers: ["h1:7000", "h2:7000"], "h1:7000,h2:7000", or a URL such as
-    "raftkv://h1:7000,h2:7000?timeout=5". A URL may set timeout, reads, tls_cert, tls_key and tls_ca.
+    "raftkv://user:secret@h1:7000,h2:7000?timeout=5". A URL may set timeout, reads, tls_cert, tls_key, tls_ca,
+    password_file and cluster_key.
 
     Without a target, the client locates the cluster as `raftkv-kv` does: from RAFTKV_CONTROLLERS, the settings file, or
-    `raftkv local up`. The timeout and TLS files in the environment and the settings file apply only in this case.
+    `raftkv local up`. The timeout, TLS files and credentials in the environment and the settings file apply only in
+    this case. On a secure local cluster, the client is `admin` unless an argument or a variable names a user or key.
 
     The other arguments are passed to `SyncRaftKV`, and take precedence. Raise BadRequest or BadTls.
     """
-    return SyncRaftKV(**_arguments(target, timeout_s, ssl, reads))
+    return SyncRaftKV(
+        **_arguments(target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key)
+    )
 
 
 def connect_async(
@@ -52,59 +69,94 @@ def connect_async(
     timeout_s: float | None = None,
     ssl: ssl.SSLContext | None = None,
     reads: Literal["leader", "follower"] | None = None,
+    user: str | None = None,
+    password: str | None = None,
+    cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
 ) -> RaftKV:
     """Like `connect`, but return an asyncio client. Await it, or use `async with raftkv.connect_async() as kv:`."""
-    return RaftKV(**_arguments(target, timeout_s, ssl, reads))
+    return RaftKV(**_arguments(target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key))
 
 
 def _arguments(
-    target: str | Sequence[str] | None, timeout_s: float | None, ssl: ssl.SSLContext | None, reads: str | None
+    target: str | Sequence[str] | None,
+    timeout_s: float | None,
+    ssl: ssl.SSLContext | None,
+    reads: str | None,
+    **credentials: Any,
 ) -> dict[str, Any]:
     try:
-        settings = _settings(target)
+        given, ambient = ({}, _ambient()) if target is None else (_parse_target(target), [])
+        settings = ChainMap(given, *ambient)
+        controllers = settings["controllers"]
+        if target is not None and secure_local_dir(controllers):  # or a program meant to run as a user would be admin
+            ambient = [{key: text for key, text in access_variables(os.environ).items() if key not in TLS_KEYS}]
+        access = Access(controllers, [credentials, given], ambient)
+        access.read_password()
     except ValueError as error:
         raise BadRequest(str(error)) from None
-    if ssl is None and any(key in settings for key in TLS_KEYS):
+    if ssl is None and access.lacks_password:
+        raise BadRequest(
+            "the user has no password; specify password= or a client certificate, or set RAFTKV_PASSWORD and call "
+            "connect() without a target"
+        )
+    if ssl is None and any(access.tls):
         from raftkv.protocol.tls import client_context
 
-        if missing := [key for key in TLS_KEYS if key not in settings]:
-            raise BadRequest(
-                f"{' and '.join(missing)} missing: tls_cert, tls_key and tls_ca must be specified together"
-            )
-        ssl = client_context(*(settings[key] for key in TLS_KEYS))
+        missing = [key for key, path in zip(TLS_KEYS, access.tls, strict=True) if not path]
+        if missing and any(access.tls[:2]):
+            raise BadRequest(f"{' and '.join(missing)} missing: specify tls_cert, tls_key and tls_ca, or only tls_ca")
+        ssl = client_context(*access.tls)
     return {
-        "controllers": settings["controllers"],
+        "controllers": controllers,
         "timeout_s": settings.get("timeout", TIMEOUT_S_DEFAULT) if timeout_s is None else timeout_s,
         "ssl": ssl,
         "reads": settings.get("reads", "leader") if reads is None else reads,
+        "user": access.user,
+        "password": access.password,
+        "cluster_key": access.cluster_key,
     }
 
 
-def _settings(target: str | Sequence[str] | None) -> dict[str, Any]:
-    if isinstance(target, str):
-        return _parse_url(target.strip()) if "://" in target else {"controllers": parse_controllers(target)}
-    if target is not None:
-        if not isinstance(target, Collection) or not all(isinstance(address, str) for address in target):
-            raise TypeError('the target must be "HOST:PORT,…", a list of "HOST:PORT", or a raftkv:// URL')
-        return {"controllers": target}
-    settings = client_settings({**os.environ, "RAFTKV_OUTPUT": ""})  # only the command line has output
-    if not settings.setdefault("controllers", local_controllers()):
+def _ambient() -> list[dict[str, Any]]:
+    """Return the settings of the environment, and those of the file, which default to the local cluster."""
+    variables, file = client_settings({**os.environ, "RAFTKV_OUTPUT": ""})  # only the command line has output
+    if "controllers" not in variables and not file.setdefault("controllers", local_controllers()):
         raise BadSettings(
             'no controllers: call connect("HOST:PORT,…"), set RAFTKV_CONTROLLERS, or start a cluster on this machine '
             "with `raftkv local up`"
         )
-    return settings
+    return [variables, file]
+
+
+def _parse_target(target: str | Sequence[str]) -> dict[str, Any]:
+    if isinstance(target, str):
+        return _parse_url(target.strip()) if "://" in target else {"controllers": parse_controllers(target)}
+    if not isinstance(target, Collection) or not all(isinstance(address, str) for address in target):
+        raise TypeError('the target must be "HOST:PORT,…", a list of "HOST:PORT", or a raftkv:// URL')
+    return {"controllers": target}
 
 
 def _parse_url(url: str) -> dict[str, Any]:
     """Return the settings in a URL. Errors don't quote it, because it may contain a password."""
     scheme, _, rest = url.partition("://")
-    hosts, _, query = rest.partition("?")
-    if scheme.lower() != "raftkv" or "@" in hosts or "/" in hosts.removesuffix("/"):
-        raise BadSettings("a URL must have the form raftkv://HOST:PORT,HOST:PORT?timeout=5, without user or path")
-    settings: dict[str, Any] = {"controllers": parse_controllers(hosts.removesuffix("/"))}
+    authority, _, query = rest.partition("?")
+    login, _, hosts = authority.removesuffix("/").rpartition("@")
+    user, _, password = login.partition(":")
+    if scheme.lower() != "raftkv" or "/" in hosts:
+        raise BadSettings(BAD_URL)
+    try:
+        settings: dict[str, Any] = {
+            "controllers": parse_controllers(hosts),
+            "user": unquote(user, errors="strict"),
+            "password": unquote(password, errors="strict"),
+        }
+    except ValueError:
+        raise BadSettings(BAD_URL) from None
     for key, text in parse_qsl(query, keep_blank_values=True):
         if key not in URL_KEYS:
-            raise BadSettings(f"unknown URL parameter {key!r}; valid parameters are {', '.join(URL_KEYS)}")
+            named = f" {key!r}" if text and "@" not in query else ""  # otherwise it may be part of a password
+            raise BadSettings(f"unknown URL parameter{named}; valid parameters are {', '.join(URL_KEYS)}")
+        if not text and key in FILE_KEYS:
+            raise BadSettings(f"the URL parameter {key} is empty; specify a file")
         settings[key] = parse_seconds(text) if key == "timeout" else text
     return settings

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from types import TracebackType
@@ -18,6 +19,7 @@ from raftkv.client.losses import (
     Forecast,
     HeldShard,
     HeldShards,
+    StatusWithheld,
     foresee,
     foresee_coordinators,
     living,
@@ -58,6 +60,7 @@ from raftkv.protocol.errors import (
     LastGroup,
     Malformed,
     NoSuchGroup,
+    NotAuthenticated,
     RaftKVError,
     Unavailable,
 )
@@ -105,7 +108,7 @@ class Controllers:
         rng: random.Random | None = None,
         user: str | None = None,
         password: str | None = None,
-        cluster_key: ClusterKey | None = None,
+        cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
     ) -> None:
         credentials = credentials_of(user, password, cluster_key)
         self._cluster = Cluster(controllers, timeout_s=timeout_s, ssl=ssl, rng=rng, credentials=credentials)
@@ -176,6 +179,8 @@ class Controllers:
 
         try:
             await cluster.caller.ask(call, route_of, Verb.DRAIN, [drain, latest.num], lambda reply: reply)
+        except NotAuthenticated:
+            raise
         except (Unavailable, HandshakeRefused) as error:
             raise LastGroup(gid) from error
 
@@ -472,7 +477,13 @@ class Controllers:
         try:
             return await channel.request(verb, body, timeout_s=max(left_s, 0.001))
         except ConnectionLost as error:
+            if verb == Verb.STATUS and channel.revocation is not None:
+                raise channel.revocation from None
             raise Unavailable(str(error)) from None
+        except Unavailable as error:
+            if verb == Verb.STATUS and type(error) is Unavailable:  # the daemon's own answer
+                raise StatusWithheld(*error.args) from None
+            raise
 
 
 def _status(body: Any) -> Status:

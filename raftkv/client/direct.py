@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
     from raftkv.client.replicas import Replicas
 
-KIND_HELLO, KIND_HELLO_REPLY, KIND_REQUEST, KIND_REPLY = 1, 2, 10, 11
+KIND_HELLO, KIND_HELLO_REPLY, KIND_REFUSED, KIND_REQUEST, KIND_REPLY = 1, 2, 3, 10, 11
+BY_PASSWORD = 1
 WRITE, READ, CONFIG = 1, 2, 3
 GET = 1
 NOT_LEADER = 1
@@ -56,24 +57,33 @@ def attempt_timeout_s(timeout_s: float, is_write: bool) -> float:
 class Link:
     """A blocking connection to one server, with one request in flight. After any exception it must be closed."""
 
-    __slots__ = ("_timeout_s", "address", "cluster_id", "sock")
+    __slots__ = ("_timeout_s", "address", "cluster_id", "is_refused", "sock")
 
     def __init__(
-        self, address: str, role: str, gid: int, cluster_id: bytes, ssl: ssl.SSLContext | None, timeout_s: float = 1e9
+        self,
+        address: str,
+        role: str,
+        gid: int,
+        cluster_id: bytes,
+        ssl: ssl.SSLContext | None,
+        timeout_s: float = 1e9,
+        login: tuple[str, bytes] | None = None,
     ) -> None:
         """Connect, and check that a replica of that role and group answers. Raise OSError or ValueError otherwise.
 
-        The four steps (lookup, TCP, TLS, hello) take at most half of `timeout_s`, the request's timeout.
+        The four steps (lookup, TCP, TLS, hello) take at most half of `timeout_s`, the request's timeout. `login` is a
+        user's name and secret.
         """
         host, port = split_address(address)
         self.address = address
+        self.is_refused = False
         self._timeout_s = min(DIAL_PATIENCE_S, timeout_s / 8)
         self.sock: Any = _connect(host, port, self._timeout_s)
         try:
             self.sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NODELAY, 1)
             if ssl is not None:
                 self.sock = ssl.wrap_socket(self.sock, server_hostname=host)
-            theirs = unpackb(self.exchange(pack(client_hello(cluster_id)), self._timeout_s))
+            theirs = unpackb(self.exchange(pack(client_hello(cluster_id, login)), self._timeout_s))
             is_hello = type(theirs) is list and theirs[:2] == [KIND_HELLO_REPLY, PROTOCOL_VERSION]
             if not is_hello or theirs[3:5] != [role, gid] or type(theirs[2]) is not bytes:
                 raise ValueError("unexpected server, or handshake refused")
@@ -103,6 +113,9 @@ class Link:
         received = bytearray(data)
         while data:
             size = 4 + int.from_bytes(received[:4])
+            if received[size + 5 : size + 6] == bytes([KIND_REFUSED]):  # a second frame: the server is closing
+                self.is_refused = True
+                del received[size:]
             if len(received) >= 4 and (size > 4 + FRAME_BYTES_MAX or len(received) > size):
                 raise ConnectionError("the server sent something other than one reply")
             if len(received) == size:
@@ -188,12 +201,13 @@ def is_from_signal_handler(error: BaseException) -> bool:
     return False
 
 
-def client_hello(cluster_id: bytes) -> list[Any]:
+def client_hello(cluster_id: bytes, login: tuple[str, bytes] | None = None) -> list[Any]:
     """Return `messages.Hello.of_client` as its array."""
     from raftkv import __version__
 
     stranger = ["client", 0, -1, b"", "client", False, [], []]
-    return [KIND_HELLO, PROTOCOL_VERSION, cluster_id, *stranger, 0, HIGHEST_LEVEL, __version__, -1, "", b"", b"", b""]
+    hello = [KIND_HELLO, PROTOCOL_VERSION, cluster_id, *stranger, 0, HIGHEST_LEVEL, __version__, -1, "", b"", b"", b""]
+    return hello if login is None else [*hello, False, [BY_PASSWORD, *login]]
 
 
 def _connect(host: str, port: int, timeout_s: float) -> Any:

@@ -19,8 +19,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
@@ -77,6 +79,9 @@ class RaftKV:
     page. `reads='follower'` spreads reads over all replicas; follower reads are also linearizable, but somewhat slower.
     `rng` is for tests only: it generates the client ID, which must otherwise be unpredictable.
 
+    `user` and `password` log in; a password alone is that of the user "default", and a user alone needs a client
+    certificate in `ssl`. Alternatively, `cluster_key` is the daemons' key or its path, and grants all permissions.
+
     Keys and values are bytes, or str, which is encoded as UTF-8. Results are bytes.
     """
 
@@ -90,7 +95,7 @@ class RaftKV:
         reads: Literal["leader", "follower"] = "leader",
         user: str | None = None,
         password: str | None = None,
-        cluster_key: ClusterKey | None = None,
+        cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
     ) -> None:
         if reads not in ("leader", "follower"):
             raise BadRequest(f"reads must be 'leader' or 'follower', not {reads!r}")
@@ -282,8 +287,7 @@ class RaftKV:
         call = self._cluster.call("delete_prefix", is_write=True)
         with BulkWrite(call.name) as bulk, self._cluster.unsettled(call):
 
-            async def delete(pairs: list[Pair]) -> int:
-                call.unknown = bulk.has_begun = True
+            async def delete_together(pairs: list[Pair]) -> int:
                 # The versions make the count exact: the commit fails if another client has deleted one of the keys.
                 with contextlib.suppress(Conflict, Aborted):
                     async with self.transaction() as txn:
@@ -291,7 +295,14 @@ class RaftKV:
                             await txn._note_version(key, found.version)
                             await txn.delete(key)
                     return len(pairs)
-                return sum(await gather_ordered((self.delete(key) for key, _ in pairs), KEYS_AT_ONCE))
+                return 0
+
+            async def delete(pairs: list[Pair]) -> int:
+                call.unknown = bulk.has_begun = True
+                singly = (bulk.step(partial(self.delete, key)) for key, _ in pairs)
+                return await bulk.step(partial(delete_together, pairs)) or sum(
+                    await gather_ordered(singly, KEYS_AT_ONCE)
+                )
 
             return await scanner.total(delete, progress)
 
@@ -483,11 +494,12 @@ class RaftKV:
 
     async def _put_chunk(self, bulk: BulkWrite, chunk: list[tuple[bytes, bytes]], ttl_s: float | None) -> None:
         async def store(batch: list[tuple[bytes, bytes]]) -> None:
-            async def put_all(txn: Transaction) -> None:
+            async def put_all(txn: Transaction) -> int:
                 for key, value in batch:
                     txn._write(key, expiring(value, ttl_s, None))
+                return len(txn._writes)
 
-            await self.run_transaction(put_all)
+            await bulk.step(lambda: self.run_transaction(put_all))
 
         call = self._cluster.call(bulk.name, is_write=True)
         with self._cluster.unsettled(call):

@@ -16,7 +16,7 @@ from raftkv.client.patience import with_patience
 from raftkv.client.retry import Call
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.txn_commands import TXN_BEAT, TXN_DECIDE, TXN_LOCK
-from raftkv.protocol.errors import Aborted, RaftKVError, WrongGroup
+from raftkv.protocol.errors import Aborted, NotAuthenticated, RaftKVError, WrongGroup
 from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import Verb
 
@@ -135,12 +135,12 @@ class Locks:
                 return
 
     async def _beat_at(self, shard: int) -> RaftKVError | None:
-        """Send a heartbeat to one shard. Return the error if the transaction has lost its locks there."""
+        """Send a heartbeat to one shard. Return the error if the transaction has lost its locks there, or will."""
         call = self._cluster.call("heartbeat of a transaction", None, timeout_s=BEAT_S)
         try:
             beat = group_command(TXN_BEAT, txid=self._txid, shards=[shard])
             await self._ask(call, shard, beat, result_of(int))
-        except Aborted as error:
+        except (Aborted, NotAuthenticated) as error:
             return error
         except RaftKVError:
             pass  # if the group stays silent, the commit fails

@@ -12,18 +12,30 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState
-from raftkv.protocol.errors import BadRequest, LastGroup, RaftKVError, ShuttingDown, Unavailable, WrongCluster
+from raftkv.protocol.errors import (
+    BadRequest,
+    Denied,
+    LastGroup,
+    NotAuthenticated,
+    RaftKVError,
+    ShuttingDown,
+    Unavailable,
+    WrongCluster,
+)
 
 ASKED_AT_ONCE = 64
 ROUNDS_MAX = 50
 PAUSE_S = 0.1
 """How long to wait before the groups are asked again: ROUNDS_MAX times, until two rounds agree."""
+
+
+class StatusWithheld(Unavailable):
+    """A daemon is running, but can't check the caller's login yet, and so doesn't show its status."""
 
 
 class HeldShard(NamedTuple):
@@ -119,9 +131,12 @@ async def foresee_coordinators(client: Asked, gids: Sequence[int]) -> Forecast:
     latest = await client.query()
 
     async def status(address: str) -> Mapping[str, Any] | None:
-        with suppress(RaftKVError):
+        try:
             return await client.status_of(address)
-        return None
+        except (Denied, NotAuthenticated):
+            raise
+        except RaftKVError:
+            return None
 
     answers = await gather_ordered([status(at) for group in latest.groups.values() for at in group], ASKED_AT_ONCE)
     leading = {answer["gid"]: answer for answer in answers if answer is not None and answer["state"] == "leader"}
@@ -196,11 +211,14 @@ async def status_unless_dead(client: Asked, address: str) -> Mapping[str, Any] |
     """Return the status of the daemon at `address`, or None if no daemon of this cluster responds there.
 
     Raise BadRequest if it responds with an error, such as a TLS failure: it is alive, and may still have its data.
+    Denied and NotAuthenticated are raised as they are.
     """
     try:
         return await client.status_of(address)
+    except (Denied, NotAuthenticated):
+        raise
     except RaftKVError as error:
-        if isinstance(error, Unavailable | WrongCluster) and not isinstance(error, ShuttingDown):
+        if isinstance(error, Unavailable | WrongCluster) and not isinstance(error, ShuttingDown | StatusWithheld):
             return None
         raise BadRequest(
             f"{address} responds with an error ({error}), so a replica may still have its data there; nothing was "

@@ -19,6 +19,7 @@ from raftkv.protocol.errors import (
     ConnectFailed,
     Locked,
     NoAnswer,
+    NotAuthenticated,
     NotLeader,
     OutcomeUnknown,
     RaftKVError,
@@ -94,7 +95,7 @@ class Call:
     which addresses and connections to leave out:
 
         visited      they were asked since the last pause
-        refused      they answered that they aren't whom we mean
+        refused      they answered that they aren't whom we mean, or with `login_refusal`
         is_lost      all known addresses of a group have refused so; it may live elsewhere by now
         unreached    they gave no sign of life when they were asked last
         mute_s       when a connection was last given up because nothing at all came back on it
@@ -119,6 +120,7 @@ class Call:
         "is_write",
         "key",
         "last_error",
+        "login_refusal",
         "mute_s",
         "name",
         "patience",
@@ -156,6 +158,7 @@ class Call:
         self.tried: dict[str, Tried] = {}
         self.visited: set[str] = set()
         self.refused: set[str] = set()
+        self.login_refusal: NotAuthenticated | None = None
         self.is_lost = False
         self.unreached: set[str] = set()
         self.silences = 0

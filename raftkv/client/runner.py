@@ -183,7 +183,9 @@ class Runner:
                 request.turn.wait()
                 request.turn.clear()
                 continue
-            self._start(request)
+            # The loop first reads its sockets: a write on a connection that was closed while the loop stood still
+            # would have an unknown outcome.
+            self._loop.call_soon(self._start, request)
             self._loop.run_forever()
             if not request.done:
                 self._give_way(request)

@@ -9,6 +9,8 @@ The settings file is `$XDG_CONFIG_HOME/raftkv/config.toml`:
     tls_cert = "client.crt"          # relative to this file's directory
     tls_key = "client.key"
     tls_ca = "ca.crt"
+    user = "app"
+    password_file = "app.secret"     # or, instead of a user: cluster_key = "cluster.key"
 
     [daemon]                         # for `raftkv controller`, `shardkv` and `coordinator`
     log_format = "json"
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
 VARIABLE = "RAFTKV_CONFIG"
 DAEMON = "daemon"
 OUTPUTS = ("plain", "json", "table")
+TLS_KEYS = ("tls_cert", "tls_key", "tls_ca")
+FILE_KEYS = (*TLS_KEYS, "password_file", "cluster_key")
 TIMEOUT_S_DEFAULT = 10.0
 STATE_FILE = "cluster.json"
 STATE_FORMAT = 1
@@ -43,17 +47,23 @@ class BadSettings(ValueError):
     """A setting can't be used. The text says in one line which, and why."""
 
 
-def client_settings(environment: Mapping[str, str]) -> dict[str, Any]:
-    """Return the settings for clients by their keys in the file; variables take precedence. Raise BadSettings."""
-    settings = read_file(environment)[0]
+def client_settings(environment: Mapping[str, str]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the client settings of the variables and of the file, by their keys in the file. Raise BadSettings."""
+    file, variables = read_file(environment)[0], access_variables(environment)
     for key, parse in CLIENT_KEYS.items():
         variable = f"RAFTKV_{key.upper()}"
         if text := environment.get(variable):
             try:
-                settings[key] = parse(text)
+                variables[key] = parse(text)
             except ValueError as error:
                 raise BadSettings(f"{variable}: {error}") from None
-    return settings
+    return variables, file
+
+
+def access_variables(environment: Mapping[str, str]) -> dict[str, Any]:
+    """Return the TLS files and the credentials that variables set. Only a variable can hold the password itself."""
+    found = {key: environment.get(f"RAFTKV_{key.upper()}") for key in ("user", "password", *FILE_KEYS)}
+    return {key: text for key, text in found.items() if text}
 
 
 # ---- the settings file
@@ -114,7 +124,7 @@ def _parsed(
             raise BadSettings(f"{path}: unknown key {prefix}{key}; valid keys are {', '.join(known)}")
         try:
             parsed[key] = known[key](value)
-            if key.startswith("tls_"):
+            if key in FILE_KEYS:
                 parsed[key] = os.path.join(os.path.dirname(path), _expanded(parsed[key]))
         except (ValueError, RuntimeError) as error:  # RuntimeError: no home directory is known
             raise BadSettings(f"{path}: {prefix}{key}: {error}") from None
@@ -152,8 +162,14 @@ def _number(value: Any) -> int:
     return value
 
 
-_TLS_KEYS: dict[str, Callable[[Any], Any]] = dict.fromkeys(("tls_cert", "tls_key", "tls_ca"), _text)
-CLIENT_KEYS = {"controllers": _addresses, "timeout": _seconds, "output": parse_output, **_TLS_KEYS}
+_TLS_KEYS: dict[str, Callable[[Any], Any]] = dict.fromkeys(TLS_KEYS, _text)
+CLIENT_KEYS = {
+    "controllers": _addresses,
+    "timeout": _seconds,
+    "output": parse_output,
+    **_TLS_KEYS,
+    **dict.fromkeys(("user", "password_file", "cluster_key"), _text),
+}
 DAEMON_KEYS = {
     "controllers": _addresses,
     **dict.fromkeys(("snapshot_entries", "snapshot_bytes", "snapshot_bytes_per_s"), _number),

@@ -1,7 +1,8 @@
 """`Shortcut`: the fast path of `SyncRaftKV`, which first attempts a single-key request in the calling thread.
 
 It uses `direct`, only reads the general client's cached shard map and leaders, and shares that client's sessions. If
-anything is not cached, or the attempt isn't a plain success, the request continues in the event loop.
+anything is not cached, or the attempt isn't a plain success, the request continues in the event loop. So do all
+requests of a client with the cluster key, whose proof only the event loop makes.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from raftkv.client.runner import REENTERED
 from raftkv.client.values import Value, decode_value
 from raftkv.machines.commands import INCR
 from raftkv.protocol.connection import keep_alive
+from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, ServerError, Unavailable, show
 from raftkv.protocol.levels import INCR_LEVEL
 
@@ -157,13 +159,15 @@ class Shortcut:
             pool = self._cluster.pool
             # A leader may be known from a hint only. But followers take turns, so the loop would dial the next one.
             is_reachable = not pool.closed if any_replica else pool.ready(address) is not None
-            if not is_reachable or now < self._redial_at.get(address, 0.0):
+            credentials = pool.credentials
+            if not is_reachable or now < self._redial_at.get(address, 0.0) or isinstance(credentials, ClusterKey):
                 return None
+            login = None if credentials is None else (credentials.user, credentials.secret)
             try:
                 self._dialing.add(first)  # before the check, because other threads run during a dial
                 if len(self._busy) + len(self._dialing) > LINKS_MAX:
                     return None
-                link = Link(address, group.role, group.gid, pool.cluster_id, pool.ssl, self._cluster.timeout_s)
+                link = Link(address, group.role, group.gid, pool.cluster_id, pool.ssl, self._cluster.timeout_s, login)
                 self._busy[first] = link
                 keep_alive(link.sock)
             except (OSError, ValueError) as error:
@@ -243,4 +247,4 @@ def _is_open(link: Link) -> bool:
     """Whether the server hasn't closed an idle link. A write on a closed one would have an unknown outcome."""
     poll = select.poll()
     poll.register(link.sock, select.POLLIN)
-    return not poll.poll(0)
+    return not link.is_refused and not poll.poll(0)

@@ -8,6 +8,7 @@ the child's copy becomes an independent client.
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from types import TracebackType
@@ -31,7 +32,9 @@ if TYPE_CHECKING:
     from raftkv.client.losses import Forecast
     from raftkv.client.sync_transactions import SyncTransaction
     from raftkv.client.txn_status import TxnStatus
+    from raftkv.client.users import UserChange, Users
     from raftkv.machines.shard_map import ShardMap
+    from raftkv.protocol.credentials import ClusterKey
 
 T = TypeVar("T")
 
@@ -42,6 +45,9 @@ class SyncRaftKV:
     `controllers` lists "HOST:PORT" addresses. `timeout_s` is the timeout of each request; a scan makes one request per
     page. `reads='follower'` spreads reads over all replicas; follower reads are also linearizable, but somewhat slower.
     `rng` is for tests only: it generates the client ID, which must otherwise be unpredictable.
+
+    `user` and `password` log in; a password alone is that of the user "default", and a user alone needs a client
+    certificate in `ssl`. Alternatively, `cluster_key` is the daemons' key or its path, and grants all permissions.
 
     Keys and values are bytes, or str, which is encoded as UTF-8. Results are bytes.
     """
@@ -54,8 +60,20 @@ class SyncRaftKV:
         ssl: ssl.SSLContext | None = None,
         rng: random.Random | None = None,
         reads: Literal["leader", "follower"] = "leader",
+        user: str | None = None,
+        password: str | None = None,
+        cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
     ) -> None:
-        self._kv = RaftKV(controllers, timeout_s=timeout_s, ssl=ssl, rng=rng, reads=reads)
+        self._kv = RaftKV(
+            controllers,
+            timeout_s=timeout_s,
+            ssl=ssl,
+            rng=rng,
+            reads=reads,
+            user=user,
+            password=password,
+            cluster_key=cluster_key,
+        )
         self._runner = Runner(self._kv)
         self._shortcut = Shortcut(self._kv, self._runner)
 
@@ -253,7 +271,7 @@ class SyncRaftKV:
 
 
 class SyncControllers:
-    """The blocking client of the controllers: the shard map, group membership and daemon status."""
+    """The blocking client of the controllers: the shard map, group membership, users and daemon status."""
 
     def __init__(
         self,
@@ -262,8 +280,13 @@ class SyncControllers:
         timeout_s: float = TIMEOUT_S_DEFAULT,
         ssl: ssl.SSLContext | None = None,
         rng: random.Random | None = None,
+        user: str | None = None,
+        password: str | None = None,
+        cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
     ) -> None:
-        self._controllers = Controllers(controllers, timeout_s=timeout_s, ssl=ssl, rng=rng)
+        self._controllers = Controllers(
+            controllers, timeout_s=timeout_s, ssl=ssl, rng=rng, user=user, password=password, cluster_key=cluster_key
+        )
         self._runner = Runner(self._controllers)
 
     def join(self, groups: Mapping[int, Sequence[str]]) -> int:
@@ -334,6 +357,55 @@ class SyncControllers:
         The request is not retried, because no other daemon can answer it. Raise Unavailable if there is no response.
         """
         return self._runner.run(self._controllers.status_of(address))
+
+    def health_of(self, address: str) -> Status:
+        """Like `status_of`, but return only the daemon's identity and readiness. This needs no login."""
+        return self._runner.run(self._controllers.health_of(address))
+
+    def users(self) -> Users:
+        """Return the authentication mode, and all users with their permissions."""
+        return self._runner.run(self._controllers.users())
+
+    def new_secret(self, name: str, *, keep_old: bool = False) -> UserChange:
+        """Generate a secret for a user, and create the user if needed. The result's `secret` is the only copy.
+
+        The secret replaces the user's credentials, unless `keep_old` is true. Replacing is a revocation, as in `deny`.
+        """
+        return self._runner.run(self._controllers.new_secret(name, keep_old=keep_old))
+
+    def use_certificate(self, name: str, *, keep_old: bool = False) -> UserChange:
+        """Like `new_secret`, but the new credential is any client certificate whose common name is `name`."""
+        return self._runner.run(self._controllers.use_certificate(name, keep_old=keep_old))
+
+    def drop_old_secret(self, name: str) -> UserChange:
+        """Revoke the older of a user's two credentials. Raise Unconfirmed as `deny` does."""
+        return self._runner.run(self._controllers.drop_old_secret(name))
+
+    def allow(self, name: str, permissions: str | Iterable[str], prefix: bytes | str = b"") -> UserChange:
+        """Grant permissions, such as "read,write", on the keys or channels under `prefix`, or cluster-wide."""
+        return self._runner.run(self._controllers.allow(name, permissions, prefix))
+
+    def deny(self, name: str, permissions: str | Iterable[str], prefix: bytes | str = b"") -> UserChange:
+        """Revoke permissions under `prefix`. Once this returns, no new request can use them.
+
+        Raise BadRequest if another grant would still give them, and Unconfirmed if a replica doesn't confirm in time.
+        """
+        return self._runner.run(self._controllers.deny(name, permissions, prefix))
+
+    def remove_user(self, name: str) -> UserChange:
+        """Remove a user, and close its connections. Raise Unconfirmed as `deny` does."""
+        return self._runner.run(self._controllers.remove_user(name))
+
+    def set_auth(self, mode: Literal["off", "trial", "on"]) -> UserChange:
+        """Set the authentication mode. In "trial", requests that lack a permission are audited, but executed.
+
+        For "on", all daemons must respond and have the cluster key, and the caller must be an admin or have the key.
+        """
+        return self._runner.run(self._controllers.set_auth(mode))
+
+    def confirm_users(self) -> UserChange:
+        """Wait until all replicas have the current user table, and so all revocations. Raise Unconfirmed."""
+        return self._runner.run(self._controllers.confirm_users())
 
     def close(self) -> None:
         """Close the connections; the object can no longer be used. Requests in progress in other threads fail."""

@@ -51,6 +51,7 @@ from raftkv.protocol.errors import (
     Conflict,
     Expired,
     Locked,
+    NotAuthenticated,
     OutcomeUnknown,
     RaftKVError,
     Timeout,
@@ -563,7 +564,7 @@ class Transaction:
 
 def _may_reveal_reads(error: BaseException | None) -> bool:
     """Whether the end of a block, with this error or with none, may depend on the values that it has read."""
-    if isinstance(error, (Conflict, Aborted, Unavailable, OutcomeUnknown, Busy, Locked)):
+    if isinstance(error, (Conflict, Aborted, Unavailable, OutcomeUnknown, Busy, Locked, NotAuthenticated)):
         return False
     return error is None or isinstance(error, Exception)
 

@@ -84,7 +84,7 @@ class Releases(NamedTuple):
 
 
 async def releases(client: Asked, controllers: Sequence[str]) -> Releases:
-    """Ask every daemon of the cluster for its release. Raise RaftKVError if no controller answers."""
+    """Ask every daemon of the cluster for its release. Raise RaftKVError if refused, or if no controller answers."""
     found = await asyncio.gather(*(_of_group(client, group) for group in await groups_of(client, controllers)))
     return Releases([daemon for group in found for daemon in group])
 

@@ -42,6 +42,8 @@ class Cluster:
     """The controllers' addresses, as HOST:PORT."""
     redis: str | None
     """The HOST:PORT of a Redis gateway that serves every key; None unless the cluster has `redis=True`."""
+    cluster_key: str | None
+    """The path of the cluster key, with which a client can create users; None unless the cluster has `auth=True`."""
     pid: int
     """The ID of the process that runs the daemons."""
 
@@ -53,6 +55,7 @@ class Cluster:
         addresses = self._receive()
         self.controllers = tuple(addresses["controllers"])
         self.redis = addresses["redis"]
+        self.cluster_key = addresses["cluster_key"]
 
     def __repr__(self) -> str:
         return f"<raftkv test cluster at {','.join(self.controllers)}>"
@@ -65,8 +68,9 @@ class Cluster:
     def reset(self) -> bool:
         """Delete all keys so that another test can use the cluster. Return False if it needs a new cluster instead.
 
-        That is the case if the shard map or a group's membership has changed, a transaction still holds locks, or there
-        are more than a few thousand keys. Versions don't restart. Raises ClusterError after a crash.
+        That is the case if the shard map, a group's membership, the users or the authentication mode have changed, a
+        transaction still holds locks, or there are more than a few thousand keys. Versions don't restart. Raises
+        ClusterError after a crash.
         """
         with suppress(OSError):  # `_receive` reports the reason
             self._host.sendall(b"reset\n")
@@ -98,11 +102,14 @@ class Cluster:
 
 
 @contextmanager
-def cluster(*, groups: int = 2, replicas: int = 1, shards: int = 10, redis: bool = False) -> Iterator[Cluster]:
+def cluster(
+    *, groups: int = 2, replicas: int = 1, shards: int = 10, redis: bool = False, auth: bool = False
+) -> Iterator[Cluster]:
     """Run an empty cluster for the duration of a `with` block. Starting takes about a second, and blocks.
 
     The cluster has one controller, one coordinator, and `groups` groups of `replicas` replicas, which serve `shards`
-    shards. With `redis` it also accepts Redis clients. It is at the latest cluster version when the block begins.
+    shards. With `redis` it also accepts Redis clients. With `auth`, authentication is on, and there is no user yet.
+    The cluster is at the latest cluster version when the block begins.
 
     The real daemons run in one child process, on free loopback ports and with their data in a temporary directory.
     RAFTKV_* variables and the settings file are ignored. Process and directory are removed when the block ends or the
@@ -118,7 +125,7 @@ def cluster(*, groups: int = 2, replicas: int = 1, shards: int = 10, redis: bool
     owner = os.getpid()
     # The child creates the directory, so that it never exists without a process that will remove it.
     directory = Path(tempfile.gettempdir(), f"raftkv-test-{os.urandom(8).hex()}")
-    arguments = json.dumps({"directory": str(directory), "owner": owner, "redis": redis, **counts})
+    arguments = json.dumps({"directory": str(directory), "owner": owner, "redis": redis, "auth": auth, **counts})
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
     ours, theirs = socket.socketpair()
     with ours, theirs, tempfile.TemporaryFile() as log:

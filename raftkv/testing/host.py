@@ -28,6 +28,7 @@ from raftkv.daemons import garbage
 from raftkv.daemons.daemon import POLL_S, Daemon
 from raftkv.daemons.logs import configure_logging, say_last
 from raftkv.daemons.options import ELECTION_TIMEOUT_MS_MIN, BadOptions, DaemonOptions
+from raftkv.protocol.credentials import ClusterKey, new_secret
 from raftkv.protocol.descriptors import raise_limit
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import PRESENT
@@ -53,9 +54,10 @@ class Host:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._daemons: list[Daemon] = []
+        self._key: ClusterKey | None = None
         self._reserved: list[socket.socket] = []
 
-    async def run(self, owner: int, groups: int, replicas: int, shards: int, redis: bool) -> NoReturn:
+    async def run(self, owner: int, groups: int, replicas: int, shards: int, redis: bool, auth: bool) -> NoReturn:
         """Start the cluster, and serve until the process `owner` is gone."""
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._callback_failed)
@@ -65,13 +67,15 @@ class Host:
         try:
             requests, replies = await asyncio.open_unix_connection(sock=socket.socket(fileno=0))
             self._directory.mkdir(mode=0o700)
+            key_path = self._make_key() if auth else None
             controllers = await self._start(groups, replicas, shards, redis)
             topology = self._topology()
             garbage.keep_what_is_there()
             garbage.GrowthWatch().start()
             gateway = self._daemons[1].options.redis_address
-            replies.write(json.dumps({"controllers": controllers, "redis": gateway}).encode() + b"\n")
-            async with RaftKV(controllers, timeout_s=TIMEOUT_S) as kv:
+            addresses = {"controllers": controllers, "redis": gateway, "cluster_key": key_path}
+            replies.write(json.dumps(addresses).encode() + b"\n")
+            async with RaftKV(controllers, timeout_s=TIMEOUT_S, cluster_key=self._key) as kv:
                 while await requests.readline():
                     is_reset = self._topology() == topology and await self._delete_all(kv)
                     replies.write(json.dumps(is_reset).encode() + b"\n")
@@ -81,9 +85,16 @@ class Host:
             self._callback_failed(loop, {"message": "the host failed", "exception": error})
         self._exit("the test process is gone")
 
+    def _make_key(self) -> str:
+        """Generate the cluster key, and return the path of its file."""
+        path = self._directory / "cluster.key"
+        path.write_text(new_secret() + "\n")
+        self._key = ClusterKey.load(path)
+        return str(path)
+
     async def _start(self, groups: int, replicas: int, shards: int, redis: bool) -> tuple[str, ...]:
         """Start all daemons, and wait until every feature works. Return the controllers' addresses."""
-        controllers = await self._start_group("controller", 0, 1, shards=shards)
+        controllers = await self._start_group("controller", 0, 1, shards=shards, auth="on" if self._key else "off")
         controller = self._daemons[0]
         await _until(lambda: bool(controller.store.identity.cluster_id))  # or the others would back off and retry
         members = {
@@ -91,7 +102,7 @@ class Host:
             for gid in range(1, groups + 1)
         }
         await self._start_group("coordinator", 1, 1, controllers=controllers)
-        async with Controllers(controllers, timeout_s=TIMEOUT_S) as client:
+        async with Controllers(controllers, timeout_s=TIMEOUT_S, cluster_key=self._key) as client:
             await client.join(members)
         await _until(lambda: all(map(_is_ready, self._daemons)) and bool(controller.status()["coordinators"]))
         return controllers
@@ -113,6 +124,7 @@ class Host:
                 # A sole voter can't lose its leadership. Larger groups must tolerate stalls of the shared loop.
                 election_timeout_ms=ELECTION_TIMEOUT_MS_MIN * (1 if replicas == 1 else 3),
                 wal_segment_bytes=WAL_SEGMENT_BYTES,
+                cluster_key=self._key,
                 **more_options,
             )
             daemon = Daemon(options, OsDisk(), RocksEngine, self._exit, os.getpid())
@@ -137,8 +149,9 @@ class Host:
         return address
 
     def _topology(self) -> list[object]:
-        """Return the configuration number and the members, as each daemon knows them."""
-        return [(status["config_num"], status["members"]) for status in map(Daemon.status, self._daemons)]
+        """Return the configuration number, the members and the user table's number, as each daemon knows them."""
+        statuses = map(Daemon.status, self._daemons)
+        return [(status["config_num"], status["members"], status["auth"]["table"]) for status in statuses]
 
     async def _delete_all(self, kv: RaftKV) -> bool:
         """Delete all keys. Return False if locks, the number of keys or an error prevent that."""

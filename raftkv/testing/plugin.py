@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.testing import Cluster, ClusterError, cluster
 
-CONNECTION_VARIABLES = ("RAFTKV_TLS_", "RAFTKV_USER", "RAFTKV_PASSWORD", "RAFTKV_DATA_DIR")
+CONNECTION_VARIABLES = ("RAFTKV_TLS_", "RAFTKV_USER", "RAFTKV_PASSWORD", "RAFTKV_CLUSTER_KEY", "RAFTKV_DATA_DIR")
 """Prefixes of the variables that say how to connect to the developer's own cluster."""
 
 
@@ -43,7 +43,7 @@ def raftkv_cluster(_raftkv_empty_cluster: Callable[[], Cluster], monkeypatch: py
     """An empty raftkv cluster, with the addresses `.controllers` and `.redis`.
 
     During the test, RAFTKV_CONTROLLERS names it, and the settings file, TLS settings and credentials are ignored. So
-    `raftkv.connect()` and `raftkv-kv` reach this cluster. Tests share it, and all keys are deleted between them.
+    `raftkv.connect()` and `raftkv-kv` reach this cluster. Tests share it, and each begins without keys or users.
     """
     running = _raftkv_empty_cluster()
     for name in list(os.environ):

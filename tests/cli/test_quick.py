@@ -116,7 +116,7 @@ ALLOWED = {
     *("__future__", "_signal", "_socket", "_thread", "binascii", "time"),
     *("raftkv", "raftkv.cli", "raftkv.cli.interrupts", "raftkv.cli.main", "raftkv.cli.quick"),
     *("raftkv.client", "raftkv.client.direct", "raftkv.client.settings", "raftkv.machines", "raftkv.machines.slots"),
-    *("raftkv.protocol", "raftkv.protocol.addresses", "raftkv.protocol.limits"),
+    *("raftkv.client.access", "raftkv.protocol", "raftkv.protocol.addresses", "raftkv.protocol.limits"),
 }
 """What a one-shot command may import besides msgpack and the parser of its settings. Measure before you add to it."""
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 from raftkv.cli.commands.health import ask, cluster_health, replicas_of
 from raftkv.cli.results import ClusterHealth
 from raftkv.client.members import Answer
+from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.cli.session import ControllersClient
@@ -90,10 +91,16 @@ class Watch:
         self._coordinators: list[str] = []
 
     async def poll(self) -> Sample:
-        """Ask all daemons. Raises RaftKVError if no controller answers, unless one has answered an earlier poll."""
+        """Ask all daemons. Raises RaftKVError if no controller answers, unless one has answered an earlier poll.
+
+        Raises Denied or NotAuthenticated if all daemons that answer refuse the user.
+        """
         recorder = _Recorder(self._client, self._map, self._patience_s)
         client = cast("ControllersClient", recorder)
         health = await cluster_health(client, self._controllers, self._patience_s)
+        if recorder.refusals and not recorder.answers:
+            raise next(iter(recorder.refusals.values()))
+        recorder.problems += [f"{at} is running, but refuses the user: {why}" for at, why in recorder.refusals.items()]
         replicas, problems, notices = list(health.replicas), [*recorder.problems, *health.problems], [*health.notices]
         controllers = [replica.address for replica in replicas if replica.role == "controller"]
         self._controllers = controllers or self._controllers  # they may move one by one while somebody looks on
@@ -120,6 +127,7 @@ class _Recorder:
         self.map = known
         self.problems: list[str] = []
         self.answers: dict[str, Answer] = {}
+        self.refusals: dict[str, RaftKVError] = {}
         self.latencies_s: dict[str, float] = {}
 
     async def query(self, num: int | None = None) -> ShardMap:
@@ -135,11 +143,9 @@ class _Recorder:
             try:
                 async with asyncio.timeout(self._patience_s):
                     found = await self._client.query()
-            except Exception as error:
-                from raftkv.protocol.errors import RaftKVError
-
-                if not isinstance(error, RaftKVError | OSError | TimeoutError):
-                    raise
+            except (Denied, NotAuthenticated):
+                raise
+            except (RaftKVError, OSError, TimeoutError):
                 self.problems = [f"the shard map can't be read; configuration {self.map.num} is the last that was"]
                 return self.map
         self.map = found
@@ -148,7 +154,11 @@ class _Recorder:
     async def status_of(self, address: str) -> Mapping[str, Any]:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
-        self.answers[address] = answer = await self._client.status_of(address)
+        try:
+            self.answers[address] = answer = await self._client.status_of(address)
+        except (Denied, NotAuthenticated) as error:
+            self.refusals[address] = error
+            raise
         self.latencies_s[address] = loop.time() - began_s
         return answer
 

@@ -20,10 +20,10 @@ import click
 from rich.console import Console
 
 from raftkv.cli import interrupts
+from raftkv.cli.credentials import click_access, client_arguments, credential_options
 from raftkv.cli.daemons import CONTROLLERS_HELP, AddressesType, Seconds, option, tls_options
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.session import NO_CONTROLLERS, TIMEOUT_S_DEFAULT
-from raftkv.cli.tls_files import client_ssl
 from raftkv.cli.top.keyboard import Keyboard
 from raftkv.cli.top.poll import Sample, Watch
 from raftkv.cli.top.view import SORTS, View, body, screenful
@@ -47,6 +47,7 @@ ENDING_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
     help="How long to wait for the first response.",
 )
 @tls_options
+@credential_options
 def top(**options: Any) -> int:
     """Monitor a cluster: leaders, terms, lag, rates, shards, migrations, transactions.
 
@@ -64,12 +65,12 @@ def top(**options: Any) -> int:
     controllers = options["controllers"] or local_controllers()
     if not controllers:
         raise UsageError(NO_CONTROLLERS)
-    ssl = client_ssl(options["tls_cert"], options["tls_key"], options["tls_ca"])
+    arguments = client_arguments(click_access(controllers))
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # arrows, where the terminal's encoding has none
     view = View(sort=options["sort"], interval_s=options["interval"])
     try:
-        status, ended_by = interrupts.run(_top(controllers, options["timeout_s"], ssl, view))
+        status, ended_by = interrupts.run(_top(controllers, options["timeout_s"], arguments, view))
     except RaftKVError as error:
         raise LocalFailure(f"top: {describe(error, controllers=controllers)}", exit_code_of(error)) from None
     if ended_by is not None:
@@ -78,11 +79,13 @@ def top(**options: Any) -> int:
     return status
 
 
-async def _top(controllers: tuple[str, ...], timeout_s: float, ssl: Any, view: View) -> tuple[int, int | None]:
+async def _top(
+    controllers: tuple[str, ...], timeout_s: float, arguments: dict[str, Any], view: View
+) -> tuple[int, int | None]:
     """Show the cluster; return the exit status, and the signal that ended the display, if one did."""
     from raftkv.client.controllers import Controllers
 
-    async with Controllers(controllers, timeout_s=timeout_s, ssl=ssl) as client:
+    async with Controllers(controllers, timeout_s=timeout_s, **arguments) as client:
         watch = Watch(client, controllers, timeout_s)
         first = await watch.poll()
         # An exported size would hold for ever, whatever becomes of the window: ask the terminal.

@@ -1,0 +1,100 @@
+"""The credential options of the client commands, and the password prompt. No option may take a secret."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.tls_files import client_ssl
+from raftkv.client.access import Access
+from raftkv.client.settings import BadSettings, access_variables
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+CREDENTIAL_OPTIONS = {
+    "--user": ("NAME", "user to log in as; the secret comes from --password-file, RAFTKV_PASSWORD or a prompt"),
+    "--password-file": ("FILE", "file that contains the user's secret"),
+    "--cluster-key": ("FILE", "authenticate with the daemons' cluster key instead of a user; grants all permissions"),
+}
+NO_PASSWORD = "the user has no password; set RAFTKV_PASSWORD, or specify --password-file or a client certificate"
+
+
+def credential_options(function: F) -> F:
+    """Add CREDENTIAL_OPTIONS to a click command, which passes them to `click_access`."""
+    from raftkv.cli.daemons import option
+
+    for name, (metavar, text) in reversed(CREDENTIAL_OPTIONS.items()):
+        function = option(name, metavar=metavar, help=text)(function)
+    return function
+
+
+def select_access(
+    controllers: Sequence[str], given: Mapping[str, Any], environment: Mapping[str, str], file: Mapping[str, Any]
+) -> Access:
+    """Return the TLS files and credentials from the command line, the environment and the settings file."""
+    try:
+        return Access(controllers, [given], [access_variables(environment), file])
+    except BadSettings as error:
+        raise UsageError(str(error)) from None
+
+
+def click_access(controllers: Sequence[str]) -> Access:
+    """Like `select_access`, for the running click command."""
+    import click
+    from click.core import ParameterSource
+
+    context = click.get_current_context()
+    given = {
+        name: value
+        for name, value in context.params.items()
+        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+    }
+    return select_access(controllers, given, os.environ, context.default_map or {})
+
+
+def client_arguments(access: Access) -> dict[str, Any]:
+    """Read the files, prompt for a missing password, and return the arguments for an SDK client. Raise UsageError."""
+    ssl = client_ssl(*access.tls)
+    if access.user is None and access.cluster_key is None:
+        return {"ssl": ssl}
+    from raftkv.protocol.credentials import ClusterKey, Password
+    from raftkv.protocol.errors import BadRequest
+
+    try:
+        if access.user is None:
+            return {"ssl": ssl, "cluster_key": ClusterKey.load(access.cluster_key)}
+        access.read_password()
+        Password(access.user)  # a bad name is reported before the prompt
+        password = _prompt(access.user) if access.lacks_password else access.password
+        Password(access.user, password or "")
+    except (BadRequest, BadSettings) as error:
+        raise UsageError(str(error)) from None
+    return {"ssl": ssl, "user": access.user, "password": password}
+
+
+def reads_stdin(access: Access) -> bool:
+    """Whether the secret or the key comes from standard input, which then has nothing left for the command."""
+    with suppress(OSError, ValueError):
+        path = access.password_file or access.cluster_key
+        return path is not None and not os.isatty(0) and os.path.samestat(os.stat(path), os.fstat(0))  # noqa: PTH116
+    return False
+
+
+def _prompt(user: str) -> str:
+    import getpass
+
+    if sys.stderr is None or not sys.stderr.isatty():
+        raise UsageError(NO_PASSWORD)
+    try:
+        if not os.isatty(0):  # without a terminal, getpass would read the command's input
+            os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
+        password = getpass.getpass(f"Password for {user}: ").strip()
+    except (OSError, EOFError, UnicodeError):
+        password = ""
+    if not password:
+        raise UsageError(NO_PASSWORD)
+    return password

@@ -1,0 +1,122 @@
+"""Selects a client's TLS files and credentials from its arguments, its settings and the secure local cluster.
+
+The CLI and `raftkv.connect` share this module. One-shot commands import it, so it avoids slow imports, even pathlib.
+No error may quote a secret, or a value that may be a misplaced one.
+"""
+
+# ruff: noqa: PTH110, PTH118
+from __future__ import annotations
+
+import os
+
+from raftkv.client.settings import TLS_KEYS, BadSettings, local_controllers, local_data_dir
+from raftkv.protocol.limits import SECRET_BYTES_MAX
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+    from typing import Any
+
+    Source = Mapping[str, Any]
+
+DEFAULT_USER = "default"
+SECRET_PREFIX = "rkv_"
+"""Copies from `protocol/credentials.py`, which is slow to import; a test compares them."""
+USER_KEYS = ("user", "password", "password_file")
+LOCAL_ADMIN = "admin"
+FILE_BYTES_MAX = 4 * SECRET_BYTES_MAX
+
+
+class Access:
+    """How a client connects. At most one of `user` and `cluster_key` is set.
+
+    `tls` has the paths of the certificate, its key and the CA; any may be None. `password` is None until
+    `read_password` has read `password_file`, which may be a pipe that can be read only once.
+    """
+
+    user: str | None = None
+    password: str | None = None
+    password_file: str | None = None
+    cluster_key: Any = None
+
+    def __init__(self, controllers: Collection[str], given: Sequence[Source], ambient: Sequence[Source]) -> None:
+        """Each setting comes from the first source that has it. Raise BadSettings.
+
+        `given` are the options or arguments, and `ambient` the environment and the settings file. A cluster key in
+        `given` overrides a user in a later source; otherwise a user overrides a key.
+        """
+        sources = [*given, *ambient]
+        secure = secure_local_dir(controllers)
+        cert, key, ca = (_first(sources, name) for name in TLS_KEYS)
+        self.tls = cert, key, ca or (secure and os.path.join(secure, "ca.pem"))
+        chosen = next((each for each in given if any(map(each.get, (*USER_KEYS, "cluster_key")))), {})
+        if chosen.get("cluster_key"):
+            if any(map(chosen.get, USER_KEYS)):
+                raise BadSettings("specify either a user or the cluster key, not both")
+            sources = [chosen]
+        has_user = any(_first(sources, name) for name in USER_KEYS)
+        self.cluster_key = None if has_user else _first(sources, "cluster_key")
+        if self.cluster_key or not (has_user or secure):
+            return
+        self.user = _first(sources, "user") or (DEFAULT_USER if has_user else LOCAL_ADMIN)
+        if secure:
+            sources.append({"user": LOCAL_ADMIN, "password_file": os.path.join(secure, "admin.secret")})
+        for source in sources:
+            password, path = source.get("password"), source.get("password_file")
+            if (password or path) and (source.get("user") or self.user) == self.user:  # not another user's secret
+                if password and path:
+                    raise BadSettings("both a password and a password file are specified; remove one of them")
+                self.password, self.password_file = password or None, path or None
+                break
+
+    @property
+    def lacks_password(self) -> bool:
+        """Whether there is a user, but neither a password nor a certificate to log in with."""
+        return self.user is not None and not (self.password or self.password_file or self.tls[0])
+
+    def read_password(self) -> None:
+        """Set `password` from the password file, if there is one. Raise BadSettings."""
+        path = self.password_file
+        if path is None:
+            return
+        try:
+            with open(path, "rb") as file:
+                self.password = _parse_password(file.read(FILE_BYTES_MAX + 1))
+        except (OSError, ValueError) as error:
+            if SECRET_PREFIX in path and not os.path.exists(path):
+                raise BadSettings("the password file must be the path of a file, not the secret itself") from None
+            raise BadSettings(f"password file {path}: {getattr(error, 'strerror', None) or error}") from None
+
+
+def secure_local_dir(controllers: Collection[str]) -> str | None:
+    """Return the local cluster's directory of secrets, if that cluster is secure and has all of these controllers."""
+    try:
+        directory = os.path.join(local_data_dir(), "secure")
+    except RuntimeError:
+        return None
+    is_secure = os.path.exists(os.path.join(directory, "admin.secret"))
+    return directory if is_secure and len(controllers) > 0 and set(controllers) <= set(local_controllers()) else None
+
+
+def _first(sources: Sequence[Source], name: str) -> Any:
+    return next((source[name] for source in sources if source.get(name)), None)
+
+
+def _parse_password(data: bytes) -> str:
+    if len(data) > FILE_BYTES_MAX:
+        raise ValueError(f"larger than {FILE_BYTES_MAX} bytes; it must contain only the secret")
+    try:
+        text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8").removeprefix("\ufeff")
+    except UnicodeError:
+        text = "\0"
+    if "\0" in text:
+        raise ValueError("not a UTF-8 text file; save the secret as UTF-8")
+    lines = [line.strip() for line in text.splitlines() if line.strip()]
+    if not lines:
+        raise ValueError("it is empty; `raftkv-ctl secret NAME` prints a new secret")
+    if len(lines) > 1:
+        raise ValueError(f"it has {len(lines)} lines; it must contain only the secret")
+    secret = lines[0]
+    if SECRET_PREFIX in secret and not (secret.isascii() and secret.removeprefix(SECRET_PREFIX).isalnum()):
+        raise ValueError("it has other characters around the secret, such as quotes or a name; remove them")
+    return secret
