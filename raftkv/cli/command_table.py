@@ -373,7 +373,8 @@ def _option(known: Mapping[str, Option], data: bytes) -> tuple[str, Option, str 
         return text[:2], known[text[:2]], text[2:]
     near = _nearest(name, known, 0.75) if name.startswith("--") else ""
     hint = f"did you mean {near}? " if near else ""
-    raise UsageError(f"unknown option {show_word(data)}; {hint}put `--` before arguments that begin with a dash")
+    shown = show_word(data.partition(b"=")[0] if name.startswith("--") else data)  # --password=… must not be echoed
+    raise UsageError(f"unknown option {shown}; {hint}put `--` before arguments that begin with a dash")
 
 
 def _nearest(text: str, known: Iterable[str], least: float = 0.6) -> str:
