@@ -105,6 +105,14 @@ def test_a_reset_empties_all_redis_databases():
 
 
 @pytest.mark.cluster
+def test_a_cluster_with_users_is_not_reset():
+    with cluster(groups=1) as running, SyncControllers(running.controllers, timeout_s=HANG_S) as controllers:
+        assert running.cluster_key is None
+        controllers.new_secret("app")
+        assert not running.reset()
+
+
+@pytest.mark.cluster
 def test_a_cluster_with_locks_or_another_shard_map_is_not_reset():
     with cluster() as running:
         with SyncRaftKV(running.controllers, timeout_s=HANG_S) as kv, kv.transaction() as txn:

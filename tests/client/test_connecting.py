@@ -60,11 +60,23 @@ def test_arguments_override_url_parameters(options):
         ("raftkv://", "at least one HOST:PORT"),
         (f"redis://{A}", "must have the form"),
         (f"raftkv://{A}/0", "must have the form"),
-        (f"raftkv://ann:hunter2@{A}", "without user"),
+        ("raftkv://ann:hunter2", "must have the form"),
+        (f"raftkv://ann:hunter2@{A}/0", "must have the form"),
+        (f"raftkv://ann:hunter2?x@{A}", "percent-encode"),
+        (f"raftkv://ann:1?hunter2=@{A}", "unknown URL parameter;"),
+        (f"raftkv://ann:hunter2%ff@{A}", "as UTF-8"),
+        (f"raftkv://hunter2@{A}", "has no password"),
+        (f"raftkv://ann:hunter2@{A}?password_file=f", "both a password and a password file"),
+        (f"raftkv://ann:hunter2@{A}?cluster_key=f", "either a user or the cluster key"),
+        (f"raftkv://{A}?password_file=", "password_file is empty"),
+        (f"raftkv://{A}?password_file=rkv_hunter2", "not the secret itself"),
+        (f"raftkv://{A}?cluster_key=rkv_hunter2", "not as the key itself"),
+        (f"ann:hunter2@{A}", "without a user or password"),
+        ([f"raftkv://ann:hunter2@{A}"], "without a user or password"),
         (f"raftkv://{A}?password=hunter2", "unknown URL parameter 'password'"),
         (f"raftkv://{A}?timeout=0", "a duration must be more than 0"),
         (f"raftkv://{A}?reads=any", "'leader' or 'follower'"),
-        (f"raftkv://{A}?tls_ca=ca.crt", "tls_cert and tls_key missing"),
+        (f"raftkv://{A}?tls_cert=c.crt", "tls_key and tls_ca missing"),
         (None, "set RAFTKV_CONTROLLERS"),
     ],
 )
@@ -113,6 +125,7 @@ def test_tls_files(options, tmp_path, monkeypatch):
     url = f"raftkv://{A}?" + "&".join(f"{name}={path}" for name, path in files.items())
     context = options(url)[3]
     assert isinstance(context, ssl.SSLContext)
+    assert isinstance(options(f"raftkv://{A}?tls_ca={files['tls_ca']}")[3], ssl.SSLContext)
     with pytest.raises(raftkv.BadTls):
         options(url + ".missing")
     assert options(url + ".missing", ssl=context)[3] is context

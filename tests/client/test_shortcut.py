@@ -28,6 +28,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors, messages
 from raftkv.protocol.connection import Server
+from raftkv.protocol.credentials import Password
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown
 from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.messages import Hello, ReadOp, Verb
@@ -516,13 +517,15 @@ def test_an_asyncio_client_in_a_second_loop(served: Served) -> None:
 
 
 def test_the_constants_equal_those_of_the_protocol() -> None:
-    for name in ("KIND_HELLO", "KIND_HELLO_REPLY", "KIND_REQUEST", "KIND_REPLY"):
+    for name in ("KIND_HELLO", "KIND_HELLO_REPLY", "KIND_REFUSED", "KIND_REQUEST", "KIND_REPLY"):
         assert getattr(direct, name) == getattr(messages, name)
     assert (direct.WRITE, direct.READ, direct.CONFIG, direct.GET) == (Verb.WRITE, Verb.READ, Verb.CONFIG, ReadOp.GET)
     assert errors.NotLeader.code == direct.NOT_LEADER
     assert Hello.of_client().highest == direct.HIGHEST_LEVEL
     for cluster_id in (b"", b"C" * 16):
         assert encode_frame(direct.client_hello(cluster_id)) == messages.encode_hello(Hello.of_client(cluster_id))
+    hello = Hello.of_client(b"", Password("zoë", "secret"))
+    assert encode_frame(direct.client_hello(b"", ("zoë", b"secret"))) == messages.encode_hello(hello)
 
 
 @pytest.mark.parametrize(("role", "gid"), [("shardkv", 7), ("coordinator", 1)])

@@ -1,0 +1,283 @@
+"""Every public method of the SDK on a real cluster with authentication: allowed with its permission, else refused."""
+
+import asyncio
+import inspect
+import itertools
+from contextlib import ExitStack, closing, nullcontext, suppress
+from types import SimpleNamespace
+
+import pytest
+
+import raftkv
+from raftkv import BadRequest, Denied, Forecast, MemberOp, NotAuthenticated
+from raftkv.client import attempts
+from raftkv.client.shortcut import Shortcut
+from tests.waiting import HANG_S, wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("permissions")]
+
+VALUE = "7654321"
+KEY = "{a}k"
+NAMES = (f"user{n}" for n in itertools.count())
+
+
+class World:
+    """A cluster, clients with its key, and one user for each set of permissions on the prefix {a}."""
+
+    def __init__(self, stack):
+        self.cluster = stack.enter_context(raftkv.testing.cluster(auth=True, shards=4))
+        self.controllers = self.cluster.controllers
+        key = {"cluster_key": self.cluster.cluster_key, "timeout_s": HANG_S}
+        self.kv = stack.enter_context(raftkv.connect(self.controllers, **key))
+        self.admin = stack.enter_context(raftkv.SyncControllers(self.controllers, **key))
+        self.logins = {
+            None: {"timeout_s": HANG_S},
+            "": self.user(("write", "{b}")),
+            **{name: self.user((name, "{a}")) for name in ("read", "write")},
+            **{name: self.user((name, "")) for name in ("monitor", "admin")},
+            "all but monitor": self.user(("write,channel,script", "")),
+            "all but admin": self.user(("write,channel,script,backup", "")),
+        }
+
+    def user(self, *grants):
+        name = next(NAMES)
+        secret = self.admin.new_secret(name).secret
+        for permissions, prefix in grants:
+            self.admin.allow(name, permissions, prefix)
+        return {"user": name, "password": secret, "timeout_s": HANG_S}
+
+    def state(self):
+        return list(self.kv.scan()), self.admin.query().num, self.admin.users()
+
+    def locks(self):
+        groups = self.admin.query().groups.values()
+        return sum(self.admin.status_of(group[0])["explicit_locks"] for group in groups)
+
+
+@pytest.fixture(scope="module")
+def world():
+    with ExitStack() as stack:
+        yield World(stack)
+
+
+SHARD = raftkv.shard_of(KEY.encode(), 4)
+NO_TXN = bytes(16)
+WEAKER = {"login": None, "read": "", "write": "read", "monitor": "all but monitor", "admin": "all but admin"}
+"""The strongest user that lacks each permission."""
+
+
+def row(permission, *arguments, fails=(), **keywords):
+    """`fails` is the error of a permitted call that would otherwise change the shared cluster."""
+    return SimpleNamespace(permission=permission, arguments=arguments, keywords=keywords, fails=fails)
+
+
+ADDRESS = object()
+"""Stands for the controller's address."""
+ROWS = {
+    "RaftKV": {
+        **dict.fromkeys(("get", "trace"), row("read", KEY)),
+        **dict.fromkeys(("get_many", "existing"), row("read", [KEY])),
+        **dict.fromkeys(("scan", "count"), row("read", "{a}")),
+        "scan_shard": row("read", SHARD, b"{a}", limit=9),
+        "scan_shards": row("read", [SHARD], b"{a}", limit=9),
+        **dict.fromkeys(("put", "append"), row("write", KEY, "1")),
+        **dict.fromkeys(("incr", "delete"), row("write", KEY)),
+        "expire": row("write", KEY, 1000),
+        "cas": row("write", KEY, "wrong", "new", fails=raftkv.CasMismatch),
+        "put_many": row("write", {KEY: "1"}),
+        "commit_if": row("write", {}, {KEY: "1"}),
+        "delete_prefix": row("write", "{a}"),
+        "clear_shard": row("write", SHARD, b"{a}"),
+        "run_transaction": row("write", lambda txn: txn.incr(KEY)),
+        "shard_count": row("login"),
+        "txn_status": row("login", NO_TXN),
+        "resolve_txn": row("login", NO_TXN),
+    },
+    "Transaction": {
+        "begin": row("login"),
+        "get": row("read", KEY),
+        "read_ahead": row("read", [KEY]),
+        **dict.fromkeys(("put", "append"), row("write", KEY, "1")),
+        **dict.fromkeys(("incr", "delete", "lock"), row("write", KEY)),
+    },
+    "Controllers": {
+        **dict.fromkeys(("query", "coordinators", "moved_away"), row("login")),
+        "wait_beyond": row("login", 0),
+        "held_shards": row("login", 1, ADDRESS),
+        "status": row("monitor"),
+        "status_of": row("monitor", ADDRESS),
+        "foresee_loss": row("monitor", [1], fails=BadRequest),
+        "join": row("admin", {1: ["127.0.0.1:1"]}, fails=raftkv.GroupExists),
+        "leave": row("admin", [9], fails=raftkv.NoSuchGroup),
+        "move": row("admin", 0, 9, fails=raftkv.NoSuchGroup),
+        "give_up_lost": row("admin", Forecast("shardkv", (9,), 0), fails=BadRequest),
+        "change_members": row("admin", "shardkv", 1, MemberOp.REMOVE, 0, fails=BadRequest),
+        "raise_level": row("admin", 1),
+        "transfer": row("admin", ADDRESS, fails=raftkv.Busy),
+        **dict.fromkeys(("users", "confirm_users"), row("admin")),
+        **dict.fromkeys(("new_secret", "use_certificate", "drop_old_secret", "remove_user"), row("admin", "other")),
+        **dict.fromkeys(("allow", "deny"), row("admin", "other", "read")),
+        "set_auth": row("admin", "on"),
+    },
+}
+NO_PERMISSION = {
+    "RaftKV": "close retries unsettled_writes transaction attempts",
+    "Transaction": "abort age forget has_read heartbeat keys phase txid writes commit",
+    "Controllers": "close unsettled_writes health_of",
+}
+"""These send nothing, except `health_of`, which needs no login, and `commit`, which ends each row of a transaction."""
+CASES = [
+    (f"{prefix}{kind}", name)
+    for kind, rows in ROWS.items()
+    for prefix in ("", "Sync")
+    for name in rows
+    if hasattr(getattr(raftkv, f"{prefix}{kind}"), name)
+]
+
+
+@pytest.mark.parametrize("kind", ROWS)
+def test_every_public_method_has_a_row(kind):
+    public = {name for prefix in ("", "Sync") for name in dir(getattr(raftkv, prefix + kind)) if name[0] != "_"}
+    assert public == {*ROWS[kind], *NO_PERMISSION[kind].split()}
+
+
+def call(world, kind, name, login):
+    """Call one method of a new client. A blocking client is warmed up first, so that it takes its fast path."""
+    case = ROWS[kind.removeprefix("Sync")][name]
+    address = world.admin.query().groups[1] if name == "held_shards" else world.controllers[0]
+    arguments = [address if argument is ADDRESS else argument for argument in case.arguments]
+    with asyncio.Runner() as runner:
+
+        def finish(result):
+            async def wait():
+                return [item async for item in result] if inspect.isasyncgen(result) else await result
+
+            if inspect.isawaitable(result) or inspect.isasyncgen(result):
+                return runner.run(wait())
+            return list(result) if inspect.isgenerator(result) else result
+
+        target = client = getattr(raftkv, kind.replace("Transaction", "RaftKV"))(world.controllers, **login)
+        try:
+            if kind == "SyncRaftKV":
+                with suppress(Denied, NotAuthenticated):
+                    client.get(KEY)
+            if kind.endswith("Transaction"):
+                target = client.transaction()
+                if name != "begin":
+                    finish(target.begin())
+            result = finish(getattr(target, name)(*arguments, **case.keywords))
+            if target is not client:
+                finish(target.commit())
+            if name == "status" and isinstance(result[address], Exception):
+                raise result[address]
+        finally:
+            finish(client.close())
+
+
+@pytest.mark.parametrize(("kind", "name"), CASES)
+def test_a_method_needs_its_permission(world, kind, name):
+    case = ROWS[kind.removeprefix("Sync")][name]
+    world.kv.put(KEY, VALUE)
+    if "other" in case.arguments:
+        world.admin.new_secret("other")
+    before = world.state()
+    for weaker in dict.fromkeys([None, WEAKER[case.permission]]):
+        with pytest.raises(NotAuthenticated if weaker is None else Denied) as raised:
+            call(world, kind, name, world.logins[weaker])
+        assert VALUE not in repr([raised.value, vars(raised.value)])
+        assert "has changed" not in str(raised.value)
+    assert (world.state(), world.locks()) == (before, 0)
+    with pytest.raises(case.fails) if case.fails else nullcontext():
+        call(world, kind, name, world.logins["" if case.permission == "login" else case.permission])
+
+
+def test_health_needs_no_login(world):
+    with raftkv.SyncControllers(world.controllers, timeout_s=HANG_S) as anonymous:
+        assert anonymous.health_of(world.controllers[0])["role"] == "controller"
+
+
+@pytest.mark.usefixtures("long_timeouts")
+def test_the_fast_path_logs_in(world, monkeypatch):
+    with raftkv.connect(world.controllers, **world.logins["write"]) as kv:
+        kv.put(KEY, "1")
+        monkeypatch.delattr(Shortcut, "_hand_over")
+        assert (kv.incr(KEY), kv.get(KEY).text) == (2, "2")
+
+
+@pytest.mark.usefixtures("path")
+def test_a_write_after_a_revocation_is_definitely_refused(world):
+    login = world.user(("write", "{a}"), ("write", "{b}"))
+    with raftkv.connect(world.controllers, **login) as kv:
+        for _ in range(2):
+            kv.put(KEY, "1")
+        world.admin.deny(login["user"], "write", "{a}")
+        with pytest.raises(Denied):
+            kv.put(KEY, "2")
+        for _ in range(2):
+            kv.put("{b}", "1")
+        world.admin.remove_user(login["user"])
+        with pytest.raises(NotAuthenticated):
+            kv.put("{b}", "2")
+    assert [found.text for found in world.kv.get_many([KEY, "{b}"]).values()] == ["1", "1"]
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_revocation_in_mid_transaction_writes_nothing(world, is_removed):
+    login, runs = world.user(("write", "t")), []
+
+    def body(txn):
+        runs.append(txn)
+        for n in range(20):
+            txn.put(f"t{n}", "v")
+        if is_removed:
+            world.admin.remove_user(login["user"])
+        else:
+            txn.lock("t0")
+            world.admin.deny(login["user"], "write", "t")
+
+    with raftkv.connect(world.controllers, **login) as kv, pytest.raises(NotAuthenticated if is_removed else Denied):
+        kv.run_transaction(body)
+    assert (len(runs), world.kv.count("t"), world.locks()) == (1, 0, 0)
+
+
+@pytest.mark.release
+def test_the_locks_of_a_removed_user_expire(world):
+    login = world.user(("write", "t"))
+    with raftkv.connect(world.controllers, **login) as kv:
+        txn = kv.transaction().begin()
+        txn.lock("t0")
+        world.admin.remove_user(login["user"])
+        wait_until(lambda: txn.phase is raftkv.TxnPhase.ABORTED and not world.locks())
+        with pytest.raises(NotAuthenticated):
+            txn.commit()
+
+
+def test_a_contended_transaction_may_use_keys_that_it_can_only_read(world):
+    runs = []
+
+    def body(txn):
+        runs.append(txn.get(KEY))
+        txn.incr("{c}")
+        if len(runs) <= attempts.OPTIMISTIC_MAX + 1:
+            world.kv.put(KEY, "changed")
+        else:
+            assert world.locks() == 1
+
+    with raftkv.connect(world.controllers, **world.user(("read", "{a}"), ("write", "{c}"))) as kv:
+        kv.run_transaction(body)
+    assert (len(runs), world.kv.get("{c}").text) == (attempts.OPTIMISTIC_MAX + 2, "1")
+
+
+def test_a_refused_bulk_write_says_how_many_keys_it_has_changed(world):
+    keys = [f"m{n}" for n in range(200)]
+    allowed = [key for key in keys if key.startswith("m1") and raftkv.shard_of(key.encode(), 4) == 0]
+    pairs = dict.fromkeys([*allowed, *(key for key in keys if raftkv.shard_of(key.encode(), 4) != 0)], "v")
+    with closing(raftkv.connect(world.controllers, **world.user(("read", "m"), ("write", "m1")))) as kv:
+        with pytest.raises(Denied, match=f"put_many is not atomic, and has changed {len(allowed)} of the keys$"):
+            kv.put_many(pairs)
+        assert kv.count("m") == len(allowed)
+        world.kv.put_many(pairs)
+        with pytest.raises(Denied) as raised:
+            kv.delete_prefix("m")
+        deleted = len(pairs) - kv.count("m")
+        assert str(raised.value).endswith(f"has changed {deleted} of the keys") is (deleted > 0)
