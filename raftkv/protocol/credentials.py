@@ -129,7 +129,7 @@ def credentials_of(
     Secrets contain no white space, so the newline of one that was read from a file is dropped.
     """
     if password is not None and not isinstance(password, str):
-        raise TypeError(f"the password must be a str, not {type(password).__name__}")
+        raise BadRequest(f"a password must be a string, not {type(password).__name__}")
     if cluster_key is not None and (user or password):
         raise BadRequest("specify either a user or the cluster key, not both")
     if user or password:

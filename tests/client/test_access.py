@@ -61,7 +61,7 @@ def test_contradictions_are_errors():
         Access([A], [{"user": "a", "cluster_key": "k"}], [])
     with pytest.raises(BadSettings, match="both a password and a password file"):
         Access([A], [], [{"password": "p", "password_file": "f"}])
-    with pytest.raises(TypeError, match="must be a str, not bytes"):
+    with pytest.raises(raftkv.BadRequest, match="must be a string, not bytes"):
         login(A, password=b"p")
 
 
