@@ -75,7 +75,8 @@ class Plan:
     @classmethod
     def decode(cls, encoded: dict[str, Any]) -> Plan:
         """Return the plan that was sent as JSON, in the form of `asdict`."""
-        return cls(**{name: tuple(value) if type(value) is list else value for name, value in encoded.items()})
+        arrays: dict[str, Any] = {name: tuple(value) for name, value in encoded.items() if type(value) is list}
+        return cls(**encoded | arrays)
 
     def clients_of(self, process: int) -> range:
         """Return the numbers of the clients that run in the loading process with the number `process`."""

@@ -34,6 +34,7 @@ class Access:
     `read_password` has read `password_file`, which may be a pipe that can be read only once.
     """
 
+    tls: tuple[Any, Any, Any]
     user: str | None = None
     password: str | None = None
     password_file: str | None = None

@@ -236,8 +236,6 @@ def refused_at(address: str, error: NotAuthenticated | Denied) -> RaftKVError:
 async def _ask(client: Asked, addresses: Iterable[str], refusals: list[RaftKVError]) -> dict[str, Answer]:
     """Return the status of each daemon that answers, by address."""
 
-    refusals: list[RaftKVError] = []
-
     async def one(address: str) -> Answer | None:
         try:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
@@ -250,6 +248,4 @@ async def _ask(client: Asked, addresses: Iterable[str], refusals: list[RaftKVErr
 
     wanted = tuple(addresses)
     found = await asyncio.gather(*map(one, wanted))
-    if refusals:
-        raise refusals[0]
     return {address: answer for address, answer in zip(wanted, found, strict=True) if answer is not None}

@@ -70,7 +70,7 @@ def test_arguments_override_url_parameters(options):
         (f"raftkv://ann:hunter2@{A}?cluster_key=f", "either a user or the cluster key"),
         (f"raftkv://{A}?password_file=", "password_file is empty"),
         (f"raftkv://{A}?password_file=rkv_hunter2", "not the secret itself"),
-        (f"raftkv://{A}?cluster_key=rkv_hunter2", "not as the key itself"),
+        (f"raftkv://{A}?cluster_key=rkv_{'0' * 64}hunter2", "the path of"),
         (f"ann:hunter2@{A}", "without a user or password"),
         ([f"raftkv://ann:hunter2@{A}"], "without a user or password"),
         (f"raftkv://{A}?password=hunter2", "unknown URL parameter 'password'"),
