@@ -33,7 +33,6 @@ KNOW_EACH_OTHER = {
     "the nemesis picks faults from the table, and each acts on the nemesis": (
         "sim.nemesis.nemesis", "sim.nemesis.table",
     ),
-    "a change of users waits for a rollout, which asks the controllers": ("client.controllers", "client.users"),
     "the shell's own commands act on the shell": ("cli.shell.backslash", "cli.shell.repl"),
 }  # fmt: skip
 """Modules, without `raftkv.`, that import each other's types for the type checker."""

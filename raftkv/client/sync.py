@@ -359,7 +359,7 @@ class SyncControllers:
         return self._runner.run(self._controllers.status_of(address))
 
     def health_of(self, address: str) -> Status:
-        """Like `status_of`, but return only the daemon's identity and readiness. This needs no login."""
+        """Like `status_of`, but needs no login. Without `monitor`, it has only the identity and readiness."""
         return self._runner.run(self._controllers.health_of(address))
 
     def users(self) -> Users:

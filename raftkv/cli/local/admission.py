@@ -5,7 +5,7 @@ It is the equivalent of `raftkv-ctl Replace`, `Add` and `Remove`, and never star
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
@@ -59,20 +59,9 @@ async def level_of(state: LocalState, access: Access, timeout_s: float) -> int |
     return max((int(answer.get("level", 0)) for answer in answers), default=None)
 
 
-class _Connector(SdkConnector):
-    def __init__(self, access: Access) -> None:
-        super().__init__()
-        self._local_access = access
-
-    def controllers(self, controllers: Sequence[str], timeout_s: float) -> ControllersClient:
-        from raftkv.client.controllers import Controllers
-
-        return Controllers(controllers, timeout_s=timeout_s, **self._local_access)
-
-
 @asynccontextmanager
 async def _session(state: LocalState, access: Access, timeout_s: float) -> AsyncIterator[Session]:
-    session = Session(Settings("raftkv local", state.controllers, timeout_s), _Connector(access))
+    session = Session(Settings("raftkv local", state.controllers, timeout_s), SdkConnector(**access))
     try:
         yield session
     finally:
