@@ -24,8 +24,8 @@ The three roles, and their helpers:
 Supporting modules:
 
     options       validated daemon options
-    logs, log_writer
-                  non-blocking logging
+    logs, log_writer, audit_file
+                  non-blocking logging; the file of `--audit-log`
     service_manager
                   systemd status notifications
     certificate_watch

@@ -29,6 +29,7 @@ Connections:
     certificates      certificate expiry dates
     descriptors, holdings
                       limits on the file descriptors and memory that clients use in a daemon
+    strangers         limits on the CPU, connections and memory used before login
 
 This package never interprets commands.
 """

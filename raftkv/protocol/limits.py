@@ -98,6 +98,14 @@ entries and snapshot chunks that may be under way to one follower fit in."""
 CONNECTIONS_MAX = 10_000
 """How many accepted connections one server may have."""
 
+STRANGERS_MAX = CONNECTIONS_MAX // 4
+STRANGERS_HELD_BYTES_MAX = 128 * 1024 * 1024
+"""How many connections of a daemon may be in their TLS handshake or not logged in, and the memory that they may hold
+together. Beyond either limit, the source host that uses the most loses its oldest such connection."""
+STRANGER_FRAMES_MAX = 16
+"""How many frames may arrive at once before login. One TLS record holds 1,800 HEALTH requests, which would stall the
+event loop."""
+
 CONNECT_TIMEOUT_S = 1.0
 DIAL_PATIENCE_S = 0.25
 """How long a request waits for a connection to one replica if there are others to ask. After that the attempt to
