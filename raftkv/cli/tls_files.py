@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from raftkv.protocol.tls import Tls
 
 TLS_OPTIONS = {
-    "--tls-cert": "certificate to present (PEM); the three --tls options enable mutual TLS on all connections",
+    "--tls-cert": "certificate to present (PEM); clients need none if the daemons have --tls-clients optional",
     "--tls-key": "private key of the certificate (PEM)",
-    "--tls-ca": "CA certificate that signs all daemon and client certificates (PEM)",
+    "--tls-ca": "CA certificates that sign all daemon and client certificates (PEM); enables TLS",
 }
 
 

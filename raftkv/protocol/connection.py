@@ -27,6 +27,7 @@ from raftkv.protocol.limits import (
     CONNECTIONS_MAX,
     FRAME_BYTES_MAX,
     HELLO_BYTES_MAX,
+    STRANGER_FRAMES_MAX,
     WRITE_HIGH_WATER_BYTES,
     WRITE_LOW_WATER_BYTES,
 )
@@ -34,6 +35,8 @@ from raftkv.protocol.messages import encode_refused
 
 if TYPE_CHECKING:
     import ssl
+
+    from raftkv.protocol.strangers import Strangers
 
 OnFrame = Callable[["Connection", list[Any]], None]
 OnLost = Callable[["Connection", Exception | None], None]
@@ -61,6 +64,23 @@ def keep_alive(sock: Any) -> None:
         option = getattr(socket, name, None)
         if option is not None:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def accepting(
+    protocol: asyncio.Protocol,
+    is_stranger: Callable[[], bool],
+    context: ssl.SSLContext | None,
+    *,
+    accepts_plain: bool,
+    strangers: Strangers | None,
+) -> asyncio.BaseProtocol:
+    """Wrap the protocol of an accepted connection in TLS and in admission control, where these are given."""
+    if context is None:
+        return protocol if strangers is None else strangers.gate(protocol, is_stranger)
+    from raftkv.protocol.tls_layer import TlsLayer
+
+    layer = TlsLayer(protocol, context, accepts_plain=accepts_plain)
+    return layer if strangers is None else strangers.gate(layer, lambda: layer.is_handshaking or is_stranger())
 
 
 class Connection(asyncio.Protocol):
@@ -134,6 +154,9 @@ class Connection(asyncio.Protocol):
     @property
     def congested(self) -> bool:
         return self._paused_by_transport or self._queued_bytes > WRITE_HIGH_WATER_BYTES
+
+    def needs_login(self) -> bool:
+        return self.is_stranger is not None and self.is_stranger()
 
     def send(self, frame: bytes) -> None:
         """Queue a frame, to leave in one write with all others of this turn of the loop.
@@ -265,11 +288,13 @@ class Connection(asyncio.Protocol):
             if self.closing:
                 return
         try:
-            for frame in frames:
+            for number, frame in enumerate(frames):
+                if number == STRANGER_FRAMES_MAX and self.needs_login():
+                    raise Busy(f"more than {STRANGER_FRAMES_MAX} pipelined messages before login")
                 self.on_frame(self, frame)
                 if self.closing:
                     return
-            if self._parser.held_bytes > HELLO_BYTES_MAX and self.is_stranger is not None and self.is_stranger():
+            if self._parser.held_bytes > HELLO_BYTES_MAX and self.needs_login():
                 self._parser = FrameParser()
                 raise NotAuthenticated(f"a message before login is limited to {HELLO_BYTES_MAX} bytes")
             if self._parser.error is not None:
@@ -349,11 +374,10 @@ class Server:
     """
 
     def __init__(
-        self, on_connection: OnMade, *, label: str, connections_max: int = CONNECTIONS_MAX, holdings: Holdings | None
+        self, on_connection: OnMade, *, connections_max: int = CONNECTIONS_MAX, holdings: Holdings | None
     ) -> None:
         self._on_connection = on_connection
         self.holdings = holdings
-        self._label = label
         self._connections_max = connections_max
         self._server: asyncio.Server | None = None
         self.connections: dict[Connection, None] = {}
@@ -369,19 +393,19 @@ class Server:
         label: str = "server",
         connections_max: int = CONNECTIONS_MAX,
         holdings: Holdings | None = None,
+        accepts_plain: bool = False,
+        strangers: Strangers | None = None,
     ) -> Server:
         """Listen at an address. With port 0 the system chooses a free one, which `port` then names.
 
         Raise OSError if the address can't be used. With `ssl`, the `on_lost` of a connection whose TLS handshake fails
-        gets a TlsRefused.
+        gets a TlsRefused. With `accepts_plain`, connections without TLS are served too.
         """
-        server = cls(on_connection, label=label, connections_max=connections_max, holdings=holdings)
-        factory: Callable[[], asyncio.Protocol] = server._factory
-        if ssl is not None:
-            from raftkv.protocol.tls_layer import TlsLayer
+        server = cls(on_connection, connections_max=connections_max, holdings=holdings)
 
-            def factory() -> asyncio.Protocol:
-                return TlsLayer(server._factory(), ssl)
+        def factory() -> asyncio.BaseProtocol:
+            connection = _Accepted(server, label)
+            return accepting(connection, connection.needs_login, ssl, accepts_plain=accepts_plain, strangers=strangers)
 
         loop = asyncio.get_running_loop()
         hosts = listening_hosts(host) if port else host  # each would take a free port of its own
@@ -408,9 +432,6 @@ class Server:
         self.stop_listening()
         for connection in list(self.connections):
             connection.abort()
-
-    def _factory(self) -> Connection:
-        return _Accepted(self, self._label)
 
     def _made(self, connection: Connection) -> None:
         if len(self.connections) >= self._connections_max:

@@ -1,8 +1,8 @@
 """TLS configuration: builds contexts from certificate, key and CA files, and explains handshake failures.
 
-RaftKV uses mutual TLS: each side presents a certificate and verifies the other's against one root or intermediate CA.
-The connecting side also checks the certificate's subjectAltName against the host it connected to. This module never
-prompts for a passphrase, and never trusts the system's CAs.
+Each side presents a certificate and verifies the other's against the root or intermediate CAs in one file. With
+`--tls-clients optional` a client may present none. The connecting side also checks the certificate's subjectAltName
+against the host it connected to. This module never prompts for a passphrase, and never trusts the system's CAs.
 """
 
 from __future__ import annotations
@@ -120,11 +120,11 @@ def _trusts(context: ssl.SSLContext, path: str) -> bool:
 
 # What went wrong -------------------------------------------------------------------------------------
 
-SPEAKS_TLS = "requires TLS; specify --tls-cert, --tls-key and --tls-ca"
+SPEAKS_TLS = "requires TLS; specify {options}"
 """What a server with TLS answers to a client without."""
-SPEAKS_NO_TLS = "does not use TLS; omit the --tls-* options"
+SPEAKS_NO_TLS = "does not use TLS; omit the --tls-* options, or restart it with --tls-mode accept and a certificate"
 """What a client with TLS says of a server without."""
-CAME_WITHOUT_TLS = "does not use TLS; it needs --tls-cert, --tls-key and --tls-ca"
+CAME_WITHOUT_TLS = "does not use TLS; it needs {options}, and if it is a daemon, --tls-mode dial or require"
 """What a server with TLS says in its log of a client without."""
 
 _VERIFY_TEXTS = {
@@ -148,6 +148,11 @@ _ALERT_TEXTS = {
 """What the other end complains about, by the last part of OpenSSL's name for its alert (RFC 8446, 6.2)."""
 
 
+def client_options(server: ssl.SSLContext) -> str:
+    """Return the options that a client of this server needs."""
+    return "--tls-cert, --tls-key and --tls-ca" if server.verify_mode == ssl.CERT_REQUIRED else "--tls-ca"
+
+
 def refusal(error: ssl.SSLError, host: str | None) -> TlsRefused:
     """Return why the handshake with the other end failed.
 
@@ -169,7 +174,9 @@ def refusal(error: ssl.SSLError, host: str | None) -> TlsRefused:
                 return TlsRefused(text)
         return TlsRefused(f"aborted the TLS handshake: {_words(reason.partition('ALERT_')[2] or reason)}")
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
-        return TlsRefused("presented no certificate; it needs --tls-cert and --tls-key")
+        return TlsRefused(
+            "presented no certificate; it needs --tls-cert and --tls-key, unless daemons use --tls-clients optional"
+        )
     if reason in ("UNSUPPORTED_PROTOCOL", "WRONG_SSL_VERSION", "NO_PROTOCOLS_AVAILABLE"):
         return TlsRefused("uses an incompatible TLS version")
     return TlsRefused(f"caused a TLS protocol error: {_words(reason) or error}")

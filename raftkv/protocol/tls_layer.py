@@ -14,15 +14,17 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import Iterable
+from functools import cached_property
 from typing import Any, cast
 
 from raftkv.protocol.errors import TlsRefused
 from raftkv.protocol.messages import encode_refused
-from raftkv.protocol.tls import CAME_WITHOUT_TLS, SPEAKS_NO_TLS, SPEAKS_TLS, refusal
+from raftkv.protocol.tls import CAME_WITHOUT_TLS, SPEAKS_NO_TLS, SPEAKS_TLS, client_options, refusal
 
 HANDSHAKE_RECORDS = (0x15, 0x16)
 """The first byte of an alert and of a hello of TLS (RFC 8446, 5.1). By it TLS is told from plain text: a frame of ours
 begins with 0 or 1."""
+REDIS_REFUSAL = b"-ERR this port requires TLS\r\n"
 READ_BYTES = 64 * 1024
 """How many decrypted bytes are read at a time: more than a TLS record holds."""
 
@@ -32,22 +34,36 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     `host` is the host that this end has dialled, and the other end's certificate must be for that host. It is None at
     the end that was dialled. `connection` may write as soon as TCP is connected. Its data leaves when the handshake has
-    ended.
+    ended. With `accepts_plain`, a connection whose first byte is not TLS is passed through unencrypted.
     """
 
-    def __init__(self, connection: asyncio.Protocol, context: ssl.SSLContext, host: str | None = None) -> None:
+    def __init__(
+        self,
+        connection: asyncio.Protocol,
+        context: ssl.SSLContext,
+        host: str | None = None,
+        *,
+        accepts_plain: bool = False,
+    ) -> None:
+        assert host is None or not accepts_plain, "the end that dials must never fall back to plaintext"
         super().__init__()
         self._connection = connection
         self._host = host
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
+        self._context = context
+        self._accepts_plain = accepts_plain
+        self._is_plain = False
         self._raw: asyncio.Transport | None = None
         self._heard = False
         self._up = False
         self._closing = False
         self._early: list[bytes] = []
         self._refusal: TlsRefused | None = None
+
+    @property
+    def is_handshaking(self) -> bool:
+        return not self._up and not self._is_plain
 
     # ---- what the loop calls
 
@@ -63,8 +79,15 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         if not self._heard:
             self._heard = True
             if data[0] not in HANDSHAKE_RECORDS:
-                self._refuse_plain_text()
-                return
+                if not self._accepts_plain:
+                    self._refuse_plain_text(is_frame=data[0] <= 1)
+                    return
+                self._is_plain = True
+                self._transport.write(b"".join(self._early))
+                self._early.clear()
+        if self._is_plain:
+            self._connection.data_received(data)
+            return
         self._incoming.write(data)
         if not self._up and not self._shake_hands():
             return
@@ -76,7 +99,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self.close()
 
     def eof_received(self) -> bool:
-        return False
+        return self._is_plain and bool(self._connection.eof_received())
 
     def pause_writing(self) -> None:
         self._connection.pause_writing()
@@ -85,7 +108,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._connection.resume_writing()
 
     def connection_lost(self, error: Exception | None) -> None:
-        if not self._up and not self._closing and error is None:
+        if self.is_handshaking and not self._closing and error is None:
             error = ConnectionResetError("the connection was closed during the TLS handshake")
         self._closing = True
         self._connection.connection_lost(self._refusal or error)
@@ -94,6 +117,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if self._closing:
+            return
+        if self._is_plain:
+            self._transport.write(data)
             return
         if not self._up:
             self._early.append(bytes(data))
@@ -154,6 +180,12 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         assert self._raw is not None, "a connection has no transport before it is made"
         return self._raw
 
+    @cached_property
+    def _tls(self) -> ssl.SSLObject:
+        """Created on first use, so that silent and plaintext connections hold no OpenSSL state."""
+        host = self._host
+        return self._context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
+
     def _shake_hands(self) -> bool:
         """Go on with the handshake. Return whether it has succeeded by now."""
         try:
@@ -174,11 +206,13 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._send()
         return True
 
-    def _refuse_plain_text(self) -> None:
+    def _refuse_plain_text(self, *, is_frame: bool) -> None:
         self._closing = True
         if self._host is None:
-            self._refusal = TlsRefused(CAME_WITHOUT_TLS)
-            self._transport.write(encode_refused(TlsRefused(SPEAKS_TLS)))
+            options = client_options(self._context)
+            self._refusal = TlsRefused(CAME_WITHOUT_TLS.format(options=options))
+            answer = TlsRefused(SPEAKS_TLS.format(options=options))
+            self._transport.write(encode_refused(answer) if is_frame else REDIS_REFUSAL)
         else:
             self._refusal = TlsRefused(SPEAKS_NO_TLS)
         self._transport.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import ssl
+import time
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from raftkv.protocol.connection import Connection, Server
 from raftkv.protocol.errors import ConnectFailed, RaftKVError, TlsRefused
 from raftkv.protocol.messages import Hello, decode_request, encode_hello_reply, encode_reply
 from raftkv.protocol.peer_link import PeerLink
+from raftkv.protocol.strangers import Strangers
 from raftkv.protocol.tls import BadTls, Tls, client_context
 from raftkv.protocol.tls_layer import TlsLayer
 from tests.protocol.certificates import Authority, Files, needs_openssl, openssl
@@ -49,11 +51,12 @@ class Listening:
 
     def __init__(self) -> None:
         self.lost: list[Exception | None] = []
+        self.names: list[str | None] = []
         self.address = ""
 
-    async def start(self, files: Files | None) -> Server:
-        context = Tls.load(*files).server if files is not None else None
-        self.server = await Server.listen("127.0.0.1", 0, self._on_connection, ssl=context)
+    async def start(self, files: Files | None, *, clients_optional: bool = False, **options: Any) -> Server:
+        context = Tls.load(*files, clients_optional=clients_optional).server if files is not None else None
+        self.server = await Server.listen("127.0.0.1", 0, self._on_connection, ssl=context, **options)
         self.address = f"127.0.0.1:{self.server.port}"
         return self.server
 
@@ -67,6 +70,7 @@ class Listening:
 
     def _on_frame(self, connection: Connection, frame: list[Any]) -> None:
         if frame[0] == 1:
+            self.names.append(connection.certificate_name())
             connection.send(encode_hello_reply(Hello(role="controller", replica=1)))
         else:
             request_id, _, body = decode_request(frame)
@@ -192,6 +196,55 @@ def test_who_is_refused_hears_why(
         await listening.stop()
 
     run(loop, main)
+
+
+@both_loops
+@pytest.mark.parametrize("is_gated", [False, True])
+def test_one_port_serves_plain_anonymous_and_certified_clients(loop: str, is_gated: bool, world: World) -> None:
+    async def main() -> None:
+        listening = Listening()
+        strangers = Strangers(time.perf_counter) if is_gated else None
+        await listening.start(world.node, clients_optional=True, accepts_plain=True, strangers=strangers)
+        body = [random.Random(1).randbytes(300_000)]
+        for context in (None, client_context(None, None, world.node.ca), client_context(*world.elsewhere)):
+            channel = await Channel.open(listening.address, Hello.of_client(), ssl=context, timeout_s=NEVER_S)
+            assert await channel.request(1, body, timeout_s=NEVER_S) == body
+            channel.close()
+        await until(lambda: len(listening.lost) == 3)
+        assert (listening.names, listening.lost) == ([None, None, "elsewhere"], [None] * 3)
+        with pytest.raises(TlsRefused, match="rejected our certificate"):  # optional doesn't mean unverified
+            await Channel.open(
+                listening.address, Hello.of_client(), ssl=client_context(*world.stranger), timeout_s=NEVER_S
+            )
+        await listening.stop()
+        assert strangers is None or strangers.count == 0
+
+    run(loop, main)
+
+
+def test_plain_clients_are_told_what_they_need_in_their_own_protocol(world: World) -> None:
+    context = Tls.load(*world.node, clients_optional=True).server
+    answers = []
+    for first in (b"\0\0\0\1", b"*1\r\n$4\r\nPING\r\n"):
+        layer, wire = TlsLayer(App(), context), Wire()
+        layer.connection_made(wire)
+        layer.data_received(first)
+        assert wire.closed
+        answers.append(bytes(wire.sent))
+    assert answers[0].endswith(b"requires TLS; specify --tls-ca")
+    assert answers[1] == b"-ERR this port requires TLS\r\n"
+
+
+def test_a_plain_connection_keeps_early_output_and_may_be_half_closed(world: World) -> None:
+    app, wire = App(), Wire()
+    app.eof_received = lambda: True  # type: ignore[method-assign]
+    layer = TlsLayer(app, Tls.load(*world.node).server, accepts_plain=True)
+    layer.connection_made(wire)
+    layer.write(b"early ")
+    layer.data_received(b"P")
+    layer.data_received(b"\x16")  # only the first byte decides
+    layer.write(b"late")
+    assert (app.got, wire.sent, layer.eof_received()) == (b"P\x16", b"early late", True)
 
 
 def test_two_authorities_while_one_takes_over_from_the_other(world: World, tmp_path: Path) -> None:
