@@ -60,6 +60,7 @@ from raftkv.storage.store import Store
 if TYPE_CHECKING:
     from raftkv.daemons.redis.listener import RedisListener
     from raftkv.daemons.redis.scripting.pool import Launch
+    from raftkv.protocol.strangers import Strangers
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +91,8 @@ class Daemon:
     `fatal(text)` ends the process, and must not return; `text` is `ForGood` if a restart won't help. The simulator
     passes `release` and `make_kv` to make daemons that behave like those of another release, and its own
     `launch_worker` for the processes in which scripts run. It passes `probes_lag=False` where nothing asks for
-    readiness, so that groups are also simulated without the probe's steady reads.
+    readiness, so that groups are also simulated without the probe's steady reads. `strangers` measures CPU time, so
+    the simulator has none.
     """
 
     def __init__(
@@ -106,7 +108,9 @@ class Daemon:
         make_kv: Callable[[int], KvMachine] = KvMachine,
         launch_worker: Launch | None = None,
         probes_lag: bool = True,
+        strangers: Strangers | None = None,
     ) -> None:
+        self.strangers = strangers
         self._probes_lag = probes_lag
         self._lag_probe: LagProbe | None = None
         self._launch_worker = launch_worker
@@ -210,9 +214,15 @@ class Daemon:
                 expected,
             )
         try:
-            ssl = options.tls.server if options.tls is not None else None
             self._server = await Server.listen(
-                host, port, self._service.accept, ssl=ssl, label=options.name, holdings=self._holdings
+                host,
+                port,
+                self._service.accept,
+                ssl=options.server_ssl,
+                label=options.name,
+                holdings=self._holdings,
+                accepts_plain=options.accepts_plain,
+                strangers=self.strangers,
             )
             if options.redis_listen is not None:
                 await self._listen_to_redis(store)
@@ -225,7 +235,7 @@ class Daemon:
             self._begin()
         self._peers.start()
         if options.cluster_key is None:
-            warn_if_exposed(options)
+            warn_if_exposed(options, is_on=False)
         if options.certificate_expiry is not None:
             self._tasks.start(warn_of_expiry(options.name, options.certificate_expiry), "certificate-watch")
         elif options.tls is not None:
@@ -262,7 +272,7 @@ class Daemon:
             self._launch_worker,
         )
         try:
-            await self._redis.listen()
+            await self._redis.listen(self.strangers)
         except OSError as error:
             raise OSError(error.errno, error.strerror or str(error), self.options.redis_listen) from None
 
@@ -399,8 +409,7 @@ class Daemon:
             else partial(controllers_are_open, options, self.store)
         )
         await confirm_table(self.logins, replica, is_open)
-        if not self.logins.is_on:
-            warn_if_exposed(options)
+        warn_if_exposed(options, is_on=self.logins.is_on)
 
     def _role_changed(self, role: str, term: int, leader: int | None) -> None:
         self._members.role_changed(role)

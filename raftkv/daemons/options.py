@@ -205,6 +205,15 @@ class DaemonOptions:
         return self.tls.client if self.tls is not None and self.tls_mode != "accept" else None
 
     @property
+    def server_ssl(self) -> ssl.SSLContext | None:
+        return self.tls.server if self.tls is not None else None
+
+    @property
+    def accepts_plain(self) -> bool:
+        """Whether a daemon with TLS also serves connections without it."""
+        return self.tls_mode != "require"
+
+    @property
     def needs_secret_or_certificate(self) -> bool:
         """Whether a client without a certificate must log in, even while authentication is off."""
         return self.tls_clients == "optional" and self.tls_mode == "require"

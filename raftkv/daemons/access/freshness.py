@@ -61,10 +61,17 @@ async def controllers_are_open(options: DaemonOptions, store: Store) -> bool:
         calls.close()
 
 
-def warn_if_exposed(options: DaemonOptions) -> None:
-    """Log a warning if the daemon listens beyond loopback. Call this once, if authentication is not on."""
+def warn_if_exposed(options: DaemonOptions, *, is_on: bool) -> None:
+    """Log a warning if the daemon listens beyond loopback without authentication, or with it but without TLS."""
     exposed = [each for each in (options.listen, options.redis_listen) if each and not _is_loopback(each)]
-    if exposed:
+    if exposed and is_on and (options.tls is None or options.accepts_plain):
+        log.warning(
+            "%s: accepting connections without TLS on %s; secrets and data can be read on the network; "
+            "see `raftkv secure --help`",
+            options.name,
+            " and ".join(exposed),
+        )
+    elif exposed and not is_on:
         log.warning(
             "%s: listening on %s without authentication; any client that can connect can read and delete all data; "
             "see `raftkv secure --help`",

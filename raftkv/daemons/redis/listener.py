@@ -21,6 +21,7 @@ from raftkv.daemons.redis.wire.errors import resolve
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import SYNTAX, Refusal
 from raftkv.protocol.addresses import listening_hosts, parse_address
+from raftkv.protocol.connection import accepting
 from raftkv.protocol.descriptors import backlog
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.daemons.tasks import Tasks
     from raftkv.protocol.holdings import Holdings
+    from raftkv.protocol.strangers import Strangers
     from raftkv.storage.store import Store
 
 LACKS_MAX = 1_024
@@ -57,19 +59,17 @@ class RedisListener:
         self._holdings = holdings
         self._server: asyncio.Server | None = None
 
-    async def listen(self) -> None:
+    async def listen(self, strangers: Strangers | None = None) -> None:
         """Begin to accept clients. Raise OSError if the address can't be used."""
         gateway, options = self.gateway, self.gateway.options
         assert options.redis_listen is not None
         host, port = parse_address(options.redis_listen)
 
-        def factory() -> asyncio.Protocol:
+        def factory() -> asyncio.BaseProtocol:
             connection = RedisConnection(gateway, self._holdings)
-            if options.tls is None:
-                return connection
-            from raftkv.protocol.tls_layer import TlsLayer
-
-            return TlsLayer(connection, options.tls.server)
+            return accepting(
+                connection, lambda: False, options.server_ssl, accepts_plain=options.accepts_plain, strangers=strangers
+            )
 
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(factory, listening_hosts(host), port, backlog=backlog())
