@@ -40,6 +40,22 @@ groups:
           summary: "the TLS certificate of {{ $labels.instance }}, or its CA, has {{ $value | humanizeDuration }} left"
           action: "Run raftkv-ctl status to see which file expires. Renew the certificate, and restart the daemons one at a time"
 
+      - alert: RaftKVFailedLogins
+        expr: rate(raftkv_auth_failed_logins_total[5m]) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "logins keep failing at {{ $labels.instance }}"
+          action: "Find the user and the address in the audit log. A client may still use a replaced secret"
+
+      - alert: RaftKVAuditRecordsLost
+        expr: increase(raftkv_audit_records_lost_total[15m]) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has dropped audit records"
+          action: "Check the disk or the reader of the --audit-log file"
+
       - alert: RaftKVFsyncSlow
         expr: >-
           histogram_quantile(0.99, sum by (instance, role, gid, le) (rate(raftkv_wal_fsync_duration_seconds_bucket[5m])))

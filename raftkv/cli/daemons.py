@@ -240,7 +240,7 @@ def _run(
         raise UsageError(f"{options['role']}: {error}") from None
     from raftkv.daemons.process import run_daemon
 
-    return int(run_daemon(checked, on_ready=_say))
+    return int(run_daemon(checked, on_ready=_say, key_file=cluster_key))
 
 
 def _say(line: str) -> None:

@@ -1,6 +1,6 @@
-"""Writes log lines from a dedicated thread, so that the daemon never blocks on standard error.
+"""Writes log lines from a dedicated thread, so that the daemon never blocks on standard error or the audit log.
 
-Standard error may be an unread pipe, a stopped terminal, or a file on a stalled or full disk. Lines are then buffered
+Either may be an unread pipe, a stopped terminal, or a file on a stalled or full disk. Lines are then buffered
 up to a limit. Further lines are dropped, and the log reports their number at the gap. The descriptor is not set to
 non-blocking mode, because that would affect every process that shares it.
 """
@@ -19,10 +19,16 @@ WAITING_BYTES_MAX = 1 << 20
 
 class LogWriter:
     """Writes to one descriptor. `notice(count)` makes the line that says that `count` lines are missing; it must not
-    log anything."""
+    log anything.
+
+    `descriptor` may be a function, which the thread calls before each write. If it raises OSError, the line is lost.
+    """
 
     def __init__(
-        self, descriptor: int, notice: Callable[[int], str], waiting_bytes_max: int = WAITING_BYTES_MAX
+        self,
+        descriptor: int | Callable[[], int],
+        notice: Callable[[int], str],
+        waiting_bytes_max: int = WAITING_BYTES_MAX,
     ) -> None:
         self.lost = 0
         """The number of lines that could not be written since the start."""
@@ -94,12 +100,16 @@ class LogWriter:
         if self._is_torn:
             data = b"\n" + data
         left = data
+        try:
+            descriptor = self._descriptor if isinstance(self._descriptor, int) else self._descriptor()
+        except OSError:
+            return False
         while left:
             try:
-                left = left[os.write(self._descriptor, left) :]
-            except BlockingIOError:  # another process that shares the descriptor has made it non-blocking
+                left = left[os.write(descriptor, left) :]
+            except BlockingIOError:  # the descriptor is non-blocking, perhaps because of a process that shares it
                 poll = select.poll()
-                poll.register(self._descriptor, select.POLLOUT)
+                poll.register(descriptor, select.POLLOUT)
                 poll.poll()
             except OSError:
                 self._is_torn = self._is_torn or len(left) < len(data)

@@ -1,7 +1,7 @@
 """Daemon logging to standard error: one line per record, as text or as a JSON object.
 
 Python's own warnings and uncaught exceptions are converted to records too, so that a JSON log contains only JSON
-objects.
+objects. Audit records are part of this log at every level, unless `--audit-log` gives them a file of their own.
 """
 
 from __future__ import annotations
@@ -9,9 +9,10 @@ from __future__ import annotations
 import json
 import logging
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 
+from raftkv.daemons.audit_file import AuditFile
 from raftkv.daemons.log_writer import LogWriter
 
 LEVELS = ("debug", "info", "warning", "error")
@@ -19,25 +20,27 @@ STDERR = 2
 FLUSH_S_MAX = 1.0
 
 log = logging.getLogger("raftkv")
+audit_log = logging.getLogger("raftkv.audit")
 
 
 class JsonFormatter(logging.Formatter):
     """Makes a JSON object of a record: time (ISO 8601, UTC), level, logger, message, the fields of `who` (which daemon
-    it is), and a traceback if there is one."""
+    it is), and a traceback or an audit record if there is one."""
 
     def __init__(self, who: Mapping[str, object] | None = None) -> None:
         super().__init__()
         self._who = dict(who or {})
 
     def format(self, record: logging.LogRecord) -> str:
-        time = datetime.fromtimestamp(record.created, UTC)
         line: dict[str, object] = {
-            "time": time.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+            "time": _utc_time(record),
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": record.getMessage(),
             **self._who,
         }
+        if hasattr(record, "audit"):
+            line.update(message="audit", audit=record.audit)
         if record.exc_info:
             line["traceback"] = self.formatException(record.exc_info)
         if record.stack_info:
@@ -48,7 +51,7 @@ class JsonFormatter(logging.Formatter):
 class LogHandler(logging.Handler):
     """Hands each record, as a line, to a `LogWriter`, so that the daemon never waits for its standard error."""
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self, descriptor: int | Callable[[], int]) -> None:
         super().__init__()
         self._writer = LogWriter(descriptor, self._notice)
 
@@ -76,6 +79,23 @@ class LogHandler(logging.Handler):
         return self.format(_record(logging.WARNING, text)) + "\n"
 
 
+class AuditHandler(LogHandler):
+    """Writes the records of the daemon `name` to `--audit-log`, one JSON object per line. Raises OSError."""
+
+    def __init__(self, path: str, name: str) -> None:
+        super().__init__(AuditFile(path).descriptor)
+        self._daemon = name
+
+    def format(self, record: logging.LogRecord) -> str:
+        fields = getattr(record, "audit", None) or {"event": "error", "message": record.getMessage()}
+        return json.dumps({"time": _utc_time(record), "daemon": self._daemon, **fields})
+
+    def _notice(self, count: int) -> str:
+        record = _record(logging.WARNING, "")
+        record.audit = {"event": "lost", "count": count}
+        return self.format(record) + "\n"
+
+
 def configure_logging(level: str, form: str, who: Mapping[str, object] | None = None) -> None:
     """Send all records of at least `level` to stderr. `form` is 'text' or 'json'; each JSON object has the fields of
     `who`."""
@@ -89,11 +109,18 @@ def configure_logging(level: str, form: str, who: Mapping[str, object] | None = 
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
+    audit_log.setLevel(logging.INFO)
     logging.captureWarnings(True)
     sys.excepthook = lambda kind, error, trace: log.critical("exiting on uncaught exception: %r", error, exc_info=error)
     sys.unraisablehook = lambda args: log.error(
         "%s: %r", args.err_msg or "ignored", args.object, exc_info=args.exc_value
     )
+
+
+def open_audit_log(path: str, name: str) -> None:
+    """Send the audit records of the daemon `name` to a file instead of the log. Raise OSError."""
+    audit_log.handlers[:] = [AuditHandler(path, name)]
+    audit_log.propagate = False
 
 
 def say_last(text: str) -> None:
@@ -111,14 +138,18 @@ def say_last(text: str) -> None:
 
 
 def flush() -> None:
-    """Wait until the log is written, but at most FLUSH_S_MAX: whoever reads standard error may have stopped."""
-    for handler in logging.getLogger().handlers:
+    """Wait until the audit log and the log are written, but at most FLUSH_S_MAX for each."""
+    for handler in (*audit_log.handlers, *logging.getLogger().handlers):
         handler.flush()
 
 
-def lines_lost() -> int:
-    """The number of lines that could not be written, since the start."""
-    return sum(handler.lost for handler in logging.getLogger().handlers if isinstance(handler, LogHandler))
+def lines_lost(logger: logging.Logger = logging.root) -> int:
+    """The number of lines that the handlers of `logger` could not write, since the start."""
+    return sum(handler.lost for handler in logger.handlers if isinstance(handler, LogHandler))
+
+
+def _utc_time(record: logging.LogRecord) -> str:
+    return datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _record(level: int, text: str) -> logging.LogRecord:

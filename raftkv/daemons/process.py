@@ -12,26 +12,30 @@ The process exits even if shutdown fails: `os._exit` waits neither for threads n
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import platform
 import signal
+import stat
 import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from raftkv import __version__
-from raftkv.daemons import garbage
+from raftkv.daemons import audit_file, garbage
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.failpoints import from_environment
 from raftkv.daemons.last_words import ForGood, last_words
-from raftkv.daemons.logs import configure_logging, flush, say_last
+from raftkv.daemons.logs import configure_logging, flush, open_audit_log, say_last
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.service_manager import ServiceManager
 from raftkv.protocol.descriptors import raise_limit
+from raftkv.protocol.strangers import Strangers
 from raftkv.raft import core
 from raftkv.storage.disk import OsDisk, Worker
 from raftkv.storage.errors import StorageError
@@ -47,15 +51,22 @@ STOP_S_MAX = 12.0
 """How long a stop may take. Then the process ends at once, because a disk that hangs would keep it for ever."""
 
 
-def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None]) -> int:
+def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None], key_file: str | None = None) -> int:
     """Run until a signal or a failure ends the process.
 
     `on_ready` gets a line that says that the daemon is ready. It is called in a thread of its own, because it may write
-    to a pipe that nobody reads.
+    to a pipe that nobody reads. `key_file` is the path that the cluster key was read from.
     """
     _fill_standard_descriptors()
     who = {"role": options.role, "gid": options.gid, "replica": options.replica}
     configure_logging(options.log_level, options.log_format, who)
+    if options.audit_log is not None:
+        try:
+            open_audit_log(options.audit_log, options.name)
+        except OSError as error:
+            _end(ForGood(f"{options.name}: can't open {audit_file.problem(options.audit_log, error)}"))
+    if key_file:
+        _warn_if_public(options.name, key_file)
     raise_limit()
     garbage.collect_rarely()
     return _runner(_main(options, on_ready))
@@ -67,6 +78,13 @@ def _fill_standard_descriptors() -> None:
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
         pass
     os.close(descriptor)
+
+
+def _warn_if_public(name: str, key_file: str) -> None:
+    """A group may read the file: that is how Kubernetes and systemd share a secret with a service."""
+    with contextlib.suppress(OSError):
+        if Path(key_file).stat().st_mode & stat.S_IROTH:
+            log.warning("%s: --cluster-key %s is readable by all users; run `chmod o= %s`", name, key_file, key_file)
 
 
 def _runner(main: object) -> int:
@@ -115,6 +133,7 @@ async def _serve(options: DaemonOptions, on_ready: Callable[[str], None]) -> NoR
         os.getpid(),
         failpoints,
         ClientConnection if meters is None else meters.requests.client,
+        strangers=None if options.tls is None and options.cluster_key is None else Strangers(time.perf_counter),
     )
     metrics: MetricsServer | None = None
     if meters is not None and options.metrics_listen is not None:

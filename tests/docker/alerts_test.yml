@@ -209,3 +209,27 @@ tests:
             exp_annotations:
               summary: "the cluster has never been backed up"
               action: "Schedule a nightly raftkv-ctl backup"
+
+  - interval: 1m
+    name: a client that keeps using a wrong secret, a single typo, and a gap in the audit log
+    input_series:
+      - {series: 'raftkv_auth_failed_logins_total{instance="a:9000"}', values: 0+60x30}
+      - {series: 'raftkv_auth_failed_logins_total{instance="b:9000"}', values: 0x10 3x20}
+      - {series: 'raftkv_audit_records_lost_total{instance="a:9000"}', values: 0x10 7x30}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: RaftKVFailedLogins}
+      - eval_time: 25m
+        alertname: RaftKVFailedLogins
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "a:9000"}
+            exp_annotations:
+              summary: "logins keep failing at a:9000"
+              action: "Find the user and the address in the audit log. A client may still use a replaced secret"
+      - eval_time: 15m
+        alertname: RaftKVAuditRecordsLost
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "a:9000"}
+            exp_annotations:
+              summary: "a:9000 has dropped audit records"
+              action: "Check the disk or the reader of the --audit-log file"
+      - {eval_time: 35m, alertname: RaftKVAuditRecordsLost}

@@ -23,7 +23,7 @@ from raftkv.daemons.controller import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.histogram import Histogram
-from raftkv.daemons.logs import lines_lost
+from raftkv.daemons.logs import audit_log, lines_lost
 from raftkv.daemons.metrics.http_server import Answer, HttpServer
 from raftkv.daemons.metrics.meters import MeteredEngine, Meters
 from raftkv.daemons.metrics.table import COUNTER, GAUGE, METRICS
@@ -33,6 +33,7 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import BY_CODE
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.users import Mode
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -128,13 +129,13 @@ class DaemonCollector(Collector):
         if daemon.serving:
             expiry = options.certificate_expiry
             values["raftkv_tls_certificate_expiry_timestamp_seconds"] = math.inf if expiry is None else expiry.unix_s
-            values |= self._requests() | self._storage() | self._raft() | self._role()
+            values |= self._requests() | self._access() | self._storage() | self._raft() | self._role()
         return {name: value if isinstance(value, Mapping) else {(): value} for name, value in values.items()}
 
     def _requests(self) -> dict[str, Any]:
         totals: dict[Labels, float] = {}
         durations: dict[Labels, Histogram] = {}
-        known = {*self._daemon.role.verbs, Verb.STATUS, Verb.TRANSFER}
+        known = {*self._daemon.role.verbs, Verb.STATUS, Verb.TRANSFER, Verb.HEALTH, Verb.USERS}
         for number, meter in self._meters.requests.verbs.items():
             if number not in known and not meter.count:
                 continue
@@ -151,6 +152,19 @@ class DaemonCollector(Collector):
             "raftkv_request_duration_seconds": durations,
             "raftkv_loop_lag_seconds": self._meters.loop.lags,
             "raftkv_log_lines_lost_total": lines_lost(),
+        }
+
+    def _access(self) -> dict[str, Any]:
+        logins, strangers = self._daemon.logins, self._daemon.strangers
+        return {
+            "raftkv_auth_mode": {(mode.name.lower(),): mode == logins.table.mode for mode in Mode},
+            "raftkv_auth_table_num": logins.table.num,
+            "raftkv_auth_refusals_total": logins.refusals,
+            "raftkv_auth_failed_logins_total": logins.failed_logins,
+            "raftkv_unauthenticated_connections": 0 if strangers is None else strangers.count,
+            "raftkv_unauthenticated_evictions_total": 0 if strangers is None else strangers.evicted,
+            "raftkv_audit_records_omitted_total": logins.audit.omitted,
+            "raftkv_audit_records_lost_total": lines_lost(audit_log),
         }
 
     def _storage(self) -> dict[str, Any]:

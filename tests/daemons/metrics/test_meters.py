@@ -7,11 +7,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+from raftkv.daemons.access.logins import Login
 from raftkv.daemons.metrics.meters import EngineMeter, LoopMeter, MeteredDisk, RequestMeter
 from raftkv.daemons.service import Service
 from raftkv.protocol.connection import Connection
 from raftkv.protocol.errors import Busy, Conflict
 from raftkv.protocol.messages import Hello, Verb, encode_reply
+from raftkv.protocol.users import EVERYTHING
 
 
 class FakeConnection:
@@ -35,6 +37,16 @@ class FakePeers:
     hello = SimpleNamespace(for_client=Hello.of_client)
 
 
+def admit(verbs: dict[int, Any], *make_client: Any) -> FakeConnection:
+    """Return the connection of a client, with authentication off."""
+    logins: Any = SimpleNamespace(is_enforced=lambda login: False)
+    connection, login = FakeConnection(), Login("test", None, lambda error: None)
+    login.permissions, login.is_checked = EVERYTHING, False
+    service = Service(cast(Any, FakePeers()), verbs, "test", logins, *make_client)
+    service._admit_client(cast(Connection, connection), Hello.of_client(), login)
+    return connection
+
+
 class Clock:
     def __init__(self) -> None:
         self.now_s = 100.0
@@ -54,9 +66,7 @@ def test_requests_are_counted_by_verb_and_outcome_and_timed() -> None:
         def busy(client: Any, request_id: int, body: list[Any]) -> None:
             raise Busy("too much")
 
-        service = Service(cast(Any, FakePeers()), {Verb.WRITE: write, Verb.READ: busy}, "test", meter.client)
-        connection = FakeConnection()
-        service._admit_client(cast(Connection, connection), Hello.of_client())
+        connection = admit({Verb.WRITE: write, Verb.READ: busy}, meter.client)
         for request_id in (1, 2, 3, 4):
             connection.on_frame(connection, [10, request_id, int(Verb.WRITE)])
         connection.on_frame(connection, [10, 5, int(Verb.READ)])
@@ -83,9 +93,7 @@ def test_requests_are_counted_by_verb_and_outcome_and_timed() -> None:
 
 def test_without_a_meter_nothing_is_noted() -> None:
     async def run() -> None:
-        service = Service(cast(Any, FakePeers()), {Verb.WRITE: lambda s, r, b: s.deliver(r, [0])}, "test")
-        connection = FakeConnection()
-        service._admit_client(cast(Connection, connection), Hello.of_client())
+        connection = admit({Verb.WRITE: lambda s, r, b: s.deliver(r, [0])})
         connection.on_frame(connection, [10, 1, int(Verb.WRITE)])
         assert connection.sent[1:] == [encode_reply(1, [0])]
 
