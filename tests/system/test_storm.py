@@ -1,0 +1,121 @@
+"""A storm of connections that never log in causes no election, takes bounded memory, and locks out no user.
+
+`pytest -s` prints the figures. tests/protocol/test_strangers.py tests the mechanisms deterministically.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from raftkv import Controllers, RaftKV
+from raftkv.protocol.addresses import parse_address
+from raftkv.protocol.channel import Channel
+from raftkv.protocol.credentials import ClusterKey, new_secret
+from raftkv.protocol.limits import STRANGERS_HELD_BYTES_MAX
+from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.tls import client_context
+from tests.compiled import DAEMONS_ENVIRONMENT
+from tests.protocol.certificates import Authority, needs_openssl
+from tests.system.cluster import Cluster, running
+from tests.system.storm import loads
+from tests.waiting import HANG_S
+
+pytestmark = [
+    pytest.mark.release,
+    needs_openssl,
+    pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and a second loopback address"),
+]
+
+STALL_S_MAX = 0.25
+"""Half of the election timeout, in CPU time, so that other load on the machine doesn't count."""
+STALL_METER = """
+import os, time, uvloop
+
+def new_event_loop(new=uvloop.new_event_loop):
+    loop, file = new(), open(f"{os.path.dirname(__file__)}/{os.getpid()}", "a", buffering=1)
+    def tick(before_s):
+        if (took_s := time.thread_time() - before_s) > 0.003:
+            print(took_s, file=file)
+        loop.call_later(0.001, tick, time.thread_time())
+    loop.call_soon(tick, time.thread_time())
+    return loop
+
+uvloop.new_event_loop = new_event_loop
+"""
+"""A sitecustomize module. It records the event loop's CPU time between two timers, in a file named by the pid."""
+
+
+async def turn_authentication_on(cluster: Cluster, key: ClusterKey) -> str:
+    """Return the secret of the user "app"."""
+    async with Controllers(cluster.controller_addresses, cluster_key=key, ssl=cluster.ssl, timeout_s=HANG_S) as admin:
+        created = await admin.new_secret("app")
+        await admin.allow("app", "admin")
+        await admin.set_auth("on")
+    return created.secret
+
+
+async def log_in_and_put(cluster: Cluster, secret: str) -> None:
+    addresses = cluster.controller_addresses
+    async with RaftKV(addresses, user="app", password=secret, ssl=cluster.ssl, timeout_s=HANG_S) as kv:
+        await kv.put("key", "value")
+
+
+async def terms(cluster: Cluster, key: ClusterKey) -> list[int]:
+    found = []
+    for process in cluster.groups[1]:
+        channel = await Channel.open(process.address, Hello.of_client(credentials=key), ssl=cluster.ssl)
+        found.append((await channel.request(Verb.STATUS, [], timeout_s=HANG_S))["term"])
+        channel.close()
+    return found
+
+
+@pytest.mark.parametrize("transport", ["plain", "tls"])
+@pytest.mark.parametrize("port_kind", ["native", "redis"])
+def test_a_storm_of_strangers(port_kind: str, transport: str, tmp_path: Path) -> None:
+    (tmp_path / "key").touch(0o600)
+    (tmp_path / "key").write_text(new_secret())
+    (tmp_path / "sitecustomize.py").write_text(STALL_METER)
+    key, options = ClusterKey.load(tmp_path / "key"), ["--cluster-key", str(tmp_path / "key")]
+    context, ca = None, ""
+    if transport == "tls":
+        files = Authority(tmp_path / "ca").issue("node")
+        context, ca = client_context(*files), files.ca
+        options += [*files.options, "--tls-clients", "optional"]
+    cluster = Cluster(tmp_path, controllers=1, options=options, ssl=context, redis="plain")
+    path = os.pathsep.join(filter(None, (str(tmp_path), {**os.environ, **DAEMONS_ENVIRONMENT}.get("PYTHONPATH"))))
+    with running(cluster, environment={"PYTHONPATH": path}):
+        leader = cluster.leader(1)
+        secret = asyncio.run(turn_authentication_on(cluster, key))
+        port = parse_address(leader.address)[1] if port_kind == "native" else leader.redis_port
+        terms_before, idle_bytes = asyncio.run(terms(cluster, key)), leader.resident_bytes()
+        stalls = tmp_path / str(leader.pid)
+        worst_s, worst_bytes = 0.0, 0
+        for name in loads(port_kind, context):
+            stalls.write_text("")
+            command = [sys.executable, "-m", "tests.system.storm", port_kind, name, str(port), ca]
+            grown_bytes, slowest_s = 0, 0.0
+            with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=Path(__file__).parents[2]) as storm:
+                while storm.poll() is None:
+                    began_s = time.monotonic()
+                    asyncio.run(log_in_and_put(cluster, secret))
+                    slowest_s = max(slowest_s, time.monotonic() - began_s)
+                    grown_bytes = max(grown_bytes, leader.resident_bytes() - idle_bytes)
+                    time.sleep(0.05)
+                made = int(storm.communicate()[0])
+            stall_s = max(map(float, stalls.read_text().split()), default=0.0)
+            print(
+                f"{port_kind} {transport} {name}: {made} connections, longest iteration {stall_s * 1000:.0f} ms, "
+                f"RSS +{grown_bytes >> 20} MiB, slowest login and put {slowest_s * 1000:.0f} ms"
+            )
+            assert made > 0
+            worst_s, worst_bytes = max(worst_s, stall_s), max(worst_bytes, grown_bytes)
+        assert asyncio.run(terms(cluster, key)) == terms_before
+        assert 0 < worst_s < STALL_S_MAX
+        assert worst_bytes < 1.5 * STRANGERS_HELD_BYTES_MAX  # the allocator keeps some freed memory
