@@ -457,6 +457,8 @@ class _Accepted(Connection):
         self._server.connections.pop(self, None)
         self.trust()
         super().connection_lost(error)
+        # The callbacks refer to this connection. Collecting thousands of such cycles at once would stall the loop.
+        self.on_frame, self.on_lost, self.on_drained, self.is_stranger = _unexpected_frame, _ignore_loss, None, None
 
 
 def _unexpected_frame(connection: Connection, frame: list[Any]) -> None:
