@@ -202,7 +202,11 @@ class Service:
         def on_lost(_: Connection, error: Exception | None) -> None:
             logins.disconnect(login)
             self._cancel_timer(connection)
-            if not isinstance(error, NotAuthenticated):  # the audit log has it
+            if isinstance(error, NotAuthenticated):  # the audit log has it
+                return
+            if is_stranger():
+                self._stranger_lost(connection, error)
+            else:
                 self._log_loss(connection, error)
 
         def is_stranger() -> bool:
