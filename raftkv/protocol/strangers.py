@@ -30,7 +30,7 @@ LOGIN_BYTES = 2 * READ_BYTES
 """Enough for a TLS handshake and a login. A stranger that has sent more is served after the others of its host."""
 CONNECTION_BYTES = 8 * 1024
 TLS_BYTES = 224 * 1024
-"""The memory charged for a connection and for its TLS state, in addition to all bytes received. OpenSSL needs a quarter
+"""The memory charged for a connection and for its TLS state, in addition to its input. OpenSSL needs a quarter
 of this, but it allocates the announced size of a handshake message in advance."""
 DESCRIPTORS_SHARE = 4
 """Strangers get at most the limit of open files, divided by this."""
@@ -189,7 +189,7 @@ class Gate(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         self._input += self._strangers.buffer[:nbytes]
         self._received_bytes += nbytes
-        self._strangers.charge(self, nbytes)
+        self._strangers.charge(self, 2 * nbytes)  # growing buffers fragment the heap
         if self.host is None or not self.is_stranger():
             self.deliver()
         elif not self._strangers.serve_or_queue(self, is_urgent=self._received_bytes <= LOGIN_BYTES):
