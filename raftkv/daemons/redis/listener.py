@@ -15,7 +15,7 @@ from raftkv.daemons.redis.gateway import Gateway
 from raftkv.daemons.redis.permissions import Forbidden
 from raftkv.daemons.redis.scripting.messages import Ask, Lacks
 from raftkv.daemons.redis.scripting.pool import Launch, ProcessWorker
-from raftkv.daemons.redis.session.login import Lack, refuse
+from raftkv.daemons.redis.session.login import Lack, is_stranger, refuse
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.errors import resolve
 from raftkv.daemons.redis.wire.parser import Request
@@ -68,7 +68,11 @@ class RedisListener:
         def factory() -> asyncio.BaseProtocol:
             connection = RedisConnection(gateway, self._holdings)
             return accepting(
-                connection, lambda: False, options.server_ssl, accepts_plain=options.accepts_plain, strangers=strangers
+                connection,
+                lambda: is_stranger(gateway.logins, connection.session.login),
+                options.server_ssl,
+                accepts_plain=options.accepts_plain,
+                strangers=strangers,
             )
 
         loop = asyncio.get_running_loop()
