@@ -102,6 +102,7 @@ class RedisConnection(asyncio.Protocol):
         self._gateway.pause.waiting.pop(self.session.id, None)
         self._gateway.sessions.pop(self.session, None)
         self._holdings.note(self, 0)
+        self.pipeline.discard()
 
     def eof_received(self) -> bool:
         return self.pipeline.half_close()

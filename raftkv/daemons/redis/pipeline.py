@@ -22,7 +22,7 @@ from raftkv.daemons.redis.commands import pubsub, scripts, transactions
 from raftkv.daemons.redis.execution.command import COSTLY_MAX, Command, Kind
 from raftkv.daemons.redis.execution.local import LOAD_STEP
 from raftkv.daemons.redis.execution.queues import SCRIPTS_MAX
-from raftkv.daemons.redis.execution.router import Route, Runs, route_of
+from raftkv.daemons.redis.execution.router import Route, Runs, discarded, route_of
 from raftkv.daemons.redis.permissions import Forbidden, is_within
 from raftkv.daemons.redis.session.login import NotReady, refuse
 from raftkv.daemons.redis.session.state import Session
@@ -77,6 +77,14 @@ class Pipeline:
         """In trial mode, the look-ahead has audited the requests before this position in the queue."""
         self._overdue = 0
         """The requests before this position have waited for HOLD_S."""
+
+    def discard(self) -> None:
+        """Break the reference cycles of a lost connection. Collecting thousands at once would stall the event loop."""
+        login = self._session.login
+        self._wake = login.close = discarded
+        login.is_within = lambda: True
+        if not self.is_busy:
+            self._runs.discard()
 
     def step(self) -> None:
         """Answer the first request of the queue, or start a run with it."""

@@ -7,6 +7,7 @@ Every other command becomes a job for the executor.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Any, Final, final
 
@@ -66,6 +67,10 @@ def route_of(executor: Executor, command: Command) -> Route:
     return Route.UPDATE if kind is Kind.UPDATE else Route.LOCAL
 
 
+def discarded(*arguments: Any) -> None:
+    """Replaces a callback of a connection that has ended."""
+
+
 @final
 class Runs:
     """Executes one session's runs, one at a time.
@@ -86,7 +91,13 @@ class Runs:
         self._has_refusals = False
         self._to_forward: list[int] = []
         """The positions of refused writes that are still to be forwarded, in reverse order."""
-        self._on_readable, self._on_written, self._on_result = self._readable, self._written, self._result  # bound once
+        self._on_readable: Callable[[None, RaftKVError | None], None] = self._readable  # bound once
+        self._on_written: Callable[[int, Any], None] = self._written
+        self._on_result: Callable[[int, Any], None] = self._result
+
+    def discard(self) -> None:
+        """Drop the callbacks, which form reference cycles. No run may be in flight or start later."""
+        self._deliver = self._on_readable = self._on_written = self._on_result = discarded
 
     def start(self, route: Route, commands: list[Command]) -> None:
         self._commands = commands
