@@ -174,7 +174,7 @@ DAEMON_KEYS = {
     "controllers": _addresses,
     **dict.fromkeys(("snapshot_entries", "snapshot_bytes", "snapshot_bytes_per_s"), _number),
     **dict.fromkeys(("cache_bytes", "move_bytes_per_s"), _number),
-    **dict.fromkeys(("reads", "log_level", "log_format"), _text),
+    **dict.fromkeys(("reads", "log_level", "log_format", "cluster_key", "tls_mode", "tls_clients"), _text),
     **_TLS_KEYS,
 }
 

@@ -68,7 +68,7 @@ def test_the_warning_names_the_addresses_beyond_loopback(
     caplog: pytest.LogCaptureFixture, listen: str, redis_listen: str | None, named: str | None
 ) -> None:
     options = DaemonOptions("shardkv", 0, listen, {0: "h:1"}, "data", gid=1, controllers=("c:1",))
-    warn_if_exposed(replace(options, redis_listen=redis_listen))
+    warn_if_exposed(replace(options, redis_listen=redis_listen), is_on=False)
     assert [named in message for message in caplog.messages] == ([True] if named else [])
 
 
