@@ -27,6 +27,7 @@ AUDITED_VERBS: Final = frozenset(
 _STATUS: Final = operation_of(Verb.STATUS, [])
 _QUEUE: Final = OPERATIONS[Verb.READ, ReadOp.QUEUE]
 _FORWARDS: Final = OPERATIONS[Verb.USERS, UsersOp.FORWARDS]
+_GATEWAY: Final = operation_of(Verb.GATEWAY, [])
 _AUTH: Final = OPERATIONS[Verb.CONTROL, AUTH]
 
 
@@ -85,9 +86,11 @@ def _is_exempt(logins: Logins, login: Login, operation: Operation) -> bool:
 
     Operators need the status of a replica that can't confirm its table, and so can't serve users. The table at hand
     decides who may see it. A daemon that has no table has no data either, and shows its status to anyone.
+
+    Such a replica also accepts Pub/Sub traffic. It has no subscribers, and a refusal would look like an outage.
     """
     if login.is_node:
-        return operation is _FORWARDS
+        return operation is _FORWARDS or (operation is _GATEWAY and not logins.is_stale_forwarder(login))
     if operation is _STATUS and not logins.is_ready:
         return not logins.table.num or _is_granted(login, MONITOR)
     return operation.permission == ANYONE

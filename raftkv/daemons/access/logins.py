@@ -193,6 +193,10 @@ class Logins:
         """
         return self.is_on or (login.certificate is None and self._options.needs_secret_or_certificate)
 
+    def is_stale_forwarder(self, login: Login) -> bool:
+        """Whether this is a daemon that checks its users against a table from before the last revocation."""
+        return 0 <= login.users_num < self.table.revoked_num
+
     # ---- refusals and the audit log
 
     def refuse(self, login: Login, operation: str, permission: int, subject: bytes = b"") -> None:
@@ -200,7 +204,7 @@ class Logins:
 
         In trial mode, return instead. Raise Unavailable if this replica can't tell yet.
         """
-        if login.is_node:
+        if self.is_stale_forwarder(login):
             raise Unavailable(STALE_FORWARDER)
         if not self.is_ready or (login.is_anonymous and not self.current.is_set() and self.is_enforced(login)):
             raise Unavailable(f"{self._options.name} has not confirmed its user table since it started")
@@ -284,7 +288,9 @@ class Logins:
     def _evaluate(self, login: Login, cache: dict[str, Permissions]) -> None:
         table = self.table
         if login.is_node:
-            login.user, login.is_checked = None, 0 <= login.users_num < table.revoked_num
+            login.user = None
+            # An unconfirmed table may lack the revocation that would fence a forwarder.
+            login.is_checked = self.is_stale_forwarder(login) or (login.users_num >= 0 and not self.is_ready)
             login.permissions = NOTHING if login.is_checked else EVERYTHING
             login.hides_txids = False
             return

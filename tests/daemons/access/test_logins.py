@@ -223,6 +223,21 @@ def test_a_forwarder_is_fenced_until_it_has_the_last_revocation() -> None:
         assert rig.do(get_after_announcing(table)) == ABSENT
 
 
+def test_a_restarted_replica_serves_no_forwarder_until_it_has_caught_up() -> None:
+    with SecureRig(servers=2) as rig:
+        rig.user("app", "read")
+        table, follower = rig.do(rig.admin.deny("app", "read")).table, rig.follower(rig.group)
+        rig.cut([follower.host], rig.group.hosts)
+        rig.restart_with(follower)
+        assert daemon_of(follower).logins.table.num < table, "the crash must lose the revocation"
+        channel = rig.open(follower, Forwarder(KEY.keys), role="shardkv", gid=2)
+        assert "has not confirmed its user table" in str(rig.ask(channel, GET))
+        assert type(rig.ask(channel, (Verb.GATEWAY, []))) is BadRequest  # from the handler
+        rig.heal()
+        rig.wait_ready()
+        assert STALE_FORWARDER in str(rig.ask(channel, GET))
+
+
 def test_a_relay_with_an_old_table_forwards_nothing() -> None:
     with SecureRig("off") as rig:
         user, follower = rig.user("app", "read"), rig.follower(rig.group)
