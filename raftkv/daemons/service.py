@@ -179,8 +179,8 @@ class Service:
         if hello.role == "client" and (reason := connection.shortage(is_client=True)) is not None:
             raise Busy(reason)
         client = self._make_client(connection, login)
-        client.level = hello.level
         client.is_daemon = hello.role != "client"
+        client.level = hello.level if client.is_daemon else 0
         verbs, logins = self._verbs, self._logins
 
         def on_frame(_: Connection, frame: list[Any]) -> None:

@@ -256,6 +256,14 @@ def test_a_relay_with_an_old_table_forwards_nothing() -> None:
         assert channel.closed and rig.ask(other, relayed(GET)) == ABSENT
 
 
+def test_a_relay_ignores_the_cluster_version_in_a_clients_hello() -> None:
+    with SecureRig(servers=2) as rig:
+        user, follower = rig.user("app", "read"), rig.follower(rig.group)
+        for level in (0, 1, 99):
+            assert rig.ask(rig.open(follower, user, level=level, highest=level), relayed(GET)) == ABSENT
+        assert len(daemon_of(follower)._relay._dialling) == 1
+
+
 # ---- transaction IDs
 
 
