@@ -137,6 +137,7 @@ class Connector(Protocol):
     def kv(self, controllers: Sequence[str], timeout_s: float) -> KvClient: ...
     def controllers(self, controllers: Sequence[str], timeout_s: float) -> ControllersClient: ...
     def backups(self, controllers: Sequence[str], timeout_s: float) -> BackupClient: ...
+    def replace_secret(self, user: str, secret: str) -> bool: ...
 
 
 class SdkConnector:
@@ -163,6 +164,13 @@ class SdkConnector:
         from raftkv.backup.requests import BackupClient
 
         return BackupClient(controllers, timeout_s=timeout_s, **self._arguments)
+
+    def replace_secret(self, user: str, secret: str) -> bool:
+        """If the clients log in as `user`, give those made from now on this secret. Return whether they do."""
+        if self._arguments.get("user") != user:
+            return False
+        self._arguments["password"] = secret
+        return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,6 +213,8 @@ class Session:
         """
         self.go_on: str | None = None
         """How the user can continue an Import, Upgrade or Replace, say, for the message after Ctrl-C."""
+        self.secret_changes = 0
+        """How often the user has replaced its own secret. A client from `own_controllers` keeps the one it had."""
 
     def timeout_s(self, options: Mapping[str, Any]) -> float:
         """Return the timeout of a call: the one in its `options`, or else that of the program."""
@@ -240,6 +250,18 @@ class Session:
     def own_backup_client(self, options: Mapping[str, Any]) -> BackupClient:
         """Return a client for a Backup or Restore with these `options`, as `own_controllers` does."""
         return self._connector.backups(self._addresses(), self.timeout_s(options))
+
+    async def replace_secret(self, user: str, secret: str, by: ControllersClient) -> None:
+        """If the session logs in as `user`, use this secret from now on. The client `by` already uses it."""
+        if not self._connector.replace_secret(user, secret):
+            return
+        self.secret_changes += 1
+        outdated: list[KvClient | ControllersClient] = [*self._kv.values(), *self._controllers.values()]
+        self._kv = {}
+        self._controllers = {timeout_s: client for timeout_s, client in self._controllers.items() if client is by}
+        for client in outdated:
+            if client is not by:
+                await client.close()
 
     def _addresses(self) -> tuple[str, ...]:
         if not self.settings.controllers:

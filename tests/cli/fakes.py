@@ -325,6 +325,9 @@ class Fakes:
     controllers_client: FakeControllers = field(default_factory=FakeControllers)
     timeouts_s: list[float] = field(default_factory=list)
 
+    def replace_secret(self, user: str, secret: str) -> bool:
+        return user == "me"
+
     def backups(self, controllers: Sequence[str], timeout_s: float) -> Any:
         raise AssertionError("backups are tested with real daemons")
 

@@ -54,6 +54,9 @@ CTL_LINES = ("query", "query 1", "join 3:127.0.0.1:1", "leave 1", "move 3 1", "t
 class Connector:
     """Clients of the SDK that ask the replicas in the same order every time."""
 
+    def replace_secret(self, user: str, secret: str) -> bool:
+        return False
+
     def backups(self, controllers: Sequence[str], timeout_s: float) -> Any:
         raise AssertionError("backups are tested with real daemons")
 

@@ -96,6 +96,7 @@ async def secret(session: Session, call: Call) -> Result:
 
     async def wait() -> None:
         with _changing(session, call, SECRET_IS_VALID):
+            await session.replace_secret(name, change.secret, by=client)
             _note_lagging(session, call, await committed.wait())
 
     return DoneSoFar({"user": name, "secret": change.secret, "table": change.table, "changed": True}, rest=wait)

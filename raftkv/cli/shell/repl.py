@@ -131,9 +131,13 @@ class Shell:
         _ignore_interrupts()
         if not self.environment.get(TRACEBACK_VARIABLE):
             asyncio.get_running_loop().set_exception_handler(self._note_stray_error)
-        watching = self._watch()
+        watching, secret_changes = self._watch(), self.session.secret_changes
         try:
             while True:
+                if watching is not None and secret_changes != self.session.secret_changes:
+                    await _stop(watching)  # it has the old secret, and may have been refused already
+                    self._notices = [notice for notice in self._notices if not notice.is_refusal]
+                    watching, secret_changes = self._watch(), self.session.secret_changes
                 self._say_notices()
                 try:
                     text = await self._prompt.prompt_async(self._message, set_exception_handler=False)
@@ -148,8 +152,7 @@ class Shell:
                         return ExitCode.DONE
         finally:
             if watching is not None:
-                watching.cancel()
-                await asyncio.wait([watching], timeout=PATIENCE_S)
+                await _stop(watching)
             await self.session.close()
 
     # ---- the prompt
@@ -407,6 +410,11 @@ class Shell:
         """Return the size of the terminal. If that says 0 × 0, prompt_toolkit makes 80 × 24 of it."""
         size = self._prompt.output.get_size()
         return os.terminal_size((size.columns, size.rows))
+
+
+async def _stop(task: asyncio.Task[None]) -> None:
+    task.cancel()
+    await asyncio.wait([task], timeout=PATIENCE_S)
 
 
 def _ignore_interrupts() -> None:

@@ -40,6 +40,7 @@ class Notice(NamedTuple):
 
     text: str
     config_num: int | None = None
+    is_refusal: bool = False
 
 
 class Watcher:
@@ -76,7 +77,7 @@ class Watcher:
             await gather_ordered([self._follow_map(), self._follow_leaders()], 2)
         except NotAuthenticated as error:
             self._set_connected(True)
-            await self._tell(Notice(f"stopped monitoring the cluster: {error}"))
+            await self._tell(Notice(f"stopped monitoring the cluster: {error}", is_refusal=True))
         except Exception as error:  # a bug: the shell goes on without, and its user should know
             await self._tell(Notice(f"stopped monitoring the cluster: {type(error).__name__}: {error}"))
         finally:

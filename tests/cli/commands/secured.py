@@ -9,15 +9,12 @@ from contextlib import redirect_stderr, suppress
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from raftkv.backup.requests import BackupClient
 from raftkv.cli.command_table import parse
 from raftkv.cli.oneshot import run_one
 from raftkv.cli.printers import Printer
 from raftkv.cli.programs import command_table
-from raftkv.cli.session import Session, Settings
+from raftkv.cli.session import SdkConnector, Session, Settings
 from raftkv.cli.words import split_words
-from raftkv.client.controllers import Controllers
-from raftkv.client.kv import RaftKV
 from raftkv.daemons.options import DaemonOptions
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.levels import PRESENT
@@ -33,20 +30,6 @@ CONTROLLERS = ("c0:7000",)
 
 
 @dataclass
-class Connector:
-    login: Login
-
-    def kv(self, controllers: Sequence[str], timeout_s: float) -> RaftKV:
-        return RaftKV(controllers, timeout_s=timeout_s, **self.login)
-
-    def controllers(self, controllers: Sequence[str], timeout_s: float) -> Controllers:
-        return Controllers(controllers, timeout_s=timeout_s, **self.login)
-
-    def backups(self, controllers: Sequence[str], timeout_s: float) -> BackupClient:
-        return BackupClient(controllers, timeout_s=timeout_s, **self.login)
-
-
-@dataclass
 class Ran:
     code: int
     out: str
@@ -58,7 +41,7 @@ async def command(
 ) -> Ran:
     """Run a one-shot command, and interrupt it after `ctrl_c_s`."""
     table, out = command_table(f"raftkv-{program}"), io.BytesIO()
-    session = Session(Settings(table.program, tuple(controllers)), Connector(login))
+    session = Session(Settings(table.program, tuple(controllers)), SdkConnector(**login))
     call = parse(table, split_words(line.encode()), environment={}).call()
     with redirect_stderr(io.StringIO()) as err:
         task = asyncio.ensure_future(run_one(session, Printer("plain", out), call))

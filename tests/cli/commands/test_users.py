@@ -14,11 +14,13 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.cli.command_table import parse
 from raftkv.cli.commands.health import authentication_of
 from raftkv.cli.forms import as_typed
 from raftkv.cli.printers import Printer
 from raftkv.cli.programs import command_table
 from raftkv.cli.results import DoneSoFar
+from raftkv.cli.session import SdkConnector, Session, Settings
 from raftkv.cli.shell.completion import candidates
 from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.watcher import Notice, Watcher
@@ -384,6 +386,23 @@ def test_the_watcher_stops_when_its_login_is_refused(cluster: Simulated) -> None
     (said,), _ = watch(cluster, {"user": "root", "password": "wrong"})
     assert said.startswith("stopped monitoring the cluster: not authenticated")
     assert cluster.refusals == 1
+
+
+def test_all_clients_of_a_session_use_its_new_secret(cluster: Simulated) -> None:
+    login, table = cluster.user("me", "admin"), command_table("raftkv-ctl")
+    cluster.user("other")
+
+    async def main() -> None:
+        session = Session(Settings(table.program, CONTROLLERS), SdkConnector(**login))
+        for line in ("users --timeout 5", "secret me", "secret other", "users --timeout 5", "users --timeout 6"):
+            call = parse(table, split_words(line.encode()), environment={}).call()
+            result = await call.command.run(session, call)
+            if isinstance(result, DoneSoFar):
+                await result.rest()
+        assert session.secret_changes == 1
+        await session.close()
+
+    cluster.run(main)
 
 
 def test_completion() -> None:

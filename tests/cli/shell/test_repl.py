@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.cli.shell.output import ShellPipe
+from raftkv.cli.shell.watcher import Notice
 from raftkv.client.losses import Forecast
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Busy, Timeout, VersionMismatch
@@ -540,3 +541,14 @@ def test_delete_does_not_ask_about_zero_keys(tmp_path: Path) -> None:
         assert rig.fakes.kv_client.order == [("scan", b"p:")], "a second scan could find and delete new keys"
 
     play(tmp_path, dialogue)
+
+
+def test_the_watcher_restarts_with_a_new_secret(tmp_path: Path) -> None:
+    async def dialogue(rig: Rig) -> None:
+        old = rig.shell._watcher
+        await rig.session.replace_secret("me", "new", by=rig.fakes.controllers_client)
+        rig.shell._notices.append(Notice("stopped monitoring the cluster", is_refusal=True))
+        await rig.ask("help exit")
+        assert rig.shell._watcher is not old and "stopped monitoring" not in rig.screen.raw
+
+    play(tmp_path, dialogue, "raftkv-ctl")
