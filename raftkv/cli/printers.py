@@ -15,6 +15,7 @@ from typing import IO, Any, BinaryIO
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, one_line
 from raftkv.cli.forms import Forms
 from raftkv.cli.results import DoneSoFar, Lines, Missing, Nothing, Pairs, Result, Text, Values
+from raftkv.client.access import SECRET_PREFIX
 from raftkv.client.settings import OUTPUTS
 
 NARROWEST = 60
@@ -114,7 +115,7 @@ def note(text: str) -> None:
     if sys.stderr is None:
         return  # print would take standard output instead
     try:
-        line = one_line(text)
+        line = one_line(_without_secrets(text))
         if len(line) > NARROWEST and sys.stderr.isatty():
             from raftkv.cli.folding import folded
 
@@ -122,6 +123,15 @@ def note(text: str) -> None:
         print(line, file=sys.stderr, flush=True)
     except (OSError, ValueError):
         pass
+
+
+def _without_secrets(text: str) -> str:
+    """Mask secrets and cluster keys: an error may quote one that was pasted in place of a command or an argument."""
+    if SECRET_PREFIX not in text:
+        return text
+    import re
+
+    return re.sub(f"{SECRET_PREFIX}[0-9a-f]{{16,}}", f"{SECRET_PREFIX}***", text)
 
 
 def settle_stdout() -> None:

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.forms import CONFIGURATION, HEALTH, OK, PAIRS, TEXT, VALUE, Forms, json_bytes, printable, ranges, table
-from raftkv.cli.printers import Printer
+from raftkv.cli.printers import Printer, note
 from raftkv.cli.results import (
     ClusterHealth,
     Configuration,
@@ -265,3 +265,8 @@ def test_a_shard_that_waits_at_a_group_that_has_left() -> None:
 def test_small_helpers() -> None:
     assert [ranges(numbers) for numbers in ([], [3], [1, 0], [0, 1, 2, 5, 7, 8])] == ["", "3", "0-1", "0-2,5,7-8"]
     assert table(["A", "B"], [["long", "x"]]) == ["A     B", "long  x"]
+
+
+def test_a_note_masks_secrets(capsys: pytest.CaptureFixture[str]) -> None:
+    note(f"unknown command rkv_{'a1' * 28}… (68 bytes), '--timeout rkv_{'b2' * 32}', rkv_abc")
+    assert capsys.readouterr().err == "unknown command rkv_***… (68 bytes), '--timeout rkv_***', rkv_abc\n"
