@@ -487,7 +487,7 @@ def _release_lines(result: ClusterReleases) -> list[str]:
     rows = [
         [daemon.place, daemon.address, daemon.release, str(daemon.level), str(len(daemon.levels) - 1)]
         if daemon.release
-        else [daemon.place, daemon.address, "silent", "-", "-"]
+        else [daemon.place, daemon.address, "refuses" if daemon.refuses else "silent", "-", "-"]
         for daemon in result.found.daemons
     ]
     lines = [*table(["REPLICA", "ADDRESS", "RELEASE", "LEVEL", "KNOWS"], rows), ""]

@@ -104,9 +104,13 @@ class Group(NamedTuple):
 
 
 class View(NamedTuple):
-    """What the replicas of a group have answered, by the addresses at which they were asked."""
+    """What the replicas of a group have answered, by the addresses at which they were asked.
+
+    `refusals` has the errors of the replicas that run, but refuse the client.
+    """
 
     answers: Mapping[str, Answer]
+    refusals: Mapping[str, RaftKVError] = {}
 
     @property
     def leader_address(self) -> str | None:
@@ -216,15 +220,16 @@ async def look(client: Asked, addresses: Iterable[str]) -> View:
     """Ask the replicas of a group at these addresses, and those that they name as members.
 
     Raise NotAuthenticated or Denied if a replica refuses the client and no leader answers. If the leader does, that
-    replica has an old user table, and counts as silent.
+    replica has an old user table or another cluster key, and is listed in `refusals`.
     """
-    refusals: list[RaftKVError] = []
+    refusals: dict[str, RaftKVError] = {}
     answers = await _ask(client, addresses, refusals)
     asked = {*addresses, *(str(answer["address"]) for answer in answers.values())}
     named = dict.fromkeys(member.address for answer in answers.values() for member in members_of(answer).members)
-    view = View({**answers, **await _ask(client, [address for address in named if address not in asked], refusals)})
+    answers |= await _ask(client, [address for address in named if address not in asked], refusals)
+    view = View(answers, refusals)
     if refusals and view.leader is None:
-        raise refusals[0]
+        raise next(iter(refusals.values()))
     return view
 
 
@@ -233,7 +238,7 @@ def refused_at(address: str, error: NotAuthenticated | Denied) -> RaftKVError:
     return type(error)(f"{error.reason} (at {address})")
 
 
-async def _ask(client: Asked, addresses: Iterable[str], refusals: list[RaftKVError]) -> dict[str, Answer]:
+async def _ask(client: Asked, addresses: Iterable[str], refusals: dict[str, RaftKVError]) -> dict[str, Answer]:
     """Return the status of each daemon that answers, by address."""
 
     async def one(address: str) -> Answer | None:
@@ -241,7 +246,7 @@ async def _ask(client: Asked, addresses: Iterable[str], refusals: list[RaftKVErr
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
                 return await client.status_of(address)
         except (NotAuthenticated, Denied) as error:
-            refusals.append(refused_at(address, error))
+            refusals[address] = refused_at(address, error)
             return None
         except (RaftKVError, OSError, TimeoutError):
             return None

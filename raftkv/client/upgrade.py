@@ -9,16 +9,18 @@ import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from raftkv.client.members import Answer, Asked, Group, groups_of, look
+from raftkv.client.members import Answer, Asked, Group, View, groups_of, look
 from raftkv.protocol.levels import GROUND, too_old
 from raftkv.raft.level import Level
+
+REFUSES = "refuses this client, because it has an old user table or another cluster key"
 
 
 class DaemonRelease(NamedTuple):
     """What one daemon says of its release. `release` is None if the daemon doesn't answer.
 
     `place` is how operators write the daemon, such as 1/0 for replica 0 of group 1. `waits_for` is why the group that
-    it leads can't go to the controllers' level.
+    it leads can't go to the controllers' level. `refuses` is set if it runs, but refuses the client.
     """
 
     place: str
@@ -27,6 +29,7 @@ class DaemonRelease(NamedTuple):
     level: int = 0
     levels: tuple[str, ...] = (GROUND.release,)
     waits_for: str | None = None
+    refuses: bool = False
 
     @property
     def group(self) -> str:
@@ -61,7 +64,9 @@ class Releases(NamedTuple):
         """Return why the cluster can't go to `level` now: each daemon that is silent or too old, and what to do."""
         found = []
         for daemon in self.daemons:
-            if daemon.release is None:
+            if daemon.refuses:
+                found.append(f"{daemon} {REFUSES}: check its log")
+            elif daemon.release is None:
                 found.append(f"{daemon} is silent: start it again")
             elif len(daemon.levels) <= level.number:
                 found.append(f"{too_old(str(daemon), daemon.release, level)}: restart it with that")
@@ -95,14 +100,14 @@ async def _of_group(client: Asked, group: Group) -> list[DaemonRelease]:
     if view.members is None:
         return [DaemonRelease(f"{group.name}/?", address) for address in group.addresses]
     return [
-        _release(f"{group.name}/{member.place}", member.address, view.answer_of(member))
+        _release(f"{group.name}/{member.place}", member.address, view.answer_of(member), view)
         for member in sorted(view.members.members)
     ]
 
 
-def _release(place: str, address: str, answer: Answer | None) -> DaemonRelease:
+def _release(place: str, address: str, answer: Answer | None, view: View) -> DaemonRelease:
     if answer is None:
-        return DaemonRelease(place, address)
+        return DaemonRelease(place, address, refuses=address in view.refusals)
     levels = tuple(map(str, answer.get("levels", (GROUND.release,))))  # release 0.1.0 says nothing of them
     waits_for = answer.get("level_waits_for")
     return DaemonRelease(place, address, str(answer["version"]), int(answer.get("level", 0)), levels, waits_for)

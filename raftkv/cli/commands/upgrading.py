@@ -14,7 +14,7 @@ from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.printers import note
 from raftkv.cli.results import ClusterReleases, Done, Result, count
-from raftkv.client.upgrade import Releases, releases
+from raftkv.client.upgrade import REFUSES, Releases, releases
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 from raftkv.protocol.levels import DATABASES_PREFIX, GATEWAY_LEVEL
 
@@ -76,7 +76,10 @@ def consequences(found: Releases) -> str:
             )
         reason = next((daemon.waits_for for daemon in behind if daemon.waits_for), f"{behind[0]} isn't there yet")
         return f"the controllers are at {highest}, there is no way back, and the others follow: {reason}"
-    silent = "".join(f"; {daemon} is silent, and follows when it is started again" for daemon in found.silent())
+    silent = "".join(
+        f"; {daemon} {REFUSES if daemon.refuses else 'is silent, and follows when it is started again'}"
+        for daemon in found.silent()
+    )
     return f"the cluster is at {highest}, the highest that its daemons know: there is nothing to do{silent}"
 
 
@@ -122,7 +125,8 @@ async def _wait(client: ControllersClient, controllers: Sequence[str], level: Le
             show(len(found.daemons) - len(behind), reason)
             if not behind:
                 for daemon in found.silent():
-                    note(f"{daemon} is not responding, and will catch up when it is restarted")
+                    state = REFUSES if daemon.refuses else "is not responding, and will catch up when it is restarted"
+                    note(f"{daemon} {state}")
                 return
             if len(behind) != before:
                 deadline_s, before = loop.time() + timeout_s, len(behind)

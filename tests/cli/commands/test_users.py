@@ -309,6 +309,8 @@ def test_status_with_a_replica_that_does_not_know_the_user(cluster: Simulated) -
     assert f"authentication: on; user table older than #5 at {host}:7000\n" in cluster.ctl("status").out
     ran = cluster.ctl("status", new)
     assert ran.code == 5 and re.search(f"{host}:7000 +refuses", ran.out) and "down" not in ran.out
+    out = cluster.ctl("upgrade --dry-run", new).out
+    assert re.search(f"{host}:7000 +refuses", out) and "old user table" in out and "silent" not in out
     cluster.isolate("g2r0")
     ran = cluster.ctl("status", cluster.user("newer", "monitor"))
     assert (ran.code, ran.out) == (1, "") and "wrong user name or secret (at g2r0:7000)" in ran.err
