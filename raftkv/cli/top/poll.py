@@ -93,14 +93,11 @@ class Watch:
     async def poll(self) -> Sample:
         """Ask all daemons. Raises RaftKVError if no controller answers, unless one has answered an earlier poll.
 
-        Raises Denied or NotAuthenticated if all daemons that answer refuse the user.
+        Raises Denied or NotAuthenticated if a group refuses the user, as `cluster_health` does.
         """
         recorder = _Recorder(self._client, self._map, self._patience_s)
         client = cast("ControllersClient", recorder)
         health = await cluster_health(client, self._controllers, self._patience_s)
-        if recorder.refusals and not recorder.answers:
-            raise next(iter(recorder.refusals.values()))
-        recorder.problems += [f"{at} is running, but refuses the user: {why}" for at, why in recorder.refusals.items()]
         replicas, problems, notices = list(health.replicas), [*recorder.problems, *health.problems], [*health.notices]
         controllers = [replica.address for replica in replicas if replica.role == "controller"]
         self._controllers = controllers or self._controllers  # they may move one by one while somebody looks on
@@ -127,7 +124,6 @@ class _Recorder:
         self.map = known
         self.problems: list[str] = []
         self.answers: dict[str, Answer] = {}
-        self.refusals: dict[str, RaftKVError] = {}
         self.latencies_s: dict[str, float] = {}
 
     async def query(self, num: int | None = None) -> ShardMap:
@@ -154,11 +150,7 @@ class _Recorder:
     async def status_of(self, address: str) -> Mapping[str, Any]:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
-        try:
-            self.answers[address] = answer = await self._client.status_of(address)
-        except (Denied, NotAuthenticated) as error:
-            self.refusals[address] = error
-            raise
+        self.answers[address] = answer = await self._client.status_of(address)
         self.latencies_s[address] = loop.time() - began_s
         return answer
 

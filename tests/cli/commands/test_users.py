@@ -24,6 +24,7 @@ from raftkv.cli.session import SdkConnector, Session, Settings
 from raftkv.cli.shell.completion import candidates
 from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.watcher import Notice, Watcher
+from raftkv.cli.top.poll import Watch
 from raftkv.cli.words import split_words
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
@@ -311,6 +312,8 @@ def test_status_with_a_replica_that_does_not_know_the_user(cluster: Simulated) -
     assert ran.code == 5 and re.search(f"{host}:7000 +refuses", ran.out) and "down" not in ran.out
     out = cluster.ctl("upgrade --dry-run", new).out
     assert re.search(f"{host}:7000 +refuses", out) and "old user table" in out and "silent" not in out
+    sample = cluster.run(lambda: Watch(Controllers(CONTROLLERS, **new), CONTROLLERS, 10).poll())
+    assert len([problem for problem in sample.health.problems if host in problem]) == 1
     cluster.isolate("g2r0")
     ran = cluster.ctl("status", cluster.user("newer", "monitor"))
     assert (ran.code, ran.out) == (1, "") and "wrong user name or secret (at g2r0:7000)" in ran.err
