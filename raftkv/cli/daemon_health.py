@@ -18,7 +18,7 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, exit_code_
 from raftkv.cli.tls_files import client_ssl
 from raftkv.daemons.replica.readiness import CONFIGURATION
 from raftkv.protocol.addresses import format_address, is_any_host, parse_address
-from raftkv.protocol.errors import BadRequest, RaftKVError
+from raftkv.protocol.errors import BadRequest, RaftKVError, TlsRefused
 
 if TYPE_CHECKING:
     import ssl
@@ -51,6 +51,8 @@ def health(listen: str, timeout_s: float, tls_cert: str | None, tls_key: str | N
     address = format_address(_dialled(host), port)
     try:
         answer = asyncio.run(_ask(address, timeout_s, client_ssl(tls_cert, tls_key, tls_ca)))
+    except TlsRefused as error:  # its text is a sentence about the daemon
+        raise LocalFailure(f"health: {error}", exit_code_of(error)) from None
     except RaftKVError as error:
         code = exit_code_of(error)
         advice = (

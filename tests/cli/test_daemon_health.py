@@ -8,6 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.cli import daemon_health
+from raftkv.cli.exit_codes import LocalFailure
+from raftkv.protocol.errors import TlsRefused
 from tests.cli.clusters import run
 from tests.nobody import NOBODY
 from tests.ports import free_port
@@ -75,3 +78,12 @@ def test_what_goes_wrong_is_one_line(arguments: list[str], complaint: str) -> No
     health = run("raftkv", "health", *arguments)
     assert (health.code, health.out, health.err.count("\n")) == (2, b"", 1)
     assert complaint in health.err
+
+
+def test_a_tls_refusal_is_one_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(address: str, *_: object) -> None:
+        raise TlsRefused("requires TLS; specify --tls-ca", address)
+
+    monkeypatch.setattr(daemon_health, "_ask", refuse)
+    with pytest.raises(LocalFailure, match=f"^health: {NOBODY} requires TLS; specify --tls-ca$"):
+        daemon_health.health.main(["--listen", NOBODY], standalone_mode=False)
