@@ -30,9 +30,9 @@ _NAMES = {
     "protocol.errors": """
         Aborted BadCounter BadRequest BadShard BadVersion Busy CasMismatch CommitUnknown Conflict ConnectFailed
         ConnectionLost Denied DrainOver Expired GroupExists HandshakeRefused Interrupted LastGroup ListLost Locked
-        Malformed MigrationRefused NoAnswer NoSuchConfig NoSuchGroup NotAuthenticated NotHolder NotLeader OutcomeUnknown
-        RaftKVError ReplicaMustBeReplaced ServerError ShuttingDown Superseded Timeout TlsRefused TooLarge TooOld
-        Unavailable Unconfirmed VersionMismatch WrongCluster WrongGroup WrongPeer
+        Malformed MigrationRefused NoAnswer NoSuchConfig NoSuchGroup NotAuthenticated NotHolder NotLeader
+        OutcomeUnknown RaftKVError ReplicaMustBeReplaced ServerError ShuttingDown StatusWithheld Superseded Timeout
+        TlsRefused TooLarge TooOld Unavailable Unconfirmed VersionMismatch WrongCluster WrongGroup WrongPeer
     """,
     "protocol.member_messages": "MemberOp",
     "protocol.tls": "BadTls client_context",

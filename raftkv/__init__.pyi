@@ -58,6 +58,7 @@ from raftkv.protocol.errors import RaftKVError as RaftKVError
 from raftkv.protocol.errors import ReplicaMustBeReplaced as ReplicaMustBeReplaced
 from raftkv.protocol.errors import ServerError as ServerError
 from raftkv.protocol.errors import ShuttingDown as ShuttingDown
+from raftkv.protocol.errors import StatusWithheld as StatusWithheld
 from raftkv.protocol.errors import Superseded as Superseded
 from raftkv.protocol.errors import Timeout as Timeout
 from raftkv.protocol.errors import TlsRefused as TlsRefused

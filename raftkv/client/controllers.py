@@ -19,7 +19,6 @@ from raftkv.client.losses import (
     Forecast,
     HeldShard,
     HeldShards,
-    StatusWithheld,
     foresee,
     foresee_coordinators,
     living,
@@ -62,6 +61,7 @@ from raftkv.protocol.errors import (
     NoSuchGroup,
     NotAuthenticated,
     RaftKVError,
+    StatusWithheld,
     Unavailable,
 )
 from raftkv.protocol.levels import USERS_LEVEL

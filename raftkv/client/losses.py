@@ -24,6 +24,7 @@ from raftkv.protocol.errors import (
     NotAuthenticated,
     RaftKVError,
     ShuttingDown,
+    StatusWithheld,
     Unavailable,
     WrongCluster,
 )
@@ -32,10 +33,6 @@ ASKED_AT_ONCE = 64
 ROUNDS_MAX = 50
 PAUSE_S = 0.1
 """How long to wait before the groups are asked again: ROUNDS_MAX times, until two rounds agree."""
-
-
-class StatusWithheld(Unavailable):
-    """A daemon is running, but can't check the caller's login yet, and so doesn't show its status."""
 
 
 class HeldShard(NamedTuple):

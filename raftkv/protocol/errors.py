@@ -19,6 +19,7 @@
     ├── Unavailable               10   redirect   not executed: no leader, no quorum or no response
     │   ├── ShuttingDown          23   redirect
     │   ├── Timeout                –   never      client side: the deadline passed; not executed
+    │   ├── StatusWithheld         –   redirect   client side: a running daemon can't check the login yet
     │   └── ConnectFailed          –   redirect   client side: no connection; nothing was sent
     ├── OutcomeUnknown            11   redirect   the write may have been applied, or may be applied later
     │   ├── Interrupted            –   never      client side: interrupted by Ctrl-C
@@ -308,6 +309,12 @@ class Timeout(Unavailable):
 
     code = None
     retry = "never"
+
+
+class StatusWithheld(Unavailable):
+    """A daemon is running, but can't check the caller's login yet, and so doesn't show its status."""
+
+    code = None
 
 
 class ConnectFailed(Unavailable):

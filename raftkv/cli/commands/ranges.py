@@ -112,7 +112,7 @@ async def show_prefix(session: Session, call: Call) -> Result:
 
 async def delete_prefix(session: Session, call: Call) -> Result:
     """Delete all keys that begin with --prefix, some at a time. Return how many there were."""
-    from raftkv.protocol.errors import CommitUnknown, RaftKVError
+    from raftkv.protocol.errors import CommitUnknown, Denied, NotAuthenticated, RaftKVError
 
     _check_prefix(session, call)
     client, deleted = session.kv(call.options), 0
@@ -137,7 +137,10 @@ async def delete_prefix(session: Session, call: Call) -> Result:
             text = describe(error, controllers=session.settings.controllers)
             if isinstance(error, CommitUnknown):  # its advice is not to repeat the transaction, which is safe here
                 text = error.problem
-            raise LocalFailure(f"{call}: {text}; {how_to_go_on()}", exit_code_of(error)) from None
+            is_refused = isinstance(error, Denied | NotAuthenticated) and not deleted
+            raise LocalFailure(
+                f"{call}: {text}" + ("" if is_refused else f"; {how_to_go_on()}"), exit_code_of(error)
+            ) from None
     if deleted == 0:
         _hint_at_glob(session, call.options["prefix"], suggest=False)
     return Done({"deleted": deleted})

@@ -215,11 +215,7 @@ class Logins:
         self.refusals += 1
         self.audit.refusal(self.record(login, "refusal", operation, "refused" if is_enforced else "trial", details))
         if is_enforced:
-            raise (
-                NotAuthenticated(NO_CREDENTIALS)
-                if login.user is None
-                else _denied(login, operation, permission, subject)
-            )
+            raise _error(login, operation, permission, subject)
 
     def failed(self, login: Login, reason: str) -> NotAuthenticated:
         """Audit a failed login, and return its error."""
@@ -315,7 +311,10 @@ def name_of(login: Login) -> str:
     return "" if login.user is None else login.name or login.certificate or ""
 
 
-def _denied(login: Login, operation: str, permission: int, subject: bytes) -> Denied:
+def _error(login: Login, operation: str, permission: int, subject: bytes) -> RaftKVError:
+    if login.user is None:
+        hint = ", or enable this certificate with `raftkv-ctl secret NAME --certificate`" if login.certificate else ""
+        return NotAuthenticated(NO_CREDENTIALS + hint)
     if permission == NODE:
         return Denied(f"only daemons may send {operation}")
     where = f" on {show(subject)}" if subject else " on the empty prefix" if permission & BY_PREFIX else ""

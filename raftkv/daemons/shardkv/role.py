@@ -15,6 +15,7 @@ from typing import Any
 
 import msgpack
 
+from raftkv.daemons.access.logins import STALE_FORWARDER
 from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.map_follower import MapFollower
@@ -437,6 +438,8 @@ class ShardKvRole:
         client = reading[0]
         if error is not None:
             client.refuse(reading[1], error)
+        elif client.login.is_node and client.login.is_checked:  # the read has waited for a revocation
+            client.refuse(reading[1], Unavailable(STALE_FORWARDER))
         else:
             client.when_writable(self._answer_read, reading)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from typing import Any
 
@@ -254,6 +255,24 @@ def test_a_relay_with_an_old_table_forwards_nothing() -> None:
         follower.engine_stalls = False
         rig.do(rig.admin.confirm_users())
         assert channel.closed and rig.ask(other, relayed(GET)) == ABSENT
+
+
+def test_a_forwarded_read_that_waits_for_a_revocation_is_refused() -> None:
+    with SecureRig(servers=2) as rig:
+        rig.user("app", "read")
+        follower = rig.follower(rig.group)
+        channel = rig.open(follower, Forwarder(KEY.keys), role="shardkv", gid=2)
+        follower.engine_stalls = True
+        rig.do(rig.kv_as(KEY).put(b"stalls", b"the follower"))
+        with pytest.raises(Unconfirmed):
+            rig.do(rig.controllers_as(KEY, timeout_s=1).deny("app", "read"))
+
+        async def get_while_it_catches_up() -> Any:
+            asyncio.get_running_loop().call_later(0.05, setattr, follower, "engine_stalls", False)
+            return await channel.request(*GET, timeout_s=5)
+
+        with pytest.raises(Unavailable, match=STALE_FORWARDER):
+            rig.do(get_while_it_catches_up())
 
 
 def test_a_relay_ignores_the_cluster_version_in_a_clients_hello() -> None:
