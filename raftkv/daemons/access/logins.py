@@ -189,9 +189,12 @@ class Logins:
     def is_enforced(self, login: Login) -> bool:
         """Whether this connection's requests are refused if they lack a permission.
 
-        With `--tls-clients optional` a secret replaces the certificate, so one of the two is needed in any mode.
+        With `--tls-clients optional` a secret replaces the certificate, so one of the two is needed in any mode. After
+        that, the mode decides.
         """
-        return self.is_on or (login.certificate is None and self._options.needs_secret_or_certificate)
+        if self.is_on:
+            return True
+        return login.user is None and login.certificate is None and self._options.needs_secret_or_certificate
 
     def is_stale_forwarder(self, login: Login) -> bool:
         """Whether this is a daemon that checks its users against a table from before the last revocation."""

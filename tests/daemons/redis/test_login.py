@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.access.logins import STALE_FORWARDER
+from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.redis.pipeline import HOLD_S
 from raftkv.daemons.redis.pubsub.bus import Link
 from raftkv.daemons.redis.session.login import LOADING, WRONGPASS
@@ -84,6 +85,18 @@ def test_a_certificate_logs_in() -> None:
         assert await idle.call("ACL WHOAMI") == [b"host"] and unknown.transport.closed
 
     with_users(script, app=APP)
+
+
+@pytest.mark.parametrize("mode", list(Mode))
+def test_a_secret_replaces_an_optional_certificate_in_every_mode(mode: Mode, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(rig: AuthRig) -> None:
+        replies = await rig.client().call("GET b/k", AUTH, "GET b/k", "RESET", "GET b/k")
+        assert replies == [NOAUTH, b"OK", NO_KEY if mode == Mode.ON else None, b"RESET", NOAUTH]
+        results = [each["result"] for each in rig.audit if each["user"] == "app"]
+        assert results == {Mode.OFF: [], Mode.TRIAL: ["trial"], Mode.ON: ["refused"]}[mode]
+
+    monkeypatch.setattr(DaemonOptions, "needs_secret_or_certificate", True)
+    with_users(script, mode, app=APP)
 
 
 def test_clients_are_listed_and_killed_by_user() -> None:
