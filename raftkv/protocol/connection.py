@@ -80,7 +80,9 @@ def accepting(
     from raftkv.protocol.tls_layer import TlsLayer
 
     layer = TlsLayer(protocol, context, accepts_plain=accepts_plain)
-    return layer if strangers is None else strangers.gate(layer, lambda: layer.is_handshaking or is_stranger())
+    if strangers is None:
+        return layer
+    return strangers.gate(layer, lambda: layer.is_handshaking or is_stranger(), layer.held_bytes)
 
 
 class Connection(asyncio.Protocol):

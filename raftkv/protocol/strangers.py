@@ -18,7 +18,6 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from raftkv.protocol.descriptors import limit
-from raftkv.protocol.frames import TLS_RECORDS
 from raftkv.protocol.limits import STRANGERS_HELD_BYTES_MAX, STRANGERS_MAX
 
 log = logging.getLogger(__name__)
@@ -29,9 +28,7 @@ READ_BYTES = 4096
 LOGIN_BYTES = 2 * READ_BYTES
 """Enough for a TLS handshake and a login. A stranger that has sent more is served after the others of its host."""
 CONNECTION_BYTES = 8 * 1024
-TLS_BYTES = 224 * 1024
-"""The memory charged for a connection and for its TLS state, in addition to its input. OpenSSL needs a quarter
-of this, but it allocates the announced size of a handshake message in advance."""
+"""The memory charged for a connection, in addition to its input and its TLS state."""
 DESCRIPTORS_SHARE = 4
 """Strangers get at most the limit of open files, divided by this."""
 WARN_AGAIN_S = 600.0
@@ -70,9 +67,14 @@ class Strangers:
         self._is_scheduled = False
         self._warned_s = float("-inf")
 
-    def gate(self, protocol: asyncio.Protocol, is_stranger: Callable[[], bool]) -> Gate:
-        """Return the protocol to attach to an accepted transport, in place of `protocol`."""
-        return Gate(self, protocol, is_stranger)
+    def gate(
+        self, protocol: asyncio.Protocol, is_stranger: Callable[[], bool], tls_bytes: Callable[[], int] = int
+    ) -> Gate:
+        """Return the protocol to attach to an accepted transport, in place of `protocol`.
+
+        `tls_bytes()` is the current memory of the connection's TLS state.
+        """
+        return Gate(self, protocol, is_stranger, tls_bytes)
 
     # ---- connections and memory
 
@@ -165,7 +167,13 @@ class Strangers:
 class Gate(asyncio.BufferedProtocol):
     """A transport's protocol for as long as `is_stranger()`. It delays only input; `protocol` writes directly."""
 
-    def __init__(self, strangers: Strangers, protocol: asyncio.Protocol, is_stranger: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        strangers: Strangers,
+        protocol: asyncio.Protocol,
+        is_stranger: Callable[[], bool],
+        tls_bytes: Callable[[], int],
+    ) -> None:
         self.is_stranger = is_stranger
         self.host: _Host | None = None
         """None unless `strangers` counts this connection."""
@@ -174,7 +182,8 @@ class Gate(asyncio.BufferedProtocol):
         self._transport: asyncio.Transport
         self._input = b""
         self._received_bytes = 0
-        self._is_fresh = True
+        self._tls_bytes = tls_bytes
+        self._charged_tls_bytes = 0
         self._is_paused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -216,10 +225,6 @@ class Gate(asyncio.BufferedProtocol):
     def deliver(self) -> None:
         """Pass the waiting input to the protocol, and step aside if the connection has logged in."""
         data, self._input = self._input, b""
-        if self._is_fresh and data:
-            self._is_fresh = False
-            if any(data[0] == record >> 8 for record in TLS_RECORDS):
-                self._strangers.charge(self, TLS_BYTES)
         if self._transport.is_closing():
             return
         if self._is_paused:
@@ -230,7 +235,8 @@ class Gate(asyncio.BufferedProtocol):
         if self._transport.is_closing():
             return
         if self.is_stranger():
-            self._strangers.charge(self, self._transport.get_write_buffer_size())
+            before, self._charged_tls_bytes = self._charged_tls_bytes, self._tls_bytes()
+            self._strangers.charge(self, self._charged_tls_bytes - before + self._transport.get_write_buffer_size())
         else:
             self._strangers.leave(self)
             self._transport.set_protocol(self._protocol)

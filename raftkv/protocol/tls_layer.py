@@ -27,6 +27,10 @@ begins with 0 or 1."""
 REDIS_REFUSAL = b"-ERR this port requires TLS\r\n"
 READ_BYTES = 64 * 1024
 """How many decrypted bytes are read at a time: more than a TLS record holds."""
+STATE_BYTES = 64 * 1024
+"""The memory of one connection's OpenSSL state, rounded up: 54 KiB with OpenSSL 3.0."""
+ANNOUNCED_BYTES_MAX = 160 * 1024
+"""OpenSSL allocates the announced size of a handshake message in advance. A ClientHello may announce 128 KiB."""
 
 
 class TlsLayer(asyncio.Transport, asyncio.Protocol):
@@ -56,6 +60,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._is_plain = False
         self._raw: asyncio.Transport | None = None
         self._heard = False
+        self._has_only_hello = False
         self._up = False
         self._closing = False
         self._early: list[bytes] = []
@@ -64,6 +69,12 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     @property
     def is_handshaking(self) -> bool:
         return not self._up and not self._is_plain
+
+    def held_bytes(self) -> int:
+        """Return an upper bound of OpenSSL's memory for an accepted connection, apart from copies of its input."""
+        if not self._heard or self._is_plain:
+            return 0
+        return STATE_BYTES if self._up or self._has_only_hello else STATE_BYTES + ANNOUNCED_BYTES_MAX
 
     # ---- what the loop calls
 
@@ -76,6 +87,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._closing:
             return
+        self._has_only_hello = not self._heard and _is_one_handshake_message(data)
         if not self._heard:
             self._heard = True
             if data[0] not in HANDSHAKE_RECORDS:
@@ -249,3 +261,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def _send(self) -> None:
         if self._outgoing.pending:
             self._transport.write(self._outgoing.read())
+
+
+def _is_one_handshake_message(data: bytes) -> bool:
+    """Whether `data` is exactly one record with exactly one complete handshake message (RFC 8446, 5.1 and 4)."""
+    record_bytes, message_bytes = int.from_bytes(data[3:5]), int.from_bytes(data[6:9])
+    return data[0] == 0x16 and len(data) == 5 + record_bytes == 9 + message_bytes

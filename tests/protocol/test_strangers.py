@@ -12,9 +12,11 @@ from raftkv.protocol.connection import Connection
 from raftkv.protocol.errors import Busy
 from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.limits import STRANGER_FRAMES_MAX
-from raftkv.protocol.strangers import BUDGET_S, CONNECTION_BYTES, READ_BYTES, TLS_BYTES, Strangers
+from raftkv.protocol.strangers import BUDGET_S, CONNECTION_BYTES, READ_BYTES, Strangers
 from tests.protocol.loops import run
 from tests.protocol.test_tls import Wire
+
+TLS_BYTES = 200_000
 
 
 class World:
@@ -32,7 +34,8 @@ class Client(Wire, asyncio.Protocol):
     def __init__(self, world: World, host: str = "a") -> None:
         super().__init__()
         self.world, self.host, self.is_stranger = world, host, True
-        self.gate = world.strangers.gate(self, lambda: self.is_stranger)
+        self.tls_bytes = 0
+        self.gate = world.strangers.gate(self, lambda: self.is_stranger, lambda: self.tls_bytes)
         self.protocol: asyncio.BaseProtocol = self.gate
         self.gate.connection_made(self)
 
@@ -142,6 +145,7 @@ def test_received_bytes_and_tls_state_count_towards_the_memory_limit() -> None:
         world = World(bytes_max=2 * TLS_BYTES)
         user, old, new = Client(world, "b"), Client(world), Client(world)
         for client in (old, new):
+            client.tls_bytes = TLS_BYTES
             client.send(b"\x16\x03")
             await asyncio.sleep(1)
         assert (old.closed, new.closed) == (True, False)
@@ -150,6 +154,18 @@ def test_received_bytes_and_tls_state_count_towards_the_memory_limit() -> None:
             assert world.strangers.held_bytes <= 2 * TLS_BYTES
             await asyncio.sleep(1)
         assert not user.closed and world.strangers.held_bytes == CONNECTION_BYTES
+
+    run("virtual", main)
+
+
+def test_tls_state_that_shrinks_is_refunded() -> None:
+    async def main() -> None:
+        world = World()
+        client = Client(world)
+        for client.tls_bytes in (TLS_BYTES, 100):
+            client.send(b"x")
+            await asyncio.sleep(1)
+        assert world.strangers.held_bytes == CONNECTION_BYTES + 100 + 2 * 2
 
     run("virtual", main)
 

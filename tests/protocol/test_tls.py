@@ -13,13 +13,14 @@ import pytest
 
 from raftkv.protocol import peer_link
 from raftkv.protocol.channel import Channel
-from raftkv.protocol.connection import Connection, Server
+from raftkv.protocol.connection import Connection, Server, accepting
 from raftkv.protocol.errors import ConnectFailed, RaftKVError, TlsRefused
+from raftkv.protocol.limits import STRANGERS_HELD_BYTES_MAX
 from raftkv.protocol.messages import Hello, decode_request, encode_hello_reply, encode_reply
 from raftkv.protocol.peer_link import PeerLink
 from raftkv.protocol.strangers import Strangers
 from raftkv.protocol.tls import BadTls, Tls, client_context
-from raftkv.protocol.tls_layer import TlsLayer
+from raftkv.protocol.tls_layer import ANNOUNCED_BYTES_MAX, STATE_BYTES, TlsLayer
 from tests.protocol.certificates import Authority, Files, needs_openssl, openssl
 from tests.protocol.loops import both_loops, run, until
 from tests.virtual import NEVER_S, about, now
@@ -433,6 +434,39 @@ def client_hello(files: Files) -> bytes:
     layer, wire = TlsLayer(App(), client_context(*files), "127.0.0.1"), Wire()
     layer.connection_made(wire)
     return bytes(wire.sent)
+
+
+def test_only_an_incomplete_handshake_message_counts_with_its_largest_size(world: World) -> None:
+    def held_after(*pieces: bytes) -> int:
+        layer = TlsLayer(App(), context)
+        layer.connection_made(Wire())
+        for piece in pieces:
+            layer.data_received(piece)
+        return layer.held_bytes()
+
+    context, hello, pair = Tls.load(*world.node).server, client_hello(world.node), Pair(world, 7)
+    pair.exchange()
+    assert (held_after(), held_after(hello), pair.layers[1].held_bytes()) == (0, STATE_BYTES, STATE_BYTES)
+    for pieces in ([b"\x16\x03\x01\x00\x04\x01\x01\xff\xff"], [hello[:-1]], [hello + b"\x17"], [hello, b"\x17"]):
+        assert held_after(*pieces) == STATE_BYTES + ANNOUNCED_BYTES_MAX
+
+
+def test_a_burst_of_handshakes_evicts_no_client(world: World) -> None:
+    """redis-benchmark and pools send every ClientHello before they complete any handshake."""
+
+    async def main() -> None:
+        context, hello = Tls.load(*world.node).server, client_hello(world.node)
+        strangers = Strangers(lambda: 0.0, bytes_max=STRANGERS_HELD_BYTES_MAX // 50)
+        for _ in range(1_500 // 50):
+            gate: Any = accepting(App(), lambda: True, context, accepts_plain=False, strangers=strangers)
+            wire = Wire()
+            wire.get_write_buffer_size = int  # type: ignore[method-assign]
+            gate.connection_made(wire)
+            gate.get_buffer(-1)[: len(hello)] = hello
+            gate.buffer_updated(len(hello))
+        assert (strangers.count, strangers.evicted) == (1_500 // 50, 0)
+
+    run("virtual", main)
 
 
 @pytest.mark.parametrize("step", [1, 7, 100_000_000])
