@@ -23,7 +23,7 @@ from raftkv.protocol.limits import STRANGERS_HELD_BYTES_MAX, STRANGERS_MAX
 log = logging.getLogger(__name__)
 
 BUDGET_S = 0.002
-"""The read that exceeds the budget ends the slice. A TLS handshake takes about a millisecond."""
+"""The read that exceeds the budget ends the slice. A TLS handshake takes 1 to 4 ms."""
 READ_BYTES = 4096
 LOGIN_BYTES = 2 * READ_BYTES
 """Enough for a TLS handshake and a login. A stranger that has sent more is served after the others of its host."""
@@ -54,6 +54,8 @@ class Strangers:
         self, clock: Callable[[], float], count_max: int = STRANGERS_MAX, bytes_max: int = STRANGERS_HELD_BYTES_MAX
     ) -> None:
         self.count = self.held_bytes = self.evicted = 0
+        self.backlog_s = 0.0
+        """For how long, in total, input has waited for a later slice."""
         self.buffer = memoryview(bytearray(READ_BYTES))
         descriptors = limit()
         self._count_max = count_max if descriptors is None else min(count_max, descriptors // DESCRIPTORS_SHARE)
@@ -63,7 +65,7 @@ class Strangers:
         self._hosts: dict[str, _Host] = {}
         self._turns: OrderedDict[_Host, None] = OrderedDict()
         """The hosts with waiting input, in the order in which they are served."""
-        self._spent_s = 0.0
+        self._slice_began_s = self._spent_s = 0.0
         self._is_scheduled = False
         self._warned_s = float("-inf")
 
@@ -139,7 +141,7 @@ class Strangers:
 
     def _serve(self, gate: Gate) -> None:
         if not self._is_scheduled:
-            self._is_scheduled = True
+            self._is_scheduled, self._slice_began_s = True, self._loop.time()
             self._loop.call_soon(self._end_slice)
         began_s = self._clock()
         try:
@@ -156,6 +158,8 @@ class Strangers:
 
     def _begin_slice(self) -> None:
         self._is_scheduled, self._spent_s = False, 0.0
+        if self._turns:
+            self.backlog_s += self._loop.time() - self._slice_began_s
         while self._turns and self._spent_s < BUDGET_S:
             host, _ = self._turns.popitem(last=False)
             gate, _ = host.waiting.popitem()

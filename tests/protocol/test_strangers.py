@@ -68,6 +68,8 @@ def test_a_burst_is_spread_over_iterations_with_pauses_between() -> None:
             assert len(world.served) == count
             await asyncio.sleep(BUDGET_S)
         assert all(client.reading for client in clients)
+        await asyncio.sleep(1)
+        assert world.strangers.backlog_s == pytest.approx(9 * BUDGET_S, rel=0.05)
 
     run("virtual", main)
 

@@ -31,6 +31,7 @@ from raftkv.protocol.limits import (
 
 if TYPE_CHECKING:
     from raftkv.daemons.redis.gateway import Gateway
+    from raftkv.protocol.strangers import Strangers
 
 log = logging.getLogger(__name__)
 
@@ -45,18 +46,22 @@ RECOUNT_BYTES: Final = 1024 * 1024
 """The queue's size is recounted each time this much has been received. Counting each request would cost too much."""
 LOGIN_STEP_BYTES: Final = 1_024
 """Before login, this much is parsed at a time. Each request also counts for this much, to cover its reply."""
+LOGIN_EXTENSION_S_MAX: Final = 50.0
+"""The login deadline is extended by the time for which the daemon delays strangers, up to this. The delay of any
+stranger counts, because a client may wait for one of its handshakes before it continues the others."""
 
 
 class RedisConnection(asyncio.Protocol):
     """The socket of one client. It is the `Client` of its session, and a `Holder` of `holdings`."""
 
-    def __init__(self, gateway: Gateway, holdings: Holdings) -> None:
+    def __init__(self, gateway: Gateway, holdings: Holdings, strangers: Strangers | None = None) -> None:
         self.session = Session(gateway.next_id(), gateway.databases_obstacle, self)
         self.pipeline = Pipeline(gateway, self.session, self._pump)
         self.transport: asyncio.Transport | None = None
         """None before the connection is made, and once it is closing."""
         self._gateway = gateway
         self._holdings = holdings
+        self._strangers = strangers
         self._loop = asyncio.get_running_loop()
         self._parser = Parser()
         self._queue_bytes = 0
@@ -165,7 +170,8 @@ class RedisConnection(asyncio.Protocol):
         if not is_stranger(self._gateway.logins, login):
             self._cancel_login_timer()
         elif self._login_timer is None:
-            self._login_timer, self._login_bytes = self._loop.call_later(LOGIN_TIMEOUT_S, self._login_is_due), 0
+            self._login_timer = self._loop.call_later(LOGIN_TIMEOUT_S, self._login_is_due, self._backlog_s(), 0.0)
+            self._login_bytes = 0
 
     def close(self) -> None:
         """Send the replies that are complete, and close. Commands in flight continue, but their replies are dropped."""
@@ -211,10 +217,18 @@ class RedisConnection(asyncio.Protocol):
                 self._login_bytes += size + LOGIN_STEP_BYTES * len(pipeline.queue)
         return bool(pipeline.queue)
 
-    def _login_is_due(self) -> None:
+    def _backlog_s(self) -> float:
+        return 0.0 if self._strangers is None else self._strangers.backlog_s
+
+    def _login_is_due(self, backlog_before_s: float, extended_s: float) -> None:
         self._note_certificate()
         self._cancel_login_timer()
-        if is_stranger(self._gateway.logins, self.session.login):
+        if not is_stranger(self._gateway.logins, self.session.login):
+            return
+        due_s = min(self._backlog_s() - backlog_before_s, LOGIN_EXTENSION_S_MAX)
+        if due_s > extended_s:
+            self._login_timer = self._loop.call_later(due_s - extended_s, self._login_is_due, backlog_before_s, due_s)
+        else:
             self._close_with(f"NOAUTH Authentication required within {LOGIN_TIMEOUT_S:g} s of connecting.")
 
     def _cancel_login_timer(self) -> None:

@@ -66,7 +66,7 @@ class RedisListener:
         host, port = parse_address(options.redis_listen)
 
         def factory() -> asyncio.BaseProtocol:
-            connection = RedisConnection(gateway, self._holdings)
+            connection = RedisConnection(gateway, self._holdings, strangers)
             return accepting(
                 connection,
                 lambda: is_stranger(gateway.logins, connection.session.login),

@@ -9,14 +9,16 @@ import pytest
 
 from raftkv.daemons.access.logins import STALE_FORWARDER
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.redis.connection import LOGIN_EXTENSION_S_MAX, RedisConnection
 from raftkv.daemons.redis.pipeline import HOLD_S
 from raftkv.daemons.redis.pubsub.bus import Link
 from raftkv.daemons.redis.session.login import LOADING, WRONGPASS
 from raftkv.protocol.errors import Unavailable
 from raftkv.protocol.limits import HELLO_BYTES_MAX, LOGIN_TIMEOUT_S
+from raftkv.protocol.strangers import Strangers
 from raftkv.protocol.users import ADMIN, CERTIFICATE, CHANNEL, READ, SCRIPT, WRITE, Mode, User
 from tests.daemons.redis.auth_rig import NO_KEY, NOAUTH, SECRET, AuthRig, with_users
-from tests.daemons.redis.rig import many
+from tests.daemons.redis.rig import FakeTransport, many
 
 APP = {b"a/": WRITE | CHANNEL, b"": SCRIPT}
 ROOT = {b"": ADMIN}
@@ -146,6 +148,22 @@ def test_a_client_has_limited_time_to_log_in() -> None:
         assert [client.transport.closed for client in clients] == [True, False, False]
         await asyncio.sleep(LOGIN_TIMEOUT_S)
         assert reset.transport.closed and not app.transport.closed and stranger.replies()[0].startswith("NOAUTH")
+
+    with_users(script, app=APP)
+
+
+@pytest.mark.parametrize("backlog_s", [5.0, 1e6])
+def test_the_backlog_of_the_daemon_extends_the_time_to_log_in(backlog_s: float) -> None:
+    async def script(rig: AuthRig) -> None:
+        strangers = Strangers(lambda: 0.0)
+        strangers.backlog_s = 100.0
+        connection = RedisConnection(rig.rig.gateway, rig.rig.holdings, strangers)
+        connection.connection_made(transport := FakeTransport(connection))
+        strangers.backlog_s += backlog_s
+        await asyncio.sleep(LOGIN_TIMEOUT_S + min(backlog_s, LOGIN_EXTENSION_S_MAX) - 1)
+        assert not transport.closed
+        await asyncio.sleep(2)
+        assert transport.closed
 
     with_users(script, app=APP)
 
