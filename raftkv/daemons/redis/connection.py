@@ -194,6 +194,12 @@ class RedisConnection(asyncio.Protocol):
 
     # ---- logging in
 
+    def needs_login(self) -> bool:
+        """Whether the client still has to log in. Call this after the TLS handshake, whose certificate may do that."""
+        if not self._has_data and self.transport is not None:
+            self._note_certificate()
+        return is_stranger(self._gateway.logins, self.session.login)
+
     def _note_certificate(self) -> None:
         """The TLS handshake ends after `connection_made`, and before the first data."""
         assert self.transport is not None

@@ -15,7 +15,7 @@ from raftkv.daemons.redis.gateway import Gateway
 from raftkv.daemons.redis.permissions import Forbidden
 from raftkv.daemons.redis.scripting.messages import Ask, Lacks
 from raftkv.daemons.redis.scripting.pool import Launch, ProcessWorker
-from raftkv.daemons.redis.session.login import Lack, is_stranger, refuse
+from raftkv.daemons.redis.session.login import Lack, refuse
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.errors import resolve
 from raftkv.daemons.redis.wire.parser import Request
@@ -69,7 +69,7 @@ class RedisListener:
             connection = RedisConnection(gateway, self._holdings, strangers)
             return accepting(
                 connection,
-                lambda: is_stranger(gateway.logins, connection.session.login),
+                connection.needs_login,
                 options.server_ssl,
                 accepts_plain=options.accepts_plain,
                 strangers=strangers,

@@ -89,6 +89,20 @@ def test_a_certificate_logs_in() -> None:
     with_users(script, app=APP)
 
 
+def test_an_idle_client_with_a_certificate_is_no_stranger() -> None:
+    """Admission control asks as soon as the TLS handshake has ended."""
+
+    async def script(rig: AuthRig) -> None:
+        rig.rig.logins.table.users["host"] = User((CERTIFICATE,), APP)
+        idle = rig.client()
+        idle.transport.common_name = "host"
+        assert not idle.connection.needs_login()
+        rig.change(Mode.ON)
+        assert await idle.call("ACL WHOAMI") == [b"host"] and rig.client().connection.needs_login()
+
+    with_users(script, Mode.TRIAL)
+
+
 @pytest.mark.parametrize("mode", list(Mode))
 def test_a_secret_replaces_an_optional_certificate_in_every_mode(mode: Mode, monkeypatch: pytest.MonkeyPatch) -> None:
     async def script(rig: AuthRig) -> None:
