@@ -221,6 +221,23 @@ def test_commands_wait_for_the_user_table() -> None:
     with_users(script, app=APP)
 
 
+def test_a_select_that_times_out_leaves_no_database() -> None:
+    """Many clients ignore the error of SELECT. With a certificate they would go on in database 0."""
+
+    async def script(rig: AuthRig) -> None:
+        logins, client = rig.rig.logins, rig.client()
+        logins.table.users["host"] = User((CERTIFICATE,), ROOT)
+        client.transport.common_name = "host"
+        logins.current.clear()
+        client.send("SELECT 3")
+        await asyncio.sleep(HOLD_S + 1)
+        logins.confirm()
+        loading, refused, *rest = await client.call("FLUSHDB", "SELECT 3", "GET k")
+        assert (loading, refused[:24], rest) == (LOADING, "ERR SELECT 3 was refused", [b"OK", None])
+
+    with_users(script)
+
+
 # ---- revocation
 
 

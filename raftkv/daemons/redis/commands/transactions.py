@@ -18,12 +18,12 @@ from raftkv.daemons.redis.execution.command import COSTLY_MAX, Command, Kind
 from raftkv.daemons.redis.execution.jobs import ExecJob, WatchJob
 from raftkv.daemons.redis.execution.view import View, check_key
 from raftkv.daemons.redis.scripting.messages import Step
-from raftkv.daemons.redis.session.login import NOAUTH, has_no_users
+from raftkv.daemons.redis.session.login import NOAUTH, NotReady, has_no_users
 from raftkv.daemons.redis.session.multi import WATCHED_MAX
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.errors import resolve
 from raftkv.daemons.redis.wire.parser import Request
-from raftkv.daemons.redis.wire.replies import OK, QUEUED, Refusal, Status
+from raftkv.daemons.redis.wire.replies import OK, QUEUED, Refusal, Status, shown
 from raftkv.protocol.holdings import NOTED_BYTES_MIN
 
 if TYPE_CHECKING:
@@ -58,12 +58,14 @@ def enqueue(gateway: Gateway, session: Session, command: Command) -> Status:
 
 
 def note_refusal(session: Session, request: Request, refusal: Refusal) -> Refusal:
-    """Apply what a request that was neither started nor queued means for the transaction. Return the reply."""
+    """Apply what a request that was neither started nor queued means for the session. Return the reply."""
     name = request[0].lower()
     session.multi.has_failed = True
     is_denied = str(refusal).startswith(("NOPERM ", "LOADING "))
     if name == b"watch" and len(request) > 1 and (is_denied or session.refused_database is not None):
         session.multi.is_unguarded = True
+    elif name == b"select" and isinstance(refusal, NotReady):
+        session.refused_database = shown(request[1])
     elif name == b"exec" and len(request) > 1:
         session.end_transaction()
         return Refusal("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command")
