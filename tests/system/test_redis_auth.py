@@ -17,7 +17,7 @@ from raftkv.protocol.users import CHANNEL, SCRIPT, WRITE, names_of
 from tests.daemons.redis.matrix import MATRIX, Grants
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp
-from tests.waiting import HANG_S
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -110,11 +110,15 @@ def test_redis_py_needs_only_key_permissions(secured: Secured, protocol: int) ->
         assert client.eval("return redis.call('get', 'a/1')", 0) == b"2"
         with pytest.raises(redis.exceptions.NoPermissionError):
             client.eval("return redis.call('get', 'b/k')", 0)
-    with pytest.raises(redis.AuthenticationError):
-        redis.Redis(
-            "127.0.0.1", secured.ports[0], username="app", password="wrong", protocol=protocol, retry=None
-        ).ping()
-    assert '"user": "app"' in secured.cluster.groups[1][0].log()
+
+    def fails_and_is_audited() -> bool:
+        with pytest.raises(redis.AuthenticationError):
+            redis.Redis(
+                "127.0.0.1", secured.ports[0], username="app", password="wrong", protocol=protocol, retry=None
+            ).ping()
+        return '"event": "login", "user": "app"' in secured.cluster.groups[1][0].log()
+
+    wait_until(fails_and_is_audited)  # earlier tests may have used up this second's audit records
 
 
 def test_a_revocation_disturbs_no_other_user(secured: Secured) -> None:
