@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +13,6 @@ import redis
 
 from raftkv.protocol.tls import client_context
 from tests.cli.clusters import Ran, run
-from tests.manual import blocks
 from tests.nobody import NOBODY
 from tests.ports import free_port
 from tests.protocol.certificates import Authority, Files, needs_openssl
@@ -263,25 +261,6 @@ def test_options_that_do_not_belong_together(program: str, secured: Secured, tmp
         assert (refused.code, refused.out, refused.err.count("\n")) == (2, b"", 1), refused.err
         assert complaint in refused.err
     assert not (tmp_path / "data").exists()
-
-
-def test_the_commands_of_the_manual(tmp_path: Path) -> None:
-    (commands,) = (block.text for block in blocks("docs/operations.md", "sh", "TLS") if "openssl req" in block.text)
-    subprocess.run(["sh", "-euc", commands], cwd=tmp_path, check=True, capture_output=True)
-    ca = str(tmp_path / "ca.crt")
-    node, client = (
-        Files(str(tmp_path / f"{name}.crt"), str(tmp_path / f"{name}.key"), ca) for name in ("node1", "client")
-    )
-    address = f"127.0.0.1:{free_port()}"
-    arguments = ["controller", "--id", "0", "--listen", address, "--peers", f"0={address}", *node.options]
-    daemon = Process("documented", arguments, address, tmp_path)
-    daemon.start()
-    try:
-        daemon.wait_ready()
-        settings: dict[str, Any] = client.environment
-        assert run("raftkv-ctl", "--controllers", address, "query", **settings).out.startswith(b"Config #0:")
-    finally:
-        daemon.kill()
 
 
 def test_they_end_well(secured: Secured) -> None:

@@ -33,6 +33,8 @@ class TableInvariant:
         daemon = process.daemon
         if daemon is None or (replica := daemon.replica) is None or replica.snapshots.installing:
             return
+        if replica.applier.is_stalled:  # the table has an entry that the applied index doesn't count yet
+            return
         table, applied = daemon.logins.table, replica.applied_index
         if self._seen.get(process) == (applied, table.num):
             return
