@@ -85,7 +85,7 @@ def stale_group(nemesis: Nemesis) -> Undo | None:
             nemesis.say(f"cut {group.name} from the controllers")
             cuts.append(cut_between(cluster.world.network, group.hosts, cluster.groups[0].hosts))
 
-    def mend() -> None:
+    def reconnect() -> None:
         while cuts:
             cuts.pop()()
 
@@ -108,7 +108,7 @@ def stale_group(nemesis: Nemesis) -> Undo | None:
                 await asyncio.sleep(0 if is_over else draw(nemesis.rng, AWAY_S))
                 nemesis.say(f"{group.name} joins again")
                 joined = await client.join({group.gid: group.present_addresses})
-                mend()
+                reconnect()
                 await until(lambda: config_num() >= joined)
                 cut()
                 nemesis.later(PROBE_AFTER_S, wake_probers)
@@ -118,7 +118,7 @@ def stale_group(nemesis: Nemesis) -> Undo | None:
     def undo() -> None:
         nonlocal is_over
         is_over = True
-        mend()
+        reconnect()
 
     cluster.stranger(main)
     return undo
