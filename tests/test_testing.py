@@ -188,7 +188,7 @@ def test_it_ends_with_its_owner_although_a_fork_lives_on(number):
 def test_it_ends_with_an_owner_that_is_killed_during_the_start(temporary):
     code = "import raftkv.testing\nwith raftkv.testing.cluster(): input()"
     with subprocess.Popen(python(code), stdin=subprocess.PIPE) as owner:
-        wait_until(lambda: list(temporary.iterdir()))
+        wait_until(lambda: any(temporary.glob("raftkv-test-*")))  # not the file with which tempfile probes TMPDIR
         owner.kill()
     wait_until(lambda: not list(temporary.iterdir()))
 
