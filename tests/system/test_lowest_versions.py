@@ -20,11 +20,12 @@ ROOT = Path(__file__).parents[2]
 SCRIPT = b"put a 1\nbegin\nappend a 2\nput b x\ncommit\nget a\nscan\n"
 
 
-def lowest(requirement: str) -> str:
-    """`name==version` of a requirement's lower bound."""
-    found = re.match(r"([\w.-]+)>=([\d.]+)", requirement)
-    assert found is not None, f"{requirement} has no lower bound"
-    return f"{found[1]}=={found[2]}"
+def lowest(requirements: list[str]) -> str:
+    """Return pip constraints that pin each package to its lower bound. A package may have several requirements."""
+    bounds = {found[1]: found[2] for line in requirements if (found := re.match(r"([\w.-]+)>=([\d.]+)", line))}
+    unbounded = {re.split(r"[^\w.-]", line)[0] for line in requirements} - bounds.keys()
+    assert not unbounded, f"no lower bound: {unbounded}"
+    return "".join(f"{name}=={version}\n" for name, version in bounds.items())
 
 
 @pytest.mark.release
@@ -32,7 +33,7 @@ def lowest(requirement: str) -> str:
 def test_the_lowest_versions_carry_a_cluster(tmp_path: Path) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     constraints = tmp_path / "constraints.txt"
-    constraints.write_text("".join(f"{lowest(requirement)}\n" for requirement in project["dependencies"]))
+    constraints.write_text(lowest(project["dependencies"]))
     binaries = tmp_path / "venv" / "bin"
 
     def run(program: str, *arguments: str, stdin: bytes = b"", cwd: Path = tmp_path, **environment: str) -> bytes:
@@ -63,5 +64,11 @@ def test_the_lowest_versions_carry_a_cluster(tmp_path: Path) -> None:
         [shardkv] = [process for process in processes if process["gid"] == 1 and process["role"] == "shardkv"]
         with urllib.request.urlopen(f"http://{shardkv['metrics']}/metrics", timeout=HANG_S) as answer:
             assert b"raftkv_raft_is_leader 1.0" in answer.read()
+    finally:
+        run("raftkv", "local", "down", "--wipe", *where)
+
+    try:
+        run("raftkv", "local", "up", "--secure", *where, *shape[:-2])
+        assert run("raftkv-kv", stdin=b"put a 1\nget a\n", RAFTKV_DATA_DIR=where[1]).splitlines()[-1] == b"1"
     finally:
         run("raftkv", "local", "down", "--wipe", *where)
