@@ -49,6 +49,18 @@ def run(*arguments: str | bytes, stdin: bytes = b"", timeout_s: float = HANG_S, 
     return Ran(done.returncode, done.stdout, done.stderr.decode())
 
 
+def until_measured(bench, is_complete=lambda ran: True) -> Ran:
+    """Call `bench("--duration", seconds)` with growing durations, because a stall can take up all of a short run.
+
+    Return the first run that is complete or that failed for another reason, or else the last one.
+    """
+    for duration in ("0.3", "3", "30"):
+        ran = bench("--duration", duration)
+        if "no request succeeded" not in ran.err and (ran.code or is_complete(ran)):
+            break
+    return ran
+
+
 def until_it_works(script: str, environment: dict[str, str]) -> str:
     """Type a command again until it succeeds, as its user would while daemons start; what it prints then."""
     deadline_s = time.monotonic() + HANG_S

@@ -8,6 +8,7 @@ import re
 import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import ANY
@@ -16,7 +17,7 @@ import pexpect
 import pytest
 
 from raftkv.bench.scenarios import SCENARIOS
-from tests.cli.clusters import BIN, Ran, clean_environment, run
+from tests.cli.clusters import BIN, Ran, clean_environment, run, until_measured
 from tests.nobody import NOBODY
 from tests.system.cluster import Cluster
 from tests.waiting import HANG_S, wait_until
@@ -41,12 +42,13 @@ def reports(controllers: str) -> dict[str, Ran]:
 
     def measure(scenario: str) -> Ran:
         more = ("--rate", "100") if scenario == "get-hot" else ("--processes", "1")
-        for duration in ("0.3", "3", "30"):  # a stall may take up all of a short run
-            ran = bench(controllers, "--scenario", scenario, *SHORT, *more, "--duration", duration, "-o", "json")
-            operations = json.loads(ran.out)["operations"] if ran.code == 0 else {}
-            if ran.code or all(operations.get(name, {}).get("done") for name in SCENARIOS[scenario].mix):
-                break
-        return ran
+
+        def has_every_operation(ran: Ran) -> bool:
+            operations = json.loads(ran.out)["operations"]
+            return all(operations.get(name, {}).get("done") for name in SCENARIOS[scenario].mix)
+
+        options = ("--scenario", scenario, *SHORT, *more, "-o", "json")
+        return until_measured(partial(bench, controllers, *options), has_every_operation)
 
     with ThreadPoolExecutor(AT_ONCE) as pool:
         return dict(zip(SCENARIOS, pool.map(measure, SCENARIOS), strict=True))
@@ -116,13 +118,13 @@ def test_a_scenario_measures_something(reports: dict[str, Ran], scenario: str) -
 def test_the_plain_report_and_cleaning_up(controllers: str, tmp_path: Path) -> None:
     chart = tmp_path / "chart.png"
     options = ("--scenario", "ycsb-a", *SHORT, "--chart", str(chart), "--cleanup")
-    for duration in ("0.5", "5", "30"):
-        ran = bench(controllers, *options, "--duration", duration)
-        assert ran.code == 0, ran.err
-        if re.search(rb"\nread +[1-9].*\nupdate +[1-9]", ran.out):
-            break
+    has_both = re.compile(rb"\nread +[1-9].*\nupdate +[1-9]")
+    ran = until_measured(partial(bench, controllers, *options), lambda ran: has_both.search(ran.out))
+    assert ran.code == 0, ran.err
     lines = ran.out.decode().splitlines()
-    assert lines[0] == f"ycsb-a: 4 clients in 2 processes, closed loop, {duration} s after 0.1 s of warm-up"
+    assert re.fullmatch(
+        r"ycsb-a: 4 clients in 2 processes, closed loop, (0\.3|3|30) s after 0\.1 s of warm-up", lines[0]
+    )
     assert lines[1] == "400 keys, values of 100 bytes; 2 groups, 10 shards; seed 1"
     assert lines[3].split("  ")[-6:] == ["mean ms", "p50 ms", "p95 ms", "p99 ms", "p99.9 ms", "max ms"]
     assert [line.split()[0] for line in lines[4:7]] == ["total", "read", "update"]

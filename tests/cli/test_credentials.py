@@ -5,12 +5,13 @@ import os
 import pty
 import subprocess
 import sys
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
 import raftkv
-from tests.cli.clusters import clean_environment, run
+from tests.cli.clusters import clean_environment, run, until_measured
 from tests.cli.test_quick import ALLOWED, ENTRY_POINT, LIST_IMPORTS, PATIENT
 from tests.waiting import HANG_S
 
@@ -97,8 +98,8 @@ def test_top_reports_a_missing_permission_and_works_with_the_key(world):
 
 
 def test_bench_logs_in_and_reports_no_secret(world):
-    options = "--scenario put --duration 0.2 --warmup 0 --keys 10 --processes 1 --clients 1 -o json"
-    ran = world.run("raftkv", "bench", *options.split(), "--password-file", world.file)
+    options = "--scenario put --warmup 0 --keys 10 --processes 1 --clients 1 -o json"
+    ran = until_measured(partial(world.run, "raftkv", "bench", *options.split(), "--password-file", world.file))
     assert ran.code == 0, ran.err
     assert json.loads(ran.out)["totals"]["done"] > 0
 

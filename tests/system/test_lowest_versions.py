@@ -9,11 +9,13 @@ import subprocess
 import sys
 import tomllib
 import urllib.request
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from tests.cli.clusters import clean_environment
+from tests.cli import clusters
+from tests.cli.clusters import clean_environment, until_measured
 from tests.waiting import HANG_S
 
 ROOT = Path(__file__).parents[2]
@@ -59,7 +61,9 @@ def test_the_lowest_versions_carry_a_cluster(tmp_path: Path) -> None:
             b"12", b"a\t12", b"b\tx",
         ]  # fmt: skip
         assert b"healthy" in run("raftkv-ctl", "status", RAFTKV_CONTROLLERS=controllers)
-        assert run("raftkv", "bench", "--duration", "1", "--scenario", "put", "--controllers", controllers)
+        bench = (str(binaries / "raftkv"), "bench", "--scenario", "put", "--controllers", controllers)
+        ran = until_measured(partial(clusters.run, *bench))
+        assert (ran.code, bool(ran.out)) == (0, True), ran.err
         processes = json.loads(run("raftkv", "local", "status", "-o", "json", *where))["processes"]
         [shardkv] = [process for process in processes if process["gid"] == 1 and process["role"] == "shardkv"]
         with urllib.request.urlopen(f"http://{shardkv['metrics']}/metrics", timeout=HANG_S) as answer:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,7 +13,7 @@ import pytest
 import redis
 
 from raftkv.protocol.tls import client_context
-from tests.cli.clusters import Ran, run
+from tests.cli.clusters import Ran, run, until_measured
 from tests.nobody import NOBODY
 from tests.ports import free_port
 from tests.protocol.certificates import Authority, Files, needs_openssl
@@ -118,11 +119,9 @@ def test_values_transactions_and_moving_shards(secured: Secured) -> None:
 
 def test_a_load(secured: Secured) -> None:
     words = ("bench", "--scenario", "ycsb-a", "--keys", "50", "--warmup", "0", "-o", "json", "--cleanup")
-    for duration in ("0.3", "3", "30"):  # a stall may take up all of a short run
-        done = secured.run("raftkv", *words, "--duration", duration)
-        assert done.code == 0, done.err
-        if (totals := json.loads(done.out)["totals"])["done"]:
-            break
+    done = until_measured(partial(secured.run, "raftkv", *words))
+    assert done.code == 0, done.err
+    totals = json.loads(done.out)["totals"]
     assert totals["done"] > 0 and totals["errors"] == {}
     assert "deleted 50 keys" in done.err
 
