@@ -18,21 +18,25 @@ _NAMES = {
     "client.kv": "ExpiringValue RaftKV Value",
     "client.losses": "Forecast",
     "client.members": "MemberChange",
+    "client.recipes": "KeptKey Leader Lock",
     "client.sync": "SyncControllers SyncRaftKV",
     "client.sync_transactions": "SyncTransaction",
+    "client.sync_watch": "SyncKeptKey SyncLock SyncWatch",
     "client.transactions": "Transaction TxnPhase",
     "client.txn_status": "TxnStatus",
     "client.users": "Grant UserChange UserInfo Users",
     "client.values": "Values",
+    "client.watch.events": "Change Changes Event Progress Reset Synced",
+    "client.watch.stream": "Watch",
     "machines.shard_map": "ShardMap",
     "machines.slots": "shard_of",
     "protocol.credentials": "ClusterKey",
     "protocol.errors": """
         Aborted BadCounter BadRequest BadShard BadVersion Busy CasMismatch CommitUnknown Conflict ConnectFailed
         ConnectionLost Denied DrainOver Expired GroupExists HandshakeRefused Interrupted LastGroup ListLost Locked
-        Malformed MigrationRefused NoAnswer NoSuchConfig NoSuchGroup NotAuthenticated NotHolder NotLeader
-        OutcomeUnknown RaftKVError ReplicaMustBeReplaced ServerError ShuttingDown StatusWithheld Superseded Timeout
-        TlsRefused TooLarge TooOld Unavailable Unconfirmed VersionMismatch WrongCluster WrongGroup WrongPeer
+        LockLost LockTimeout Malformed MigrationRefused NoAnswer NoSuchConfig NoSuchGroup NotAuthenticated NotHolder
+        NotLeader OutcomeUnknown RaftKVError ReplicaMustBeReplaced ServerError ShuttingDown StatusWithheld Superseded
+        Timeout TlsRefused TooLarge TooOld Unavailable Unconfirmed VersionMismatch WrongCluster WrongGroup WrongPeer
     """,
     "protocol.member_messages": "MemberOp",
     "protocol.tls": "BadTls client_context",

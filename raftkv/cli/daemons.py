@@ -24,6 +24,7 @@ from raftkv.daemons.options import (
 )
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -194,6 +195,9 @@ def controller(**options: Any) -> int:
 @option("--controllers", type=AddressesType(), required=True, help="Controller addresses.")
 @option(
     "--move-bytes-per-s", type=int, default=MOVE_BYTES_PER_S_DEFAULT, help="Rate limit for incoming shard migrations."
+)
+@option(
+    "--watch-history-bytes", type=int, default=WATCH_HISTORY_BYTES_DEFAULT, help="Memory for changes that watches read."
 )
 @option("--redis-listen", metavar="HOST:PORT", help="Address to listen on for Redis clients.")
 @option(

@@ -8,6 +8,9 @@ Public API (imported from `raftkv`; see docs/python.md):
     controllers        `Controllers`: the shard map, and the status of any daemon
     sync               blocking, thread-safe versions of both
     sync_transactions  blocking transactions
+    watch              watches
+    recipes            named locks, elections and kept keys
+    sync_watch         blocking versions of both
     values             read results, and argument validation
 
 Administration: users (changes users, and waits for the replicas to confirm).

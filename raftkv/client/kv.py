@@ -58,8 +58,10 @@ if TYPE_CHECKING:
 
     # Imported where they are used: a program that uses no transactions starts faster without them.
     from raftkv.client.attempts import Attempts
+    from raftkv.client.recipes import KeptKey, Leader, Lock
     from raftkv.client.transactions import Transaction
     from raftkv.client.txn_status import TxnStatus
+    from raftkv.client.watch.stream import Watch
 
 T = TypeVar("T")
 
@@ -305,6 +307,67 @@ class RaftKV:
                 )
 
             return await scanner.total(delete, progress)
+
+    # ---- watches, locks and elections
+
+    def watch(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        key: bytes | str | None = None,
+        initial: bool = False,
+        after: str | None = None,
+        keys_only: bool = False,
+    ) -> Watch:
+        """Return a stream of the changes of `key`, or of all keys with `prefix`. Use it as a context manager.
+
+        It yields `Changes`, `Reset`, `Synced` and `Progress`. Every committed change is delivered, in order per shard,
+        or else a `Reset` and the current pairs are. The watch begins when it is entered, or after the event whose token
+        is `after`. With `initial` and no token, it first lists the current pairs. `keys_only` omits values.
+        """
+        from raftkv.client.watch.stream import Watch
+
+        return Watch(
+            self._cluster, prefix, key, initial=initial, after=after, keys_only=keys_only, any_replica=self._any_replica
+        )
+
+    def lock(self, name: bytes | str, *, ttl_s: float = 10.0, wait_s: float | None = None) -> Lock:
+        """Return the lock with this name, which is a key. Use it as a context manager.
+
+        Entering waits until the lock is free, or raises LockTimeout after `wait_s`. The lock is renewed in the
+        background, and expires `ttl_s` after its holder has died. A paused holder may not notice in time that it has
+        lost the lock, so protect resources with `fence`, or with a transaction's `guard`.
+        """
+        from raftkv.client.recipes import Lock
+
+        return Lock(self, name, None, ttl_s, wait_s)
+
+    def campaign(
+        self, name: bytes | str, value: bytes | str, *, ttl_s: float = 10.0, wait_s: float | None = None
+    ) -> Lock:
+        """Like `lock`, but publish `value` to `observe` while holding the lock: the holder is the election's leader."""
+        from raftkv.client.recipes import Lock
+
+        return Lock(self, name, as_value(value), ttl_s, wait_s)
+
+    async def observe(self, name: bytes | str) -> AsyncGenerator[Leader | None, None]:
+        """Yield the election's current leader, or None if it has none, and then each change. Raise as `watch` does."""
+        from raftkv.client.recipes import Leaders
+
+        leaders = Leaders(as_key(name))
+        async with self.watch(key=name, initial=True) as watch:
+            async for event in watch:
+                for leader in leaders.take(event):
+                    yield leader
+
+    def keep(self, key: bytes | str, value: bytes | str, *, ttl_s: float = 10.0) -> KeptKey:
+        """Return a context manager that stores the pair, keeps it from expiring, and deletes it at the end.
+
+        An existing value is overwritten. If the process dies, the key expires within `ttl_s`.
+        """
+        from raftkv.client.recipes import KeptKey
+
+        return KeptKey(self, key, value, ttl_s)
 
     # ---- single shards
 

@@ -132,6 +132,7 @@ class Call:
         "unknown",
         "unreached",
         "visited",
+        "wait_s",
     )
 
     def __init__(
@@ -162,6 +163,8 @@ class Call:
         self.is_lost = False
         self.unreached: set[str] = set()
         self.silences = 0
+        self.wait_s = 0.0
+        """How long the server may hold an attempt on purpose, as it does with a long poll."""
         self.mute_s = float("-inf")
         self.asked_gid = 0
         self.silent_gid = 0
@@ -181,7 +184,7 @@ class Call:
     def attempt_s(self, now: float) -> float:
         """Return how long the next attempt may wait for its answer, in seconds."""
         patience_s = attempt_timeout_s(self.timeout_s, self.is_write) * (2.0 if self.silences else 1.0)
-        return min(patience_s, self.deadline - now)
+        return min(patience_s + self.wait_s, self.deadline - now)
 
     def has_time(self, now: float) -> bool:
         """Whether there is time for another attempt.

@@ -145,6 +145,19 @@ class Router:
                     "add one with `raftkv-ctl Join GID:ADDR,…`"
                 ) from error
 
+    async def group_route(self, call: Call, gid: int) -> Route:
+        """Return the route to a group, which may have left the map. Raise Unavailable if its addresses are unknown."""
+        shard_map = self._map if self._map is not None else await self.shard_map(call)
+        group = self._groups.get(gid) or self._departed.get(gid)
+        if group is None or (call.last_error is not None and _all_gone(call, group)):
+            call.unreached.clear()
+            if group is None or call.is_lost or asyncio.get_running_loop().time() - self._looked_at >= REFRESH_S_MIN:
+                await self.look_again(call)
+            group = self._groups.get(gid) or self._departed.get(gid) or await self._find(call, gid)
+        if group is None:
+            raise call.unavailable(f"group {gid} is not in any recent configuration")
+        return Route(shard_map.num, group)
+
     def cached_route(self, key: bytes) -> tuple[ShardMap, int, Replicas] | None:
         """Return the cached map, the key's shard and its group; None if they aren't known. Any thread may call this."""
         shard_map = self._map
@@ -211,14 +224,14 @@ class Router:
         group = self._coordinators.get(gid)
         if group is not None and _all_gone(call, group):
             call.unreached.clear()
-            await self._look_again(call)
+            await self.look_again(call)
             group = self._coordinators.get(gid)
         if group is None:
             raise call.judge_final(call.unavailable(f"coordinator group {gid} is no longer registered"))
         assert self._map is not None
         return Route(self._map.num, group)
 
-    async def _look_again(self, call: Call) -> None:
+    async def look_again(self, call: Call) -> None:
         """Fetch the map and all addresses again, if a controller answers soon."""
         now = asyncio.get_running_loop().time()
         timeout_s = min(EARLIER_MAP_WAIT_S, call.deadline - now)
@@ -322,7 +335,7 @@ class Router:
         call.unreached.clear()
         call.last_error = None  # it is dealt with here
         if call.is_lost or asyncio.get_running_loop().time() - self._looked_at >= REFRESH_S_MIN:
-            await self._look_again(call)
+            await self.look_again(call)
         present = self._holders.get(shard) or self._groups.get((self._map or shard_map).owner(shard))
         if call.is_lost or present is not group:
             return

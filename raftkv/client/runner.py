@@ -17,14 +17,18 @@ import contextlib
 import os
 import signal
 import threading
+import weakref
 from collections.abc import Callable, Coroutine
 from types import FrameType
 from typing import Any, Protocol, TypeVar
 
 from raftkv.client import forks
-from raftkv.protocol.errors import Interrupted, Unavailable
+from raftkv.protocol.errors import Interrupted, RaftKVError, Unavailable
 
 T = TypeVar("T")
+
+LOOK_S = 1.0
+"""How often a background thread checks whether the program has dropped the object that it works for."""
 
 REENTERED = (
     "the client is not reentrant: a signal handler or callback can't use it during another call in the same thread"
@@ -120,6 +124,22 @@ class Runner:
         if self._process != os.getpid():
             self.begin_anew()
         return self._run(coroutine, closes=False, is_entered=is_entered)
+
+    def keep_running(self, until: asyncio.Future[Any], owner: object, stop: Callable[[], object], name: str) -> None:
+        """Start a thread that drives the loop until `until` is done. Call `stop` if the program drops `owner`."""
+        alive = weakref.ref(owner)
+
+        async def wait() -> None:
+            while not until.done():
+                await asyncio.wait([until], timeout=LOOK_S)
+                if alive() is None:
+                    stop()
+
+        def drive() -> None:
+            with contextlib.suppress(RaftKVError, asyncio.CancelledError):  # the client was closed
+                self.run(wait())
+
+        threading.Thread(target=drive, name=name, daemon=True).start()
 
     def close(self) -> None:
         """Close the client. Requests of other threads fail, and are over when this returns."""

@@ -225,7 +225,7 @@ class Scanner:
     async def _shards(self) -> Sequence[int]:
         """Return the shards that may have keys with the prefix."""
         count = (await self._cluster.router.shard_map(self._cluster.call("scan", self._named))).shards
-        return [shard_of(self._prefix, count)] if _has_tag(self._prefix) else range(count)
+        return [shard_of(self._prefix, count)] if has_tag(self._prefix) else range(count)
 
 
 def _key_before(key: bytes) -> bytes:
@@ -233,7 +233,7 @@ def _key_before(key: bytes) -> bytes:
     return key[:-1] if key[-1] == 0 else (key[:-1] + bytes([key[-1] - 1])).ljust(KEY_BYTES_MAX, b"\xff")
 
 
-def _has_tag(prefix: bytes) -> bool:
+def has_tag(prefix: bytes) -> bool:
     """Whether `prefix` has a whole hash tag, like {user1}. Then all keys that begin with it are in one shard."""
     opened = prefix.find(b"{")
     return opened >= 0 and prefix.find(b"}", opened + 1) > opened + 1

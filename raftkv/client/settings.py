@@ -173,7 +173,7 @@ CLIENT_KEYS = {
 DAEMON_KEYS = {
     "controllers": _addresses,
     **dict.fromkeys(("snapshot_entries", "snapshot_bytes", "snapshot_bytes_per_s"), _number),
-    **dict.fromkeys(("cache_bytes", "move_bytes_per_s"), _number),
+    **dict.fromkeys(("cache_bytes", "move_bytes_per_s", "watch_history_bytes"), _number),
     **dict.fromkeys(("reads", "log_level", "log_format", "cluster_key", "tls_mode", "tls_clients"), _text),
     **_TLS_KEYS,
 }

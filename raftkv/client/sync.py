@@ -30,7 +30,9 @@ if TYPE_CHECKING:
     import ssl
 
     from raftkv.client.losses import Forecast
+    from raftkv.client.recipes import Leader
     from raftkv.client.sync_transactions import SyncTransaction
+    from raftkv.client.sync_watch import SyncKeptKey, SyncLock, SyncWatch
     from raftkv.client.txn_status import TxnStatus
     from raftkv.client.users import UserChange, Users
     from raftkv.machines.shard_map import ShardMap
@@ -216,6 +218,63 @@ class SyncRaftKV:
         some keys may have been deleted, and it is safe to repeat the call. `progress` is as in `count`.
         """
         return self._runner.run(self._kv.delete_prefix(prefix, progress=progress))
+
+    def watch(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        key: bytes | str | None = None,
+        initial: bool = False,
+        after: str | None = None,
+        keys_only: bool = False,
+    ) -> SyncWatch:
+        """Return a stream of the changes of `key`, or of all keys with `prefix`. Use it as a context manager.
+
+        It yields `Changes`, `Reset`, `Synced` and `Progress`. Every committed change is delivered, in order per shard,
+        or else a `Reset` and the current pairs are. The watch begins when it is entered, or after the event whose token
+        is `after`. With `initial` and no token, it first lists the current pairs. `keys_only` omits values.
+        """
+        from raftkv.client.sync_watch import SyncWatch
+
+        watch = self._kv.watch(prefix, key=key, initial=initial, after=after, keys_only=keys_only)
+        return SyncWatch(watch, self._runner)
+
+    def lock(self, name: bytes | str, *, ttl_s: float = 10.0, wait_s: float | None = None) -> SyncLock:
+        """Return the lock with this name, which is a key. Use it as a context manager.
+
+        Entering waits until the lock is free, or raises LockTimeout after `wait_s`. The lock is renewed in the
+        background, and expires `ttl_s` after its holder has died. A paused holder may not notice in time that it has
+        lost the lock, so protect resources with `fence`, or with a transaction's `guard`.
+        """
+        from raftkv.client.sync_watch import SyncLock
+
+        return SyncLock(self._kv.lock(name, ttl_s=ttl_s, wait_s=wait_s), self._runner)
+
+    def campaign(
+        self, name: bytes | str, value: bytes | str, *, ttl_s: float = 10.0, wait_s: float | None = None
+    ) -> SyncLock:
+        """Like `lock`, but publish `value` to `observe` while holding the lock: the holder is the election's leader."""
+        from raftkv.client.sync_watch import SyncLock
+
+        return SyncLock(self._kv.campaign(name, value, ttl_s=ttl_s, wait_s=wait_s), self._runner)
+
+    def observe(self, name: bytes | str) -> Generator[Leader | None, None, None]:
+        """Yield the election's current leader, or None if it has none, and then each change. Raise as `watch` does."""
+        from raftkv.client.recipes import Leaders
+
+        leaders = Leaders(as_key(name))
+        with self.watch(key=name, initial=True) as watch:
+            for event in watch:
+                yield from leaders.take(event)
+
+    def keep(self, key: bytes | str, value: bytes | str, *, ttl_s: float = 10.0) -> SyncKeptKey:
+        """Return a context manager that stores the pair, keeps it from expiring, and deletes it at the end.
+
+        An existing value is overwritten. If the process dies, the key expires within `ttl_s`.
+        """
+        from raftkv.client.sync_watch import SyncKeptKey
+
+        return SyncKeptKey(self._kv.keep(key, value, ttl_s=ttl_s), self._runner)
 
     def transaction(self) -> SyncTransaction:
         """Return a new transaction, which is atomic and strictly serializable. Use it as a context manager.

@@ -8,25 +8,21 @@ running however long the application takes between calls.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import inspect
-import threading
-import weakref
 from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from raftkv.client.attempts import Attempts
 from raftkv.client.runner import Runner
 from raftkv.client.transactions import Transaction, TxnPhase
 from raftkv.client.values import Value, as_keys
-from raftkv.protocol.errors import Aborted, Conflict, RaftKVError
+from raftkv.protocol.errors import Aborted, Conflict
+
+if TYPE_CHECKING:
+    from raftkv.client.sync_watch import SyncKeptKey
 
 T = TypeVar("T")
-
-LOOK_S = 1.0
-"""How often the thread that keeps a transaction's locks looks whether the transaction object still exists. If not,
-nobody can end the transaction any more, and the heartbeat stops."""
 
 
 class SyncTransaction:
@@ -104,6 +100,14 @@ class SyncTransaction:
         self._runner.run(self._txn.lock(*keys))
         self._keep_locks()
 
+    def guard(self, held: SyncKeptKey) -> None:
+        """Commit only if `held`, a named lock or kept key of this client, is still held. Otherwise raise LockLost.
+
+        The servers check this atomically with the commit, so a holder that was paused can't write after its successor.
+        """
+        held.check()
+        self._txn.guard(held._kept)
+
     def commit(self) -> None:
         """Apply all writes atomically.
 
@@ -129,24 +133,7 @@ class SyncTransaction:
         heartbeat = self._txn.heartbeat
         if heartbeat is not None and heartbeat is not self._kept:
             self._kept = heartbeat
-            arguments = (self._runner, heartbeat, weakref.ref(self))
-            threading.Thread(target=_keep, args=arguments, name="locks of a transaction", daemon=True).start()
-
-
-def _keep(runner: Runner, heartbeat: asyncio.Task[None], owner: weakref.ref[SyncTransaction]) -> None:
-    """Run the event loop until the heartbeat of a transaction's locks ends.
-
-    Cancel the heartbeat if the program has dropped the transaction object.
-    """
-
-    async def until_it_ends() -> None:
-        while not heartbeat.done():
-            await asyncio.wait([heartbeat], timeout=LOOK_S)
-            if owner() is None:
-                heartbeat.cancel()
-
-    with contextlib.suppress(RaftKVError, asyncio.CancelledError):  # the client was closed
-        runner.run(until_it_ends())
+            self._runner.keep_running(heartbeat, self, heartbeat.cancel, "locks of a transaction")
 
 
 def run_transaction(attempts: Attempts, runner: Runner, body: Callable[[SyncTransaction], T]) -> T:

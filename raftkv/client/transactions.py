@@ -14,12 +14,13 @@ and wrote nothing; `RaftKV.run_transaction` then retries automatically.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from collections.abc import Iterable
 from enum import Enum
 from functools import partial
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftkv.client.advisory_locks import AdvisoryLocks, Found
 from raftkv.client.cluster import Cluster, bad_reply
@@ -61,6 +62,9 @@ from raftkv.protocol.errors import (
 )
 from raftkv.protocol.limits import ID_BYTES, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.messages import TELL_CONTENDED, UNCONFIRMED, ReadOp
+
+if TYPE_CHECKING:
+    from raftkv.client.recipes import KeptKey
 
 CONFLICT_KEYS_MAX = 100
 CHECKS_AT_ONCE = 16
@@ -118,6 +122,7 @@ class Transaction:
         """How many keys are read, locked or written: at most TXN_KEYS_MAX."""
         self._locked: dict[bytes, None] = {}
         self._locks: Locks | None = None
+        self._guards: dict[KeptKey, None] = {}
         self._process = 0
         """The id of the process in which the transaction has begun. It can't go on in the child of a fork."""
         self.timeout_s = cluster.timeout_s
@@ -310,6 +315,17 @@ class Transaction:
         for shard in sorted(by_shard):
             await self._lock_at(shard, by_shard[shard])
 
+    def guard(self, held: KeptKey) -> None:
+        """Commit only if `held`, a named lock or kept key of this client, is still held. Otherwise raise LockLost.
+
+        The servers check this atomically with the commit, so a holder that was paused can't write after its successor.
+        """
+        self._check_open()
+        if held._store._cluster is not self._cluster:
+            raise BadRequest("the lock belongs to another client; begin the transaction with the client that holds it")
+        held.check()
+        self._guards[held] = None
+
     async def _queue_for(self, keys: list[bytes]) -> bool:
         """Wait for advisory locks on the keys. Return False if a group's release has no such locks."""
         self._advisory = AdvisoryLocks(self._cluster, self._txid)
@@ -323,6 +339,33 @@ class Transaction:
         call is cancelled or interrupted, `phase` reports the transaction's state.
         """
         self._check_open()
+        await (self._commit_guarded() if self._guards else self._commit())
+
+    async def _commit_guarded(self) -> None:
+        """Commit as if the transaction had read the key of each guard, at the version that its holder wrote last."""
+        unread = [held.key for held in self._guards if held.key not in self._versions]
+        self._is_confirmed = False
+        try:
+            async with contextlib.AsyncExitStack() as pins:
+                for held in self._guards:
+                    await self._note_version(held.key, await pins.enter_async_context(held._pinned()))
+                self._check_open()
+                await self._commit()
+        except Conflict as conflict:
+            for held in self._guards:
+                if held.key in conflict.keys:
+                    await held._verify()
+                    held.check()
+            raise
+        except BaseException as error:
+            if self._phase is TxnPhase.OPEN:
+                await self._fail(error)
+            raise
+        finally:
+            for key in unread:  # a retry must not lock them, which would block renewals
+                self._versions.pop(key, None)
+
+    async def _commit(self) -> None:
         locks = self._locks
         assert locks is not None
         self._phase = TxnPhase.COMMITTING

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from raftkv.machines.slots import SLOTS
 from raftkv.protocol.addresses import format_address, is_any_host, parse_address
 from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT, WATCH_HISTORY_BYTES_MIN
 from raftkv.raft.config import LEASE_MS_MAX
 from raftkv.storage.wal import SEGMENT_BYTES
 
@@ -59,6 +60,7 @@ class DaemonOptions:
     - With `redis_listen` the replica serves Redis clients, too. If `redis_mode` is 'cluster', it sends them to the
       leaders of their keys.
     - `move_bytes_per_s` bounds how fast the group copies shards that move to it.
+    - `watch_history_bytes` bounds the memory in which the replica keeps recent changes for watchers.
     - With `tls` every connection is encrypted.
     - `tls_mode` is a step towards that: "accept" also accepts plain connections and dials without TLS, "dial" also
       accepts them and dials with TLS. With `tls_clients` "optional", a client may present a secret instead of a
@@ -98,6 +100,7 @@ class DaemonOptions:
     cluster_key: ClusterKey | None = None
     auth: str = "off"
     audit_log: str | None = None
+    watch_history_bytes: int = WATCH_HISTORY_BYTES_DEFAULT
 
     def __post_init__(self) -> None:
         if self.role not in ("controller", "shardkv", "coordinator"):
@@ -140,6 +143,8 @@ class DaemonOptions:
             raise BadOptions(f"--snapshot-bytes-per-s must be at least {SNAPSHOT_BYTES_PER_S_MIN}")
         if self.move_bytes_per_s < 1:
             raise BadOptions("--move-bytes-per-s must be at least 1")
+        if self.watch_history_bytes < WATCH_HISTORY_BYTES_MIN:
+            raise BadOptions(f"--watch-history-bytes must be at least {WATCH_HISTORY_BYTES_MIN}")
         if self.reads not in ("readindex", "lease"):
             raise BadOptions(f"--reads must be readindex or lease, not {self.reads!r}")
         self._check_timing()

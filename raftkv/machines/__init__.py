@@ -6,6 +6,7 @@ Shard groups:
     keyspace       the only reader and writer of value rows; expiry holds its index of expiring keys
     kv_writes      client writes outside transactions; counters has the arithmetic of INCR, clearing plans CLEAR
     kv_reads       client reads and scans, and reads of a whole shard for a backup
+    history        the recent changes, in memory; watch_reads answers watchers' polls from them
     records        record types for read results and written values
     shards         the group's shards and the ownership history; shard_states has the state transition table
     configs        applies the controllers' configurations

@@ -14,6 +14,7 @@ from raftkv.machines.results import OK, UNAVAILABLE, Result, bad_request
 from raftkv.machines.rows import Incarnation, ShardMeta
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardEvent, ShardState
+from raftkv.protocol.levels import FENCES_LEVEL
 from raftkv.protocol.losses import NO_LOSS, Loss
 from raftkv.protocol.restores import CLOSED
 
@@ -88,7 +89,8 @@ class Configs:
             self._participants.seal_votes(view, [shards.serving[number] for number in kept if number in shards.serving])
             self._imports.sources_lost(view, loss.gids)
         for number in shards.take_config(view, config, encoded_map, loss):
-            revision, floor_ms = 0, shards.floor_ms
+            floor_ms = shards.floor_ms
+            revision = revision_after(floor_ms) if shards.level >= FENCES_LEVEL else 0
             if number in lost:
                 revision, floor_ms = revision_after(loss.map_time_ms), loss.map_time_ms
             meta = ShardMeta(ShardState.SERVING, Incarnation(config.num, 0), revision, revision, floor_ms)

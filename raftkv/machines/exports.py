@@ -197,7 +197,9 @@ class Exports:
         if known is None or known[:4] != (to_gid, config_num, attempt, list_id) or base_index < list_id:
             return [LIST_LOST, attempt if known is None else known.attempt]
         if not frozen:
-            self._shards.change(view, self._shards.here[number], ShardEvent.FROZEN)
+            shard = self._shards.here[number]
+            self._shards.change(view, shard, ShardEvent.FROZEN)
+            self._shards.history.left(number, shard.incarnation.config_num, config_num, to_gid)
         return [OK]
 
     def release(self, view: Overlay, number: int, to_gid: int, config_num: int) -> Result:

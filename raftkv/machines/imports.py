@@ -212,6 +212,7 @@ class Imports:
         _write(view, shard, rows)
         shard.revision, shard.last_delete_revision, shard.stamp_floor_ms, shard.clock_ms = counters
         self._shards.change(view, shard, ShardEvent.INSTALLED)
+        self._shards.history.arrived(number, config_num)
         source_gid = self.progress.pop(number).source_gid
         view.delete(import_key(number))
         self.releases[number, config_num] = source_gid

@@ -3,8 +3,8 @@
 The exception is a whole shard, whose rows `imports.py` copies and `Shards.leave` drops without interpreting them.
 `tests/machines/test_keyspace.py` enforces this.
 
-There is one method for each kind of change, and each maintains the shard's revision, its delete traces and the expiry
-index. Callers check beforehand that the shard is served and that no lock forbids the change.
+There is one method for each kind of change, and each maintains the shard's revision, its delete traces, the expiry
+index and the history that watches read. Callers check that the shard is served and that no lock forbids the change.
 
 A key's version is the revision of its last write. An absent key has the shard's last-delete revision. An expired key
 that isn't purged yet has its own version with a flag set, so a transaction that read the value detects the expiry.
@@ -21,6 +21,7 @@ from zlib import crc32
 
 from raftkv.machines.clearing import few_rows, ranges_to_clear
 from raftkv.machines.expiry import HELD_MS, ExpiryIndex
+from raftkv.machines.history import CLEARED, RESTORED
 from raftkv.machines.records import Found, Item, Pair
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import (
@@ -35,6 +36,7 @@ from raftkv.machines.rows import (
 from raftkv.machines.txn_commands import EXPIRED_MARK
 from raftkv.protocol import errors
 from raftkv.protocol.limits import NUMBER_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX
+from raftkv.protocol.watch_messages import DELETE, EXPIRE, PUT, TTL
 
 if TYPE_CHECKING:
     from raftkv.machines.shards import Shard, Shards
@@ -52,6 +54,7 @@ class Keyspace:
 
     def __init__(self, shards: Shards) -> None:
         self._shards = shards
+        self._history = shards.history
         self.expiry = ExpiryIndex(shards)
 
     # ---- reads for clients
@@ -128,6 +131,22 @@ class Keyspace:
             if not 0 < expires_ms <= clock_ms:
                 yield Pair(row_key[len(base) :], unpack_value(row)[0], expires_ms and expires_ms - clock_ms)
 
+    def stored(
+        self, engine: StorageEngine, shard: Shard, prefix: bytes, after_key: bytes | None
+    ) -> Iterator[tuple[bytes, bytes, int]]:
+        """Yield (key, value, version) of the keys that begin with `prefix` and follow `after_key`, ascending.
+
+        This is the state that the history describes: locks are ignored, and an expired key remains until its purge.
+        """
+        base = shard.value_prefix
+        start, end = base + prefix, prefix_end(base + prefix)
+        if after_key is not None:
+            start = max(start, base + after_key + b"\x00")
+        if start < end:
+            for row_key, row in engine.scan(start, end):
+                value, version = unpack_value(row)
+                yield row_key[len(base) :], value, version
+
     def _read_expiring(self, shard: Shard, key: bytes, row: bytes) -> Found:
         value, version = unpack_value(row)
         expires_ms = expiry_of(row)
@@ -169,7 +188,7 @@ class Keyspace:
     def put(self, view: Overlay, shard: Shard, key: bytes, value: bytes, ttl_ms: int, expires_ms: int) -> int:
         """Store a value at the shard's next revision, and return that. The two times are those of an `Item`."""
         self._next_revision(shard)
-        self._store(view, shard, key, value, ttl_ms, expires_ms)
+        self._store(view, shard, PUT, key, value, ttl_ms, expires_ms)
         return shard.revision
 
     def set_ttl(self, view: Overlay, shard: Shard, key: bytes, value: bytes, ttl_ms: int) -> int:
@@ -178,7 +197,7 @@ class Keyspace:
         `value` is the key's current value, which the caller has read.
         """
         self._next_revision(shard)
-        self._store(view, shard, key, value, ttl_ms, 0)
+        self._store(view, shard, TTL, key, value, ttl_ms, 0)
         return shard.revision
 
     def delete(self, view: Overlay, shard: Shard, key: bytes) -> bool:
@@ -187,7 +206,7 @@ class Keyspace:
         if row is None or (row[0] and self._has_expired(shard, row)):
             return False
         self._next_revision(shard)
-        self._remove(view, shard, key)
+        self._remove(view, shard, DELETE, key)
         return True
 
     def commit(self, view: Overlay, shard: Shard, writes: list[tuple[bytes, Item | None]]) -> int:
@@ -199,9 +218,9 @@ class Keyspace:
             self._next_revision(shard)
         for key, item in changes:
             if item is None:
-                self._remove(view, shard, key)
+                self._remove(view, shard, DELETE, key)
             else:
-                self._store(view, shard, key, item.value, item.ttl_ms, item.expires_ms)
+                self._store(view, shard, PUT, key, item.value, item.ttl_ms, item.expires_ms)
         return shard.revision
 
     def purge(self, view: Overlay, number: int, rows_max: int) -> Result:
@@ -225,7 +244,7 @@ class Keyspace:
             elif expires_ms:
                 if shard.revision == before:
                     self._next_revision(shard)
-                self._remove(view, shard, key)
+                self._remove(view, shard, EXPIRE, key)
         return [OK, len(checks)]
 
     def clear(self, view: Overlay, shard: Shard, prefix: bytes, spared: bytes, held: list[bytes]) -> bool:
@@ -240,19 +259,23 @@ class Keyspace:
                 view.delete_range(start, end)
             self._next_revision(shard)
             _reset_traces(shard)
+            self._history.add(shard.number, shard.revision, CLEARED, prefix, spared, 0)
             return True
         if row_keys:
             self._next_revision(shard)
         for row_key in row_keys:
-            self._remove(view, shard, row_key[len(shard.value_prefix) :])
+            self._remove(view, shard, DELETE, row_key[len(shard.value_prefix) :])
         return False
 
     def _next_revision(self, shard: Shard) -> None:
         shard.revision += 1
         self._shards.counted(shard)
 
-    def _store(self, view: Overlay, shard: Shard, key: bytes, value: bytes, ttl_ms: int, expires_ms: int) -> None:
+    def _store(
+        self, view: Overlay, shard: Shard, kind: int, key: bytes, value: bytes, ttl_ms: int, expires_ms: int
+    ) -> None:
         """Write a value row at the shard's current revision."""
+        self._history.add(shard.number, shard.revision, kind, key, value, ttl_ms)
         row_key = shard.value_prefix + key
         if not ttl_ms and not expires_ms:
             view.put(row_key, VALUE_HEADER.pack(0, shard.revision) + value)  # `pack_value`, inlined
@@ -266,8 +289,9 @@ class Keyspace:
             self.expiry.schedule(view, shard, expires_ms, key)
         view.put(row_key, pack_value(shard.revision, value, expires_ms))
 
-    def _remove(self, view: Overlay, shard: Shard, key: bytes) -> None:
+    def _remove(self, view: Overlay, shard: Shard, kind: int, key: bytes) -> None:
         """Delete a value row at the shard's current revision."""
+        self._history.add(shard.number, shard.revision, kind, key, None, 0)
         view.delete(shard.value_prefix + key)
         if shard.delete_traces is None:
             shard.delete_traces = [shard.last_delete_revision] * TRACE_BUCKETS
@@ -286,6 +310,7 @@ class Keyspace:
         """Continue above `version`, that of the restored keys. Absent keys get a version that no restored key has."""
         shard.revision = max(shard.revision, version) + 1
         _reset_traces(shard)
+        self._history.add(shard.number, 0, RESTORED, b"", None, 0)
 
     def cancel_restore(self, view: Overlay, shard: Shard) -> None:
         """Delete all that `fill` has stored."""

@@ -41,6 +41,7 @@ from raftkv.machines.shapes import refuse_shape
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shards import Shards
 from raftkv.machines.users import UserTable
+from raftkv.machines.watch_reads import WatchReads
 from raftkv.protocol.limits import GID_MAX
 from raftkv.raft.entry import Entry, EntryKind
 
@@ -52,7 +53,7 @@ class KvMachine(SessionedMachine):
     """The state machine of group `gid`. Daemons query its components directly; only `apply` and `load` change them.
 
     - `shards`: the configuration, and the shards that are here. `placement`: where the others are.
-    - `keyspace`: the value rows. `reads` and `writes`: clients' requests on them.
+    - `keyspace`: the value rows. `reads`, `writes` and `watch_reads`: clients' requests on them.
     - `participants`: transactions and their locks.
     - `imports` and `exports`: the two sides of a move.
     - `drain` and `refill`: close the shards before the last group leaves, and for a restore.
@@ -80,6 +81,7 @@ class KvMachine(SessionedMachine):
         self.participants = Participants(shards, self.keyspace, self.placement)
         self.reads = Reads(shards, self.placement, self.keyspace)
         self.writes = Writes(shards, self.keyspace, self.exports)
+        self.watch_reads = WatchReads(shards, self.keyspace)
         configs = Configs(shards, self.imports, self.exports, self.drain, self.refill, self.participants)
         self._serving = shards.serving
         self._index = 0
@@ -168,6 +170,7 @@ class KvMachine(SessionedMachine):
         Cluster time is a different clock: only MAP_TIME commands and imported shards advance it.
         """
         self._index = entry.index
+        self.shards.history.begin_entry(entry.index)
         if entry.stamp_ms > self.shards.time_ms:
             self.shards.time_ms = entry.stamp_ms
         if entry.kind == EntryKind.HALT:

@@ -219,6 +219,16 @@ class Participants:
             for txid, prepared in shard.locks.prepared.items()
         ]
 
+    def writers(self) -> list[tuple[int, bytes]]:
+        """Return (shard, txid) of the prepared transactions that write in the shards that are served here."""
+        return [
+            (number, txid)
+            for number, shard in self._shards.serving.items()
+            if shard.locks.writers
+            for txid, prepared in shard.locks.prepared.items()
+            if prepared.writes
+        ]
+
     def held_locks(self, at_most: int) -> list[HeldLock]:
         """Return the locks in the shards that are served here. `at_most` limits the list, and the keys of each item."""
         found: list[HeldLock] = []

@@ -170,7 +170,7 @@ class Refill:
         """Serve the shards again: with what was stored if the restore is complete, and else empty."""
         if restore != self.closed_for:
             return [OK, self.closed_for]
-        for shard in list(self._shards.here.values()):
+        for _, shard in sorted(self._shards.here.items()):
             if is_complete:
                 self._keyspace.complete_restore(shard, revision_after(self._floor_ms))
                 shard.stamp_floor_ms = max(shard.stamp_floor_ms, self._floor_ms)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from raftkv.machines.addresses import Addresses
+from raftkv.machines.history import History
 from raftkv.machines.locks import ShardLocks
 from raftkv.machines.results import Result
 from raftkv.machines.rows import (
@@ -124,6 +125,7 @@ class Shards:
     - `changes` is a counter that advances whenever the code that moves shards may have something new to do.
     - `addresses` is what the log says of where others live. `groups` has the latest known addresses of each group of
       the latest configuration.
+    - `history` has the recent changes of keys, and the moves of shards.
     - `floor_ms` is the map time at which all shards were given up last. A shard that is assigned for the first time
       after that refuses requests that were first sent before it.
     - `time_ms` is the group's replicated time: the stamp of the last entry applied. Each shard has a *clock*, which
@@ -146,6 +148,7 @@ class Shards:
         self._left: dict[int, tuple[str, ...]] = {}
         """The addresses of groups that have left the map, as far as `addresses_of` has looked them up."""
         self.addresses = Addresses()
+        self.history = History()
         self.changes = 0
         self.level = 0
         self.map_time_ms = 0
@@ -169,6 +172,7 @@ class Shards:
         self.is_given_up = False
         self._counted: dict[int, Shard] = {}
         self.addresses.load(engine)
+        self.history.clear()
         self.changes += 1
         row = None if engine is None else engine.get(CONFIG_NUM_KEY)
         if engine is None or row is None:
@@ -375,7 +379,8 @@ class Shards:
 
     def give_up(self, view: Overlay, numbers: Collection[int]) -> None:
         """Remove these shards with their data, as far as they are here, since a configuration has given them up."""
-        for shard in [shard for number, shard in self.here.items() if number in numbers]:
+        for shard in [shard for number, shard in sorted(self.here.items()) if number in numbers]:
+            self.history.discarded(shard.number, shard.incarnation.config_num)
             self.leave(view, shard, ShardEvent.GIVEN_UP)
 
     def clock_ms(self, shard: Shard) -> int:

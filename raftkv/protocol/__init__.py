@@ -9,6 +9,7 @@ Messages:
     member_messages   membership change requests
     txn_messages      transaction requests to groups and coordinators
     backup_messages   backup requests: write barriers, and reading a group's copy
+    watch_messages    polls for changes, and the queues of named locks
     users             users, permissions, and requests for the user table
     credentials       secrets, the cluster key, and their part of the handshake
     restores          the progress of a restore

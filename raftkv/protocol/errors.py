@@ -19,12 +19,14 @@
     ├── Unavailable               10   redirect   not executed: no leader, no quorum or no response
     │   ├── ShuttingDown          23   redirect
     │   ├── Timeout                –   never      client side: the deadline passed; not executed
+    │   │   └── LockTimeout        –   never      client side: another client still holds the named lock
     │   ├── StatusWithheld         –   redirect   client side: a running daemon can't check the login yet
     │   └── ConnectFailed          –   redirect   client side: no connection; nothing was sent
     ├── OutcomeUnknown            11   redirect   the write may have been applied, or may be applied later
     │   ├── Interrupted            –   never      client side: interrupted by Ctrl-C
     │   └── CommitUnknown          –   never      client side: the transaction's outcome could not be determined
     ├── Unconfirmed                –   never      client side: a revocation is committed, but some replicas may lack it
+    ├── LockLost                   –   never      client side: a named lock or kept key is no longer held
     ├── MigrationRefused           –   never      the source group refuses to hand over a shard
     │   ├── Superseded            27   never      a later configuration assigned the shard to another group
     │   ├── ListLost              28   never      the copy must restart as a new attempt
@@ -311,6 +313,10 @@ class Timeout(Unavailable):
     retry = "never"
 
 
+class LockTimeout(Timeout):
+    """Another client still held a named lock when the time to wait for it had passed."""
+
+
 class StatusWithheld(Unavailable):
     """A daemon is running, but can't check the caller's login yet, and so doesn't show its status."""
 
@@ -393,6 +399,10 @@ class Unconfirmed(RaftKVError):
             f"the change is committed, but is not confirmed by {', '.join(self.lagging)}; until then the old access "
             "may still work there; run `raftkv-ctl auth --wait` once they are back"
         )
+
+
+class LockLost(RaftKVError):
+    """A named lock, a leadership or a kept key is no longer held. A transaction that it guards has written nothing."""
 
 
 class MigrationRefused(RaftKVError):

@@ -61,6 +61,9 @@ INCR_LEVEL: Final = 2
 USERS_LEVEL: Final = 2
 """From this level on a cluster has users. A daemon that knows this level answers HEALTH."""
 
+FENCES_LEVEL: Final = 2
+"""From this level on versions keep rising after the last group has left, and so do the fencing tokens of locks."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

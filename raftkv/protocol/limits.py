@@ -75,6 +75,19 @@ LOCK_WAIT_S_MAX = 0.4
 """How long a group lets a request wait for locks, all together, before it answers which transaction holds one. A client
 waits longer than that for an answer, so it always gets this one, and then asks again."""
 
+WATCH_POLLS_MAX = 10_000
+"""How many watchers and lock waiters one daemon serves at a time. A watcher polls each group that may have its keys."""
+WATCH_WAIT_MS_MAX = 5_000
+WATCH_CONFIRM_S = 0.75
+"""How long a poll may wait for changes, and how much longer for its replica's read barrier."""
+WATCH_REPLY_BYTES_MAX = 1024 * 1024
+"""A poll's reply is full with so many bytes of keys and values. It exceeds them to complete a revision."""
+WATCH_LISTED_SHARDS_MAX = 256
+"""Of how many shards one poll may request pages."""
+WATCH_HISTORY_BYTES_DEFAULT = 32 * 1024 * 1024
+WATCH_HISTORY_BYTES_MIN = 4 * 1024
+"""The memory in which each replica keeps recent changes for watchers."""
+
 CONFIG_WAIT_MS_MAX = 60_000
 """How long a controller may hold back its answer to a request for the shard map, until there is a new one."""
 

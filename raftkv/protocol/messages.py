@@ -50,6 +50,7 @@ Bodies by verb (each decoder returns exactly this form, or raises Malformed):
     MEMBERS   membership changes: `member_messages`
     BACKUP    write barriers and copies of a group: `backup_messages`
     RESTORE   [command]                                            → the command's result array
+    WATCH     watches, and the queues of named locks: `watch_messages`
     GATEWAY   between the Redis gateways: `daemons/redis/pubsub/bus.py`
 
 In a CONFIG reply, the first group list is the coordinators, and `level` is the controllers' cluster version.
@@ -196,6 +197,7 @@ class Verb(IntEnum):
     GATEWAY = 16
     HEALTH = 17
     USERS = 18
+    WATCH = 19
 
 
 class ReadOp(IntEnum):

@@ -17,6 +17,7 @@ from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import ReadOp, Verb
 from raftkv.protocol.txn_messages import CoordinateOp
 from raftkv.protocol.users import ADMIN, BACKUP, MONITOR, NODE, READ, USER, WRITE, Mode, UsersOp, name_problem, names_of
+from raftkv.protocol.watch_messages import WatchOp
 
 if TYPE_CHECKING:
     from raftkv.machines.commands import CommandTable
@@ -143,6 +144,9 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
     (Verb.READ, ReadOp.EXISTS): Operation("exists", USER, _all_at(4, READ)),
     (Verb.READ, ReadOp.CHECK): Operation("check", USER, _all_at(4, READ)),
     (Verb.READ, ReadOp.SHARDS): Operation("shards", USER),
+    (Verb.WATCH, WatchOp.START): Operation("watch", USER, _at(2, READ)),
+    (Verb.WATCH, WatchOp.POLL): Operation("watch", USER, _at(2, READ)),
+    (Verb.WATCH, WatchOp.TURN): Operation("lock", USER, _at(2, WRITE)),
     # transactions; a request that has only a txid needs no permission, because other users' txids are secret
     (Verb.READ, ReadOp.QUEUE): Operation("queue", USER, _all_at(5, READ)),
     (Verb.READ, ReadOp.OUTCOME): Operation("txn_status", USER),

@@ -7,6 +7,8 @@
     in_doubt        asks the coordinators about prepared transactions that have no decision yet
     lock_waits      queues requests until a lock is released
     advisory_locks  FIFO queues for transactions that retry after a conflict
+    watches         parks watchers' polls until a change matches, and confirms their progress
+    lock_queues     wakes one waiter of a named lock per release
     purges          removes expired keys on time
 
 The corresponding state machine logic is in `machines/`.

@@ -25,9 +25,10 @@ from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
 from raftkv.daemons.shardkv.moves import Moves
 from raftkv.daemons.shardkv.purges import Purges
 from raftkv.daemons.shardkv.transactions import Transactions
+from raftkv.daemons.shardkv.watches import Watches
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines import moves as op
-from raftkv.machines.commands import CLEAR, GROUP_COMMANDS, RESTORE_CLOSE, RESTORE_FILL, STOP_SERVING
+from raftkv.machines.commands import CLEAR, DELETE_IF, GROUP_COMMANDS, RESTORE_CLOSE, RESTORE_FILL, STOP_SERVING
 from raftkv.machines.header import KEY, SHARD
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command, decode_command
@@ -110,6 +111,9 @@ class ShardKvRole:
         self._advisory = self._transactions.advisory
         self.commits = self._transactions.commits
         self._purges = Purges(self.machine)
+        machine.shards.history.bytes_max = options.watch_history_bytes
+        self.watches = Watches(machine, self._waits, rng, self._elsewhere)
+        self._lock_queues = self.watches.lock_queues
         self.verbs: dict[int, Verb] = {
             messages.Verb.WRITE: self._write,
             messages.Verb.READ: self._read,
@@ -117,6 +121,7 @@ class ShardKvRole:
             messages.Verb.DRAIN: self._drain,
             messages.Verb.TXN: self._txn,
             messages.Verb.RESTORE: self._restore,
+            messages.Verb.WATCH: self.watches.handle,
         }
 
     def attach(self, replica: Replica) -> None:
@@ -126,9 +131,11 @@ class ShardKvRole:
         self._in_doubt.replica = replica
         self._purges.replica = replica
         self._transactions.replica = replica
+        self.watches.attach(replica)
 
     def stop(self) -> None:
         self._transactions.clear()
+        self.watches.stop()
         self._stop_leading()
 
     def status(self, shows_secrets: bool) -> dict[str, Any]:
@@ -211,8 +218,10 @@ class ShardKvRole:
         elif self._following is not None:
             self._stop_leading()
         self._transactions.clear()
+        self.watches.role_changed(role == "leader")
 
     def applied(self) -> None:
+        self.watches.applied()
         self._moves.applied()
         self._transactions.applied()
         self._purges.applied()
@@ -244,6 +253,8 @@ class ShardKvRole:
             self._wait_to_write(writing, None)  # behind those that came before
         else:
             replica.submit(raw, command, self._written, writing)
+            if self._lock_queues.queues and command[0] == DELETE_IF:
+                self._lock_queues.releasing(command[KEY])
 
     def _written(self, writing: Writing, result: Any) -> None:
         if type(result) is list and result[0] == LOCKED and writing[3][0] != CLEAR:  # which has no key to wait for

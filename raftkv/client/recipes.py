@@ -1,0 +1,425 @@
+"""Kept keys, named locks and leader election, built from conditional writes, expiry and watches (docs/watch.md).
+
+A lock is one expiring key whose value begins with a random holder ID. The version with which a holder creates the key
+is its fencing token. An election is a lock whose value also has a part for observers.
+
+A holder counts its validity from the time at which it first *sent* the last successful write: a retried write may
+report success long after it was applied. It gives up well before the key can expire, so that it has time to stop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator, Callable
+from types import TracebackType
+from typing import Any, Final, NamedTuple, Protocol, Self
+
+from raftkv.client.cluster import Cluster, bad_reply
+from raftkv.client.patience import with_patience
+from raftkv.client.values import Value, as_key, as_value
+from raftkv.client.watch.events import Changes, Event, Reset, Synced
+from raftkv.client.watch.polls import TICK_SLACK_S, WAIT_S_MAX
+from raftkv.client.watch.stream import Watch
+from raftkv.machines.slots import shard_of
+from raftkv.protocol.errors import (
+    BadRequest,
+    Busy,
+    Locked,
+    LockLost,
+    LockTimeout,
+    OutcomeUnknown,
+    RaftKVError,
+    Unavailable,
+    VersionMismatch,
+    show,
+)
+from raftkv.protocol.limits import ID_BYTES
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.watch_messages import WatchOp
+
+TTL_S_MIN: Final = 0.1
+RENEW_AT: Final = 1 / 3
+LOST_AT: Final = 0.7
+"""The parts of the TTL after which a holder renews its key, and after which it gives up without a renewal."""
+PAUSE_MAX: Final = 1 / 10
+"""For which part of the TTL a renewal waits for guarded commits."""
+RETRY_S: Final = 0.1
+WATCH_AFTER_S: Final = 0.1
+"""A holder starts to watch its key after this time. Most short holds are over by then."""
+HOLDER_ID_BYTES: Final = 2 * ID_BYTES
+_TRANSIENT: Final = (Unavailable, OutcomeUnknown, Busy, Locked)
+
+
+class Store(Protocol):
+    """The part of `RaftKV` that this module uses."""
+
+    _cluster: Cluster
+
+    async def get(self, key: bytes) -> Value | None: ...
+    async def put(self, key: bytes, value: bytes, *, if_version: int | None = ..., ttl_s: float) -> int: ...
+    async def expire(self, key: bytes, ttl_s: float, *, if_version: int) -> int: ...
+    async def delete(self, key: bytes, *, if_version: int) -> bool: ...
+    def watch(self, *, key: bytes, initial: bool) -> Watch: ...
+
+
+class Leader(NamedTuple):
+    """The current winner of an election: its published `value`, and an ID that differs for each campaign."""
+
+    value: bytes
+    holder_id: str
+
+
+class KeyState:
+    """Reduces the events of a watch of one key, with a listing, to the key's value."""
+
+    def __init__(self) -> None:
+        self._is_synced = False
+        self._value: bytes | None = None
+
+    def take(self, event: Event) -> list[bytes | None]:
+        """Return the values that the key has had according to this event; None stands for its absence."""
+        if isinstance(event, Reset):
+            self._is_synced, self._value = False, None
+        elif isinstance(event, Synced):
+            self._is_synced = True
+            return [self._value]
+        elif isinstance(event, Changes):
+            self._value = event.changes[-1].value
+            return [change.value for change in event.changes] if self._is_synced else []
+        return []
+
+
+class Leaders:
+    """Reduces the events of a watch of an election's key to the changes of its leader."""
+
+    def __init__(self, key: bytes) -> None:
+        self._key = key
+        self._state = KeyState()
+        self._reported: list[Leader | None] = []
+
+    def take(self, event: Event) -> list[Leader | None]:
+        news: list[Leader | None] = []
+        for value in self._state.take(event):
+            leader = None if value is None else self._leader(value)
+            if self._reported != [leader]:
+                self._reported = [leader]
+                news.append(leader)
+        return news
+
+    def _leader(self, value: bytes) -> Leader:
+        holder_id, _, published = value.partition(b" ")
+        if len(holder_id) != HOLDER_ID_BYTES or holder_id.strip(b"0123456789abcdef"):
+            raise BadRequest(f"key {show(self._key)} is not an election; its value was not written by a campaign")
+        return Leader(published, holder_id.decode())
+
+
+class KeptKey:
+    """An expiring key that is renewed in the background, created by `RaftKV.keep`. Use it with `async with`.
+
+    `lost` is set if the key was deleted or overwritten, or couldn't be renewed in time. The block is not interrupted
+    then, but leaving it raises LockLost.
+    """
+
+    _noun = "key"
+
+    def __init__(self, store: Store, key: bytes | str, value: bytes | str, ttl_s: float) -> None:
+        if not TTL_S_MIN <= ttl_s < math.inf:
+            raise BadRequest(f"the TTL must be finite and at least {TTL_S_MIN} s, not {ttl_s!r}")
+        self.key = as_key(key)
+        self.ttl_s = ttl_s
+        self.lost = asyncio.Event()
+        self._store = store
+        self._value = as_value(value)
+        self._version = 0
+        self._valid_from_s = -math.inf
+        self._reason = ""
+        self._on_lost: Callable[[], None] = lambda: None
+        self._is_entered = False
+        self._ended: asyncio.Future[None] | None = None
+        """Exists once the key is held, and is done when it no longer is."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        self._commits = 0
+        """How many guarded commits are in flight. A renewal would make them conflict."""
+        self._no_commits = asyncio.Event()
+        self._no_renewal = asyncio.Event()
+        self._no_renewal.set()
+
+    @property
+    def remaining_s(self) -> float:
+        """How long the key lives at least without a renewal, if clocks run at the same rate; 0 if it may be gone."""
+        return 0.0 if self._ended is None else max(0.0, self._valid_from_s + self.ttl_s - self._ended.get_loop().time())
+
+    def check(self) -> None:
+        """Raise LockLost unless the key is still held, as far as this client knows. This sends no request."""
+        if self._ended is None:
+            raise BadRequest(f"{self._name} has not been acquired; enter it with a `with` statement")
+        if self._reason:
+            raise LockLost(f"{self._name} was lost: {self._reason}")
+        if self._ended.done():
+            raise LockLost(f"{self._name} has been released")
+        if self.remaining_s <= self.ttl_s * (1 - LOST_AT):  # after a pause, the timer may not have fired yet
+            raise LockLost(f"{self._name} was lost: {self._overdue}")
+
+    async def __aenter__(self) -> Self:
+        if self._is_entered:
+            raise BadRequest(f"{self._name} can be entered only once; create a new object")
+        self._is_entered = True
+        await self._acquire()
+        loop = asyncio.get_running_loop()
+        self._ended = loop.create_future()
+        self._store._cluster.on_close[self._client_closed] = None
+        self._timer = loop.call_later(min(WATCH_AFTER_S, self.ttl_s * RENEW_AT / 2), self._start_tasks)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+    ) -> None:
+        if self.remaining_s <= self.ttl_s * (1 - LOST_AT):
+            self._lose(self._overdue)
+        self._stop()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+        with contextlib.suppress(TimeoutError, RaftKVError):  # the key then expires
+            async with asyncio.timeout(self.remaining_s):
+                await self._release()
+        self._valid_from_s = -math.inf
+        if self._reason and kind is None:
+            self.check()
+
+    # ---- acquiring and releasing
+
+    @property
+    def _name(self) -> str:
+        return f"{self._noun} {show(self.key)}"
+
+    @property
+    def _overdue(self) -> str:
+        return f"it was not renewed within {self.ttl_s * LOST_AT:.3g} s"
+
+    async def _acquire(self) -> None:
+        while not await self._put(None):
+            pass
+
+    async def _put(self, if_version: int | None) -> bool:
+        """Write the key. Return whether it is held."""
+        self._valid_from_s = asyncio.get_running_loop().time()
+        self._version = await self._store.put(self.key, self._value, if_version=if_version, ttl_s=self.ttl_s)
+        return await self._freshen()
+
+    async def _freshen(self) -> bool:
+        """Renew a key that has just been acquired, if that took long. Return whether it is held."""
+        loop = asyncio.get_running_loop()
+        if loop.time() < self._valid_from_s + self.ttl_s * RENEW_AT:
+            return True
+        if not await self._renew():
+            return False
+        if loop.time() >= self._valid_from_s + self.ttl_s * LOST_AT:
+            raise Unavailable(f"{self._name}: writes take too long for a TTL of {self.ttl_s:g} s; use a longer one")
+        return True
+
+    async def _renew(self) -> bool:
+        """Extend the key's life. Return False if the key is no longer this holder's."""
+        while True:
+            sent_s = asyncio.get_running_loop().time()
+            try:
+                self._version = await self._store.expire(self.key, self.ttl_s, if_version=self._version)
+            except VersionMismatch:
+                if not await self._is_ours():
+                    return False
+            else:
+                self._valid_from_s = sent_s
+                return True
+
+    async def _release(self) -> None:
+        while self.remaining_s:
+            try:
+                await self._store.delete(self.key, if_version=self._version)
+                return
+            except VersionMismatch:
+                await self._verify()
+
+    async def _is_ours(self) -> bool:
+        """Read the key, and adopt its version if it is still this holder's: a renewal may have applied unnoticed."""
+        found = await self._store.get(self.key)
+        if found is None or found.value != self._value:
+            return False
+        self._version = max(self._version, found.version)
+        return True
+
+    async def _verify(self) -> None:
+        if not await self._is_ours():
+            self._taken()
+
+    # ---- while it is held
+
+    def _start_tasks(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._tasks = [
+            loop.create_task(self._keep_renewing(), name=f"renew {self._name}"),
+            loop.create_task(self._keep_watching(), name=f"watch {self._name}"),
+        ]
+        self._set_deadline()
+
+    def _set_deadline(self) -> None:
+        assert self._timer is not None
+        self._timer.cancel()
+        deadline_s = self._valid_from_s + self.ttl_s * LOST_AT
+        self._timer = asyncio.get_running_loop().call_at(deadline_s, self._lose, self._overdue)
+
+    async def _keep_renewing(self) -> None:
+        with_patience(None)
+        loop = asyncio.get_running_loop()
+        while not self._reason:
+            await asyncio.sleep(self._valid_from_s + self.ttl_s * RENEW_AT - loop.time())
+            try:
+                async with self._renewing():
+                    is_held = await self._renew()
+            except _TRANSIENT:
+                await asyncio.sleep(RETRY_S)
+            except RaftKVError as error:
+                self._lose(f"its renewal was refused: {error}")
+            else:
+                self._set_deadline() if is_held else self._taken()
+
+    async def _keep_watching(self) -> None:
+        """Notice a deletion or a new holder sooner than the next renewal would."""
+        with_patience(None)
+        with contextlib.suppress(RaftKVError):  # for example, the servers' release has no watches
+            while not self._reason:
+                with contextlib.suppress(*_TRANSIENT):
+                    state = KeyState()
+                    async with self._store.watch(key=self.key, initial=True) as watch:
+                        async for event in watch:
+                            if any(value != self._value for value in state.take(event)):
+                                self._taken()
+                                return
+                await asyncio.sleep(RETRY_S)
+
+    @contextlib.asynccontextmanager
+    async def _renewing(self) -> AsyncIterator[None]:
+        self._no_renewal.clear()
+        try:
+            if self._commits:
+                self._no_commits.clear()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(self.ttl_s * PAUSE_MAX):
+                        await self._no_commits.wait()
+            yield
+        finally:
+            self._no_renewal.set()
+
+    @contextlib.asynccontextmanager
+    async def _pinned(self) -> AsyncIterator[int]:
+        """Yield the key's version, and postpone renewals meanwhile. Raise LockLost."""
+        await self._no_renewal.wait()
+        self.check()
+        self._commits += 1
+        try:
+            yield self._version
+        finally:
+            self._commits -= 1
+            if not self._commits:
+                self._no_commits.set()
+
+    def _taken(self) -> None:
+        self._valid_from_s = -math.inf
+        self._lose("it expired, or another client deleted or overwrote it")
+
+    def _client_closed(self) -> None:
+        self._lose("the client was closed")
+
+    def _lose(self, reason: str) -> None:
+        if not self._reason:
+            self._reason = reason
+            self._stop()
+            self.lost.set()
+            self._on_lost()
+
+    def _stop(self) -> None:
+        if self._ended is None or self._ended.done():
+            return
+        self._ended.set_result(None)
+        self._store._cluster.on_close.pop(self._client_closed, None)
+        if self._timer is not None:
+            self._timer.cancel()
+        for task in self._tasks:
+            if task is not asyncio.current_task():
+                task.cancel()
+
+
+class Lock(KeptKey):
+    """A named lock, created by `RaftKV.lock` or `campaign`. `async with` acquires and releases it.
+
+    `fence` is the fencing token: it exceeds that of every earlier holder. `lost` is set if the lock was deleted or
+    overwritten, or couldn't be renewed in time. The block is not interrupted then, but leaving it raises LockLost.
+    """
+
+    _noun = "lock"
+
+    def __init__(
+        self, store: Store, name: bytes | str, value: bytes | str | None, ttl_s: float, wait_s: float | None
+    ) -> None:
+        if wait_s is not None and not wait_s >= 0:
+            raise BadRequest(f"wait_s must be 0 or more, or None, not {wait_s!r}")
+        store._cluster.begin_anew()
+        holder_id = b"%0*x" % (HOLDER_ID_BYTES, store._cluster.rng.getrandbits(8 * ID_BYTES))
+        super().__init__(store, name, holder_id if value is None else holder_id + b" " + as_value(value), ttl_s)
+        self.fence = 0
+        self._wait_s = math.inf if wait_s is None else wait_s
+        self._may_own = False
+        """Whether an attempt has ended without telling whether the key is this holder's."""
+
+    async def _acquire(self) -> None:
+        """Once the lock has been seen held, keep waiting through outages: a standby must outlast them."""
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + self._wait_s
+        is_waiting = False
+        while True:
+            try:
+                if await self._try():
+                    return
+                is_waiting = True
+                if loop.time() >= deadline_s:
+                    raise LockTimeout(f"{self._name} is held by another client; waited {self._wait_s:g} s")
+                await self._wait_for_turn(min(WAIT_S_MAX, deadline_s - loop.time()))
+            except _TRANSIENT:
+                if not is_waiting or loop.time() >= deadline_s:
+                    raise
+                await asyncio.sleep(RETRY_S)
+
+    async def _try(self) -> bool:
+        may_own, self._may_own = self._may_own, True
+        self._version = 0
+        try:
+            is_held = await self._put(0)
+        except VersionMismatch:
+            self._valid_from_s = -math.inf
+            is_held = may_own and await self._is_ours() and await self._freshen()
+        self._may_own, self.fence = may_own, self._version
+        return is_held
+
+    async def _wait_for_turn(self, wait_s: float) -> None:
+        """Wait at the leader until the lock is probably free, or for about `wait_s`."""
+        cluster = self._store._cluster
+        call = cluster.call("lock", self.key, timeout_s=cluster.timeout_s + wait_s + TICK_SLACK_S)
+        call.wait_s = wait_s + TICK_SLACK_S
+        shard = shard_of(self.key, (await cluster.router.shard_map(call)).shards)
+        body = [WatchOp.TURN, 0, self.key, shard, max(0, int(wait_s * 1000))]
+        try:
+            is_permanent = await cluster.caller.ask(
+                call, lambda call: cluster.router.route(call, shard), Verb.WATCH, body, _flag
+            )
+        except BadRequest:  # a release before 0.3.0
+            await asyncio.sleep(RETRY_S)
+            return
+        if is_permanent:
+            raise BadRequest(f"key {show(self.key)} is not a lock: it has no TTL; use another name, or delete the key")
+
+
+def _flag(body: Any) -> bool:
+    if type(body) is not list or not body or type(body[0]) is not bool:
+        raise bad_reply("a lock request")
+    return body[0]

@@ -1,0 +1,151 @@
+"""The blocking versions of watches, locks and kept keys, for `SyncRaftKV`.
+
+Each has a background thread that drives the client's event loop, so polls and renewals continue between calls. The
+child of a fork has no such thread. Its copies of these objects send nothing, so it neither renews nor releases.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from functools import partial
+from types import TracebackType
+from typing import Self
+
+from raftkv.client.recipes import KeptKey, Lock
+from raftkv.client.runner import Runner
+from raftkv.client.watch.events import Event
+from raftkv.client.watch.stream import Watch
+from raftkv.protocol.errors import BadRequest, LockLost, show
+
+
+class SyncWatch:
+    """A stream of events, created by `SyncRaftKV.watch`. Enter it with `with`, and iterate over it.
+
+    The iteration ends when the watch is closed. It raises Unavailable if the watch has made no progress for the
+    client's timeout, and Denied or NotAuthenticated after a revocation. `token` then allows resuming.
+    """
+
+    def __init__(self, watch: Watch, runner: Runner) -> None:
+        self._watch = watch
+        self._runner = runner
+        self._process = os.getpid()
+        self._returned: Event | None = None
+
+    @property
+    def token(self) -> str:
+        """The token of the last event delivered, or of the watch's start."""
+        return self._watch.token if self._returned is None else self._returned.token
+
+    def __enter__(self) -> SyncWatch:
+        self._check_process()
+        watch = self._watch
+        try:
+            self._runner.run(watch.__aenter__())
+        except KeyboardInterrupt:
+            self.close()
+            raise
+        assert watch._ended is not None
+        self._runner.keep_running(watch._ended, self, partial(watch._end, None), "watch")
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Stop watching, and drop the events that haven't been delivered."""
+        if self._process == os.getpid() and not self._runner.closed and not self._runner.is_inside:
+            self._runner.run(self._watch.close())
+
+    def __iter__(self) -> SyncWatch:
+        return self
+
+    def __next__(self) -> Event:
+        self._check_process()
+        event = self._runner.run(self._following())
+        if event is None:
+            raise StopIteration
+        self._returned = event
+        return event
+
+    async def _following(self) -> Event | None:
+        """An event stays queued until the next call, because Ctrl-C may discard this call's result."""
+        if self._watch._events and self._watch._events[0] is self._returned:
+            self._watch._pop()
+        return await self._watch._peek()
+
+    def _check_process(self) -> None:
+        if self._process != os.getpid():
+            raise BadRequest("the watch belongs to the process that created it; create a new one in this process")
+
+
+class SyncKeptKey:
+    """An expiring key that is renewed in the background, created by `SyncRaftKV.keep`. Use it with `with`.
+
+    `lost` is set if the key was deleted or overwritten, or couldn't be renewed in time. The block is not interrupted
+    then, but leaving it raises LockLost.
+    """
+
+    def __init__(self, kept: KeptKey, runner: Runner) -> None:
+        self.key = kept.key
+        self.ttl_s = kept.ttl_s
+        self.lost = threading.Event()
+        self._kept = kept
+        self._runner = runner
+        self._process = os.getpid()
+        kept._on_lost = self.lost.set
+
+    @property
+    def remaining_s(self) -> float:
+        """How long the key lives at least without a renewal, if clocks run at the same rate; 0 if it may be gone."""
+        return self._kept.remaining_s
+
+    def check(self) -> None:
+        """Raise LockLost unless the key is still held, as far as this client knows. This sends no request."""
+        self._check_process()
+        self._kept.check()
+
+    def __enter__(self) -> Self:
+        self._check_process()
+        kept = self._kept
+        try:
+            self._runner.run(kept.__aenter__())
+        except KeyboardInterrupt as interrupt:
+            if kept._ended is not None:  # Ctrl-C came too late to stop the acquisition
+                self.__exit__(type(interrupt), interrupt, None)
+            raise
+        assert kept._ended is not None
+        self._runner.keep_running(kept._ended, self, kept._stop, "lock")
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+    ) -> None:
+        if self._process != os.getpid():
+            return
+        if not self._runner.closed:
+            self._runner.run(self._kept.__aexit__(kind, error, where))
+        elif kind is None:
+            self._kept.check()
+
+    def _check_process(self) -> None:
+        if self._process != os.getpid():
+            raise LockLost(f"{show(self.key)} belongs to the parent process; acquire it again in this one")
+
+
+class SyncLock(SyncKeptKey):
+    """A named lock, created by `SyncRaftKV.lock` or `campaign`. `with` acquires and releases it.
+
+    `fence` is the fencing token: it exceeds that of every earlier holder. `lost` is set if the lock was deleted or
+    overwritten, or couldn't be renewed in time. The block is not interrupted then, but leaving it raises LockLost.
+    """
+
+    def __init__(self, lock: Lock, runner: Runner) -> None:
+        super().__init__(lock, runner)
+        self._lock = lock
+
+    @property
+    def fence(self) -> int:
+        return self._lock.fence

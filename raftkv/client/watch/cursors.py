@@ -1,0 +1,130 @@
+"""A watcher's place in the history of each group, and its encoding as a token. This module does no I/O.
+
+Each watched shard is in exactly one cursor, either followed or awaited. A cursor follows a shard up to the marker that
+says where the shard went. The destination's cursor then awaits the shard, and follows it from its arrival on.
+"""
+
+from __future__ import annotations
+
+import base64
+import zlib
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.limits import GID_MAX, NUMBER_MAX, SHARDS_MAX
+from raftkv.protocol.watch_messages import bitmap
+
+PLAIN: Final = "w1."
+COMPRESSED: Final = "wz1."
+"""The formats of tokens. A token is a format, followed by a msgpack array and its CRC-32 in URL-safe base64."""
+PLAIN_BYTES_MAX: Final = 256
+DECOMPRESSED_BYTES_MAX: Final = 4 * 1024 * 1024
+
+
+class Cursor(NamedTuple):
+    """The watcher's place at one group. `protocol/watch_messages.py` has the fields; `shards` is a set of bits."""
+
+    position: int = 0
+    config_num: int = 0
+    shards: int = 0
+    offsets: Mapping[int, int] = {}
+    awaited: Mapping[int, int] = {}
+
+    @property
+    def covered(self) -> int:
+        """The shards that are followed or awaited."""
+        return self.shards | sum(1 << shard for shard in self.awaited)
+
+    def advanced(self, position: int, config_num: int) -> Cursor:
+        """Return the cursor after a reply that has covered all records before `position`."""
+        main, offsets = max(self.position, position), self.offsets
+        if offsets:
+            offsets = {shard: max(own, position) for shard, own in offsets.items() if max(own, position) != main}
+        return Cursor(main, max(self.config_num, config_num), self.shards, offsets, self.awaited)
+
+    def without(self, shard: int) -> Cursor:
+        return self._replace(shards=self.shards & ~(1 << shard), offsets=_without(self.offsets, shard))
+
+    def awaiting(self, shard: int, config_num: int) -> Cursor:
+        return self._replace(awaited={**self.awaited, shard: config_num})
+
+    def arrived(self, shard: int, position: int) -> Cursor:
+        """Return the cursor that follows an awaited shard from `position` on."""
+        cursor = self._replace(shards=self.shards | 1 << shard, awaited=_without(self.awaited, shard))
+        if not self.shards:
+            return cursor._replace(position=position)
+        return cursor._replace(offsets={**self.offsets, shard: position})
+
+    def to_wire(self) -> list[Any]:
+        offsets, awaited = self.offsets, self.awaited
+        return [self.position, self.config_num, bitmap(self.shards), [*offsets.items()], [*awaited.items()]]
+
+
+Cursors = Mapping[int, Cursor]
+"""The cursors of a watcher by gid. Empty while it lists pairs: it can't be resumed there without a reset."""
+
+
+class Scope(NamedTuple):
+    """What a token is valid for: a cluster, and a checksum of the watch's key or prefix."""
+
+    cluster_id: bytes
+    filter_crc: int
+
+
+def encode_token(scope: Scope, cursors: Cursors) -> str:
+    packed = msgpack.packb([*scope, [[gid, *cursors[gid].to_wire()] for gid in sorted(cursors)]])
+    form, data = (PLAIN, packed) if len(packed) <= PLAIN_BYTES_MAX else (COMPRESSED, zlib.compress(packed))
+    return form + base64.urlsafe_b64encode(data + zlib.crc32(data).to_bytes(4)).rstrip(b"=").decode()
+
+
+def decode_token(token: str) -> tuple[Scope, dict[int, Cursor]]:
+    """Decode a token, ignoring white space around it. Raise BadRequest if it is damaged."""
+    if not isinstance(token, str):
+        raise TypeError(f"a watch token must be a str, not {type(token).__name__}")
+    token = token.strip()
+    form = next((form for form in (PLAIN, COMPRESSED) if token.startswith(form)), None)
+    if form is None:
+        raise BadRequest("this is not a watch token of this release; use the token of an event, or watch without one")
+    try:
+        text = token[len(form) :]
+        raw = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
+        data = raw[:-4]
+        if zlib.crc32(data).to_bytes(4) != raw[-4:]:
+            raise ValueError
+        if form == COMPRESSED:
+            data = zlib.decompressobj().decompress(data, DECOMPRESSED_BYTES_MAX)
+        cluster_id, filter_crc, groups = msgpack.unpackb(data)
+        return Scope(cluster_id, filter_crc), {_number(gid, GID_MAX): _cursor(*fields) for gid, *fields in groups}
+    except (ValueError, TypeError, zlib.error):
+        raise BadRequest("the watch token is damaged or incomplete; watch without it to start again") from None
+
+
+def covers_once(cursors: Cursors, shards: int) -> bool:
+    """Whether each of the `shards`, and no other, is in exactly one cursor."""
+    seen = 0
+    for cursor in cursors.values():
+        if not cursor.covered or seen & cursor.covered or any(cursor.shards >> shard & 1 for shard in cursor.awaited):
+            return False
+        seen |= cursor.covered
+    return seen == shards
+
+
+def _cursor(position: Any, config_num: Any, shards: Any, offsets: Any, awaited: Any) -> Cursor:
+    def by_shard(pairs: Any) -> dict[int, int]:
+        return {_number(shard, SHARDS_MAX - 1): _number(number, NUMBER_MAX) for shard, number in pairs}
+
+    numbers = _number(position, NUMBER_MAX), _number(config_num, NUMBER_MAX), int.from_bytes(shards, "little")
+    return Cursor(*numbers, by_shard(offsets), by_shard(awaited))
+
+
+def _number(value: Any, most: int) -> int:
+    if type(value) is not int or not 0 <= value <= most:
+        raise ValueError
+    return value
+
+
+def _without(by_shard: Mapping[int, int], shard: int) -> dict[int, int]:
+    return {other: number for other, number in by_shard.items() if other != shard}

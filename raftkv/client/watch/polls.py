@@ -1,0 +1,184 @@
+"""Sends the requests of one watch, and decodes their replies.
+
+Polls go to the group's leader, which learns of commits first. A watcher that reads from followers stays with one
+replica, because only the replica that issued a ticket can confirm it. Replicas retain different parts of the history,
+so a position counts as gone only after all that respond have said so.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
+
+from raftkv.client.calls import Route
+from raftkv.client.cluster import Cluster, bad_reply
+from raftkv.client.replicas import Replicas
+from raftkv.client.retry import Call
+from raftkv.client.watch.cursors import Cursor
+from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, Unavailable
+from raftkv.protocol.messages import FOLLOWER_OK, Verb
+from raftkv.protocol.watch_messages import EXPIRE, GONE, PUT, RESET, WatchOp
+
+T = TypeVar("T")
+
+WAIT_S_MAX: Final = 2.0
+"""How long a replica holds a poll without changes. This is also the interval of progress events."""
+TICK_SLACK_S: Final = 0.5
+"""A replica ends waits only at its ticks, so a poll's attempt gets this much time beyond its wait and a read's."""
+FAILOVER_S: Final = 2.5
+"""The time that a poll has beyond its wait, to try other replicas."""
+OTHER_REPLICA_S: Final = 1.5
+"""How long each further replica may take to say whether it has a position."""
+_POLL: Final = int(WatchOp.POLL)
+
+
+class Reply(NamedTuple):
+    """The reply to a POLL; see `protocol/watch_messages.py`."""
+
+    status: int
+    ticket: int = 0
+    position: int = 0
+    config_num: int = 0
+    changes: list[list[Any]] = []  # noqa: RUF012 - never changed
+    left: list[list[int]] = []  # noqa: RUF012
+    arrived: list[list[int]] = []  # noqa: RUF012
+    pages: list[list[Any]] = []  # noqa: RUF012
+    reason: str = ""
+
+
+class Polls:
+    """The requests for the keys that `prefix` and `flags` select. With `any_replica`, followers serve them, too."""
+
+    def __init__(self, cluster: Cluster, prefix: bytes, flags: int, *, any_replica: bool) -> None:
+        self._cluster = cluster
+        self._prefix = prefix
+        self._flags = flags
+        self._any_replica = any_replica
+        self._own: dict[int, Replicas] = {}
+        """For each group that is read from any replica, a view in which "the leader" is the last one that answered."""
+        self.wait_s = min(WAIT_S_MAX, cluster.timeout_s / 4)
+        self.timeout_s = self.wait_s + min(FAILOVER_S, max(OTHER_REPLICA_S, cluster.timeout_s / 2))
+
+    def call(self, timeout_s: float | None = None) -> Call:
+        return self._cluster.call("watch", self._prefix or None, timeout_s=timeout_s)
+
+    async def locate(self, shards: int, timeout_s: float | None = None) -> dict[int, Cursor]:
+        """Return cursors at the current position of each of the `shards`."""
+        cluster, call = self._cluster, self.call(timeout_s)
+        cursors: dict[int, Cursor] = {}
+        while shards:
+            shard = shards.bit_length() - 1
+            body = [WatchOp.START, self._flags, self._prefix, shard]
+            decode = partial(_started, shard, shards)
+            found: Cursor | None
+            try:
+                found = await cluster.caller.ask(call, partial(_route, cluster, shard), Verb.WATCH, body, decode)
+            except BadRequest:
+                found = await self._ask_each(call.asked_gid, body, decode, lambda _: True)
+            assert found is not None
+            if call.asked_gid in cursors:  # these shards have arrived since the group's first answer
+                known = cursors[call.asked_gid]
+                arrivals = {new: found.position for new in range(shard + 1) if found.shards >> new & 1}
+                offsets = {**known.offsets, **arrivals}
+                cursors[call.asked_gid] = Cursor(known.position, found.config_num, known.shards | found.shards, offsets)
+            else:
+                cursors[call.asked_gid] = found
+            shards &= ~found.shards
+        return cursors
+
+    async def poll(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
+        call = self.call(self.timeout_s)
+        body = [_POLL, self._flags, self._prefix, 0, ticket, *cursor.to_wire(), unlisted]
+
+        def attempt(route: Route) -> list[Any]:
+            wait_s = self.wait_s if call.last_error is None else 0.0  # a retry has no time left to wait
+            call.wait_s = wait_s + TICK_SLACK_S
+            body[1] = self._flags | FOLLOWER_OK if route.replicas is self._own.get(gid) else self._flags
+            body[3] = int(wait_s * 1000)
+            return body
+
+        try:
+            reply = await self._cluster.caller.ask(call, partial(self._group_route, gid), Verb.WATCH, attempt, _reply)
+            if reply.status != GONE:
+                return reply
+        except BadRequest:
+            pass
+        body[3] = 0
+        return await self._ask_each(gid, body, _reply, lambda reply: reply.status != GONE) or Reply(GONE)
+
+    async def _group_route(self, gid: int, call: Call) -> Route:
+        route = await self._cluster.router.group_route(call, gid)
+        if not self._any_replica and route.replicas.relay is None:  # a relay has few slots, and polls take long
+            return route
+        own = self._own.get(gid)
+        if own is None or own.addresses != route.replicas.addresses:
+            own = self._own[gid] = Replicas("shardkv", gid, route.replicas.addresses, self._cluster.rng)
+        return Route(route.config_num, own)
+
+    async def _ask_each(
+        self, gid: int, body: list[Any], decode: Callable[[Any], T], is_useful: Callable[[T], bool]
+    ) -> T | None:
+        """Ask the group's replicas in turn for a useful reply. Raise BadRequest if none that responds knows watches."""
+        cluster = self._cluster
+        route = await cluster.router.group_route(self.call(), gid)
+        body = [body[0], self._flags | FOLLOWER_OK, *body[2:]]
+        refusal, has_reply = None, False
+        for address in route.replicas.addresses:
+            alone = Route(route.config_num, Replicas("shardkv", gid, (address,), cluster.rng))
+            call = self.call(OTHER_REPLICA_S)
+            call.wait_s = TICK_SLACK_S
+            try:
+                with contextlib.suppress(Unavailable, Busy, HandshakeRefused):
+                    reply = await cluster.caller.ask(call, partial(_given, alone), Verb.WATCH, body, decode)
+                    if is_useful(reply):
+                        return reply
+                    has_reply = True
+            except BadRequest as error:
+                refusal = error
+        if has_reply:
+            return None
+        if refusal is None:
+            raise self.call().unavailable(f"no replica of group {gid} answered")
+        raise BadRequest(f"watches need release 0.3.0 or later in group {gid} ({refusal})")
+
+
+async def _route(cluster: Cluster, shard: int, call: Call) -> Route:
+    return await cluster.router.route(call, shard)
+
+
+async def _given(route: Route, call: Call) -> Route:
+    return route
+
+
+def _started(shard: int, wanted: int, body: Any) -> Cursor:
+    if type(body) is not list or [type(field) for field in body[:3]] != [int, int, bytes]:
+        raise bad_reply("a watch")
+    served = int.from_bytes(body[2], "little")
+    if not served >> shard & 1:
+        raise bad_reply("a watch")
+    return Cursor(body[0], body[1], served & wanted)
+
+
+def _reply(body: Any) -> Reply:
+    try:
+        if body[0] in (GONE, RESET):
+            return Reply(body[0], reason=str(body[1]))
+        status, ticket, position, config_num, changes, left, arrived, pages = body[:8]
+        is_valid = type(ticket) is type(position) is type(config_num) is int
+        for change in changes:
+            is_valid = is_valid and len(change) >= 7 and PUT <= change[3] <= EXPIRE and type(change[4]) is bytes
+        if is_valid and (not (left or arrived or pages) or _are_valid(left, arrived, pages)):
+            return Reply(status, ticket, position, config_num, changes, left, arrived, pages)
+    except (TypeError, ValueError, LookupError):
+        pass
+    raise bad_reply("a watch")
+
+
+def _are_valid(left: Any, arrived: Any, pages: Any) -> bool:
+    return (
+        all([type(field) for field in item] == [int, int, int] for item in left)
+        and all([type(field) for field in item] == [int, int] for item in arrived)
+        and all((pairs or not more) and all(len(pair) >= 3 for pair in pairs) for _, pairs, more in pages)
+    )

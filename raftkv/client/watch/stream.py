@@ -1,0 +1,354 @@
+"""`Watch`: follows every group that has a watched shard, and merges their replies into one stream of events.
+
+One task per group polls, while the queue of events has room. A slow consumer therefore only polls later. Each reply
+is applied to the cursors atomically, so the cursors always describe exactly the events that have been queued.
+
+A listing is part of the stream: a reply has pages only after all changes up to the state from which they were read.
+Changes of keys that aren't listed yet are dropped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import zlib
+from collections import deque
+from itertools import islice
+from types import TracebackType
+from typing import Any, Final
+
+from raftkv.client.cluster import Cluster
+from raftkv.client.patience import with_patience
+from raftkv.client.scan import has_tag
+from raftkv.client.values import as_key
+from raftkv.client.watch.cursors import Cursor, Cursors, Scope, covers_once, decode_token
+from raftkv.client.watch.events import Change, Changes, Event, Progress, Reset, Synced
+from raftkv.client.watch.polls import Polls, Reply
+from raftkv.machines.slots import shard_of
+from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable, WrongCluster, WrongPeer
+from raftkv.protocol.limits import WATCH_LISTED_SHARDS_MAX
+from raftkv.protocol.messages import KEYS_ONLY
+from raftkv.protocol.watch_messages import CONFIRMED, EXACT, GONE, PARTIAL, RESET
+
+QUEUED_EVENTS_MAX: Final = 8
+STALL_S_MIN: Final = 1.5
+"""A watch waits at least so long for progress, whatever the client's timeout: a confirmation takes up to two ticks."""
+PROBE_S: Final = 1.0
+"""How long the watch looks for the shards of a silent group at other groups."""
+RETRY_S: Final = 0.1
+GONE_REASON: Final = "no replica has the changes since the watch's position"
+_KINDS: Final = ("put", "ttl", "delete", "expire")
+
+
+class _Feed:
+    """The polling of one group. All writes to its shards that were acknowledged before `as_of` have been queued."""
+
+    __slots__ = ("as_of", "task", "ticket", "ticket_s")
+
+    def __init__(self, task: asyncio.Task[None], as_of: float) -> None:
+        self.task = task
+        self.as_of = as_of
+        self.ticket = 0
+        self.ticket_s = 0.0
+
+
+class Watch:
+    """A stream of events, created by `RaftKV.watch`. Enter it with `async with`, and iterate over it.
+
+    The iteration ends when the watch is closed. It raises Unavailable if the watch has made no progress for the
+    client's timeout, and Denied or NotAuthenticated after a revocation. `token` then allows resuming.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        prefix: bytes | str,
+        key: bytes | str | None,
+        *,
+        initial: bool,
+        after: str | None,
+        keys_only: bool,
+        any_replica: bool,
+    ) -> None:
+        self._prefix = as_key(prefix)
+        if key is not None:
+            if self._prefix:
+                raise BadRequest("specify either a prefix or a key to watch, not both")
+            self._prefix = as_key(key)
+        self._is_exact = key is not None
+        self._scope = Scope(b"", zlib.crc32(self._prefix, self._is_exact))
+        self._resumed = None if after is None else decode_token(after)
+        if self._resumed is not None and self._resumed[0].filter_crc != self._scope.filter_crc:
+            raise BadRequest("the watch token belongs to another key or prefix; watch that one, or omit the token")
+        self._cluster = cluster
+        self._initial = initial
+        flags = (EXACT if self._is_exact else 0) | (KEYS_ONLY if keys_only else 0)
+        self._polls = Polls(cluster, self._prefix, flags, any_replica=any_replica)
+        self._shards = 0
+        self._cursors: dict[int, Cursor] = {}
+        """Replaced on each change, because events refer to it."""
+        self._unlisted: dict[int, bytes | None] = {}
+        """The shards that are still being listed, each with the last key listed."""
+        self._feeds: dict[int, _Feed] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._events: deque[Event] = deque()
+        self._has_event = asyncio.Event()
+        self._has_room = asyncio.Event()
+        self._delivered: Event | None = None
+        self._progress_s = -math.inf
+        self._error: BaseException | None = None
+        self._ended: asyncio.Future[None] | None = None
+
+    @property
+    def token(self) -> str:
+        """The token of the last event delivered, or of the watch's start."""
+        if self._delivered is None:
+            raise BadRequest("the watch has not started; enter it with a `with` statement")
+        return self._delivered.token
+
+    async def __aenter__(self) -> Watch:
+        if self._shards:
+            raise BadRequest("a watch can be entered only once; create a new one")
+        count = (await self._cluster.router.shard_map(self._polls.call())).shards
+        is_single = self._is_exact or has_tag(self._prefix)
+        shards = 1 << shard_of(self._prefix, count) if is_single else (1 << count) - 1
+        self._scope = self._scope._replace(cluster_id=self._cluster.pool.cluster_id)
+        cursors, reason = self._resume(shards)
+        cursors = cursors or await self._polls.locate(shards)
+        if self._cluster.pool.closed:
+            raise self._polls.call().unavailable("the client was closed")
+        self._shards, self._ended = shards, asyncio.get_running_loop().create_future()
+        self._cluster.on_close[self._client_closed] = None
+        self._begin(cursors, reason, lists=bool(reason) or (self._initial and self._resumed is None))
+        self._delivered = Event(self._scope, self._resumable)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Stop watching, and drop the events that haven't been delivered."""
+        self._end(None)
+        self._events.clear()
+        if self._tasks:
+            await asyncio.wait(list(self._tasks))
+
+    def __aiter__(self) -> Watch:
+        return self
+
+    async def __anext__(self) -> Event:
+        event = self._events[0] if self._events else await self._peek()
+        if event is None:
+            raise StopAsyncIteration
+        self._pop()
+        return event
+
+    # ---- the queue
+
+    async def _peek(self) -> Event | None:
+        """Wait for the next event, and return it without removing it. Return None if the watch is closed."""
+        if self._ended is None:
+            raise BadRequest("the watch has not started; enter it with a `with` statement")
+        while not self._events and not self._ended.done():
+            self._has_event.clear()
+            await self._has_event.wait()
+        if not self._events and self._error is not None:
+            raise self._error
+        return self._events[0] if self._events else None
+
+    def _pop(self) -> None:
+        self._delivered = self._events.popleft()
+        self._has_room.set()
+
+    def _push(self, event: Event) -> None:
+        if type(event) is Progress and len(self._events) > 1 and type(self._events[-1]) is Progress:
+            self._events.pop()
+        self._events.append(event)
+        self._has_event.set()
+
+    @property
+    def _resumable(self) -> Cursors:
+        return {} if self._unlisted else self._cursors
+
+    # ---- starting and ending
+
+    def _resume(self, shards: int) -> tuple[dict[int, Cursor], str]:
+        """Return the token's cursors, or the reason for a reset. Without a token, return neither."""
+        if self._resumed is None:
+            return {}, ""
+        scope, cursors = self._resumed
+        if scope != self._scope:
+            return {}, "the token is from another cluster"
+        if not cursors:
+            return {}, "the token is from an incomplete listing"
+        if not covers_once(cursors, shards):
+            raise BadRequest("the watch token does not match the cluster's shards; watch without it to start again")
+        return cursors, ""
+
+    def _begin(self, cursors: dict[int, Cursor], reason: str, *, lists: bool) -> None:
+        self._cursors = cursors
+        if lists:
+            self._unlisted = {shard: None for shard in range(self._shards.bit_length()) if self._shards >> shard & 1}
+        if reason:
+            self._push(Reset(self._scope, reason))
+        for gid in cursors:
+            self._start_feed(gid, -math.inf)
+
+    async def _reset(self, reason: str) -> None:
+        self._stop_feeds()
+        self._begin(await self._polls.locate(self._shards), reason, lists=True)
+
+    def _start_feed(self, gid: int, as_of: float) -> None:
+        """Poll the group with a new ticket. A poll in flight is abandoned, because it has an older cursor."""
+        old = self._feeds.get(gid)
+        if old is not None:
+            old.task.cancel()
+            as_of = min(as_of, old.as_of)
+        task = asyncio.get_running_loop().create_task(self._run(gid), name=f"watch of group {gid}")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        self._feeds[gid] = _Feed(task, as_of)
+
+    def _stop_feeds(self) -> None:
+        self._feeds.clear()
+        for task in self._tasks:
+            if task is not asyncio.current_task():
+                task.cancel()
+
+    def _client_closed(self) -> None:
+        self._end(self._polls.call().unavailable("the client was closed"))
+
+    def _end(self, error: BaseException | None) -> None:
+        if self._ended is not None and not self._ended.done():
+            self._error = error
+            self._ended.set_result(None)
+            self._has_event.set()
+            self._cluster.on_close.pop(self._client_closed, None)
+            self._stop_feeds()
+
+    # ---- following one group
+
+    async def _run(self, gid: int) -> None:
+        with_patience(None)
+        try:
+            reason = await self._follow(gid, self._feeds[gid])
+            if reason:
+                await self._reset(reason)
+        except Exception as error:  # the consumer gets it
+            self._end(error)
+
+    async def _follow(self, gid: int, feed: _Feed) -> str:
+        """Poll until the group has no watched shard left. Return the reason if the watch must be reset."""
+        loop, polls = asyncio.get_running_loop(), self._polls
+        stalled_s = 0.0
+        while gid in self._cursors:
+            while len(self._events) >= QUEUED_EVENTS_MAX:
+                self._has_room.clear()
+                await self._has_room.wait()
+            cursor, sent_s = self._cursors[gid], loop.time()
+            problem: RaftKVError | None = None
+            try:
+                reply = await polls.poll(gid, feed.ticket, cursor, self._unlisted_of(cursor))
+            except (Unavailable, Busy, WrongPeer, WrongCluster) as error:
+                problem = error
+                if stalled_s + loop.time() - sent_s >= polls.timeout_s / 2 and await self._is_replaced(gid, cursor):
+                    return f"group {gid} no longer responds, and other groups serve its shards"
+                await asyncio.sleep(RETRY_S)
+            else:
+                if reply.status in (GONE, RESET):
+                    return reply.reason or GONE_REASON
+                self._take(gid, feed, reply, sent_s)
+                if reply.status in (CONFIRMED, PARTIAL) or reply.pages or reply.arrived:
+                    stalled_s = 0.0
+                    continue
+            took_s = loop.time() - sent_s
+            if took_s < polls.timeout_s + 2 * PROBE_S:  # otherwise this process was paused, or its loop blocked
+                stalled_s += took_s
+            elif problem is not None:
+                stalled_s += polls.timeout_s / 2
+            if stalled_s >= max(self._cluster.timeout_s, STALL_S_MIN):
+                raise self._stalled(gid, cursor, problem)
+        del self._feeds[gid]
+        return ""
+
+    def _unlisted_of(self, cursor: Cursor) -> list[Any]:
+        if not self._unlisted:
+            return []
+        here = (item for item in self._unlisted.items() if cursor.shards >> item[0] & 1)
+        return list(islice(here, WATCH_LISTED_SHARDS_MAX))
+
+    async def _is_replaced(self, gid: int, cursor: Cursor) -> bool:
+        """Whether other groups serve all shards of a silent group: it has left the cluster, or was declared lost."""
+        with contextlib.suppress(RaftKVError):
+            await self._cluster.router.look_again(self._polls.call(PROBE_S))
+            return gid not in await self._polls.locate(cursor.covered, PROBE_S)
+        return False
+
+    def _stalled(self, gid: int, cursor: Cursor, problem: RaftKVError | None) -> RaftKVError:
+        if isinstance(problem, (Busy, WrongPeer, WrongCluster)):
+            return problem
+        if problem is not None:
+            why = f"no replica of group {gid} confirmed that it is up to date; check `raftkv-ctl status`"
+        elif cursor.awaited:
+            why = f"shard {min(cursor.awaited)} has not finished migrating to group {gid}"
+        else:
+            why = f"a transaction on a watched key is in doubt in group {gid}, or the group is closed for a restore"
+        return self._polls.call().unavailable(f"no progress within {self._cluster.timeout_s:g} s: {why}")
+
+    def _take(self, gid: int, feed: _Feed, reply: Reply, sent_s: float) -> None:
+        """Apply a reply to the cursors, and queue its events."""
+        before, was_listing = self._cursors, bool(self._unlisted)
+        self._cursors = {**before, gid: before[gid].advanced(reply.position, reply.config_num)}
+        if reply.ticket != feed.ticket:
+            feed.ticket, feed.ticket_s = reply.ticket, sent_s
+        if reply.left or reply.arrived:
+            self._take_moves(gid, feed, reply)
+        records = reply.changes
+        if was_listing:
+            records = [record for record in records if self._is_listed(record[1], record[4])]
+        changes = [
+            tuple.__new__(Change, (_KINDS[each[3]], each[4], each[5], each[2], each[1], each[6] / 1000 or None))
+            for each in records
+        ]
+        for shard, pairs, more in reply.pages:
+            changes += [Change("put", key, value, revision, shard) for key, value, revision, *_ in pairs]
+            if more:
+                self._unlisted[shard] = pairs[-1][0]
+            else:
+                self._unlisted.pop(shard, None)
+        if changes:
+            positions = [each[0] for each in records]
+            self._push(Changes(self._scope, {} if was_listing else self._cursors, changes, before, gid, positions))
+        if was_listing and not self._unlisted:
+            self._push(Synced(self._scope, self._cursors))
+        if reply.status == CONFIRMED:
+            feed.as_of, feed.ticket = feed.ticket_s, 0
+            self._report_progress()
+
+    def _take_moves(self, gid: int, feed: _Feed, reply: Reply) -> None:
+        """Hand the shards that have left over to their destinations, with the progress that was confirmed for them."""
+        cursors = self._cursors
+        for shard, position in reply.arrived:
+            cursors[gid] = cursors[gid].arrived(shard, position)
+            feed.ticket = 0  # its barrier hasn't seen the transactions that came with the shard
+        for shard, config_num, to_gid in reply.left:
+            cursors[gid] = cursors[gid].without(shard)
+            cursors[to_gid] = cursors.get(to_gid, Cursor()).awaiting(shard, config_num)
+            self._start_feed(to_gid, feed.as_of)
+        if not cursors[gid].covered:
+            del cursors[gid]
+
+    def _is_listed(self, shard: int, key: bytes) -> bool:
+        if shard not in self._unlisted:
+            return True
+        last = self._unlisted[shard]
+        return last is not None and key <= last
+
+    def _report_progress(self) -> None:
+        as_of = min(feed.as_of for feed in self._feeds.values())
+        if not self._unlisted and as_of > self._progress_s + self._polls.wait_s * 0.75:
+            self._progress_s = as_of
+            self._push(Progress(self._scope, self._cursors, as_of))

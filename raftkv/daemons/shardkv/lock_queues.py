@@ -1,0 +1,87 @@
+"""Queues the clients that wait for a named lock, so that each release wakes only one of them.
+
+A lock is an ordinary key, which its holder acquires with a conditional put (`client/recipes.py`). These queues only
+tell a client when to try. They are kept at the leader, are not replicated, and have no effect on safety.
+
+The first waiter is woken as soon as a release is proposed. Its put then follows the delete in the log, without waiting
+for the delete to commit.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from raftkv.daemons.client_connection import ClientConnection
+from raftkv.protocol.errors import RaftKVError
+
+Waiter = tuple[ClientConnection, int, float]
+"""(client, request id, deadline in loop time)."""
+
+
+class LockQueue:
+    """`is_woken` says that a waiter was woken for a release that hasn't been applied yet."""
+
+    def __init__(self, shard: int) -> None:
+        self.shard = shard
+        self.waiters: deque[Waiter] = deque()
+        self.is_woken = False
+
+
+class LockQueues:
+    """The queues by key. `is_held(shard, key)` says whether the key exists."""
+
+    def __init__(self, is_held: Callable[[int, bytes], bool]) -> None:
+        self._is_held = is_held
+        self.queues: dict[bytes, LockQueue] = {}
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def add(self, client: ClientConnection, request_id: int, shard: int, key: bytes, deadline_s: float) -> None:
+        self.queues.setdefault(key, LockQueue(shard)).waiters.append((client, request_id, deadline_s))
+        self._count += 1
+
+    def releasing(self, key: bytes) -> None:
+        """Call this when a conditional delete of the key has been submitted."""
+        queue = self.queues.get(key)
+        if queue is not None:
+            queue.is_woken = True
+            self._wake_first(key, queue)
+
+    def released(self, key: bytes) -> None:
+        """Call this when the key has been deleted or purged."""
+        queue = self.queues.get(key)
+        if queue is not None and queue.is_woken:
+            queue.is_woken = False
+        elif queue is not None:
+            self._wake_first(key, queue)
+
+    def tick(self, now_s: float) -> None:
+        """End the waits that are over. Also wake a waiter for each free lock: the last one woken may have gone."""
+        for key, queue in list(self.queues.items()):
+            over = [waiter for waiter in queue.waiters if waiter[2] <= now_s]
+            queue.waiters = deque([waiter for waiter in queue.waiters if waiter[2] > now_s])
+            self._count -= len(over)
+            for client, request_id, _ in over:
+                client.reply(request_id, [False])
+            queue.is_woken = False
+            if not queue.waiters or not self._is_held(queue.shard, key):
+                self._wake_first(key, queue)
+
+    def refuse_all(self, error: RaftKVError) -> None:
+        queues, self.queues, self._count = self.queues, {}, 0
+        for queue in queues.values():
+            for client, request_id, _ in queue.waiters:
+                client.refuse(request_id, error)
+
+    def _wake_first(self, key: bytes, queue: LockQueue) -> None:
+        while queue.waiters:
+            client, request_id, _ = queue.waiters.popleft()
+            self._count -= 1
+            if not client.closed:
+                client.reply(request_id, [False])
+                break
+        if not queue.waiters:
+            del self.queues[key]

@@ -1,0 +1,158 @@
+"""The recent changes of a group's keys, which watches read. They are kept in bounded memory, and never stored.
+
+Changes can't be derived from the log, which holds requests, so they are recorded as entries are applied. The record of
+a change has a *position*: the entry's index, and the number of earlier records of that entry. All replicas assign the
+same positions, but may retain different ranges of them. No command may depend on the history.
+
+    (position, shard, revision, kind, key, value or None, ttl_ms)     PUT, TTL, DELETE, EXPIRE
+    (position, shard, config_num, LEFT, b"", None, gid)               the shard was frozen for group `gid`
+    (position, shard, config_num, ARRIVED, b"", None, 0)
+    (position, shard, revision, CLEARED, prefix, spared, 0)           keys were deleted without being enumerated
+    (position, shard, 0, DISCARDED or RESTORED, b"", None, 0)
+
+Older records are packed into chunks, which takes a third of the memory and leaves fewer objects to free. A large value
+is kept apart, with its length in the record. Large values are evicted first, so they don't shorten the history of other
+keys.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from typing import Any, Final
+
+import msgpack
+
+from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
+
+LEFT: Final = 16
+ARRIVED: Final = 17
+CLEARED: Final = 18
+DISCARDED: Final = 19
+RESTORED: Final = 20
+"""The kinds of markers. Those of changes, in `protocol/watch_messages.py`, are below LEFT."""
+
+ENTRY_POSITIONS: Final = 1 << 20
+UNKNOWN: Final = -1
+CHUNK_RECORDS_MAX: Final = 256
+CHUNK_BYTES_MAX: Final = 64 * 1024
+LARGE_BYTES_MIN: Final = 8 * 1024
+
+Record = Any
+"""One of the tuples above. With a precise type, compiled code would copy a record on each access."""
+
+
+def position_after(index: int) -> int:
+    """Return the position that follows all records of the entries up to `index`."""
+    return (index + 1) * ENTRY_POSITIONS
+
+
+class History:
+    """All records from position `floor` on.
+
+    After `clear`, `floor` is UNKNOWN until the runtime sets it. `moves` has the position of each retained ARRIVED,
+    LEFT and DISCARDED marker, by (kind, shard, number of the configuration that brought the shard here).
+    """
+
+    def __init__(self) -> None:
+        self.bytes_max = WATCH_HISTORY_BYTES_DEFAULT
+        self._pack = msgpack.Packer().pack
+        self._entry = 0
+        self._next = 0
+        self.clear()
+
+    def clear(self) -> None:
+        self.floor = UNKNOWN
+        self.size_bytes = 0
+        self.moves: dict[tuple[int, int, int], int] = {}
+        self._open: list[Record] = []
+        self._open_bytes = 0
+        self.recent = 0
+        """The records from this position on aren't packed, and so are cheap to read."""
+        self._chunks: list[bytes] = []
+        self._chunk_ends: list[int] = []
+        """The position of the last record of each chunk."""
+        self._last_chunk: list[Record] = []
+        """The last chunk's records. Watchers that keep up never make a replica unpack a chunk."""
+        self._large: dict[int, bytes] = {}
+        self._large_bytes = 0
+
+    # ---- recording
+
+    def begin_entry(self, index: int) -> None:
+        self._entry = self._next = index * ENTRY_POSITIONS
+
+    def add(self, shard: int, revision: int, kind: int, key: bytes, value: bytes | None, number: int) -> None:
+        position = self._next
+        self._next = position + 1
+        size_bytes = 0 if value is None else len(value)
+        kept: Any = value
+        if value is not None and size_bytes >= LARGE_BYTES_MIN and kind < LEFT:
+            self._large[position] = value
+            self._large_bytes += size_bytes
+            self.size_bytes += size_bytes
+            kept, size_bytes = size_bytes, 0
+            self._evict()
+        self._open.append((position, shard, revision, kind, key, kept, number))
+        self._open_bytes += len(key) + size_bytes
+        if len(self._open) >= CHUNK_RECORDS_MAX or self._open_bytes >= CHUNK_BYTES_MAX:
+            self._close_chunk()
+
+    def left(self, shard: int, arrived_by: int, config_num: int, gid: int) -> None:
+        self.moves[LEFT, shard, arrived_by] = self._next
+        self.add(shard, config_num, LEFT, b"", None, gid)
+
+    def arrived(self, shard: int, config_num: int) -> None:
+        self.moves[ARRIVED, shard, config_num] = self._next
+        self.add(shard, config_num, ARRIVED, b"", None, 0)
+
+    def discarded(self, shard: int, arrived_by: int) -> None:
+        self.moves[DISCARDED, shard, arrived_by] = self._next
+        self.add(shard, 0, DISCARDED, b"", None, 0)
+
+    def _close_chunk(self) -> None:
+        if self._next - self._entry > ENTRY_POSITIONS - CHUNK_RECORDS_MAX:  # positions would run into the next entry's
+            self.clear()
+            self.floor, self._next = self._entry + ENTRY_POSITIONS, self._entry
+            return
+        chunk: bytes = self._pack(self._open)
+        self._chunks.append(chunk)
+        self._chunk_ends.append(self._open[-1][0])
+        self.recent = self._open[0][0]
+        self._last_chunk, self._open, self._open_bytes = self._open, [], 0
+        self.size_bytes += len(chunk)
+        self._evict()
+
+    def _evict(self) -> None:
+        while self.size_bytes > self.bytes_max:
+            if self._large_bytes > self.bytes_max // 2 or not self._chunks:
+                self._evict_large(next(iter(self._large)))
+                continue
+            self.size_bytes -= len(self._chunks.pop(0))
+            self.floor = max(self.floor, self._chunk_ends.pop(0) + 1)
+            while self._large and next(iter(self._large)) < self.floor:
+                self._evict_large(next(iter(self._large)))
+            while self.moves and next(iter(self.moves.values())) < self.floor:
+                del self.moves[next(iter(self.moves))]
+
+    def _evict_large(self, position: int) -> None:
+        size_bytes = len(self._large.pop(position))
+        self._large_bytes -= size_bytes
+        self.size_bytes -= size_bytes
+
+    # ---- reading
+
+    def since(self, position: int) -> list[Record]:
+        """Return the next records from `position` on, at most a chunk of them. An empty list means the end."""
+        records = self._open
+        if self._chunks and position <= self._chunk_ends[-1]:
+            number = bisect_left(self._chunk_ends, position)
+            is_last = number == len(self._chunks) - 1
+            records = self._last_chunk if is_last else list(msgpack.unpackb(self._chunks[number], use_list=False))
+        first = len(records)
+        while first and records[first - 1][0] >= position:  # most readers are near the end
+            first -= 1
+        return records[first:]
+
+    def large_value(self, position: int) -> bytes | None:
+        """Return the value of a record that has only its length; None if the value was evicted."""
+        return self._large.get(position)
