@@ -110,6 +110,11 @@ _DAEMON = (
         "*busy:* too many commands are queued for the log",
     ),
     Limit("daemons.replica.reads.PENDING_READS_MAX", "pending reads", "*busy:* too many reads are queued"),
+    Limit(
+        "protocol.limits.WATCH_POLLS_MAX",
+        "[watchers](watch.md#resuming) and clients that wait for a named lock",
+        "*busy:* watchers and lock waiters per daemon is reached",
+    ),
 )
 _REDIS = (
     Limit("daemons.redis.wire.parser.ARGUMENTS_MAX", "arguments per command", "invalid multibulk length"),

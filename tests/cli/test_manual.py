@@ -122,7 +122,7 @@ def _answer(shell: Terminal, line: str, prompt: str) -> str:
     return "".join(f"{shown}\n" for shown in lines[typed + 1 : -1])
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/python.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/python.md", "docs/watch.md"])
 def test_the_programs_print_what_their_comments_say(shared_cluster: Cluster, page: str, monkeypatch) -> None:
     monkeypatch.setenv("RAFTKV_CONTROLLERS", shared_cluster.addresses)
     monkeypatch.setenv("RAFTKV_CONFIG", "")

@@ -37,7 +37,7 @@ METRICS = (
     ),
     Metric(
         "raftkv_request_duration_seconds", HISTOGRAM,
-        "Request latency from arrival to response, including long polls (config) and lock waits.", ("verb",),
+        "Request latency from arrival to response, including long polls (config, watch) and lock waits.", ("verb",),
     ),
     Metric("raftkv_loop_lag_seconds", HISTOGRAM, "Event-loop lag (timer delay), sampled twice a second."),
     Metric("raftkv_log_lines_lost_total", COUNTER, "Log lines dropped because standard error did not accept them."),
@@ -136,6 +136,13 @@ METRICS = (
     ),
     Metric("raftkv_locks_held", GAUGE, "Keys explicitly locked by transactions.", roles=("shardkv",)),
     Metric("raftkv_lock_waiters", GAUGE, "Requests waiting for a lock.", roles=("shardkv",)),
+    Metric("raftkv_watchers", GAUGE, "Waiting polls of watchers, and waiters for named locks.", roles=("shardkv",)),
+    Metric("raftkv_watch_changes_total", COUNTER, "Changes sent to watchers.", roles=("shardkv",)),
+    Metric(
+        "raftkv_watch_gaps_total", COUNTER,
+        "Polls whose position this replica couldn't continue from. If it keeps rising, raise --watch-history-bytes.",
+        roles=("shardkv",),
+    ),
 )  # fmt: skip
 
 PROCESS_METRICS = (
