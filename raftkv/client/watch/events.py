@@ -63,6 +63,11 @@ class Changes(Event):
     def __iter__(self) -> Iterator[Change]:
         return iter(self.changes)
 
+    @property
+    def gid(self) -> int:
+        """The group that committed the changes. Their shards may have moved since."""
+        return self._gid
+
     def token_at(self, index: int) -> str:
         """Return the token that continues after `changes[index]`."""
         index = range(len(self.changes))[index]
