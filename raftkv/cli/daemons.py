@@ -206,6 +206,9 @@ def controller(**options: Any) -> int:
     default="plain",
     help="plain serves any key; cluster redirects clients, as Redis Cluster does.",
 )
+@option(
+    "--notify-keyspace-events", metavar="FLAGS", help="Keyspace notifications for Redis clients, such as KEA or Ex."
+)
 def shardkv(**options: Any) -> int:
     """Run one replica of a group. The group serves the shards that the shard map assigns to it.
 

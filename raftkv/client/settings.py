@@ -175,6 +175,7 @@ DAEMON_KEYS = {
     **dict.fromkeys(("snapshot_entries", "snapshot_bytes", "snapshot_bytes_per_s"), _number),
     **dict.fromkeys(("cache_bytes", "move_bytes_per_s", "watch_history_bytes"), _number),
     **dict.fromkeys(("reads", "log_level", "log_format", "cluster_key", "tls_mode", "tls_clients"), _text),
+    "notify_keyspace_events": _text,
     **_TLS_KEYS,
 }
 

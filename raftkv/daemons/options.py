@@ -40,6 +40,10 @@ HEARTBEAT_MS_DEFAULT = 100
 HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX = 10, LEASE_MS_MAX * 2 // 3
 """A heartbeat renews a lease before it expires."""
 HEARTBEATS_PER_TIMEOUT_MIN = 5
+KEYSPACE_EVENT_FLAGS = "Ag$lshzxeKEtmdn"
+"""The flags of Redis 7.0's `notify-keyspace-events`."""
+_EVENT_CLASSES = "g$lshzxetd"
+"""The flags that "A" stands for."""
 
 
 class BadOptions(ValueError):
@@ -58,7 +62,7 @@ class DaemonOptions:
       None for the default, which depends on the election timeout.
     - `cache_bytes` is the size of the engine's block cache, `wal_segment_bytes` that of one file of the log.
     - With `redis_listen` the replica serves Redis clients, too. If `redis_mode` is 'cluster', it sends them to the
-      leaders of their keys.
+      leaders of their keys. `notify_keyspace_events` is the initial value of that Redis setting.
     - `move_bytes_per_s` bounds how fast the group copies shards that move to it.
     - `watch_history_bytes` bounds the memory in which the replica keeps recent changes for watchers.
     - With `tls` every connection is encrypted.
@@ -101,6 +105,7 @@ class DaemonOptions:
     auth: str = "off"
     audit_log: str | None = None
     watch_history_bytes: int = WATCH_HISTORY_BYTES_DEFAULT
+    notify_keyspace_events: str | None = None
 
     def __post_init__(self) -> None:
         if self.role not in ("controller", "shardkv", "coordinator"):
@@ -130,6 +135,11 @@ class DaemonOptions:
                 raise BadOptions("--redis-listen is the same address as another listener's; choose another port")
         if self.redis_mode not in ("plain", "cluster"):
             raise BadOptions(f"--redis-mode must be plain or cluster, not {self.redis_mode!r}")
+        if normalised_event_flags(self.notify_keyspace_events or "") is None:
+            raise BadOptions(
+                f"--notify-keyspace-events takes the flags {KEYSPACE_EVENT_FLAGS}, as in KEA or Ex, "
+                f"not {self.notify_keyspace_events!r}"
+            )
         if self.role != "controller":
             if self.gid <= 0:
                 raise BadOptions(f"--gid must be at least 1, not {self.gid}")
@@ -239,6 +249,16 @@ def _check_duration(option: str, value_ms: int, min_ms: int, max_ms: int) -> Non
     if not min_ms <= value_ms <= max_ms:
         hint = "; a number without a unit means seconds" if min_ms <= value_ms / 1000 <= max_ms else ""
         raise BadOptions(f"{option} must be from {min_ms}ms to {max_ms}ms, not {value_ms}ms{hint}")
+
+
+def normalised_event_flags(flags: str) -> str | None:
+    """Return a value of `notify-keyspace-events` as Redis 7.0's CONFIG GET shows it; None if it is invalid."""
+    given = set(flags)
+    if not given.issubset(KEYSPACE_EVENT_FLAGS):
+        return None
+    if "A" in given or given.issuperset(_EVENT_CLASSES):
+        return "A" + "".join(flag for flag in "KEm" if flag in given)
+    return "".join(flag for flag in _EVENT_CLASSES + "nKEm" if flag in given)
 
 
 def _check_address(address: str, option: str) -> None:

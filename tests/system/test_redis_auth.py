@@ -137,3 +137,22 @@ def test_a_revocation_disturbs_no_other_user(secured: Secured) -> None:
             removal.result()
         publisher.ask("PUBLISH", "a/c", "afterwards")
         assert staying.reply()[2] == b"afterwards" and b"afterwards" not in leaving.rest()
+
+
+def test_notifications_need_read_and_outlast_the_revocation_of_another_user(secured: Secured) -> None:
+    grants = {b"__key": CHANNEL, b"a/": WRITE}
+    secured.add_users({"stays": grants, "goes": grants})
+    admin = redis.Redis.from_url(secured.url("admin+"))
+    admin.config_set("notify-keyspace-events", "E$")
+    with Resp(secured.ports[0]) as stays, Resp(secured.ports[0]) as goes:
+        for user, resp in (("stays", stays), ("goes", goes)):
+            assert resp.ask("auth", user, secured.secrets[user]) == b"OK"
+            assert resp.ask("subscribe", "__keyevent@0__:set")[0] == b"subscribe"
+        secured.manage(lambda controllers: controllers.deny("goes", "write", "a/"))
+        keys = [b"a/{%d}" % number for number in range(10)]
+        for key in keys:
+            admin.set(b"b/" + key, 1)
+            admin.set(key, 1)
+        assert sorted(stays.reply()[2] for _ in keys) == keys
+        assert goes.rest() == b""
+    admin.config_set("notify-keyspace-events", "")

@@ -374,7 +374,7 @@ def test_a_pause_and_a_kill_reach_all_nodes(at: Connect) -> None:
 
 def test_only_what_takes_effect_is_answered_with_ok(at: Connect) -> None:
     resp = at(1)
-    refused = "config set maxmemory 1; config set notify-keyspace-events Ex; config set maxclients 1 x y; swapdb 0 1"
+    refused = "config set maxmemory 1; config set notify-keyspace-events ex!; config set maxclients 1 x y; swapdb 0 1"
     assert all(isinstance(reply, Exception) for reply in ask(resp, refused))
     assert at(1).ask("config", "set", "maxmemory", 0, "maxclients", 1) == b"OK"
     assert b"max number of clients" in at(1).rest()

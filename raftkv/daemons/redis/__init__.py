@@ -14,7 +14,7 @@ A module imports only from those listed below it:
     nodes         the other nodes' listeners, for CLUSTER and MOVED
     scripting/    the daemon's side of scripts
     session/      per-client state
-    pubsub/       Pub/Sub subscriptions, and message delivery between nodes
+    pubsub/       Pub/Sub subscriptions, message delivery between nodes, and keyspace notifications
     execution/    executes commands on keys, on this replica or through the SDK
     wire/         RESP, and the error policy
 """

@@ -22,6 +22,7 @@ from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.execution.scanning import Scanner, Scope
 from raftkv.daemons.redis.nodes import Nodes
 from raftkv.daemons.redis.pubsub.bus import Bus
+from raftkv.daemons.redis.pubsub.notifications import Notifications
 from raftkv.daemons.redis.scripting.messages import Ask, Lacks
 from raftkv.daemons.redis.scripting.pool import Launch, Pool
 from raftkv.daemons.redis.scripting.runner import Runner
@@ -108,6 +109,7 @@ class Gateway:
             self._answer_node,
             tasks,
         )
+        self.notifications = Notifications(options, kv, self.bus.subscriptions, logins, tasks)
         self.sources = Sources()
         self.pause = Pause()
         self.sessions: dict[Session, None] = {}

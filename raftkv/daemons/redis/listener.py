@@ -92,6 +92,7 @@ class RedisListener:
         self.stop_listening()
         for session in list(self.gateway.sessions):
             session.close()
+        self.gateway.notifications.stop()
         await self.gateway.executor.remote.close()
         await self.gateway.bus.end()
 

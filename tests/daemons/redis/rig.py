@@ -259,7 +259,7 @@ class FakeTransport(asyncio.Transport):
         self.closed = True
 
     def get_write_buffer_size(self) -> int:
-        return len(self.sent)
+        return sum(map(len, self.out))
 
     def is_closing(self) -> bool:
         return self.closed

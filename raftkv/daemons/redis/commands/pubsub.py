@@ -43,19 +43,32 @@ def check_for_subscriber(name: str) -> None:
         )
 
 
-def subscribe(gateway: Gateway, session: Session, args: Request) -> Encoded:
+def subscribe(gateway: Gateway, session: Session, args: Request) -> Encoded | Awaitable[Any]:
     command, names, bus = args[0].lower(), args[1:], gateway.bus
     gateway.check_level(args)
     if not bus.is_member:
         raise Refusal("CLUSTERDOWN this node's group is not part of the cluster, so it receives no Pub/Sub messages")
     for name in names:
         _check_channel(name)
+    if not gateway.notifications.is_ready_for(TOPICS[command], names):
+        return _subscribe_when_watching(gateway, session, args)
     subscriber = session.subscriber or Subscriber(session)
     counts = bus.subscriptions.add(subscriber, TOPICS[command], names)
     session.subscriber = subscriber
     session.account_memory()
     confirmations = (Push([command, *each]) for each in zip(names, counts, strict=True))
     return Encoded(b"".join(encode(each, session.resp3) for each in confirmations))
+
+
+async def _subscribe_when_watching(gateway: Gateway, session: Session, args: Request) -> Any:
+    """Subscribe once the watch has started. No notification can then be missed, or precede the confirmation."""
+    error = await gateway.notifications.start()
+    if error is not None or session.client is None:
+        return error
+    reply = subscribe(gateway, session, args)
+    if session.silent_for and isinstance(reply, Encoded):
+        session.push(bytes(reply))  # CLIENT REPLY doesn't suppress confirmations
+    return reply
 
 
 def unsubscribe(gateway: Gateway, session: Session, args: Request) -> Encoded:

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv import __version__
 from raftkv.daemons.garbage import resident_bytes
+from raftkv.daemons.options import KEYSPACE_EVENT_FLAGS, normalised_event_flags
 from raftkv.daemons.redis.execution.databases import DATABASES
 from raftkv.daemons.redis.pubsub.subscriptions import Topic
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.globs import Glob
 from raftkv.daemons.redis.wire.parser import BULK_BYTES_MAX, Request, parse_int
-from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, shown
+from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, Status, shown
 from raftkv.machines.slots import slot_of
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.limits import CONNECTIONS_MAX
@@ -105,8 +106,17 @@ def config(gateway: Gateway, session: Session, args: Request) -> Any:
             return {name: value for name, value in _settings(gateway).items() if any(g.matches(name) for g in wanted)}
         case b"SET":
             _set(gateway, args[2:])
+            if gateway.notifications.is_starting:
+                return _ok_when_watching(gateway)
         case b"RESETSTAT":
             gateway.connections_received = gateway.commands_processed = gateway.connections_rejected = 0
+    return OK
+
+
+async def _ok_when_watching(gateway: Gateway) -> Status:
+    """If the watch can't start, its subscribers are closed. The setting applies either way."""
+    while gateway.notifications.is_starting:
+        await gateway.notifications.start()
     return OK
 
 
@@ -119,7 +129,7 @@ def _settings(gateway: Gateway) -> dict[bytes, bytes]:
         b"maxclients": b"%d" % gateway.connections_max,
         b"maxmemory": b"0",
         b"maxmemory-policy": b"noeviction",
-        b"notify-keyspace-events": b"",
+        b"notify-keyspace-events": gateway.notifications.flags.encode(),
         b"timeout": b"0",
         b"proto-max-bulk-len": b"%d" % BULK_BYTES_MAX,
         b"cluster-enabled": b"yes" if gateway.is_cluster else b"no",
@@ -127,10 +137,11 @@ def _settings(gateway: Gateway) -> dict[bytes, bytes]:
 
 
 def _set(gateway: Gateway, words: Request) -> None:
-    """Take all of these settings, or raise Refusal. Only `maxclients` can be changed: the others may be confirmed."""
+    """Apply all of these settings, or raise Refusal. Most can only be set to their current value."""
     if len(words) % 2:
         raise Refusal(SYNTAX)
     settings, connections_max = _settings(gateway), gateway.connections_max
+    flags: str | None = None
     for name, value in zip(map(bytes.lower, words[::2]), words[1::2], strict=True):
         failed = f"ERR CONFIG SET failed (possibly related to argument '{shown(name)}')"
         if name not in settings:
@@ -139,9 +150,15 @@ def _set(gateway: Gateway, words: Request) -> None:
             connections_max = parse_int(value) or 0
             if not 1 <= connections_max <= CONNECTIONS_MAX:
                 raise Refusal(f"{failed} - argument must be between 1 and {CONNECTIONS_MAX} inclusive")
+        elif name == b"notify-keyspace-events":
+            flags = normalised_event_flags(value.decode("latin-1"))
+            if flags is None:
+                raise Refusal(f"{failed} - Invalid event class character. Use '{KEYSPACE_EVENT_FLAGS}'.")
         elif value.lower() != settings[name]:
             raise Refusal(f"{failed} - in RaftKV it is always '{shown(settings[name])}'")
     gateway.connections_max = connections_max
+    if flags is not None:
+        gateway.notifications.configure(flags)
 
 
 def cluster(gateway: Gateway, session: Session, args: Request) -> Any:

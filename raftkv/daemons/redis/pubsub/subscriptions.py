@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from enum import IntEnum
 from typing import Protocol
 
+from raftkv.daemons.access.logins import Login
 from raftkv.daemons.redis.wire.globs import Glob
 from raftkv.daemons.redis.wire.replies import Push, Refusal, encode
 
@@ -31,6 +32,7 @@ class Recipient(Protocol):
     """The session of a subscriber."""
 
     resp3: bool
+    login: Login
 
     def push(self, message: bytes) -> None:
         """Write an encoded message to the client."""
@@ -92,12 +94,16 @@ class Subscriptions:
             for name in list(names):
                 self.remove(subscriber, topic, name)
 
-    def deliver(self, topic: Topic, channel: bytes, message: bytes) -> int:
-        """Send a message to its subscribers, and return their number. It is encoded once for each protocol."""
+    def deliver(
+        self, topic: Topic, channel: bytes, message: bytes, is_allowed: Callable[[Recipient], bool] | None = None
+    ) -> int:
+        """Send a message to its allowed subscribers, and return their number. It is encoded once for each protocol."""
         receivers = 0
         for head, subscribers in list(self._audiences(topic, channel)):
             encoded: dict[bool, bytes] = {}
             for subscriber in list(subscribers):
+                if is_allowed is not None and not is_allowed(subscriber.session):
+                    continue
                 resp3 = subscriber.session.resp3
                 if resp3 not in encoded:
                     encoded[resp3] = encode(Push([*head, channel, message]), resp3)
@@ -111,8 +117,11 @@ class Subscriptions:
 
     def close(self, reason: str, before_s: float = float("inf")) -> None:
         """Close the connections that have listened since `before_s` or longer: they may have missed a message."""
-        everybody = {each: None for names in self.of.values() for subscribers in names.values() for each in subscribers}
-        affected = [subscriber for subscriber in everybody if subscriber.since_s <= before_s]
+        everybody = (each for names in self.of.values() for subscribers in names.values() for each in subscribers)
+        self.disconnect((subscriber for subscriber in everybody if subscriber.since_s <= before_s), reason)
+
+    def disconnect(self, subscribers: Iterable[Subscriber], reason: str) -> None:
+        affected = dict.fromkeys(subscribers)
         for subscriber in affected:
             self.remove_all(subscriber)
             subscriber.session.close()
