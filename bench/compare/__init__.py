@@ -3,6 +3,8 @@
     python -m bench.compare [--rounds 3] [--seconds 5] [--connections 1,64,256] [--systems raftkv,etcd,…]
                             [--workloads put-get,txn,scan] [--txn-cells 1/0,64/10,…] [--scan-clients 1,64]
                             [-o FILE.json] [--chart FILE.png]
+    python -m bench.compare --workloads watch,lock,idle [--watch-cells 1/1,1000/1] [--contenders 8]
+                            [--idle-cells 1000/1,1000/1000]
     python -m bench.compare --workloads clients [--installed VENV] [--before VENV]
     python -m bench.compare --from FILE.json [--chart FILE.png]      # print the tables of an earlier run
 
@@ -57,6 +59,30 @@ Differences in these two workloads:
   each page is a snapshot of its shard only.
 * etcd keeps old revisions and is never compacted here. In both, inserts overwrite the keys that earlier loads inserted.
 
+The workloads `watch`, `lock` and `idle` compare one group of three RaftKV replicas (with three controllers) with three
+etcd members. Both sync their logs. RaftKV's clients use the asyncio SDK with uvloop; etcd's use its Go client. Each
+client has its own connection to the leader. CPU is in percent of one core. The first second is not measured.
+
+* `watch`: one process sends 1,000 puts of 100 bytes per second through one client, in an open loop. Another process has
+  the watchers; in the cell 1000/1, 1,000 watchers share one client. Watchers and puts are spread evenly over 100
+  prefixes, or one prefix per watcher if there are fewer. The delay of each event counts from the sending of its put,
+  and also from the acknowledgement, which the event may precede. The writer's lag is how late it sent its puts. A
+  missing or repeated event aborts the comparison, except for gaps of a watcher that was reset; resets are counted.
+* `lock`: each contender has its own client, all in one process, and releases the lock as soon as it has it. Only an
+  acquisition by another contender than the last holder is a handover. Its delay counts from the start of the release.
+  The wait counts from a contender's request. The smallest share of the acquisitions reveals starvation.
+* `idle`: the servers' CPU without clients for `--seconds`, then with watchers for twice as long. Afterwards, each
+  watcher must receive a put.
+
+Differences in these three workloads:
+
+* A Python process uses one core; a Go process may use all. If RaftKV's watchers saturate theirs, they add to the delay.
+* RaftKV's server CPU includes the controllers, so the cost of idle watchers is an upper bound for one group.
+* etcd pushes events over one stream per client. RaftKV's watchers poll, and confirm every two seconds that their
+  replica is up to date. etcd's idle watchers exchange no messages.
+* etcd's `concurrency.Mutex` uses one lease per contender, granted in advance. RaftKV sets a TTL with each acquisition.
+* etcd keeps its whole history on disk, so it never resets a watcher. RaftKV keeps recent changes in memory.
+
 The workload `clients` measures the clients installed in `--installed`, which must also have redis-py: the elapsed time
 of one-shot commands, run alternately, and the CPU time and throughput of the blocking SDK. An editable installation
 starts more slowly. It uses the cluster of `txn` and a second one for TLS; no server is paused. `--before` adds the
@@ -66,7 +92,9 @@ clients of an earlier release, against the same servers. etcdctl is given the le
     loads.py           runs redis-benchmark and h2load, and parses their output
     systems.py         starts, stops, pauses and loads each system
     sdk_loads.py       `raftkv bench` and etcd_load.go: transactions and scans
-    sdk_systems.py     the clusters for transactions and scans
+    sdk_systems.py     the clusters for transactions and scans, and for watches and locks
+    watch_loads.py     the workloads `watch`, `lock` and `idle`; runs watch_client.py or etcd_watch_client.go
+    watch_figures.py   verifies what these clients have recorded, and computes delays and handovers
     clients.py         the workload `clients`, and its table; client_load.py is its SDK part
     pysyncobj_node.py  a PySyncObj node with a RESP interface for redis-benchmark
     table.py           medians, ratios and targets, as text

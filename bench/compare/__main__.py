@@ -29,9 +29,9 @@ from bench.compare.measurements import Cell, CompareError, Load, Sample, sync_ti
 from bench.compare.sdk_loads import PACKAGES
 from bench.compare.sdk_systems import SdkSystem
 from bench.compare.systems import Etcd, System
-from bench.compare.table import figures_table, ratios_table
+from bench.compare.table import figures_tables, ratios_table
 
-WORKLOADS = ("put-get", "txn", "scan")
+WORKLOADS = ("put-get", "txn", "scan", *sdk_systems.WATCH_OPERATIONS)
 WARM_UP_S = 0.5
 FIRST_REQUESTS = 4
 """Of each connection, when nothing is known of the rate yet."""
@@ -67,8 +67,7 @@ class Measurement:
                     finally:
                         system.pause()
                     print(
-                        f"round {number}: {cell.operation:4} {cell.clients:>6} {system.title:10} "
-                        f"{sample.rate:9,.0f}/s  p99 {sample.p99_ms:8.2f} ms  CPU/1,000 {sample.cpu_s_per_1000:.3f} s",
+                        f"round {number}: {cell.operation:5} {cell.clients:>9} {system.title:10} {brief(sample)}",
                         file=sys.stderr, flush=True,
                     )  # fmt: skip
                     samples.append(sample)
@@ -109,6 +108,13 @@ class Measurement:
             if requests >= rate * WARM_UP_S / 2:
                 return rounded(rate * self.seconds, connections)
             requests = rounded(min(rate * WARM_UP_S, requests * GROWTH), connections)
+
+
+def brief(sample: Sample) -> str:
+    """Return the figures for a progress line."""
+    if sample.operation == "idle":
+        return f"CPU {sample.figure('added_percent'):+.1f} % of a core"
+    return f"{sample.rate:9,.0f}/s  p99 {sample.p99_ms:8.2f} ms  CPU/1,000 {sample.cpu_s_per_1000:.3f} s"
 
 
 def rounded(requests: float, connections: int) -> int:
@@ -191,9 +197,8 @@ def show(report: dict[str, Any]) -> None:
     )
     if "packages" in report:
         print(f"RaftKV from {report['packages']}, {'compiled' if report['compiled'] else 'interpreted'}.\n")
-    for line in figures_table(samples, TITLES):
-        print(line)
-    print()
+    for table in figures_tables(samples, TITLES):
+        print(*table, sep="\n", end="\n\n")
     for line in ratios_table(samples):
         print(line)
 
@@ -215,6 +220,9 @@ def cells_of(arguments: argparse.Namespace) -> list[Cell]:
         "put-get": [Cell(operation, count) for operation in System.operations for count in arguments.connections],
         "txn": arguments.txn_cells,
         "scan": [Cell("scan", count) for count in arguments.scan_clients],
+        "watch": arguments.watch_cells,
+        "lock": [Cell("lock", count) for count in arguments.contenders],
+        "idle": [cell._replace(operation="idle") for cell in arguments.idle_cells],
     }
     try:
         return [cell for workload in arguments.workloads.split(",") for cell in cells[workload]]
@@ -240,6 +248,14 @@ def txn_cells(text: str) -> list[Cell]:
     if not all(clients >= 1 and 0 <= conflict <= 100 for clients, conflict in pairs):
         raise ValueError
     return [Cell("txn", clients, conflict) for clients, conflict in pairs]
+
+
+def watch_cells(text: str) -> list[Cell]:
+    """Parse WATCHERS/CLIENTS,…. Raise ValueError."""
+    pairs = [[int(number) for number in part.split("/")] for part in text.split(",")]
+    if not all(1 <= clients <= watchers for watchers, clients in pairs):
+        raise ValueError
+    return [Cell("watch", clients, watchers=watchers) for watchers, clients in pairs]
 
 
 def parsed(argv: Sequence[str] | None = None) -> argparse.Namespace:
@@ -268,10 +284,13 @@ def parsed(argv: Sequence[str] | None = None) -> argparse.Namespace:
         help="CONFLICT is the percentage of transactions on shared keys",
     )  # fmt: skip
     parser.add_argument("--scan-clients", type=numbers, default="1,64")
+    parser.add_argument("--watch-cells", type=watch_cells, default="1/1,1000/1", metavar="WATCHERS/CLIENTS,…")
+    parser.add_argument("--idle-cells", type=watch_cells, default="1000/1,1000/1000", metavar="WATCHERS/CLIENTS,…")
+    parser.add_argument("--contenders", type=numbers, default="8", help="client counts for lock")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5.0, help="duration of each run")
     parser.add_argument(
-        "--keys", type=int, default=10_000, help="number of keys for scan and put-get (not etcd's put-get)"
+        "--keys", type=int, default=10_000, help="number of keys for scan, watch and put-get (not etcd's put-get)"
     )
     parser.add_argument(
         "--etcd-keys", type=int, default=1, choices=range(1, ETCD_KEYS_MAX + 1), metavar="N",

@@ -6,11 +6,15 @@ from collections.abc import Mapping, Sequence
 from operator import attrgetter
 from pathlib import Path
 
-from bench.compare.measurements import Sample
+from bench.compare.measurements import CompareError, Sample
 from bench.compare.table import cells, of_cell, spread
 
 COLORS = {"raftkv": "#d9822b", "etcd": "#1f3a5f", "redis": "#7a9cc6", "redis-wait": "#4f8f6b", "pysyncobj": "#b7b7b7"}
-OPERATIONS = {"put": "durable put", "get": "linearizable get", "txn": "transaction", "scan": "YCSB E"}
+OPERATIONS = {
+    "put": "durable put", "get": "linearizable get", "txn": "transaction", "scan": "YCSB E", "watch": "watched put",
+    "lock": "lock handover",
+}  # fmt: skip
+UNITS = {"txn": "clients/conflict %", "watch": "watchers/clients"}
 FIGURES = {"rate": "per second", "p99_ms": "p99, ms", "cpu_s_per_1000": "CPU seconds per 1,000"}
 WIDTH = 0.8
 """Of the bars of one number of connections together."""
@@ -24,11 +28,13 @@ def draw(path: Path, samples: Sequence[Sample], titles: Mapping[str, str], title
     from matplotlib import pyplot
 
     operations = [operation for operation in OPERATIONS if any(sample.operation == operation for sample in samples)]
+    if not operations:
+        raise CompareError("the idle workload has no chart; omit --chart")
     figure, rows = pyplot.subplots(len(operations), len(FIGURES), figsize=(12, 3.4 * len(operations)), squeeze=False)
     for row, operation in zip(rows, operations, strict=True):
         ordered = sorted(samples, key=attrgetter("connections"))
         connections = [clients for measured, clients in cells(ordered) if measured == operation]
-        unit = "clients/conflict %" if operation == "txn" else "connections"
+        unit = UNITS.get(operation, "connections")
         for axes, (name, label) in zip(row, FIGURES.items(), strict=True):
             for number, system in enumerate(titles):
                 for place, count in enumerate(connections):

@@ -6,7 +6,7 @@ import os
 import statistics
 import time
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
@@ -22,7 +22,8 @@ class CompareError(Exception):
 
 
 Clients = int | str
-"""Identifies a cell among those of its operation: 64 connections, or "64/10" for 64 clients with 10 % conflicts."""
+"""Identifies a cell among those of its operation: 64 connections, "64/10" for 64 clients with 10 % conflicts, or
+"1000/1" for 1,000 watchers that share one client."""
 
 
 class Cell(NamedTuple):
@@ -31,9 +32,12 @@ class Cell(NamedTuple):
     operation: str
     connections: int
     conflict: int | None = None
+    watchers: int | None = None
 
     @property
     def clients(self) -> Clients:
+        if self.watchers is not None:
+            return f"{self.watchers}/{self.connections}"
         return self.connections if self.conflict is None else f"{self.connections}/{self.conflict}"
 
 
@@ -48,6 +52,8 @@ class Figures:
     p99_ms: float
     max_ms: float
     failed_attempts: int = 0
+    details: dict[str, float] = field(default_factory=dict)
+    """Further figures of the workloads with watches and locks."""
 
     @classmethod
     def of(cls, latency: Latency, rate: float, failed_attempts: int = 0) -> Figures:
@@ -80,10 +86,16 @@ class Sample:
     load_cpu_s_per_1000: float
     conflict: int | None = None
     failed_attempts: int = 0
+    watchers: int | None = None
+    details: dict[str, float] = field(default_factory=dict)
 
     @property
     def clients(self) -> Clients:
-        return Cell(self.operation, self.connections, self.conflict).clients
+        return Cell(self.operation, self.connections, self.conflict, self.watchers).clients
+
+    def figure(self, name: str) -> float:
+        """Return a detail or a field."""
+        return self.details[name] if name in self.details else float(getattr(self, name))
 
 
 def cpu_s(pids: Iterable[int]) -> float:
@@ -96,6 +108,14 @@ def cpu_s(pids: Iterable[int]) -> float:
             raise CompareError(f"server process {pid} has exited") from None
         total += sum(map(int, fields[11:15]))
     return total / CLOCK_TICKS_PER_S
+
+
+def precise_cpu_s(pids: Iterable[int]) -> float:
+    """Like `cpu_s` without children, but not rounded to clock ticks, which idle servers need. Raise CompareError."""
+    try:
+        return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # Linux's clock_getcpuclockid
+    except OSError:
+        raise CompareError("a server or client process has exited") from None
 
 
 def children_cpu_s() -> float:

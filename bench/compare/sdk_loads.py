@@ -94,14 +94,14 @@ def figures_of_tally(tally: Tally, cut_off: int, seconds: float) -> Figures:
 
 
 def compile_etcd_load(program: Path) -> None:
-    """Build against Debian's copy of etcd's client. Raise CompareError."""
+    """Build the Go source of the same name against Debian's copy of etcd's client. Raise CompareError."""
     ran = subprocess.run(
-        ["go", "build", "-o", program, Path(__file__).with_name("etcd_load.go")],
+        ["go", "build", "-o", program, Path(__file__).with_name(f"{program.name}.go")],
         env={**os.environ, "GOPATH": "/usr/share/gocode", "GO111MODULE": "off"},
         capture_output=True, text=True, check=False,
     )  # fmt: skip
     if ran.returncode != 0:
-        raise CompareError(f"cannot build etcd_load.go, which needs golang-etcd-server-dev: {ran.stderr[-300:]}")
+        raise CompareError(f"cannot build {program.name}.go, which needs golang-etcd-server-dev: {ran.stderr[-300:]}")
 
 
 def etcd_load(program: Path, address: str, servers: Sequence[int], cell: Cell, scan_keys: int, seconds: float) -> Load:

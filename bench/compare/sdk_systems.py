@@ -1,19 +1,24 @@
-"""RaftKV and etcd for transactions and scans. These are separate clusters from those for puts and gets."""
+"""RaftKV and etcd for transactions and scans, and for watches and locks. Each of these has its own clusters."""
 
 from __future__ import annotations
 
 import asyncio
+import sys
 from abc import abstractmethod
 from collections.abc import Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import ClassVar
 
+from bench.compare import watch_client
 from bench.compare.measurements import Cell, Load
 from bench.compare.sdk_loads import GROUPS, SCENARIO_OF, compile_etcd_load, etcd_load, raftkv_bench
 from bench.compare.systems import LOOK_S, Etcd, NotYet, RaftKV, System
+from bench.compare.watch_loads import WatchLoads
 from raftkv.protocol.errors import RaftKVError
 from tests.system.cluster import PROBE_S, Cluster
+
+WATCH_OPERATIONS = ("watch", "lock", "idle")
 
 
 class SdkSystem(System):
@@ -64,13 +69,35 @@ class EtcdSdk(SdkSystem, Etcd):
     """Three members, loaded at the leader by `etcd_load.go`."""
 
     needs = (("etcd", "etcd-server"), ("etcdctl", "etcd-client"), ("go", "golang-go"))
+    program = "etcd_load"
 
     def start(self) -> None:
-        compile_etcd_load(self.folder / "etcd_load")
+        compile_etcd_load(self.folder / self.program)
         super().start()
 
     def load_for(self, leader: str, cell: Cell, seconds: float) -> Load:
-        return etcd_load(self.folder / "etcd_load", leader, self.pids, cell, self.keys, seconds)
+        return etcd_load(self.folder / self.program, leader, self.pids, cell, self.keys, seconds)
 
 
-ALL: Sequence[type[System]] = (RaftKVSdk, EtcdSdk)
+class RaftKVWatches(SdkSystem, RaftKV):
+    """Three controllers and one group of three replicas, loaded by `watch_client.py`."""
+
+    operations = WATCH_OPERATIONS
+    needs = ()
+
+    def load_for(self, leader: str, cell: Cell, seconds: float) -> Load:
+        command = [sys.executable, "-P", watch_client.__file__]
+        return WatchLoads(command, self.cluster.controller_addresses, self.pids, self.keys).load(cell, seconds)
+
+
+class EtcdWatches(EtcdSdk):
+    """Three members, loaded at the leader by `etcd_watch_client.go`."""
+
+    operations = WATCH_OPERATIONS
+    program = "etcd_watch_client"
+
+    def load_for(self, leader: str, cell: Cell, seconds: float) -> Load:
+        return WatchLoads([str(self.folder / self.program)], [leader], self.pids, self.keys).load(cell, seconds)
+
+
+ALL: Sequence[type[System]] = (RaftKVSdk, EtcdSdk, RaftKVWatches, EtcdWatches)

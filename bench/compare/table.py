@@ -20,13 +20,16 @@ class Aim(NamedTuple):
 
 @dataclass(frozen=True)
 class Comparison:
-    """A ratio of two systems, and its aims by connections; without any it is for orientation."""
+    """A ratio of two systems, and its aims by connections; without any it is for orientation.
+
+    Without `below`, it is the figure of one system.
+    """
 
     title: str
     operation: str
     figure: str
     above: str
-    below: str
+    below: str | None
     aims: Mapping[Clients, Aim]
     high_is_good: bool = True
 
@@ -85,7 +88,42 @@ COMPARISONS = (
     Comparison(
         "CPU per YCSB E request, RaftKV ÷ etcd", "scan", "cpu_s_per_1000", "raftkv", "etcd", {}, high_is_good=False,
     ),
+    Comparison(
+        "p99 from put to event, RaftKV ÷ etcd", "watch", "p99_ms", "raftkv", "etcd",
+        {"1/1": Aim(1), "1000/1": Aim(1), "1000/1000": Aim(1)}, high_is_good=False,
+    ),
+    Comparison("p50 from put to event, RaftKV ÷ etcd", "watch", "p50_ms", "raftkv", "etcd", {}, high_is_good=False),
+    Comparison(
+        "server CPU with watchers, RaftKV ÷ etcd", "watch", "server_percent", "raftkv", "etcd", {}, high_is_good=False,
+    ),
+    Comparison("lock handovers/s, RaftKV ÷ etcd", "lock", "rate", "raftkv", "etcd", {8: Aim(1)}),
+    Comparison("p99 of a lock handover, RaftKV ÷ etcd", "lock", "p99_ms", "raftkv", "etcd", {}, high_is_good=False),
+    Comparison(
+        "server CPU of RaftKV's idle watchers, % of a core", "idle", "added_percent", "raftkv", None,
+        {"1000/1": Aim(5), "1000/1000": Aim(5)}, high_is_good=False,
+    ),
 )  # fmt: skip
+
+DETAILS = {
+    "watch": ("watchers/clients", {
+        "rate": "puts/s", "p50_ms": "from sending: p50 ms", "p99_ms": "p99 ms",
+        "acked_p50_ms": "from acknowledgement: p50 ms", "acked_p99_ms": "p99 ms", "put_p99_ms": "put p99 ms",
+        "lag_p99_ms": "writer's lag p99 ms", "server_percent": "CPU %: servers", "client_percent": "watchers",
+        "writer_percent": "writer", "events": "events, total", "resets": "resets, total",
+    }),
+    "lock": ("contenders", {
+        "rate": "handovers/s", "p50_ms": "handover p50 ms", "p99_ms": "p99 ms", "repeats_per_s": "same holder again/s",
+        "wait_p99_ms": "wait p99 ms", "least_share_percent": "smallest share %", "server_percent": "CPU %: servers",
+        "client_percent": "clients",
+    }),
+    "idle": ("idle watchers/clients", {
+        "base_percent": "CPU %: servers without watchers", "server_percent": "with watchers", "added_percent": "added",
+        "client_percent": "watchers", "resets": "resets, total",
+    }),
+}  # fmt: skip
+"""The operations that have their own table: the heading of its cells, and that of each figure."""
+TOTALS = ("events", "resets")
+"""These are summed over the rounds. A median would hide a reset."""
 
 
 def spread(values: Sequence[float]) -> Spread:
@@ -94,12 +132,13 @@ def spread(values: Sequence[float]) -> Spread:
 
 def ratios(samples: Sequence[Sample], comparison: Comparison, clients: Clients) -> list[float]:
     """Of the rounds that have both sides; none where the lower side is zero (CPU is counted in hundredths)."""
-    figure = attrgetter(comparison.figure)
-    sides: dict[str, dict[int, float]] = {comparison.above: {}, comparison.below: {}}
+    sides: dict[str | None, dict[int, float]] = {comparison.above: {}, comparison.below: {}}
     for sample in samples:
         if sample.operation == comparison.operation and sample.clients == clients and sample.system in sides:
-            sides[sample.system][sample.round] = figure(sample)
+            sides[sample.system][sample.round] = sample.figure(comparison.figure)
     above, below = sides[comparison.above], sides[comparison.below]
+    if comparison.below is None:
+        return list(above.values())
     return [above[number] / below[number] for number in sorted(above) if below.get(number)]
 
 
@@ -153,6 +192,33 @@ def figures_table(samples: Sequence[Sample], titles: Mapping[str, str]) -> Itera
                 f"| {operation}, {clients} | {title} | {rate.median:,.0f} ({rate.low:,.0f}..{rate.high:,.0f}) "
                 f"| {mean_ms:.2f} | {p50_ms:.2f} | {p99_ms:.2f} | {cpu_s:.3f} | {load_s:.3f} |{last}"
             )
+
+
+def figures_tables(samples: Sequence[Sample], titles: Mapping[str, str]) -> Iterator[Iterator[str]]:
+    """Yield the tables that have samples."""
+    if plain := [sample for sample in samples if sample.operation not in DETAILS]:
+        yield figures_table(plain, titles)
+    for operation in DETAILS:
+        if some := [sample for sample in samples if sample.operation == operation]:
+            yield details_table(some, titles)
+
+
+def details_table(samples: Sequence[Sample], titles: Mapping[str, str]) -> Iterator[str]:
+    """Each system in each cell of one operation of DETAILS: medians of the rounds, and totals."""
+    heading, columns = DETAILS[samples[0].operation]
+    yield f"| {heading} | | {' | '.join(columns.values())} |"
+    yield "|---|---|" + "---|" * len(columns)
+    for operation, clients in cells(samples):
+        for system, title in titles.items():
+            if some := of_cell(samples, system, operation, clients):
+                yield f"| {clients} | {title} | {' | '.join(_summary(some, name) for name in columns)} |"
+
+
+def _summary(samples: Sequence[Sample], name: str) -> str:
+    values = [sample.figure(name) for sample in samples]
+    if name in TOTALS:
+        return f"{sum(values):,.0f}"
+    return f"{statistics.median(values):,.{2 if name.endswith('_ms') else 1}f}"
 
 
 def ratios_table(samples: Sequence[Sample]) -> Iterator[str]:

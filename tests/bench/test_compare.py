@@ -186,7 +186,7 @@ def test_every_bar_has_a_number_of_connections() -> None:
     aims = {
         comparison.title: dict(comparison.aims)
         for comparison in COMPARISONS
-        if comparison.aims and comparison.operation != "txn"
+        if comparison.aims and comparison.operation in ("put", "get")
     }
     assert [sorted(aim) for aim in aims.values()] == 3 * [[1, 64, 256]] + 3 * [[64, 256]]
 
