@@ -139,12 +139,19 @@ NOT_REPLICATED: Final = frozenset(
     (
         "protocol.limits.SCAN_BYTES_MAX",
         "protocol.limits.SCAN_PAIRS_MAX",
+        "protocol.limits.WATCH_HISTORY_BYTES_DEFAULT",
+        "protocol.limits.WATCH_REPLY_BYTES_MAX",
         "machines.controller.CONFIGS_CACHED_MAX",
         "machines.exports.PAGE_BYTES_MAX",
         "machines.exports.PAGE_EXAMINED_MAX",
         "machines.exports.PAGE_ROWS_MAX",
+        "machines.history.CHUNK_BYTES_MAX",
+        "machines.history.CHUNK_RECORDS_MAX",
+        "machines.history.LARGE_BYTES_MIN",
         "machines.keyspace.EXPIRED_MAX",
         "machines.participants.SEARCHED_WRITES_MAX",
+        "machines.watch_reads.EXAMINED_MAX",
+        "machines.watch_reads.LISTED_MAX",
     )
 )
 """Limits that machines use for reads and caches only, so each replica may have its own."""

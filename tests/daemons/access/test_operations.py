@@ -29,6 +29,7 @@ from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import ReadOp, Verb, decode_read_body, decode_write_body
 from raftkv.protocol.txn_messages import CoordinateOp, decode_coordinate_body, decode_txn_body
 from raftkv.protocol.users import ADMIN, CHANNEL, READ, WRITE, Permissions, User, UsersOp
+from raftkv.protocol.watch_messages import WatchOp
 from raftkv.sim.process import DaemonProcess
 from tests.daemons.access.rig import KEY, Request, SecureRig, daemon_of, packed, read, relayed, txn
 
@@ -82,6 +83,9 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (READERS, read(ReadOp.QUEUE, txid(), [b"k/x/1", b"k/queued"])),
         (USERS, read(ReadOp.OUTCOME, txid())),
         (USERS, read(ReadOp.SHARDS)),
+        (READERS, (Verb.WATCH, [WatchOp.START, 0, b"k/", 0])),
+        (READERS, (Verb.WATCH, [WatchOp.POLL, 0, b"k/", 0, 0, 0, 1, b"\x01", [], [], []])),
+        (WRITERS, (Verb.WATCH, [WatchOp.TURN, 0, b"k/free", 0, 0])),
         (WRITERS, txn(op.TXN_COMMIT, txid(), parts)),
         (WRITERS, txn(op.TXN_LOCK, txid(), txid(), 0, [b"k/x/locked", b"k/locked"])),
         (USERS, txn(op.TXN_BEAT, txid(), [0])),
@@ -157,6 +161,7 @@ def test_every_operation_has_a_row() -> None:
         Verb.BACKUP: BackupOp,
         Verb.MEMBERS: MemberOp,
         Verb.USERS: UsersOp,
+        Verb.WATCH: WatchOp,
         Verb.RELAY: (),
     }
     assert set(OPERATIONS) == {(verb, number) for verb in Verb for number in numbers.get(verb, [WHOLE_VERB])}

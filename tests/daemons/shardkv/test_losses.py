@@ -14,6 +14,7 @@ from raftkv.sim.cluster import Group, shards_of
 from raftkv.sim.invariants import GroupInvariants
 from raftkv.storage.memory import MemoryBacking
 from tests.acceptance.kv_rig import Clerk, Rig
+from tests.acceptance.rigs import NO_LIMIT
 
 SHARDS = 10
 KEYS = [next(key for key in (b"key-%d" % n for n in range(999)) if shard_of(key, SHARDS) == s) for s in range(SHARDS)]
@@ -23,8 +24,8 @@ KEYS = [next(key for key in (b"key-%d" % n for n in range(999)) if shard_of(key,
 class LossRig(Rig):
     """Three groups, and a clerk who has written all KEYS."""
 
-    def __init__(self, seed: int = 0, *, groups: int = 3) -> None:
-        super().__init__(3, seed, groups=groups, shards=SHARDS)
+    def __init__(self, seed: int = 0, *, groups: int = 3, max_raft_state: int = NO_LIMIT) -> None:
+        super().__init__(3, seed, groups=groups, shards=SHARDS, max_raft_state=max_raft_state)
         self.admin: Clerk = self.clerk(timeout_s=10.0)
         for key in KEYS:
             self.admin.do(self.admin.kv.put(key, b"old"))
