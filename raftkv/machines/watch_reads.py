@@ -39,8 +39,8 @@ class Batch:
     """
 
     __slots__ = (
-        "arrived", "changes", "cost", "is_complete", "is_due", "left", "pages", "position", "reason", "size_bytes",
-        "status",
+        "arrived", "changes", "cost", "is_complete", "is_due", "left", "left_bits", "pages", "position", "reason",
+        "size_bytes", "status",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -49,6 +49,7 @@ class Batch:
         self.position = 0
         self.changes: list[Record] = []
         self.left: list[list[int]] = []
+        self.left_bits = 0
         self.arrived: list[list[int]] = []
         self.pages: list[list[Any]] = []
         self.size_bytes = 0
@@ -77,9 +78,8 @@ class WatchReads:
         passed since the client learned what the poll claims. Otherwise this replica may merely be behind.
         """
         batch = Batch()
-        if poll.awaited:
+        if not poll.shards:
             self._find_arrivals(batch, poll, is_fresh)
-        if batch.is_due or not poll.shards:
             return batch
         first = last = poll.position
         for position in poll.offsets.values():
@@ -90,11 +90,13 @@ class WatchReads:
                 batch.end_with(GONE)
         elif first < self._history.floor or not self._is_same_log(poll):
             batch.end_with(GONE)
-        elif self._collect(batch, poll, first, end):
-            batch.position = end
-            if poll.unlisted and not batch.left:
-                self._list(batch, engine, poll)
-            batch.is_complete = not poll.awaited and (not poll.unlisted or len(batch.pages) > 0)
+        else:  # only now may a reply raise the cursor's `config_num`, on which `_is_same_log` relies
+            self._find_arrivals(batch, poll, is_fresh)
+            if not batch.is_due and self._collect(batch, poll, first, end):
+                batch.position = end
+                if poll.unlisted and not batch.left:
+                    self._list(batch, engine, poll)
+                batch.is_complete = not poll.awaited and (not poll.unlisted or len(batch.pages) > 0)
         return batch
 
     def _find_arrivals(self, batch: Batch, poll: PollBody, is_fresh: bool) -> None:
@@ -174,10 +176,11 @@ class WatchReads:
         elif kind != LEFT:
             if kind != CLEARED or poll.filter.overlaps(prefix, spared):
                 batch.end_with(RESET, REASONS[kind])
-        elif shard in [left[0] for left in batch.left]:
+        elif batch.left_bits >> shard & 1:
             batch.end_with(PARTIAL)
         else:
             batch.left.append([shard, config_num, gid])
+            batch.left_bits |= 1 << shard
             batch.is_due = True
 
     def _list(self, batch: Batch, engine: StorageEngine, poll: PollBody) -> None:
