@@ -77,7 +77,7 @@ class Scope(NamedTuple):
 def encode_token(scope: Scope, cursors: Cursors) -> str:
     packed = msgpack.packb([*scope, [[gid, *cursors[gid].to_wire()] for gid in sorted(cursors)]])
     form, data = (PLAIN, packed) if len(packed) <= PLAIN_BYTES_MAX else (COMPRESSED, zlib.compress(packed))
-    return form + base64.urlsafe_b64encode(data + zlib.crc32(data).to_bytes(4)).rstrip(b"=").decode()
+    return form + _text(data)
 
 
 def decode_token(token: str) -> tuple[Scope, dict[int, Cursor]]:
@@ -90,9 +90,8 @@ def decode_token(token: str) -> tuple[Scope, dict[int, Cursor]]:
         raise BadRequest("this is not a watch token of this release; use the token of an event, or watch without one")
     try:
         text = token[len(form) :]
-        raw = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
-        data = raw[:-4]
-        if zlib.crc32(data).to_bytes(4) != raw[-4:]:
+        data = base64.urlsafe_b64decode(text + "==")[:-4]
+        if _text(data) != text:
             raise ValueError
         if form == COMPRESSED:
             data = zlib.decompressobj().decompress(data, DECOMPRESSED_BYTES_MAX)
@@ -112,6 +111,10 @@ def covers_once(cursors: Cursors, shards: int) -> bool:
     return seen == shards
 
 
+def _text(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data + zlib.crc32(data).to_bytes(4)).rstrip(b"=").decode()
+
+
 def _cursor(position: Any, config_num: Any, shards: Any, offsets: Any, awaited: Any) -> Cursor:
     def by_shard(pairs: Any) -> dict[int, int]:
         return {_number(shard, SHARDS_MAX - 1): _number(number, NUMBER_MAX) for shard, number in pairs}
@@ -127,4 +130,6 @@ def _number(value: Any, most: int) -> int:
 
 
 def _without(by_shard: Mapping[int, int], shard: int) -> dict[int, int]:
-    return {other: number for other, number in by_shard.items() if other != shard}
+    rest = dict(by_shard)  # much faster than a comprehension, and one reply may move thousands of shards
+    rest.pop(shard, None)
+    return rest

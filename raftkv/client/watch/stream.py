@@ -37,6 +37,8 @@ STALL_S_MIN: Final = 1.5
 PROBE_S: Final = 1.0
 """How long the watch looks for the shards of a silent group at other groups."""
 RETRY_S: Final = 0.1
+OVERRUN_S_MAX: Final = 2 * PROBE_S + RETRY_S + 0.5
+"""By how much a failed poll, the two requests of the probe and the pause may together exceed the poll's timeout."""
 GONE_REASON: Final = "no replica has the changes since the watch's position"
 _KINDS: Final = ("put", "ttl", "delete", "expire")
 
@@ -254,18 +256,19 @@ class Watch:
                 reply = await polls.poll(gid, feed.ticket, cursor, self._unlisted_of(cursor))
             except (Unavailable, Busy, WrongPeer, WrongCluster) as error:
                 problem = error
-                if stalled_s + loop.time() - sent_s >= polls.timeout_s / 2 and await self._is_replaced(gid, cursor):
+                is_silent = not isinstance(error, Busy) and stalled_s + loop.time() - sent_s >= polls.timeout_s / 2
+                if is_silent and await self._is_replaced(gid, cursor):
                     return f"group {gid} no longer responds, and other groups serve its shards"
                 await asyncio.sleep(RETRY_S)
             else:
                 if reply.status in (GONE, RESET):
                     return reply.reason or GONE_REASON
                 self._take(gid, feed, reply, sent_s)
-                if reply.status in (CONFIRMED, PARTIAL) or reply.pages or reply.arrived:
+                if reply.status in (CONFIRMED, PARTIAL) or reply.pages or reply.left or reply.arrived:
                     stalled_s = 0.0
                     continue
             took_s = loop.time() - sent_s
-            if took_s < polls.timeout_s + 2 * PROBE_S:  # otherwise this process was paused, or its loop blocked
+            if took_s < polls.timeout_s + OVERRUN_S_MAX:  # otherwise this process was paused, or its loop blocked
                 stalled_s += took_s
             elif problem is not None:
                 stalled_s += polls.timeout_s / 2
@@ -337,6 +340,7 @@ class Watch:
         for shard, config_num, to_gid in reply.left:
             cursors[gid] = cursors[gid].without(shard)
             cursors[to_gid] = cursors.get(to_gid, Cursor()).awaiting(shard, config_num)
+        for to_gid in sorted({left[2] for left in reply.left}):
             self._start_feed(to_gid, feed.as_of)
         if not cursors[gid].covered:
             del cursors[gid]

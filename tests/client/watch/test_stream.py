@@ -1,0 +1,293 @@
+"""Watches of the SDK on production daemons in the simulator: events, tokens, listings, moves and resets."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.backup.requests import BackupClient
+from raftkv.backup.restoring import GAP_MS, Restoring
+from raftkv.backup.throttle import Throttle
+from raftkv.client.watch.cursors import decode_token, encode_token
+from raftkv.client.watch.events import Change, Changes, Progress, Reset, Synced
+from raftkv.client.watch.stream import GONE_REASON, QUEUED_EVENTS_MAX
+from raftkv.machines.records import Pair
+from raftkv.machines.slots import shard_of
+from raftkv.protocol.errors import BadRequest, Unavailable
+from raftkv.sim.cluster import shards_of
+from tests.client.watch.rig import KEYS, SHARDS, WatchRig, by_shard, watches_of
+
+TAG = b"{x}"
+TAGGED = shard_of(TAG, SHARDS)
+
+
+def tagged(count: int, value: bytes = b"v") -> dict[bytes, bytes]:
+    return {TAG + b"%04d" % number: value for number in range(count)}
+
+
+def test_each_kind_of_change_reaches_the_watchers_that_match() -> None:
+    """Consul #195: a deletion wakes a prefix watcher. Redis #2541: the expiry of any group's key is reported."""
+    with WatchRig() as rig:
+        prefix, exact, keys = rig.watch(b"a"), rig.watch(key=b"a"), rig.watch(b"a", keys_only=True)
+        kv, do, shard = rig.admin.kv, rig.admin.do, shard_of(b"a", SHARDS)
+        first = rig.put(b"a", b"1").revision
+        do(kv.expire(b"a", 60.0))
+        do(kv.delete(b"a"))
+        rig.sleep(0.01)
+        assert [change.kind for change in prefix.changes] == ["put", "ttl", "delete"]
+        do(kv.put(b"a", b"2", ttl_s=0.1))
+        rig.wait_until(lambda: len(prefix.changes) == 5, "expiry")
+        longer = rig.put(b"ab", b"3")
+        rig.put(b"b", b"4")
+        expected = [
+            Change("put", b"a", b"1", first, shard),
+            Change("ttl", b"a", b"1", first + 1, shard, 60.0),
+            Change("delete", b"a", None, first + 2, shard),
+            Change("put", b"a", b"2", first + 3, shard, 0.1),
+            Change("expire", b"a", None, first + 4, shard),
+        ]
+        assert exact.catch_up().changes == expected
+        assert prefix.changes == [*expected, longer]
+        assert keys.changes == [change._replace(value=None) for change in prefix.changes]
+
+
+def test_every_token_resumes_with_exactly_the_rest() -> None:
+    """etcd #15220: the token of a progress event skips nothing, either."""
+    with WatchRig() as rig:
+        watcher = rig.watch(TAG)
+        rig.put_many(tagged(3))
+        watcher.catch_up()
+        rig.put(TAG, b"last")
+        rig.sleep(0.01)
+        changes, batch = watcher.changes, next(event for event in watcher.events if isinstance(event, Changes))
+        assert len(batch.changes) == 3 and batch.token_at(-1) == batch.token
+        progress = [event for event in watcher.events if isinstance(event, Progress)][-1]
+        tokens = [batch.token_at(0), batch.token_at(1), batch.token, progress.token, watcher.close()]
+        resumed = [rig.watch(TAG, after=token, initial=True) for token in tokens]
+        rig.sleep(0.05)
+        assert [each.changes for each in resumed] == [changes[1:], changes[2:], changes[3:], changes[3:], []]
+        assert not any(each.resets or each.is_synced for each in resumed)
+        with pytest.raises(IndexError):
+            batch.token_at(3)
+
+
+def test_tokens_that_do_not_fit() -> None:
+    with WatchRig() as rig:
+        token = rig.token(b"key")
+        scope, cursors = decode_token(token)
+        for options in ({"prefix": b"ke"}, {"prefix": b""}, {"key": b"key"}):
+            with pytest.raises(BadRequest, match="belongs to another key or prefix"):
+                rig.admin.kv.watch(**options, after=token)
+        with pytest.raises(BadRequest, match="does not match the cluster's shards"):
+            rig.watch(b"key", after=encode_token(scope, {1: cursors[1].without(3)}))
+        for bad, reason in (
+            (encode_token(scope._replace(cluster_id=b"another"), cursors), "the token is from another cluster"),
+            (encode_token(scope, {}), "the token is from an incomplete listing"),
+            (encode_token(scope, {1: cursors[1]._replace(position=1 << 60)}), GONE_REASON),
+            (encode_token(scope, {1: cursors[1]._replace(position=0)}), GONE_REASON),  # etcd #11496: 0 is not "now"
+        ):
+            watcher = rig.watch(b"key", after=bad)
+            rig.wait_until(lambda watcher=watcher: watcher.is_synced, "listing")
+            assert [type(event) for event in watcher.events[:3]] == [Reset, Changes, Synced]
+            assert (watcher.resets, watcher.pairs) == ([reason], dict.fromkeys(KEYS, b"old"))
+
+
+def test_misuse_and_closing() -> None:
+    with WatchRig() as rig:
+        with pytest.raises(BadRequest, match="either a prefix or a key"):
+            rig.admin.kv.watch(b"a", key=b"a")
+        with pytest.raises(BadRequest, match="has not started"):
+            rig.admin.do(anext(rig.admin.kv.watch()))
+        closed, orphan = rig.watch(), rig.watch()
+        with pytest.raises(BadRequest, match="only once"):
+            closed.clerk.do(closed.watch.__aenter__())
+        closed.close()
+        assert rig.finish(closed.task, 1.0) is None
+        orphan.clerk.do(orphan.kv.close())
+        with pytest.raises(Unavailable, match="the client was closed"):
+            rig.finish(orphan.task, 1.0)
+
+
+@pytest.mark.long
+def test_a_listing_under_writes_and_moves_adds_up_to_the_store() -> None:
+    """CockroachDB #77696: catching up finishes under load."""
+    with WatchRig(2) as rig:
+        rig.put_many(tagged(3500))
+        keys, is_writing = list(tagged(3600)), True
+
+        async def write() -> None:
+            while is_writing:
+                key = rig.rng.choice(keys)
+                await (rig.admin.kv.delete(key) if rig.rng.random() < 0.3 else rig.admin.kv.append(key, b"+"))
+
+        writer, watcher = rig.admin.spawn(write()), rig.watch(initial=True)
+        slow = rig.cluster.world.network.link(watcher.clerk.host, rig.leader(rig.owner(TAGGED)).host)
+        slow.extra_s = 0.1
+        rig.wait_until(lambda: len(watcher.changes) > SHARDS, "first page")
+        rig.move(TAGGED, 3 - rig.owner(TAGGED).gid)
+        assert not watcher.is_synced and decode_token(watcher.watch.token)[1] == {}
+        rig.wait_until(lambda: watcher.is_synced, "listing")
+        is_writing = False
+        rig.finish(writer, 1.0)
+        assert (watcher.catch_up().pairs, watcher.resets) == (rig.stored(), [])
+        revisions: dict[bytes, int] = {}
+        for change in watcher.changes:
+            assert change.revision > revisions.get(change.key, 0)
+            revisions[change.key] = change.revision
+
+
+@pytest.mark.long
+def test_a_shard_moves_away_and_back_while_one_watcher_is_behind() -> None:
+    with WatchRig(2) as rig:
+        shard, other = rig.owned_by(1)[:2]
+        token, single, live = rig.token(), rig.token(key=KEYS[shard]), rig.watch()
+        written = []
+        for number, gid in enumerate((2, 1, 2, 1)):
+            rig.move(shard, gid)
+            written += [rig.put(KEYS[each], b"%d" % number) for each in (shard, other, rig.owned_by(2)[-1], shard)]
+        behind, behind_single = rig.watch(after=token), rig.watch(key=KEYS[shard], after=single)
+        for watcher in (live, behind):
+            assert (by_shard(watcher.catch_up().changes), watcher.resets) == (by_shard(written), [])
+        assert behind_single.catch_up().changes == [change for change in written if change.shard == shard]
+
+        batches = [event for event in behind.events if isinstance(event, Changes)]
+        tokens = [batch.token_at(index) for batch in batches for index in range(len(batch.changes))]
+        resumed = [rig.watch(after=token) for token in tokens]
+        rig.sleep(0.2)
+        for done, watcher in enumerate(resumed, 1):
+            assert (by_shard(watcher.changes), watcher.resets) == (by_shard(behind.changes[done:]), [])
+
+
+@pytest.mark.long
+def test_a_departed_group_is_drained_while_it_runs_and_causes_a_reset_once_it_is_stopped() -> None:
+    with WatchRig(2) as rig:
+        token, live = rig.token(), rig.watch()
+        written = [rig.put(key, b"before") for key in KEYS]
+        rig.admin.do(rig.admin.controllers.leave([2]))
+        rig.wait_until(lambda: not rig.moving(1, 2) and not shards_of(rig.leader(rig.group_of(2))).shards.here, "moves")
+        written += [rig.put(key, b"after") for key in KEYS]
+        drained = rig.watch(after=token).catch_up()
+        rig.lose(2)
+        late = rig.watch(after=token).catch_up()
+        assert late.resets == ["group 2 no longer responds, and other groups serve its shards"]
+        assert late.pairs == dict.fromkeys(KEYS, b"after")
+        for watcher in (live, drained):
+            assert (by_shard(watcher.catch_up().changes), watcher.resets) == (by_shard(written), [])
+
+
+@pytest.mark.long
+def test_a_lost_group_causes_a_reset() -> None:
+    with WatchRig(2) as rig:
+        watcher = rig.watch(initial=True, timeout_s=60.0).catch_up()
+        rig.lose(2)
+        rig.give_up(rig.foresee(2))
+        assert watcher.catch_up().resets == ["group 2 no longer responds, and other groups serve its shards"]
+        assert watcher.pairs == rig.stored() and len(watcher.pairs) == SHARDS // 2
+
+
+@pytest.mark.long
+def test_a_shard_that_was_frozen_for_a_lost_group_causes_a_reset() -> None:
+    with WatchRig(2) as rig:
+        shard, source = rig.owned_by(1)[0], shards_of(rig.leader(rig.group))
+        watcher = rig.watch(key=KEYS[shard], timeout_s=60.0)
+        rig.admin.do(rig.admin.controllers.move(shard, 2))
+        while source.serves(shard):
+            rig.scheduler.run_until(rig.now + 0.0001)
+        rig.lose(2)
+        rig.give_up(rig.foresee(2))
+        rig.put(KEYS[shard], b"thawed")
+        assert (len(watcher.catch_up().resets), watcher.pairs) == (1, {KEYS[shard]: b"thawed"})
+
+
+@pytest.mark.long
+def test_a_refounded_group_does_not_accept_the_positions_of_its_predecessor() -> None:
+    """The new log has the same indexes, and the group gets the same shards."""
+    with WatchRig(2) as rig:
+        lost = rig.owned_by(2)
+        for _ in range(20):
+            rig.put(KEYS[lost[0]], b"old")
+        tokens = [({}, rig.token()), *(({"key": KEYS[shard]}, rig.token(key=KEYS[shard])) for shard in lost)]
+        rig.lose(2)
+        rig.give_up(rig.foresee(2))
+        rig.found_anew(2)
+        rig.join_again(2)
+        rig.wait_until(lambda: len(shards_of(rig.leader(rig.group_of(2))).shards.serving) == len(lost), "its share")
+        rig.move(rig.owned_by(1)[0], 2)
+        for _ in range(40):
+            rig.put(KEYS[rig.owned_by(2)[0]], b"new")
+        for host in rig.group_of(2).hosts:  # the first watcher awaits the moved shard before group 2 has answered
+            rig.network.link(f"k{len(rig.clerks)}", host).extra_s = 0.05
+        watchers = [(options, rig.watch(after=token, **options)) for options, token in tokens]
+        for options, watcher in watchers:
+            assert len(watcher.catch_up().resets) == 1
+            assert watcher.pairs == {
+                key: value for key, value in rig.stored().items() if options.get("key", key) == key
+            }
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("successor", [1, 2])
+def test_the_last_group_leaves_and_versions_keep_rising(successor: int) -> None:
+    with WatchRig(2) as rig:
+        rig.admin.do(rig.admin.controllers.leave([2]))
+        rig.wait_until(lambda: len(shards_of(rig.leader(rig.group)).shards.serving) == SHARDS, "moves")
+        watcher, before = rig.watch(timeout_s=60.0), rig.put(b"k", b"1")
+        rig.admin.do(rig.admin.kv.delete_prefix(b"k"))
+        rig.admin.do(rig.admin.controllers.leave([1]))
+        rig.join_again(successor)
+        assert rig.put(b"k", b"2").revision > before.revision
+        assert (watcher.catch_up().resets, watcher.pairs) == (["the data of a shard was discarded"], {b"k": b"2"})
+
+
+def test_a_restore_resets_watchers_and_old_tokens() -> None:
+    """etcd #14303."""
+    with WatchRig() as rig:
+        rig.admin.do(rig.admin.kv.delete_prefix(b"key"))
+        token, live = rig.token(), rig.watch()
+
+        async def restore() -> None:
+            async with BackupClient(rig.cluster.controllers, rng=rig.admin.rng) as client:
+                restoring = await Restoring.begin(client, b"b" * 16, GAP_MS)
+                await restoring.fill([(0, Pair(b"restored", b"v", 0))], Throttle(), lambda _: None)
+                await restoring.complete()
+
+        rig.admin.do(restore())
+        assert rig.stored() == {b"restored": b"v"}
+        for watcher in (live, rig.watch(after=token)):
+            assert (watcher.catch_up().resets, watcher.pairs) == (["a backup was restored"], {b"restored": b"v"})
+
+
+def test_a_large_flush_resets_only_the_watchers_that_it_overlaps() -> None:
+    with WatchRig() as rig:
+        rig.put_many(tagged(1001))
+        inside, beside = rig.watch(initial=True), rig.watch(b"key")
+        rig.wait_until(lambda: inside.is_synced, "listing")
+        rig.admin.do(rig.admin.kv.clear_shard(TAGGED, TAG))
+        assert (inside.catch_up().resets, inside.pairs) == (["a range of keys was flushed"], rig.stored())
+        assert (beside.catch_up().resets, beside.changes) == ([], [])
+
+
+@pytest.mark.long
+def test_a_slow_consumer_costs_the_server_nothing_and_delays_no_other_watcher() -> None:
+    """etcd #16839 and #17529."""
+    with WatchRig() as rig:
+        leader = rig.leader()
+        slow, fast = rig.watch(TAG), rig.watch(TAG)
+        slow.is_paused = True
+        written = [rig.put(TAG, b"%d" % number) for number in range(30)]
+        rig.sleep(5.0)
+        assert fast.changes == written and len(watches_of(leader)) == 1
+        assert len(slow.watch._events) == QUEUED_EVENTS_MAX
+        for process in rig.servers:
+            shards_of(process).shards.history.bytes_max = 100_000
+        for number in range(4):
+            rig.put_many(tagged(50, b"%d" % number * 1000))
+        slow.is_paused = False
+        assert (slow.catch_up().resets, slow.pairs) == ([GONE_REASON], rig.stored(TAG))
+        assert (fast.resets, len(fast.changes)) == ([], 230)
+
+
+def test_a_transaction_arrives_in_one_batch_however_large() -> None:
+    with WatchRig() as rig:
+        watcher = rig.watch(TAG)
+        rig.put_many(tagged(3, bytes(600_000)))
+        assert [len(event.changes) for event in watcher.catch_up().events if isinstance(event, Changes)] == [3]
