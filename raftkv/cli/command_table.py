@@ -92,6 +92,7 @@ class Call:
     words: tuple[bytes, ...]
     options: Mapping[str, Any]
     quoted: tuple[bool, ...] = ()  # for each of the words whether it stood in quotes
+    program: tuple[bytes, ...] = ()  # the program after `--` and its arguments, if the command takes one
 
     def __str__(self) -> str:
         """Return the command's name and its first argument, such as `Get greeting`, for messages."""
@@ -173,6 +174,7 @@ class Command:
     in_transaction: InTransaction = InTransaction.REFUSED
     aliases: tuple[str, ...] = ()  # names that people know from other programs; help doesn't list them
     topic: str = "Other"  # the heading under which help lists it
+    takes_program: bool = False  # `-- COMMAND …` may follow its arguments; see `Call.program`
 
     @property
     def synopsis(self) -> str:
@@ -183,7 +185,7 @@ class Command:
     def usage(self) -> str:
         """The usage line, such as `Get KEY [--for-update]`. It leaves out the options that every command has."""
         options = [f"[{option.usage.split(', ')[-1]}]" for option in self.options]
-        return " ".join([self.synopsis, *options])
+        return " ".join([self.synopsis, *options, *(["[-- COMMAND …]"] if self.takes_program else [])])
 
     @property
     def is_destructive(self) -> bool:
@@ -270,6 +272,7 @@ class Parsed:
     words: tuple[bytes, ...]
     options: dict[str, Any]
     quoted: tuple[bool, ...] = ()
+    program: tuple[bytes, ...] = ()
 
     def call(self) -> Call:
         """Return the command with its arguments and options as a `Call`, which can be carried out.
@@ -278,31 +281,44 @@ class Parsed:
         """
         assert self.command is not None
         self.command.check_arity(self.words)
-        return Call(self.command, self.words, self.options, self.quoted)
+        return Call(self.command, self.words, self.options, self.quoted, self.program)
 
 
 def parse(
-    table: CommandTable, words: Sequence[Word], *, environment: Mapping[str, str], on_a_line: bool = False
+    table: CommandTable,
+    words: Sequence[Word],
+    *,
+    environment: Mapping[str, str],
+    on_a_line: bool = False,
+    in_transaction: bool = False,
 ) -> Parsed:
     """Parse `words` into a command, its arguments and its options. Raises UsageError.
 
     Options may stand anywhere before a `--`. A quoted word, `-`, and numbers such as `-5` are never options.
     `on_a_line` means a line of a script or the shell: there, options with `program_only` are refused, and the
     `environment` sets only the command's own options.
+
+    After the name of a command with `takes_program`, the first `--` begins the program, unless the command is part of
+    the open transaction (`in_transaction`).
     """
     known = {name: option for option in table.options for name in option.names}
     for command in table.commands:
         known.update({name: option for option in command.options for name in option.names})
     plain: list[Word] = []
     given: dict[str, tuple[Option, str, str | None]] = {}  # as typed: what a value means depends on the command
+    program: list[Word] | None = None
+    has_options = True
     rest = iter(words)
     for word in rest:
-        if word.quoted or not looks_like_option(word.data):
+        if word == Word(b"--") and plain and _takes_program(table, plain[0].data, in_transaction):
+            program = list(rest)
+            break
+        if word.quoted or not has_options or not looks_like_option(word.data):
             plain.append(word)
             continue
         if word.data == b"--":
-            plain.extend(rest)
-            break
+            has_options = False
+            continue
         name, option, text = _option(known, word.data)
         if option.program_only and on_a_line:
             raise UsageError(f"{name} is allowed only on the command line of {table.program}, not in a script or shell")
@@ -315,6 +331,8 @@ def parse(
     command_row = table.find(plain[0].data) if plain else None
     if on_a_line and command_row is not None and command_row.is_destructive:
         _refuse_shell_syntax(command_row, plain[1:])
+    if command_row is not None and program is not None:
+        _check_program(command_row, program, on_a_line)
     options: dict[str, Any] = {}
     own = command_row.options if command_row is not None else ()
     for option in (*table.options, *own):
@@ -335,7 +353,27 @@ def parse(
         tuple(word.data for word in words_after),
         options,
         tuple(word.quoted for word in words_after),
+        tuple(word.data for word in program or ()),
     )
+
+
+def _takes_program(table: CommandTable, name: bytes, in_transaction: bool) -> bool:
+    command = table.by_name.get(name.decode("utf-8", "replace").lower())
+    if command is None or (in_transaction and command.in_transaction is InTransaction.PART):
+        return False
+    return command.takes_program
+
+
+def _check_program(command: Command, program: Sequence[Word], on_a_line: bool) -> None:
+    """Raise UsageError if the words after `--` can't be executed, or seem to be meant for a Unix shell."""
+    if not program:
+        raise UsageError(f"{command.name} needs a command after --: usage: {command.usage}")
+    for data, quoted in program:
+        if b"\0" in data:
+            raise UsageError(f"{command.name}: a command's argument can't contain a NUL byte: {show_word(data)}")
+        if on_a_line and not quoted and (SHELL_SYNTAX.match(data) or data in (b"<", b"&", b"&&")):
+            advice = "quote it, or use sh -c '…'"
+            raise UsageError(f"{command.name}: no shell runs the command, so {show_word(data)} has no effect; {advice}")
 
 
 def _refuse_shell_syntax(command: Command, arguments: Iterable[Word]) -> None:

@@ -177,7 +177,8 @@ class Script:
                 if whole is None:
                     return
                 line, self._open = whole, None
-            parsed = parse(self._table, split_words(line), environment=self._environment, on_a_line=True)
+            words, is_open = split_words(line), self._session.in_transaction
+            parsed = parse(self._table, words, environment=self._environment, on_a_line=True, in_transaction=is_open)
             if parsed.command is None:
                 raise UsageError(f"no command on the line: {show_word(line.strip())}")
             call = with_values(parsed.call(), on_a_line=True)

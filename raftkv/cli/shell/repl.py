@@ -284,7 +284,8 @@ class Shell:
         if shell_command is not None:
             check_shell_command(shell_command)
         words = split_words(text.encode("utf-8", "surrogateescape"))
-        parsed = parse(self.table, words, environment=self.environment, on_a_line=True)
+        is_open = self.session.in_transaction
+        parsed = parse(self.table, words, environment=self.environment, on_a_line=True, in_transaction=is_open)
         if parsed.command is None:
             raise UsageError("no command on the line; `help` lists them")
         call = with_values(parsed.call(), on_a_line=True)
