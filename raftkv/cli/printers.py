@@ -7,14 +7,16 @@ drive a script line by line. The output formats are in `forms.py`.
 from __future__ import annotations
 
 import os
+import select
 import shutil
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import IO, Any, BinaryIO
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, one_line
 from raftkv.cli.forms import Forms
-from raftkv.cli.results import DoneSoFar, Lines, Missing, Nothing, Pairs, Result, Text, Values
+from raftkv.cli.results import DoneSoFar, Feed, Lines, Missing, Nothing, Pairs, Result, Text, Values
 from raftkv.client.access import SECRET_PREFIX
 from raftkv.client.settings import OUTPUTS
 
@@ -58,19 +60,30 @@ class Printer:
             if isinstance(result, Pairs | Lines):
                 async for part in result.pairs if isinstance(result, Pairs) else result.lines:
                     self._write(forms.lines(part, form, columns=columns))
+            elif isinstance(result, Feed):
+                await result.run(partial(self._emit, forms, form))
             elif isinstance(result, Missing) and self.nil and form != "json":
                 self._write([b"(nil)"])
             elif not isinstance(result, Nothing):
                 lines = forms.lines(result, form, colours=self._colours, columns=columns)
                 self._write(_folded(lines, columns) if isinstance(result, Text) and columns else lines)
         finally:  # also after an error, which may say how to go on behind what was shown
-            try:
-                self._stream.flush()
-            except OSError as error:
-                raise _cannot_write(error) from None
+            self._flush()
         if isinstance(result, DoneSoFar):
             await result.rest()
         return result.exit_code
+
+    async def _emit(self, forms: Forms, form: str, parts: Sequence[Any]) -> None:
+        if not parts and _has_lost_reader(self._stream):
+            raise OutputClosed
+        self._write(line for part in parts for line in forms.lines(part, form))
+        self._flush()
+
+    def _flush(self) -> None:
+        try:
+            self._stream.flush()
+        except OSError as error:
+            raise _cannot_write(error) from None
 
     def _write(self, lines: Iterable[bytes]) -> None:
         data = b"".join([line + b"\n" for line in lines])
@@ -98,6 +111,16 @@ def _folded(lines: Iterable[bytes], columns: int) -> Iterator[bytes]:
     for text in lines:
         for line in text.decode().split("\n"):
             yield fold(line, columns).encode()
+
+
+def _has_lost_reader(stream: BinaryIO) -> bool:
+    """Return whether `stream` is a pipe, socket or terminal whose other end is closed, without writing to it."""
+    poll = select.poll()
+    try:
+        poll.register(stream, select.POLLOUT)
+    except (TypeError, OSError):  # it has no file descriptor
+        return False
+    return any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0))
 
 
 def _cannot_write(error: OSError) -> Exception:

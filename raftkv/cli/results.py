@@ -111,6 +111,32 @@ class Lines(Outcome):
     lines: AsyncIterator[bytes]
 
 
+Emit = Callable[[Sequence[Any]], Awaitable[None]]
+"""Prints and flushes parts of a `Feed`. Even without parts, it raises an error if the output has no reader any more."""
+
+
+@dataclass(frozen=True, slots=True)
+class Feed(Outcome):
+    """What Watch returns: output without an end, which is never buffered or paged. `run` produces it."""
+
+    run: Callable[[Emit], Awaitable[None]]
+    prints: bool = True  # False if programs that it starts write to standard output instead
+
+
+@dataclass(frozen=True, slots=True)
+class WatchEvent:
+    """One event of Watch. Only changes have a `key`, and only a reset has a `reason`."""
+
+    kind: str
+    token: Callable[[], str]  # encoded on demand, because only JSON shows it
+    key: bytes | None = None
+    value: bytes | None = None
+    revision: int | None = None
+    shard: int | None = None
+    ttl_s: float | None = None
+    reason: str | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class Configuration(Outcome):
     """What Query returns: one configuration, which is a numbered version of the shard map."""
@@ -295,7 +321,7 @@ Seen = ClusterHealth | ClusterReleases | Transactions
 """What the commands return that ask all daemons: Status, `Upgrade --dry-run` and Txns."""
 OfKeys = Found | Missing | Values | Existence | Lifetime | Pairs
 """What the commands return that read keys."""
-Result = Done | Nothing | OfKeys | Lines | Configuration | Moves | Seen | UserList | Text
+Result = Done | Nothing | OfKeys | Lines | Feed | Configuration | Moves | Seen | UserList | Text
 
 
 def count(number: int, noun: str) -> str:

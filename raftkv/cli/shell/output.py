@@ -12,14 +12,15 @@ import re
 import shlex
 import shutil
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import BinaryIO, TypeVar, cast
+from functools import partial
+from typing import Any, BinaryIO, TypeVar, cast
 
 from prompt_toolkit.utils import get_cwidth
 
 from raftkv.cli.exit_codes import LocalFailure
-from raftkv.cli.results import Lines, Pairs, Result, Values
+from raftkv.cli.results import Emit, Feed, Lines, Pairs, Result, Values
 
 T = TypeVar("T")
 
@@ -205,7 +206,14 @@ def paced(result: Result, sink: Sink, note_keys: Callable[[list[bytes]], None]) 
         return Values(_paced(result.values, sink, lambda value: note_keys([value.key])))
     if isinstance(result, Lines):
         return Lines(_paced(result.lines, sink, lambda line: None))
+    if isinstance(result, Feed):
+        return Feed(lambda emit: result.run(partial(_emit_paced, emit, sink)))
     return result
+
+
+async def _emit_paced(emit: Emit, sink: Sink, parts: Sequence[Any]) -> None:
+    await emit(parts)
+    await sink.drain()
 
 
 async def _paced(parts: AsyncIterator[T], sink: Sink, seen: Callable[[T], None]) -> AsyncIterator[T]:

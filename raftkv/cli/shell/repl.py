@@ -37,7 +37,7 @@ from raftkv.cli.confirmation import after_preview, is_yes, preview_of, question_
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.oneshot import LeaveShell, complaint, interrupted
 from raftkv.cli.printers import OutputClosed, Printer, note
-from raftkv.cli.results import Configuration, Done, DoneSoFar, Found, Result, UserList
+from raftkv.cli.results import Configuration, Done, DoneSoFar, Feed, Found, Result, UserList
 from raftkv.cli.session import Session, TransactionClient
 from raftkv.cli.shell.backslash import with_backslash_commands
 from raftkv.cli.shell.completion import LineCompleter
@@ -344,7 +344,9 @@ class Shell:
         result = await carry_out(self.session, call)
         self._known.note_call(call)
         self._note_result(call, before, result)
-        sink = await self._sink(shell_command, paged and not isinstance(result, DoneSoFar))
+        if isinstance(result, Feed) and not result.prints and shell_command is not None:
+            raise UsageError("the output of a COMMAND can't be piped here; use -- sh -c 'COMMAND | …'")
+        sink = await self._sink(shell_command, paged and not isinstance(result, DoneSoFar | Feed))
         form = self.session.settings.output
         printer = self._printer.onto(sink.as_stream, "plain" if shell_command and form == "table" else form)
         try:
