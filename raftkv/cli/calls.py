@@ -41,7 +41,7 @@ def with_values(call: Call, *, on_a_line: bool) -> Call:
     `@@…` stands for a value that begins with @. On a line of a script or the shell a bare `-` is an error, because
     standard input is where the line came from; in quotes it is a dash. Raises UsageError.
     """
-    arguments = call.command.arguments
+    arguments = call.command.arguments[: len(call.words)]
     if not any(argument.is_value for argument in arguments):
         return call
     words = list(call.words)

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from raftkv.cli.results import Result
     from raftkv.cli.session import Session
 
+PROGRAM_USAGE = "[-- COMMAND …]"
+
 
 @dataclass(frozen=True, slots=True)
 class Argument:
@@ -185,7 +187,7 @@ class Command:
     def usage(self) -> str:
         """The usage line, such as `Get KEY [--for-update]`. It leaves out the options that every command has."""
         options = [f"[{option.usage.split(', ')[-1]}]" for option in self.options]
-        return " ".join([self.synopsis, *options, *(["[-- COMMAND …]"] if self.takes_program else [])])
+        return " ".join([self.synopsis, *options, *([PROGRAM_USAGE] if self.takes_program else [])])
 
     @property
     def is_destructive(self) -> bool:

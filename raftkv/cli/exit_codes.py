@@ -26,7 +26,10 @@ class ExitCode(IntEnum):
     UNHEALTHY = 5
     OUTCOME_UNKNOWN = 6  # or expired: the write may have applied
     CONFLICT = 7  # transaction aborted by a conflict: safe to run again
+    LOCK_LOST = 8
     REFUSED_FOR_GOOD = 78  # a daemon that would be refused again after a restart: EX_CONFIG of sysexits.h
+    CANNOT_EXECUTE = 126  # the command after --, as in a Unix shell
+    COMMAND_NOT_FOUND = 127
     INTERRUPTED = 130
 
 
@@ -44,7 +47,10 @@ EXIT_CODE_HELP = {
         "or it was applied, but its result could not be printed"
     ),
     ExitCode.CONFLICT: "transaction aborted by a conflict: safe to retry",
+    ExitCode.LOCK_LOST: "the lock, leadership or kept key was lost (Lock, Elect, Keep)",
     ExitCode.REFUSED_FOR_GOOD: "a daemon was permanently rejected, for example by its group; a restart will not help",
+    ExitCode.CANNOT_EXECUTE: "the command after -- can't be executed",
+    ExitCode.COMMAND_NOT_FOUND: "the command after -- was not found",
     ExitCode.INTERRUPTED: "interrupted",
 }
 
@@ -59,12 +65,16 @@ class LocalFailure(Exception):
     str() is one line for people, and `exit_code` the exit status of the program.
     """
 
-    def __init__(self, message: str, exit_code: ExitCode = ExitCode.REFUSED) -> None:
+    def __init__(self, message: str, exit_code: int = ExitCode.REFUSED) -> None:
         super().__init__(message)
         self.exit_code = exit_code
 
 
-def exit_code_of(error: BaseException) -> ExitCode:
+class ProgramFailed(LocalFailure):
+    """The program after `--` has failed, and `exit_code` is its status. A one-shot command passes it on silently."""
+
+
+def exit_code_of(error: BaseException) -> int:
     """Return the exit code of a command that ends with `error`."""
     if isinstance(error, UsageError):
         return ExitCode.USAGE

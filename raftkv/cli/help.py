@@ -93,7 +93,7 @@ def _paragraphs(lines: Iterable[str]) -> Iterator[str]:
 
 def _wrap(text: str, first: str = "", rest: str = "") -> list[str]:
     """Wrap `text`, prefixing the first line with `first` and the others with `rest`. `[--limit N]` stays whole."""
-    glued = re.sub(r"(\[--[a-z-]+) ", "\\1\N{NO-BREAK SPACE}", text)
+    glued = re.sub(r"(\[--[a-z-]+|\[--|(?<=\[-- )COMMAND) ", "\\1\N{NO-BREAK SPACE}", text)
     lines = textwrap.wrap(glued, _columns(), initial_indent=first, subsequent_indent=rest, break_on_hyphens=False)
     return [line.replace("\N{NO-BREAK SPACE}", " ") for line in lines]
 

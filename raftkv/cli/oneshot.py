@@ -9,7 +9,7 @@ import asyncio
 
 from raftkv.cli.calls import carry_out
 from raftkv.cli.command_table import Call
-from raftkv.cli.exit_codes import ExitCode, LocalFailure, describe, exit_code_of
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, ProgramFailed, describe, exit_code_of
 from raftkv.cli.printers import OutputClosed, OutputFailed, Printer, note
 from raftkv.cli.results import Done, Result
 from raftkv.cli.session import Session
@@ -39,7 +39,7 @@ async def show(session: Session, printer: Printer, call: Call, result: Result) -
         raise Unreported(f"{call}: the command succeeded, but {reason}", ExitCode.OUTCOME_UNKNOWN) from None
 
 
-async def run_one(session: Session, printer: Printer, call: Call) -> ExitCode:
+async def run_one(session: Session, printer: Printer, call: Call) -> int:
     """Run the command that was given on the command line, and return the exit code.
 
     An error is printed as one line. Raises OutputClosed.
@@ -50,6 +50,8 @@ async def run_one(session: Session, printer: Printer, call: Call) -> ExitCode:
         return await execute(session, printer, call)
     except LeaveShell:
         return ExitCode.DONE
+    except ProgramFailed as error:
+        return error.exit_code
     except OutputClosed:
         raise
     except asyncio.CancelledError:

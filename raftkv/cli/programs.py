@@ -189,7 +189,7 @@ def main(program: str, arguments: Sequence[str]) -> int:
         settle_stdout()
 
 
-def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str]) -> ExitCode:
+def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str]) -> int:
     table = command_table(program)
     words = [Word(os.fsencode(argument)) for argument in arguments]
     parsed = parse(table, words, environment=environment)
@@ -255,7 +255,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
 
 def _script(
     session: Session, printer: Printer, table: CommandTable, parsed: Parsed, environment: Mapping[str, str]
-) -> ExitCode:
+) -> int:
     from raftkv.cli.script import Script
 
     if sys.stdin is None:

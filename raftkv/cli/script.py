@@ -80,9 +80,9 @@ class Script:
         self._open: OpenQuote | None = None
         self._at_end = False  # no more lines are to be read
         self._stopping = False
-        self._code = ExitCode.DONE
+        self._code: int = ExitCode.DONE
 
-    async def run(self, descriptor: int) -> ExitCode:
+    async def run(self, descriptor: int) -> int:
         """Run all lines, and return the exit code. Raises OutputClosed, and CancelledError after Ctrl-C."""
         lines = LineReader(descriptor)
         reading: asyncio.Task[bool] | None = None
@@ -243,7 +243,7 @@ class Script:
         try:
             result = entry.task.result()  # raises what a line without a call has to say
             assert entry.call is not None
-            code = await show(self._session, self._printer, entry.call, result)
+            code: int = await show(self._session, self._printer, entry.call, result)
         except (LeaveShell, OutputClosed, asyncio.CancelledError) as end:
             if not isinstance(end, LeaveShell):
                 raise

@@ -28,7 +28,7 @@ def test_every_command_is_one(page: str) -> None:
     for words in commands_in(page):
         rest, options = _row_of(words)
         names = {name for option in options for name in option.names}
-        for word in rest:
+        for word in rest[: rest.index("--")] if "--" in rest else rest:
             assert not re.match("--?[a-z]", word) or word.partition("=")[0] in names, f"{page}: {' '.join(words)}"
         if rest and words != INCOMPLETE and not any(re.search(r"[…$]|^[A-Z]+$", word) for word in words):
             _parse(words)

@@ -3,7 +3,8 @@
     kv                 Get, Put, Delete and the other commands on individual keys
     ranges             Scan, Count, Delete --prefix
     expiry             Ttl, Expire, Persist
-    transaction        Begin, Commit, Abort, Lock, Txn
+    transaction        Begin, Commit, Abort, Txn
+    locks              Lock, Elect and Keep; holding implements them
     importing          Import; exporting has Export, and progress the progress bar
     bulk_writes        Import's key and line counts, on top of the SDK's `BatchWriter`
     ctl                Join, Leave, Move, Query and the other administrative commands

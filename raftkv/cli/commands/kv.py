@@ -10,6 +10,7 @@ from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Opt
 from raftkv.cli.commands.expiry import EXPIRY_COMMANDS, expiry_of, in_one_transaction
 from raftkv.cli.commands.exporting import EXPORT
 from raftkv.cli.commands.importing import IMPORT
+from raftkv.cli.commands.locks import LOCK_COMMANDS
 from raftkv.cli.commands.ranges import PREFIX_OPTIONS, RANGE_COMMANDS, delete_prefix
 from raftkv.cli.commands.transaction import TRANSACTION_COMMANDS
 from raftkv.cli.exit_codes import UsageError
@@ -287,4 +288,5 @@ COMMANDS = (
     IMPORT,
     EXPORT,
     *TRANSACTION_COMMANDS,
+    *LOCK_COMMANDS,
 )

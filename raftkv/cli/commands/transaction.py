@@ -1,4 +1,4 @@
-"""The `raftkv-kv` commands for transactions: Begin, Commit, Abort, Lock, Txn.
+"""The `raftkv-kv` commands for transactions: Begin, Commit, Abort, Txn. Lock is in `locks`.
 
 Every command between Begin and Commit belongs to the session's transaction, even if the transaction has already been
 aborted: such a command must never run outside it. Only Commit and Abort end the transaction.
@@ -56,14 +56,6 @@ async def abort(session: Session, call: Call) -> Result:
     return Done()
 
 
-async def lock(session: Session, call: Call) -> Result:
-    """Lock keys, so that nobody else writes them until the transaction ends."""
-    txn = session.open_transaction(call.options)
-    assert txn is not None
-    await txn.lock(*call.words)
-    return Done()
-
-
 async def txn(session: Session, call: Call) -> Result:
     """Return the outcome of a transaction (`Txn status`), or settle the outcome for good (`Txn resolve`)."""
     word, text = call.words
@@ -118,21 +110,6 @@ TRANSACTION_COMMANDS = (
         "roll back the transaction, discarding its writes",
         abort,
         examples=("Abort",),
-        in_transaction=InTransaction.NEEDED,
-        topic="Transactions",
-    ),
-    Command(
-        "Lock",
-        "block other writers of KEYs until Commit or Abort",
-        lock,
-        (Argument("KEY", many=True, completes="keys"),),
-        details=(
-            "Takes pessimistic write locks; other clients can still read the keys. Waits for the current holder,\n"
-            "unless that transaction is younger (it requested its first lock later). The younger one is then aborted\n"
-            "with exit code 7 and should be retried (wound-wait deadlock prevention).\n"
-            "A dead client's locks are released within seconds, provided that a majority of the controllers is up."
-        ),
-        examples=("Lock account:1 account:2",),
         in_transaction=InTransaction.NEEDED,
         topic="Transactions",
     ),

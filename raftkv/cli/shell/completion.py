@@ -81,6 +81,8 @@ def _of_role(
         yield from _options(table, role.command, roles, word)
     elif role.kind == "argument" and role.argument is not None:
         yield from _argument(table, known, role.argument, word)
+    elif role.kind == "program" and word.data:
+        yield from _files(word, word.data)
     elif role.kind == "extra" and word.start == word.end:
         yield from _options(table, role.command, roles, word)
 

@@ -12,7 +12,7 @@ from prompt_toolkit.document import Document
 from prompt_toolkit.filters import is_done
 from prompt_toolkit.layout.processors import ConditionalProcessor, Processor, Transformation, TransformationInput
 
-from raftkv.cli.command_table import CommandTable
+from raftkv.cli.command_table import PROGRAM_USAGE, CommandTable
 from raftkv.cli.shell.typed_line import TypedWord, roles_of, typed_commands
 
 HINT_CHARS_MAX = 56
@@ -37,6 +37,8 @@ def hint(table: CommandTable, text: str) -> str:
         return f"{space}{following.option.metavar}"
     if at_its_end and last.kind in ("option", "dashes"):
         return ""
+    if following.kind == "program":
+        return "COMMAND …" if last.kind == "dashes" else ""
     roles = typed.roles[max(i for i, role in enumerate(typed.roles) if role.kind == "command") :]
     if any(role.kind == "extra" for role in roles):
         return ""
@@ -52,7 +54,9 @@ def hint(table: CommandTable, text: str) -> str:
     given = {role.option.key for role in typed.roles if role.option is not None}
     options = [option for option in command.options if option.key not in given]
     shown = [f"[{option.usage.split(', ')[-1]}]" for option in options]
-    parts += shown if len(" ".join(parts + shown)) <= HINT_CHARS_MAX else ["[options]"]
+    program = [PROGRAM_USAGE] if command.takes_program else []
+    parts += shown if len(" ".join(parts + shown + program)) <= HINT_CHARS_MAX else ["[options]"]
+    parts += program
     return space + " ".join(parts) if parts else ""
 
 

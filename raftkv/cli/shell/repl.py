@@ -289,6 +289,8 @@ class Shell:
         if parsed.command is None:
             raise UsageError("no command on the line; `help` lists them")
         call = with_values(parsed.call(), on_a_line=True)
+        if call.program and shell_command is not None:
+            raise UsageError(f"{call.command.name}: can't pipe the output of the command after --; use sh -c '… | …'")
         if not confirmed:
             require_yes(call)
         return replace(call, words=(*call.words, *inner)), shell_command

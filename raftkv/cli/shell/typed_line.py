@@ -54,8 +54,8 @@ class TypedWord(NamedTuple):
 class Role(NamedTuple):
     """The part that a word plays in its line.
 
-    `kind` is command, option, value (of an option), argument, dashes (the word `--`), or extra (there are too many
-    words).
+    `kind` is command, option, value (of an option), argument, dashes (the word `--`), program (what follows the
+    dashes if the command takes one), or extra (there are too many words).
     """
 
     kind: str
@@ -213,10 +213,12 @@ def roles_of(table: CommandTable, words: Sequence[TypedWord]) -> list[Role]:
     expected: list[Argument] | None = None  # arguments; None: the command itself
     waiting: Option | None = None
     dashes = False
-    for word in words:
+    for position, word in enumerate(words):
         if waiting is not None:
             roles.append(Role("value", command, waiting))
             waiting = None
+        elif word.readable == "--" and command is not None and command.takes_program:
+            return [*roles, Role("dashes", command), *(Role("program", command) for _ in words[position + 1 :])]
         elif not dashes and not word.quote and looks_like_option(word.data):
             option, waits = _option(known, word.readable)
             dashes = word.readable == "--"

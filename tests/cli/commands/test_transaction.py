@@ -154,7 +154,10 @@ def test_each_end_of_a_commit(
     [
         (b"commit", "line 1: Commit: no transaction is open; Begin opens one"),
         (b"abort", "line 1: Abort: no transaction is open; Begin opens one"),
-        (b"lock a", "line 1: Lock: no transaction is open; Begin opens one"),
+        (
+            b"lock a",
+            "line 1: Lock: no transaction is open; Begin opens one; for a named lock, use Lock NAME -- COMMAND",
+        ),
         (b"get a --for-update", "line 1: Get --for-update is only allowed between Begin and Commit"),
         (
             b"txn status xyz",
@@ -164,7 +167,7 @@ def test_each_end_of_a_commit(
         (b"txn list " + TXID.encode(), "line 1: Txn list: expected Txn status TXID or Txn resolve TXID"),
         (b"txn status", "line 1: Txn needs more arguments: usage: Txn status|resolve TXID"),
         (b"begin x", "line 1: Begin got too many arguments: usage: Begin"),
-        (b"lock", "line 1: Lock needs more arguments: usage: Lock KEY …"),
+        (b"lock", "line 1: Lock needs more arguments: usage: Lock KEY … [--ttl TIME] [--wait TIME] [-- COMMAND …]"),
     ],
 )
 def test_what_makes_no_sense(tmp_path: Path, lines: bytes, complaint: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -36,9 +36,9 @@ KV, CTL = command_table("raftkv-kv"), command_table("raftkv-ctl")
         ('put k "v', ""),
         ('put k "v\\q', ""),
         ("put k v | wc", ""),
-        ("lock ", "KEY …"),
-        ("lock a", " [KEY …]"),
-        ("lock a b ", "[KEY …]"),
+        ("lock ", "KEY … [--ttl TIME] [--wait TIME] [-- COMMAND …]"),
+        ("lock a", " [KEY …] [--ttl TIME] [--wait TIME] [-- COMMAND …]"),
+        ("lock a b ", "[KEY …] [--ttl TIME] [--wait TIME] [-- COMMAND …]"),
         ("scan", " [PREFIX] [options]"),
         ("begin", ""),
         ("# put", ""),
@@ -54,6 +54,7 @@ def test_the_hint_is_the_usage_line_if_there_is_room(table: CommandTable) -> Non
     for command in table.commands:
         shown = hint(table, command.name.lower())
         short = " ".join([command.name, *(argument.usage for argument in command.arguments), "[options]"])
+        short += " [-- COMMAND …]" if command.takes_program else ""
         assert command.name + shown in (command.usage, short)
         assert len(shown) <= HINT_CHARS_MAX + 1
         assert f"{command.name} {hint(table, command.name + ' ')}".rstrip() == command.name + shown
