@@ -294,7 +294,7 @@ class Watch:
         if isinstance(problem, (Busy, WrongPeer, WrongCluster)):
             return problem
         if problem is not None:
-            why = f"no replica of group {gid} confirmed that it is up to date; check `raftkv-ctl status`"
+            why = f"no replica of group {gid} confirmed that it is up to date"
         elif cursor.awaited:
             why = f"shard {min(cursor.awaited)} has not finished migrating to group {gid}"
         else:
