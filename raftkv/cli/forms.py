@@ -26,9 +26,10 @@ from raftkv.cli.results import (
     MoveHealth,
     ReplicaHealth,
     Transactions,
+    WatchEvent,
     count,
 )
-from raftkv.cli.words import escape_bytes, quote_word
+from raftkv.cli.words import escape_bytes, escape_exactly, quote_word
 
 LINE_END = "\N{DOWNWARDS ARROW WITH CORNER LEFTWARDS}"
 CELL_CHARS_MAX = 200
@@ -305,6 +306,36 @@ def _ok_object(result: Done | Missing) -> Mapping[str, Any]:
 
 OK_OR_MISSING = Forms(plain=lambda result: [] if isinstance(result, Missing) else ["OK"], json=_ok_object)
 """How Expire and Persist print that it is done. For a missing key they print nothing."""
+
+
+def _event_object(event: WatchEvent) -> Mapping[str, Any]:
+    members = {
+        "event": event.kind,
+        "key": None if event.key is None else json_bytes(event.key),
+        "value": None if event.value is None else json_bytes(event.value),
+        "revision": event.revision,
+        "shard": event.shard,
+        "ttl_s": event.ttl_s,
+        "reason": event.reason,
+        "token": event.token(),
+    }
+    return {name: value for name, value in members.items() if value is not None}
+
+
+def _event_line(event: WatchEvent) -> list[bytes]:
+    fields = (escape_exactly(field) for field in (event.key, event.value) if field is not None)
+    return [b"\t".join([event.kind.encode(), *fields])]
+
+
+def _event_row(event: WatchEvent) -> list[str]:
+    if event.key is None:
+        return [f"{event.kind:<6}  {one_line(event.reason or '')}".rstrip()]
+    expiry = f"  (TTL {event.ttl_s:.12g} s)" if event.ttl_s else "  (no TTL)" if event.kind == "ttl" else ""
+    return [f"{event.kind:<6}  {_pair_row(event.key, event.value or b'')}{expiry}"]
+
+
+EVENTS = Forms(plain=_event_line, json=_event_object, table=_event_row)
+"""How Watch prints one event: always as one line."""
 
 
 # ---- the shard map

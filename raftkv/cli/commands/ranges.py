@@ -46,16 +46,16 @@ async def scan(session: Session, call: Call) -> Result:
 
 
 async def _hinting(session: Session, prefix: bytes, pairs: AsyncIterator[Pair]) -> AsyncIterator[Pair]:
-    """Yield `pairs`, and call `_hint_at_glob` if there are none."""
+    """Yield `pairs`, and call `hint_at_glob` if there are none."""
     is_empty = True
     async for pair in pairs:
         is_empty = False
         yield pair
     if is_empty:
-        _hint_at_glob(session, prefix)
+        hint_at_glob(session, prefix)
 
 
-def _hint_at_glob(session: Session, prefix: bytes, *, suggest: bool = True) -> None:
+def hint_at_glob(session: Session, prefix: bytes, *, suggest: bool = True) -> None:
     """Explain on standard error why `prefix` matched no key, if it looks like a glob pattern.
 
     Delete must not `suggest` the part before the wildcard: it may match more keys than the pattern was meant to.
@@ -81,7 +81,7 @@ async def count_keys(session: Session, call: Call) -> Result:
     prefix = call.words[0] if call.words else b""
     number = await _count(session, call, prefix)
     if number == 0:
-        _hint_at_glob(session, prefix)
+        hint_at_glob(session, prefix)
     return Done({"count": number})
 
 
@@ -105,7 +105,7 @@ async def show_prefix(session: Session, call: Call) -> Result:
     )
     note(f"{session.settings.program}: {keys}")
     if number == 0:
-        _hint_at_glob(session, prefix, suggest=False)
+        hint_at_glob(session, prefix, suggest=False)
         return Done({"deleted": 0})
     return Nothing()
 
@@ -142,7 +142,7 @@ async def delete_prefix(session: Session, call: Call) -> Result:
                 f"{call}: {text}" + ("" if is_refused else f"; {how_to_go_on()}"), exit_code_of(error)
             ) from None
     if deleted == 0:
-        _hint_at_glob(session, call.options["prefix"], suggest=False)
+        hint_at_glob(session, call.options["prefix"], suggest=False)
     return Done({"deleted": deleted})
 
 
