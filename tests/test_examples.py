@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from tests.waiting import HANG_S
+from tests.waiting import HANG_S, wait_until
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 
@@ -68,3 +68,19 @@ def test_racing_workers_book_each_payment_once(kv):
     assert sum(int(re.fullmatch(rb"booked (\d+) payments\n", output)[1]) for output in outputs) == 20
     stored = {key: int(found.value) for key, found in kv.scan()}
     assert stored == {b"balance:ann": -190, b"balance:shop0": 90, b"balance:shop1": 100}
+
+
+def test_config_file_follows_its_prefix(kv, tmp_path):
+    file = tmp_path / "app.json"
+    kv.put_many({"app/level": "info", "app/name": "Zoë", "other": "1"})
+    with subprocess.Popen(command("config_file.py", "app/", file)) as process:
+        try:
+            wait_until(file.exists)
+            assert json.loads(file.read_bytes()) == {"level": "info", "name": "Zoë"}
+            kv.put("app/level", "debug")
+            kv.delete("app/name")
+            wait_until(lambda: json.loads(file.read_bytes()) == {"level": "debug"})
+            process.send_signal(signal.SIGINT)
+            assert process.wait(HANG_S) == 0
+        finally:
+            process.kill()
