@@ -2,6 +2,7 @@
 
     kv                 Get, Put, Delete and the other commands on individual keys
     ranges             Scan, Count, Delete --prefix
+    watch              Watch; watch_events implements it, with watch_program (COMMAND) and watch_state (--state)
     expiry             Ttl, Expire, Persist
     transaction        Begin, Commit, Abort, Txn
     locks              Lock, Elect and Keep; holding implements them

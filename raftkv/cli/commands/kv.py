@@ -13,6 +13,7 @@ from raftkv.cli.commands.importing import IMPORT
 from raftkv.cli.commands.locks import LOCK_COMMANDS
 from raftkv.cli.commands.ranges import PREFIX_OPTIONS, RANGE_COMMANDS, delete_prefix
 from raftkv.cli.commands.transaction import TRANSACTION_COMMANDS
+from raftkv.cli.commands.watch import WATCH
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.forms import EXISTENCE, VALUE, VALUES, one_line_of
 from raftkv.cli.results import Done, Existence, Found, Missing, Result, Values
@@ -284,6 +285,7 @@ COMMANDS = (
         topic="Keys",
     ),
     *RANGE_COMMANDS,
+    WATCH,
     *EXPIRY_COMMANDS,
     IMPORT,
     EXPORT,

@@ -1,0 +1,165 @@
+"""Implements `Watch`: delivers each event to standard output or to a command, and only then saves the position."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftkv.cli.commands.ranges import hint_at_glob
+from raftkv.cli.commands.watch_program import GRACE_S, run_program
+from raftkv.cli.commands.watch_state import StateFile
+from raftkv.cli.exit_codes import LocalFailure, describe, exit_code_of
+from raftkv.cli.interrupts import TERMINATED
+from raftkv.cli.printers import note
+from raftkv.cli.results import Emit, WatchEvent
+from raftkv.cli.words import show_word
+from raftkv.client.watch.events import Changes, Event, Reset, Synced
+from raftkv.protocol.errors import BadRequest, RaftKVError
+
+if TYPE_CHECKING:
+    from raftkv.cli.command_table import Call
+    from raftkv.cli.session import Session
+    from raftkv.client.watch.stream import Watch
+
+READER_CHECK_S = 0.25
+"""How often an idle watch checks whether its output still has a reader."""
+
+
+class Delivery:
+    """One run of Watch."""
+
+    def __init__(self, session: Session, call: Call) -> None:
+        self._session = session
+        self._call = call
+        self._prefix = call.words[0] if call.words else b""
+        self._state: StateFile | None = None
+        self._delivered: Callable[[], str] | None = None
+        """Returns the token of the last event that was delivered. None until the watch has started."""
+
+    async def run(self, emit: Emit) -> None:
+        """Deliver events until an error, a signal or a closed output ends the watch."""
+        with _exit_on_sigterm(self._note_terminated), ExitStack() as stack:
+            try:
+                if "state" in self._call.options:
+                    self._state = stack.enter_context(StateFile(self._call.options["state"]))
+                async with self._create_watch() as watch:
+                    self._start(watch.token)
+                    while True:
+                        await self._deliver(await _next_event(watch, emit), emit)
+            except asyncio.CancelledError:
+                self._session.go_on = self._how_to_resume()
+                raise
+            except (RaftKVError, LocalFailure) as error:
+                advice = self._how_to_resume()
+                if advice is None:
+                    raise
+                text = describe(error, controllers=self._session.settings.controllers, command="Watch")
+                raise LocalFailure(f"{self._call}: {text}; {advice}", exit_code_of(error)) from None
+
+    def _create_watch(self) -> Watch:
+        option = self._call.options.get
+        create = partial(
+            self._session.kv(self._call.options).watch,
+            self._prefix,
+            key=option("key"),
+            initial=option("initial", False),
+            keys_only=option("keys", False),
+        )
+        if self._state is None:
+            return create(after=option("after"))
+        try:
+            return create(after=self._state.token)
+        except BadRequest:
+            create(after=None)  # raises the error if the token isn't its cause
+            raise self._state.failure("belongs to another key or prefix; give each watch its own file") from None
+
+    def _start(self, token: str) -> None:
+        if self._state is not None:
+            self._state.save(self._state.token or token)  # also shows early whether the file can be replaced
+        self._delivered = lambda: token
+        if b"*" in self._prefix:
+            hint_at_glob(self._session, self._prefix)
+        if sys.stderr is not None and sys.stderr.isatty():
+            what = f"keys that begin with {show_word(self._prefix)}" if self._prefix else "all keys"
+            if "key" in self._call.options:
+                what = f"key {show_word(self._call.options['key'])}"
+            note(f"{self._session.settings.program}: watching {what}; Ctrl-C stops")
+
+    async def _deliver(self, batch: Event, emit: Emit) -> None:
+        events = _events_of(batch, with_progress=self._call.options.get("progress", False))
+        if self._call.program:
+            for event in events:
+                try:
+                    await run_program(self._call.program, event)
+                except LocalFailure:
+                    await emit(())  # a closed pipe may be the cause, and ends the watch quietly
+                    raise
+                self._delivered = event.token
+        else:
+            await emit(events)
+        self._delivered = lambda: batch.token
+        if self._state is not None and (token := batch.token) != self._state.token:
+            self._state.save(token)
+
+    def _how_to_resume(self) -> str | None:
+        if self._delivered is None:
+            return None
+        again = "again" if self._state is not None else f"with --after {self._delivered()}"
+        return f"to resume, run the same command {again}"
+
+    def _note_terminated(self) -> None:
+        advice = self._how_to_resume()
+        note(f"{self._session.settings.program}: {self._call}: terminated" + (f"; {advice}" if advice else ""))
+
+
+async def _next_event(watch: Watch, emit: Emit) -> Event:
+    while True:
+        await emit(())
+        with suppress(TimeoutError):
+            async with asyncio.timeout(READER_CHECK_S):
+                return await anext(watch)
+
+
+def _events_of(batch: Event, *, with_progress: bool) -> list[WatchEvent]:
+    if isinstance(batch, Changes):
+        return [
+            WatchEvent(one.kind, partial(batch.token_at, index), one.key, one.value, one.revision, one.shard, one.ttl_s)
+            for index, one in enumerate(batch)
+        ]
+    if isinstance(batch, Reset):
+        return [WatchEvent("reset", lambda: batch.token, reason=batch.reason)]
+    if isinstance(batch, Synced):
+        return [WatchEvent("synced", lambda: batch.token)]
+    return [WatchEvent("progress", lambda: batch.token)] if with_progress else []
+
+
+@contextmanager
+def _exit_on_sigterm(report: Callable[[], None]) -> Iterator[None]:
+    """Let SIGTERM cancel the block, so that it stops its command and finishes saving. Then end the program."""
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task is not None
+    is_terminated = False
+
+    def terminate(*_: object) -> None:
+        nonlocal is_terminated
+        if is_terminated:
+            return
+        is_terminated = True
+        signal.signal(signal.SIGALRM, lambda *_: os._exit(TERMINATED))  # a write to a full pipe blocks the loop
+        signal.setitimer(signal.ITIMER_REAL, GRACE_S + 1)
+        loop.call_soon_threadsafe(task.cancel)
+
+    before = signal.signal(signal.SIGTERM, terminate)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+        if is_terminated:
+            report()
+            os._exit(TERMINATED)

@@ -1,0 +1,73 @@
+"""Running the COMMAND of `Watch` for one event."""
+
+import asyncio
+import os
+
+import pytest
+
+from raftkv.cli.commands import watch_program
+from raftkv.cli.exit_codes import LocalFailure
+from raftkv.cli.results import WatchEvent
+from raftkv.cli.words import split_words
+
+LARGE = bytes(range(256)) * 4096
+SHOW = 'printf "%s|%s|%s|" "$RAFTKV_EVENT" "$RAFTKV_REVISION" "$RAFTKV_KEY"; cat'
+
+
+def running(script, event):
+    return watch_program.run_program([b"sh", b"-c", script.encode()], event)
+
+
+def put(key=b"k", value=LARGE):
+    return WatchEvent("put", str, key, value, 7)
+
+
+def test_the_event_is_in_the_environment_and_the_value_on_standard_input(capfdbinary, monkeypatch):
+    asyncio.run(running(SHOW, put("my-café $(x)".encode())))
+    assert capfdbinary.readouterr().out == "put|7|my-café $(x)|".encode() + LARGE
+    monkeypatch.setenv("RAFTKV_KEY", "inherited")
+    asyncio.run(running(SHOW, WatchEvent("synced", str)))
+    assert capfdbinary.readouterr().out == b"synced|||"
+
+
+def test_any_key_can_be_passed_back_in_a_script(capfdbinary):
+    key = bytes(range(256)) + b"\x001\\x41"
+    asyncio.run(running('printf \'get "%s"\\n\' "$RAFTKV_KEY"', put(key)))
+    assert [word.data for word in split_words(capfdbinary.readouterr().out)] == [b"get", key]
+
+
+def test_a_command_need_not_read_the_value(capfdbinary, tmp_path):
+    os.mkfifo(tmp_path / "fifo")
+    asyncio.run(running("echo first", put()))
+    asyncio.run(running(f"exec 3<&0; : < {tmp_path}/fifo & echo second", put()))  # its child keeps the pipe open
+    (tmp_path / "fifo").write_bytes(b"")
+    assert capfdbinary.readouterr() == (b"first\nsecond\n", b"")
+
+
+@pytest.mark.parametrize(
+    ("script", "how"), [("exit 3", "exited with status 3"), ("kill $$", "was killed by signal 15")]
+)
+def test_a_failure_names_the_event(script, how):
+    with pytest.raises(LocalFailure, match=f"^command sh {how}.* on the event put k$"):
+        asyncio.run(running(script, put()))
+
+
+def test_a_file_that_cannot_be_executed(tmp_path):
+    (tmp_path / "script").touch(0o700)
+    with pytest.raises(LocalFailure, match=r"can't run command .*Exec format error"):
+        asyncio.run(watch_program.run_program([bytes(tmp_path / "script")], put()))
+
+
+def test_an_interrupted_command_that_ignores_sigterm_is_killed(tmp_path, monkeypatch):
+    monkeypatch.setattr(watch_program, "GRACE_S", 0.01)
+    os.mkfifo(tmp_path / "pid")
+
+    async def main():
+        task = asyncio.ensure_future(running(f"trap '' TERM; echo $$ > {tmp_path}/pid; exec sleep 600", put()))
+        pid = int(await asyncio.to_thread((tmp_path / "pid").read_bytes))
+        task.cancel()
+        await asyncio.wait([task])
+        return pid
+
+    with pytest.raises(ProcessLookupError):
+        os.kill(asyncio.run(main()), 0)
