@@ -120,7 +120,6 @@ class Feed(Outcome):
     """What Watch returns: output without an end, which is never buffered or paged. `run` produces it."""
 
     run: Callable[[Emit], Awaitable[None]]
-    prints: bool = True  # False if programs that it starts write to standard output instead
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ async def watch(session: Session, call: Call) -> Result:
         raise UsageError("Watch takes --after or --state, not both")
     if call.program:
         check_program(call.program[0])
-    return Feed(Delivery(session, call).run, prints=not call.program)
+    return Feed(Delivery(session, call).run)
 
 
 def _parse_file(text: str) -> str:

@@ -346,8 +346,6 @@ class Shell:
         result = await carry_out(self.session, call)
         self._known.note_call(call)
         self._note_result(call, before, result)
-        if isinstance(result, Feed) and not result.prints and shell_command is not None:
-            raise UsageError("the output of a COMMAND can't be piped here; use -- sh -c 'COMMAND | …'")
         sink = await self._sink(shell_command, paged and not isinstance(result, DoneSoFar | Feed))
         form = self.session.settings.output
         printer = self._printer.onto(sink.as_stream, "plain" if shell_command and form == "table" else form)

@@ -93,7 +93,7 @@ def test_in_the_shell(kv, raftkv_cluster, tmp_path):
         screen.wait_for(lambda lines: lines[-1].split() == ["put", "a", "2"])
         screen.child.sendintr()
         enter("watch a --initial | head -2", "synced")
-        enter("watch a -- cat | wc", "the output of a COMMAND can't be piped here")
+        enter("watch a -- cat | wc", "can't pipe the output of the command after --")
         enter("begin", "(txn: 0)")
         enter("watch", "Watch is not allowed inside a transaction")
     finally:
