@@ -36,6 +36,8 @@ UNKNOWN: Final = -1
 CHUNK_RECORDS_MAX: Final = 256
 CHUNK_BYTES_MAX: Final = 64 * 1024
 LARGE_BYTES_MIN: Final = 8 * 1024
+UNPACKED_CHUNKS_MAX: Final = 32
+"""How many chunks are cached unpacked, in about 3 MiB. Watchers that fall behind together read the same ones."""
 
 Record = Any
 """One of the tuples above. With a precise type, compiled code would copy a record on each access."""
@@ -73,6 +75,7 @@ class History:
         """The position of the last record of each chunk."""
         self._last_chunk: list[Record] = []
         """The last chunk's records. Watchers that keep up never make a replica unpack a chunk."""
+        self._unpacked: dict[int, list[Record]] = {}
         self._large: dict[int, bytes] = {}
         self._large_bytes = 0
 
@@ -146,12 +149,18 @@ class History:
         records = self._open
         if self._chunks and position <= self._chunk_ends[-1]:
             number = bisect_left(self._chunk_ends, position)
-            is_last = number == len(self._chunks) - 1
-            records = self._last_chunk if is_last else list(msgpack.unpackb(self._chunks[number], use_list=False))
-        first = len(records)
-        while first and records[first - 1][0] >= position:  # most readers are near the end
-            first -= 1
-        return records[first:]
+            records = self._last_chunk if number == len(self._chunks) - 1 else self._unpack(number)
+        if not records or records[-1][0] < position:
+            return []
+        return records[bisect_left(records, (position,)) :]
+
+    def _unpack(self, number: int) -> list[Record]:
+        end = self._chunk_ends[number]
+        if end not in self._unpacked:
+            if len(self._unpacked) >= UNPACKED_CHUNKS_MAX:
+                del self._unpacked[next(iter(self._unpacked))]
+            self._unpacked[end] = list(msgpack.unpackb(self._chunks[number], use_list=False))
+        return self._unpacked[end]
 
     def large_value(self, position: int) -> bytes | None:
         """Return the value of a record that has only its length; None if the value was evicted."""
