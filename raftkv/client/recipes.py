@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Protocol, Self
 
@@ -26,9 +26,11 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import (
     BadRequest,
     Busy,
+    Denied,
     Locked,
     LockLost,
     LockTimeout,
+    NotAuthenticated,
     OutcomeUnknown,
     RaftKVError,
     Unavailable,
@@ -48,6 +50,10 @@ PAUSE_MAX: Final = 1 / 10
 RETRY_S: Final = 0.1
 WATCH_AFTER_S: Final = 0.1
 """A holder starts to watch its key after this time. Most short holds are over by then."""
+UNDO_S: Final = 1.0
+"""How long a client tries to delete its key after a failed acquisition, or after a cancellation."""
+INSPECT_AFTER_S: Final = 1.0
+"""A waiter reads the key after this time, to check that it is a lock. Most waits are over by then."""
 HOLDER_ID_BYTES: Final = 2 * ID_BYTES
 _TRANSIENT: Final = (Unavailable, OutcomeUnknown, Busy, Locked)
 
@@ -109,10 +115,10 @@ class Leaders:
         return news
 
     def _leader(self, value: bytes) -> Leader:
-        holder_id, _, published = value.partition(b" ")
-        if len(holder_id) != HOLDER_ID_BYTES or holder_id.strip(b"0123456789abcdef"):
+        leader = _holder(value)
+        if leader is None:
             raise BadRequest(f"key {show(self._key)} is not an election; its value was not written by a campaign")
-        return Leader(published, holder_id.decode())
+        return leader
 
 
 class KeptKey:
@@ -123,6 +129,7 @@ class KeptKey:
     """
 
     _noun = "key"
+    _has_unique_value = False
 
     def __init__(self, store: Store, key: bytes | str, value: bytes | str, ttl_s: float) -> None:
         if not TTL_S_MIN <= ttl_s < math.inf:
@@ -133,6 +140,8 @@ class KeptKey:
         self._store = store
         self._value = as_value(value)
         self._version = 0
+        self._is_unsure = False
+        """Whether a write is in flight or had an unknown outcome, so that `_version` may be outdated."""
         self._valid_from_s = -math.inf
         self._reason = ""
         self._on_lost: Callable[[], None] = lambda: None
@@ -167,7 +176,13 @@ class KeptKey:
         if self._is_entered:
             raise BadRequest(f"{self._name} can be entered only once; create a new object")
         self._is_entered = True
-        await self._acquire()
+        await self._check_level()
+        try:
+            await self._acquire()
+        except (RaftKVError, asyncio.CancelledError):
+            if self._version or self._is_unsure:
+                await self._release(min(UNDO_S, self.ttl_s))
+            raise
         loop = asyncio.get_running_loop()
         self._ended = loop.create_future()
         self._store._cluster.on_close[self._client_closed] = None
@@ -179,13 +194,11 @@ class KeptKey:
     ) -> None:
         if self.remaining_s <= self.ttl_s * (1 - LOST_AT):
             self._lose(self._overdue)
-        self._stop()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
-        with contextlib.suppress(TimeoutError, RaftKVError):  # the key then expires
-            async with asyncio.timeout(self.remaining_s):
-                await self._release()
-        self._valid_from_s = -math.inf
+        try:
+            await self._leave(math.inf)
+        except asyncio.CancelledError:
+            await self._leave(UNDO_S)
+            raise
         if self._reason and kind is None:
             self.check()
 
@@ -199,15 +212,38 @@ class KeptKey:
     def _overdue(self) -> str:
         return f"it was not renewed within {self.ttl_s * LOST_AT:.3g} s"
 
+    async def _check_level(self) -> None:
+        """Raise BadRequest at cluster version 0, where the key could be created, but neither renewed nor released."""
+        cluster = self._store._cluster
+        await cluster.router.shard_map(cluster.call(self._noun, self.key))
+        if not cluster.router.level:  # this may be outdated, so ask the group with a write that changes nothing
+            try:
+                with contextlib.suppress(VersionMismatch):
+                    await self._store.delete(self.key, if_version=0)
+            except BadRequest as error:
+                raise BadRequest(
+                    f"{self._name} requires release 0.2.0 or later and cluster version 1; upgrade the cluster ({error})"
+                ) from None
+
     async def _acquire(self) -> None:
         while not await self._put(None):
             pass
 
     async def _put(self, if_version: int | None) -> bool:
         """Write the key. Return whether it is held."""
-        self._valid_from_s = asyncio.get_running_loop().time()
-        self._version = await self._store.put(self.key, self._value, if_version=if_version, ttl_s=self.ttl_s)
+        await self._write(self._store.put(self.key, self._value, if_version=if_version, ttl_s=self.ttl_s))
         return await self._freshen()
+
+    async def _write(self, write: Awaitable[int]) -> None:
+        """Send a write that restarts the TTL, and record its outcome."""
+        sent_s = asyncio.get_running_loop().time()
+        was_unsure, self._is_unsure = self._is_unsure, True
+        try:
+            self._version = await write
+        except RaftKVError as error:
+            self._is_unsure = was_unsure or not error.definite
+            raise
+        self._is_unsure, self._valid_from_s = False, sent_s
 
     async def _freshen(self) -> bool:
         """Renew a key that has just been acquired, if that took long. Return whether it is held."""
@@ -223,35 +259,51 @@ class KeptKey:
     async def _renew(self) -> bool:
         """Extend the key's life. Return False if the key is no longer this holder's."""
         while True:
-            sent_s = asyncio.get_running_loop().time()
             try:
-                self._version = await self._store.expire(self.key, self.ttl_s, if_version=self._version)
+                await self._write(self._store.expire(self.key, self.ttl_s, if_version=self._version))
+                return True
             except VersionMismatch:
                 if not await self._is_ours():
                     return False
-            else:
-                self._valid_from_s = sent_s
-                return True
 
-    async def _release(self) -> None:
-        while self.remaining_s:
-            try:
-                await self._store.delete(self.key, if_version=self._version)
-                return
-            except VersionMismatch:
-                await self._verify()
+    async def _leave(self, within_s: float) -> None:
+        self._stop()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+        if self.remaining_s:
+            await self._release(min(within_s, self.remaining_s))
+        self._valid_from_s = -math.inf
+
+    async def _release(self, within_s: float) -> None:
+        """Try to delete the key if it is this holder's. If that fails, the key expires.
+
+        The delete comes first even if the version is unknown: a read could overtake a write that is still in flight.
+        """
+        with contextlib.suppress(TimeoutError, RaftKVError):
+            async with asyncio.timeout(within_s):
+                while True:
+                    try:
+                        await self._store.delete(self.key, if_version=self._version)
+                        return
+                    except VersionMismatch:
+                        if not await self._verify():
+                            return
 
     async def _is_ours(self) -> bool:
         """Read the key, and adopt its version if it is still this holder's: a renewal may have applied unnoticed."""
         found = await self._store.get(self.key)
         if found is None or found.value != self._value:
             return False
+        if found.version > self._version and not (self._is_unsure or self._has_unique_value):
+            return False  # another client has written the same value
         self._version = max(self._version, found.version)
         return True
 
-    async def _verify(self) -> None:
-        if not await self._is_ours():
+    async def _verify(self) -> bool:
+        is_ours = await self._is_ours()
+        if not is_ours:
             self._taken()
+        return is_ours
 
     # ---- while it is held
 
@@ -285,9 +337,9 @@ class KeptKey:
                 self._set_deadline() if is_held else self._taken()
 
     async def _keep_watching(self) -> None:
-        """Notice a deletion or a new holder sooner than the next renewal would."""
+        """Notice a deletion, a new holder or a revocation sooner than the next renewal would."""
         with_patience(None)
-        with contextlib.suppress(RaftKVError):  # for example, the servers' release has no watches
+        try:
             while not self._reason:
                 with contextlib.suppress(*_TRANSIENT):
                     state = KeyState()
@@ -297,6 +349,10 @@ class KeptKey:
                                 self._taken()
                                 return
                 await asyncio.sleep(RETRY_S)
+        except (Denied, NotAuthenticated) as error:
+            self._lose(f"access was revoked: {error}")
+        except RaftKVError:
+            pass  # for example, the servers' release has no watches
 
     @contextlib.asynccontextmanager
     async def _renewing(self) -> AsyncIterator[None]:
@@ -358,6 +414,7 @@ class Lock(KeptKey):
     """
 
     _noun = "lock"
+    _has_unique_value = True
 
     def __init__(
         self, store: Store, name: bytes | str, value: bytes | str | None, ttl_s: float, wait_s: float | None
@@ -369,37 +426,49 @@ class Lock(KeptKey):
         super().__init__(store, name, holder_id if value is None else holder_id + b" " + as_value(value), ttl_s)
         self.fence = 0
         self._wait_s = math.inf if wait_s is None else wait_s
-        self._may_own = False
-        """Whether an attempt has ended without telling whether the key is this holder's."""
 
     async def _acquire(self) -> None:
         """Once the lock has been seen held, keep waiting through outages: a standby must outlast them."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._wait_s
+        inspect_s = min(deadline_s, loop.time() + INSPECT_AFTER_S)
         is_waiting = False
         while True:
             try:
                 if await self._try():
+                    self.fence = self._version
                     return
                 is_waiting = True
+                if loop.time() >= inspect_s:
+                    await self._inspect()
+                    inspect_s = deadline_s
                 if loop.time() >= deadline_s:
                     raise LockTimeout(f"{self._name} is held by another client; waited {self._wait_s:g} s")
-                await self._wait_for_turn(min(WAIT_S_MAX, deadline_s - loop.time()))
+                with contextlib.suppress(TimeoutError):  # the leader ends waits only at its ticks
+                    async with asyncio.timeout_at(None if deadline_s == math.inf else deadline_s):
+                        await self._wait_for_turn(min(WAIT_S_MAX, deadline_s - loop.time()))
             except _TRANSIENT:
-                if not is_waiting or loop.time() >= deadline_s:
+                if not is_waiting or loop.time() >= deadline_s or self._store._cluster.pool.closed:
                     raise
                 await asyncio.sleep(RETRY_S)
 
     async def _try(self) -> bool:
-        may_own, self._may_own = self._may_own, True
-        self._version = 0
+        """Create the key, or adopt it if an earlier attempt has created it. Return whether it is held."""
         try:
-            is_held = await self._put(0)
+            return await self._put(0)
         except VersionMismatch:
-            self._valid_from_s = -math.inf
-            is_held = may_own and await self._is_ours() and await self._freshen()
-        self._may_own, self.fence = may_own, self._version
-        return is_held
+            if (self._version or self._is_unsure) and await self._is_ours():
+                self._valid_from_s = -math.inf
+                return await self._freshen()
+        self._version = 0
+        return False
+
+    async def _inspect(self) -> None:
+        """Raise BadRequest if the name is taken by an ordinary key."""
+        found = await self._store.get(self.key)
+        if found is not None and (found.ttl_s is None or _holder(found.value) is None):
+            why = "it has no TTL" if found.ttl_s is None else "its value was not written by a lock holder"
+            raise BadRequest(f"key {show(self.key)} is not a lock: {why}; use another name, or delete the key")
 
     async def _wait_for_turn(self, wait_s: float) -> None:
         """Wait at the leader until the lock is probably free, or for about `wait_s`."""
@@ -416,7 +485,15 @@ class Lock(KeptKey):
             await asyncio.sleep(RETRY_S)
             return
         if is_permanent:
-            raise BadRequest(f"key {show(self.key)} is not a lock: it has no TTL; use another name, or delete the key")
+            await self._inspect()
+
+
+def _holder(value: bytes) -> Leader | None:
+    """Decode the value of a lock's key. Return None for any other value."""
+    holder_id, _, published = value.partition(b" ")
+    if len(holder_id) != HOLDER_ID_BYTES or holder_id.strip(b"0123456789abcdef"):
+        return None
+    return Leader(published, holder_id.decode())
 
 
 def _flag(body: Any) -> bool:

@@ -141,6 +141,11 @@ class Runner:
 
         threading.Thread(target=drive, name=name, daemon=True).start()
 
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Schedule a call in the loop. Unlike `run`, this works in a signal handler, and Ctrl-C can't cancel it."""
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(callback)
+
     def close(self) -> None:
         """Close the client. Requests of other threads fail, and are over when this returns."""
         if self._process != os.getpid():
@@ -319,8 +324,7 @@ class Runner:
         """
         request.interrupted = True
         self._note_unsettled(request)
-        with contextlib.suppress(RuntimeError):  # the loop is closed: the request has ended
-            self._loop.call_soon_threadsafe(self._cancel, request)
+        self.call_soon(lambda: self._cancel(request))
 
     def _note_unsettled(self, request: _Request) -> None:
         if not request.unsettled and request.task is not None:

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Coroutine
 from functools import partial
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
-from raftkv.client.recipes import KeptKey, Lock
+from raftkv.client.recipes import UNDO_S, KeptKey, Lock
 from raftkv.client.runner import Runner
 from raftkv.client.watch.events import Event
 from raftkv.client.watch.stream import Watch
-from raftkv.protocol.errors import BadRequest, LockLost, show
+from raftkv.protocol.errors import BadRequest, Interrupted, LockLost, show
 
 
 class SyncWatch:
@@ -40,13 +41,15 @@ class SyncWatch:
     def __enter__(self) -> SyncWatch:
         self._check_process()
         watch = self._watch
+        was_entered = watch._ended is not None
         try:
             self._runner.run(watch.__aenter__())
-        except KeyboardInterrupt:
-            self.close()
+            assert watch._ended is not None
+            self._runner.keep_running(watch._ended, self, partial(watch._end, None), "watch")
+        except BaseException:
+            if watch._ended is not None and not was_entered:  # a signal came too late to stop the start
+                self.close()
             raise
-        assert watch._ended is not None
-        self._runner.keep_running(watch._ended, self, partial(watch._end, None), "watch")
         return self
 
     def __exit__(
@@ -55,8 +58,11 @@ class SyncWatch:
         self.close()
 
     def close(self) -> None:
-        """Stop watching, and drop the events that haven't been delivered."""
-        if self._process == os.getpid() and not self._runner.closed and not self._runner.is_inside:
+        """Stop watching, and drop the events that haven't been delivered. A signal handler may call this."""
+        if self._process != os.getpid():
+            return
+        self._runner.call_soon(partial(self._watch._end, None))
+        if not self._runner.closed and not self._runner.is_inside:
             self._runner.run(self._watch.close())
 
     def __iter__(self) -> SyncWatch:
@@ -100,7 +106,7 @@ class SyncKeptKey:
     @property
     def remaining_s(self) -> float:
         """How long the key lives at least without a renewal, if clocks run at the same rate; 0 if it may be gone."""
-        return self._kept.remaining_s
+        return self._kept.remaining_s if self._process == os.getpid() else 0.0
 
     def check(self) -> None:
         """Raise LockLost unless the key is still held, as far as this client knows. This sends no request."""
@@ -110,14 +116,15 @@ class SyncKeptKey:
     def __enter__(self) -> Self:
         self._check_process()
         kept = self._kept
+        was_entered = kept._is_entered
         try:
-            self._runner.run(kept.__aenter__())
-        except KeyboardInterrupt as interrupt:
-            if kept._ended is not None:  # Ctrl-C came too late to stop the acquisition
-                self.__exit__(type(interrupt), interrupt, None)
+            self._run(kept.__aenter__())
+            assert kept._ended is not None
+            self._runner.keep_running(kept._ended, self, partial(kept._lose, "the program dropped it"), "lock")
+        except BaseException as error:
+            if kept._ended is not None and not was_entered:  # a signal came too late to stop the acquisition
+                self.__exit__(type(error), error, None)
             raise
-        assert kept._ended is not None
-        self._runner.keep_running(kept._ended, self, kept._stop, "lock")
         return self
 
     def __exit__(
@@ -126,9 +133,21 @@ class SyncKeptKey:
         if self._process != os.getpid():
             return
         if not self._runner.closed:
-            self._runner.run(self._kept.__aexit__(kind, error, where))
+            try:
+                self._runner.call_soon(self._kept._stop)  # renewals must end even if the release never starts
+                self._run(self._kept.__aexit__(kind, error, where))
+            except KeyboardInterrupt:
+                if self._kept.remaining_s and not self._runner.closed:  # Ctrl-C came before the release started
+                    self._run(self._kept._leave(UNDO_S))
+                raise
         elif kind is None:
             self._kept.check()
+
+    def _run(self, coroutine: Coroutine[Any, Any, object]) -> None:
+        try:
+            self._runner.run(coroutine)
+        except Interrupted:  # the outcome doesn't matter to the caller: the key is deleted, or expires
+            raise KeyboardInterrupt from None
 
     def _check_process(self) -> None:
         if self._process != os.getpid():

@@ -20,9 +20,8 @@ ASYNCIO_ONLY = {
     "Transaction": "age forget has_read heartbeat keys writes",
 }
 """Low-level methods for the daemons and the command line. Any other one needs a blocking twin."""
-DATA_CALLS = sorted(
-    {name for name in vars(raftkv.SyncRaftKV) if not name.startswith("_")} - {"close", "resolve_txn", "txn_status"}
-)
+OTHER_CALLS = {"campaign", "close", "keep", "lock", "observe", "resolve_txn", "txn_status", "watch"}
+DATA_CALLS = sorted({name for name in vars(raftkv.SyncRaftKV) if not name.startswith("_")} - OTHER_CALLS)
 
 
 def members(kind):
@@ -47,6 +46,14 @@ def test_blocking_and_asyncio_classes_are_in_step(name):
         assert function.__doc__, method
         if method != "close":  # only the blocking one concerns other threads
             assert function.__doc__ == asynchronous[method].__doc__, method
+
+
+@pytest.mark.parametrize("name", ["Watch", "KeptKey", "Lock"])
+def test_blocking_and_asyncio_context_managers_are_in_step(name):
+    kv = raftkv.RaftKV(["127.0.0.1:1"])
+    made = {"Watch": kv.watch(), "KeptKey": kv.keep("k", "v"), "Lock": kv.lock("k")}[name]
+    twin = getattr(raftkv, f"Sync{name}")(made, None)
+    assert {each for each in dir(made) if each[0] != "_"} == {each for each in dir(twin) if each[0] != "_"}
 
 
 def test_clients_are_made_with_the_same_arguments():
