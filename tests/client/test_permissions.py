@@ -3,15 +3,17 @@
 import asyncio
 import inspect
 import itertools
-from contextlib import ExitStack, closing, nullcontext, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, aclosing, closing, nullcontext, suppress
 from types import SimpleNamespace
 
 import pytest
 
 import raftkv
-from raftkv import BadRequest, Denied, Forecast, MemberOp, NotAuthenticated
+from raftkv import BadRequest, Changes, Denied, Forecast, LockLost, MemberOp, NotAuthenticated
 from raftkv.client import attempts
 from raftkv.client.shortcut import Shortcut
+from tests.virtual import NEVER_S
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("permissions")]
@@ -89,6 +91,10 @@ ROWS = {
         "delete_prefix": row("write", "{a}"),
         "clear_shard": row("write", SHARD, b"{a}"),
         "run_transaction": row("write", lambda txn: txn.incr(KEY)),
+        "watch": row("read", "{a}"),
+        "observe": row("read", "{a}election"),
+        "lock": row("write", "{a}lock"),
+        **dict.fromkeys(("campaign", "keep"), row("write", "{a}lock", "1")),
         "shard_count": row("login"),
         "txn_status": row("login", NO_TXN),
         "resolve_txn": row("login", NO_TXN),
@@ -122,7 +128,7 @@ ROWS = {
 }
 NO_PERMISSION = {
     "RaftKV": "close retries unsettled_writes transaction attempts",
-    "Transaction": "abort age forget has_read heartbeat keys phase txid writes commit",
+    "Transaction": "abort age forget guard has_read heartbeat keys phase txid writes commit",
     "Controllers": "close unsettled_writes health_of",
 }
 """These send nothing, except `health_of`, which needs no login, and `commit`, which ends each row of a transaction."""
@@ -139,6 +145,21 @@ CASES = [
 def test_every_public_method_has_a_row(kind):
     public = {name for prefix in ("", "Sync") for name in dir(getattr(raftkv, prefix + kind)) if name[0] != "_"}
     assert public == {*ROWS[kind], *NO_PERMISSION[kind].split()}
+
+
+def start_and_stop(result, name):
+    """Use a context manager, or the first item of `observe`. Return an awaitable if that needs the event loop."""
+
+    async def use():
+        async with aclosing(result) if name == "observe" else result:
+            return await anext(result) if name == "observe" else None
+
+    if hasattr(result, "__aenter__") or (name == "observe" and inspect.isasyncgen(result)):
+        return use()
+    if hasattr(result, "__enter__") or name == "observe":
+        with closing(result) if name == "observe" else result:
+            return next(result) if name == "observe" else None
+    return result
 
 
 def call(world, kind, name, login):
@@ -165,7 +186,8 @@ def call(world, kind, name, login):
                 target = client.transaction()
                 if name != "begin":
                     finish(target.begin())
-            result = finish(getattr(target, name)(*arguments, **case.keywords))
+            result = getattr(target, name)(*arguments, **case.keywords)
+            result = finish(result if name == "begin" else start_and_stop(result, name))
             if target is not client:
                 finish(target.commit())
             if name == "status" and isinstance(result[address], Exception):
@@ -281,3 +303,73 @@ def test_a_refused_bulk_write_says_how_many_keys_it_has_changed(world):
             kv.delete_prefix("m")
         deleted = len(pairs) - kv.count("m")
         assert str(raised.value).endswith(f"has changed {deleted} of the keys") is (deleted > 0)
+
+
+def test_a_watch_needs_read_on_its_whole_prefix_or_its_key(world):
+    with raftkv.connect(world.controllers, **world.user(("read", "w/a"))) as kv:
+        for refused in ({"prefix": ""}, {"prefix": "w/"}, {"key": "w/"}, {"key": "w/b"}):
+            with pytest.raises(Denied, match="has no read permission"), kv.watch(**refused):
+                pass
+        with world.kv.watch("w/") as other, pytest.raises(Denied), kv.watch("w/", after=other.token) as resumed:
+            next(resumed)
+        for permitted in ({"prefix": "w/a"}, {"key": "w/ab"}):
+            with kv.watch(**permitted) as watch:
+                world.kv.put_many({"w/b": "hidden", "w/ab": "shown"})
+                assert next_values(watch) == [b"shown"]
+
+
+def next_values(watch):
+    return next([change.value for change in event] for event in watch if isinstance(event, Changes))
+
+
+def check_revocation(world, login, revoke, refusal):
+    """An open watch, a waiting lock and a held lock end with `refusal` after `revoke`."""
+    prefix, delivered = next(NAMES).join(["r/", "/"]), []
+    with ExitStack() as stack:
+        pool = stack.enter_context(ThreadPoolExecutor())
+        kv = stack.enter_context(raftkv.connect(world.controllers, **login))
+        stack.enter_context(world.kv.lock(prefix + "taken", ttl_s=NEVER_S))
+        watch = stack.enter_context(kv.watch(prefix + "k"))
+        held = kv.lock(prefix + "held", ttl_s=NEVER_S).__enter__()
+        waiter = kv.lock(prefix + "taken")
+        waiting = pool.submit(waiter.__enter__)
+        world.kv.put(prefix + "k", "before")
+        assert next_values(watch) == [b"before"]
+        wait_until(lambda: kv.get(prefix + "held") and held._kept._tasks)
+        assert not waiting.done() and not held.lost.is_set()
+        revoke()
+        world.kv.put(prefix + "k", "after")
+        with pytest.raises(refusal):
+            delivered += next_values(watch)
+        assert (delivered, isinstance(waiting.exception(HANG_S), refusal)) == ([], True)
+        assert held.lost.wait(HANG_S)
+        with pytest.raises(LockLost, match="access was revoked"):
+            held.__exit__(None, None, None)
+
+
+@pytest.mark.parametrize("reads", ["leader", "follower"])
+def test_a_revoked_permission_ends_watches_and_locks(world, reads):
+    login = {**world.user(("read,write", "r/")), "reads": reads}
+    check_revocation(world, login, lambda: world.admin.deny(login["user"], "read,write", "r/"), Denied)
+
+
+def test_a_removed_user_loses_its_watches_and_locks(world):
+    login = world.user(("write", "r/"))
+    check_revocation(world, login, lambda: world.admin.remove_user(login["user"]), NotAuthenticated)
+
+
+def test_turning_authentication_on_ends_anonymous_watches_and_locks(world):
+    world.admin.set_auth("off")
+    try:
+        check_revocation(world, world.logins[None], lambda: world.admin.set_auth("on"), NotAuthenticated)
+    finally:
+        world.admin.set_auth("on")
+
+
+def test_watches_and_locks_survive_the_revocation_of_another_permission(world):
+    login = world.user(("write", "s/"), ("write", "other/"))
+    with raftkv.connect(world.controllers, **login) as kv, kv.lock("s/lock") as held, kv.watch("s/k") as watch:
+        wait_until(lambda: held._kept._tasks)
+        world.admin.deny(login["user"], "write", "other/")
+        kv.run_transaction(lambda txn: (txn.guard(held), txn.put("s/k", "1")))
+        assert next_values(watch) == [b"1"]
