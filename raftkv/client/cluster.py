@@ -7,7 +7,7 @@ import contextlib
 import math
 import os
 import random
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from raftkv.client import forks
@@ -79,6 +79,8 @@ class Cluster:
         self.sessions = Sessions(rng)
         self.on_close: dict[Callable[[], None], None] = {}
         """Functions that stop tasks which use the connections. `close` calls them before it closes the connections."""
+        self.shared_polls: dict[Hashable, list[asyncio.Future[Any]]] = {}
+        """For each poll of a watch that is in flight, the other watches that wait for its reply."""
         self._unsettled: dict[Call, asyncio.Task[Any] | None] = {}
 
     def begin_anew(self) -> None:

@@ -40,10 +40,11 @@ class Cursor(NamedTuple):
 
     def advanced(self, position: int, config_num: int) -> Cursor:
         """Return the cursor after a reply that has covered all records before `position`."""
-        main, offsets = max(self.position, position), self.offsets
+        main, known_num, shards, offsets, awaited = self
+        main = position if position > main else main
         if offsets:
             offsets = {shard: max(own, position) for shard, own in offsets.items() if max(own, position) != main}
-        return Cursor(main, max(self.config_num, config_num), self.shards, offsets, self.awaited)
+        return tuple.__new__(Cursor, (main, max(known_num, config_num), shards, offsets, awaited))  # twice as fast
 
     def without(self, shard: int) -> Cursor:
         return self._replace(shards=self.shards & ~(1 << shard), offsets=_without(self.offsets, shard))

@@ -3,12 +3,15 @@
 Polls go to the group's leader, which learns of commits first. A watcher that reads from followers stays with one
 replica, because only the replica that issued a ticket can confirm it. Replicas retain different parts of the history,
 so a position counts as gone only after all that respond have said so.
+
+A client's watches of the same keys soon have equal cursors, and then share their polls.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -17,9 +20,10 @@ from raftkv.client.cluster import Cluster, bad_reply
 from raftkv.client.replicas import Replicas
 from raftkv.client.retry import Call
 from raftkv.client.watch.cursors import Cursor
-from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, Unavailable
+from raftkv.client.watch.events import Change
+from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, RaftKVError, Unavailable
 from raftkv.protocol.messages import FOLLOWER_OK, Verb
-from raftkv.protocol.watch_messages import EXPIRE, GONE, PUT, RESET, WatchOp
+from raftkv.protocol.watch_messages import DELETE, EXPIRE, GONE, PUT, RESET, TTL, WatchOp
 
 T = TypeVar("T")
 
@@ -32,6 +36,7 @@ FAILOVER_S: Final = 2.5
 OTHER_REPLICA_S: Final = 1.5
 """How long each further replica may take to say whether it has a position."""
 _POLL: Final = int(WatchOp.POLL)
+_KINDS: Final = {PUT: "put", TTL: "ttl", DELETE: "delete", EXPIRE: "expire"}
 
 
 class Reply(NamedTuple):
@@ -41,10 +46,11 @@ class Reply(NamedTuple):
     ticket: int = 0
     position: int = 0
     config_num: int = 0
-    changes: list[list[Any]] = []  # noqa: RUF012 - never changed
-    left: list[list[int]] = []  # noqa: RUF012
-    arrived: list[list[int]] = []  # noqa: RUF012
-    pages: list[list[Any]] = []  # noqa: RUF012
+    changes: Sequence[Change] = ()
+    positions: Sequence[int] = ()
+    left: Sequence[list[int]] = ()
+    arrived: Sequence[list[int]] = ()
+    pages: Sequence[list[Any]] = ()
     reason: str = ""
 
 
@@ -87,6 +93,34 @@ class Polls:
                 cursors[call.asked_gid] = found
             shards &= ~found.shards
         return cursors
+
+    async def shared_poll(
+        self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any], now_s: float
+    ) -> tuple[Reply, float]:
+        """Poll, or wait for an identical poll of another watch. Also return the time at which that poll began."""
+        if unlisted or cursor.offsets or cursor.awaited:
+            return await self.poll(gid, ticket, cursor, unlisted), now_s
+        in_flight, key = self._cluster.shared_polls, (self._prefix, self._flags, gid, ticket, cursor[:3])
+        outcome: tuple[Reply, float] | RaftKVError | None = None
+        while (waiters := in_flight.get(key)) is not None:
+            waiters.append(asyncio.get_running_loop().create_future())
+            outcome = await waiters[-1]
+            if isinstance(outcome, tuple):
+                return outcome
+            if outcome is not None:  # otherwise the other watch was closed
+                raise outcome
+        waiters = in_flight[key] = []
+        try:
+            outcome = await self.poll(gid, ticket, cursor, unlisted), now_s
+            return outcome
+        except RaftKVError as error:
+            outcome = error
+            raise
+        finally:
+            del in_flight[key]
+            for waiter in waiters:
+                if not waiter.done():
+                    waiter.set_result(outcome)
 
     async def poll(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
         call = self.call(self.timeout_s)
@@ -165,12 +199,16 @@ def _reply(body: Any) -> Reply:
     try:
         if body[0] in (GONE, RESET):
             return Reply(body[0], reason=str(body[1]))
-        status, ticket, position, config_num, changes, left, arrived, pages = body[:8]
+        status, ticket, position, config_num, records, left, arrived, pages = body[:8]
         is_valid = type(ticket) is type(position) is type(config_num) is int
-        for change in changes:
-            is_valid = is_valid and len(change) >= 7 and PUT <= change[3] <= EXPIRE and type(change[4]) is bytes
+        changes, positions = [], []
+        for record in records:
+            at, shard, revision, kind, key, value, ttl_ms = record[:7]
+            is_valid = is_valid and type(key) is bytes
+            changes.append(tuple.__new__(Change, (_KINDS[kind], key, value, revision, shard, ttl_ms / 1000 or None)))
+            positions.append(at)
         if is_valid and (not (left or arrived or pages) or _are_valid(left, arrived, pages)):
-            return Reply(status, ticket, position, config_num, changes, left, arrived, pages)
+            return Reply(status, ticket, position, config_num, changes, positions, left, arrived, pages)
     except (TypeError, ValueError, LookupError):
         pass
     raise bad_reply("a watch")

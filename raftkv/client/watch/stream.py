@@ -40,7 +40,6 @@ RETRY_S: Final = 0.1
 OVERRUN_S_MAX: Final = 2 * PROBE_S + RETRY_S + 0.5
 """By how much a failed poll, the two requests of the probe and the pause may together exceed the poll's timeout."""
 GONE_REASON: Final = "no replica has the changes since the watch's position"
-_KINDS: Final = ("put", "ttl", "delete", "expire")
 
 
 class _Feed:
@@ -253,7 +252,8 @@ class Watch:
             cursor, sent_s = self._cursors[gid], loop.time()
             problem: RaftKVError | None = None
             try:
-                reply = await polls.poll(gid, feed.ticket, cursor, self._unlisted_of(cursor))
+                unlisted = self._unlisted_of(cursor) if self._unlisted else []
+                reply, began_s = await polls.shared_poll(gid, feed.ticket, cursor, unlisted, sent_s)
             except (Unavailable, Busy, WrongPeer, WrongCluster) as error:
                 problem = error
                 is_silent = not isinstance(error, Busy) and stalled_s + loop.time() - sent_s >= polls.timeout_s / 2
@@ -263,7 +263,7 @@ class Watch:
             else:
                 if reply.status in (GONE, RESET):
                     return reply.reason or GONE_REASON
-                self._take(gid, feed, reply, sent_s)
+                self._take(gid, feed, reply, began_s)
                 if reply.status in (CONFIRMED, PARTIAL) or reply.pages or reply.left or reply.arrived:
                     stalled_s = 0.0
                     continue
@@ -278,8 +278,6 @@ class Watch:
         return ""
 
     def _unlisted_of(self, cursor: Cursor) -> list[Any]:
-        if not self._unlisted:
-            return []
         here = (item for item in self._unlisted.items() if cursor.shards >> item[0] & 1)
         return list(islice(here, WATCH_LISTED_SHARDS_MAX))
 
@@ -303,19 +301,22 @@ class Watch:
 
     def _take(self, gid: int, feed: _Feed, reply: Reply, sent_s: float) -> None:
         """Apply a reply to the cursors, and queue its events."""
-        before, was_listing = self._cursors, bool(self._unlisted)
+        before = self._cursors
         self._cursors = {**before, gid: before[gid].advanced(reply.position, reply.config_num)}
         if reply.ticket != feed.ticket:
             feed.ticket, feed.ticket_s = reply.ticket, sent_s
         if reply.left or reply.arrived:
             self._take_moves(gid, feed, reply)
-        records = reply.changes
-        if was_listing:
-            records = [record for record in records if self._is_listed(record[1], record[4])]
-        changes = [
-            tuple.__new__(Change, (_KINDS[each[3]], each[4], each[5], each[2], each[1], each[6] / 1000 or None))
-            for each in records
-        ]
+        if self._unlisted:
+            self._take_listing(gid, reply)
+        elif reply.changes:
+            self._push(Changes(self._scope, self._cursors, list(reply.changes), before, gid, reply.positions))
+        if reply.status == CONFIRMED:
+            feed.as_of, feed.ticket = feed.ticket_s, 0
+            self._report_progress()
+
+    def _take_listing(self, gid: int, reply: Reply) -> None:
+        changes = [change for change in reply.changes if self._is_listed(change.shard, change.key)]
         for shard, pairs, more in reply.pages:
             changes += [Change("put", key, value, revision, shard) for key, value, revision, *_ in pairs]
             if more:
@@ -323,13 +324,9 @@ class Watch:
             else:
                 self._unlisted.pop(shard, None)
         if changes:
-            positions = [each[0] for each in records]
-            self._push(Changes(self._scope, {} if was_listing else self._cursors, changes, before, gid, positions))
-        if was_listing and not self._unlisted:
+            self._push(Changes(self._scope, {}, changes, {}, gid, ()))
+        if not self._unlisted:
             self._push(Synced(self._scope, self._cursors))
-        if reply.status == CONFIRMED:
-            feed.as_of, feed.ticket = feed.ticket_s, 0
-            self._report_progress()
 
     def _take_moves(self, gid: int, feed: _Feed, reply: Reply) -> None:
         """Hand the shards that have left over to their destinations, with the progress that was confirmed for them."""
