@@ -79,6 +79,13 @@ class Pool:
                 del self._channels[address]
                 channel.close()
 
+    def drop_unidentified(self) -> None:
+        """Close the connections to servers that didn't know their cluster's ID yet. Their requests are retried."""
+        for address, channel in list(self._channels.items()):
+            if not channel.server_hello.cluster_id:
+                del self._channels[address]
+                channel.abort("the connection is older than the cluster")
+
     def inherited(self) -> Pool:
         """Return a pool for the child of a fork: this one without its connections, which belong to the parent."""
         for channel in self._channels.values():

@@ -121,6 +121,14 @@ class Router:
             assert self._map is not None
         return self._map
 
+    async def cluster_id(self, call: Call) -> bytes:
+        """Return the cluster's ID. Only a handshake tells it, so reconnect if the cluster had none at the last one."""
+        pool = self._caller.pool
+        while not pool.cluster_id:
+            pool.drop_unidentified()
+            await self.fetch(call, LATEST)
+        return pool.cluster_id
+
     async def route(self, call: Call, shard: int) -> Route:
         """Return where the shard is served, as far as is known. If the map has no group, wait until one joins."""
         while True:

@@ -114,7 +114,7 @@ class Watch:
         count = (await self._cluster.router.shard_map(self._polls.call())).shards
         is_single = self._is_exact or has_tag(self._prefix)
         shards = 1 << shard_of(self._prefix, count) if is_single else (1 << count) - 1
-        self._scope = self._scope._replace(cluster_id=self._cluster.pool.cluster_id)
+        self._scope = self._scope._replace(cluster_id=await self._cluster.router.cluster_id(self._polls.call()))
         cursors, reason = self._resume(shards)
         cursors = cursors or await self._polls.locate(shards)
         if self._cluster.pool.closed:
