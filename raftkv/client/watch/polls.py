@@ -165,7 +165,10 @@ class Polls:
             call.wait_s = TICK_SLACK_S
             try:
                 with contextlib.suppress(Unavailable, Busy, HandshakeRefused):
-                    reply = await cluster.caller.ask(call, partial(_given, alone), Verb.WATCH, body, decode)
+                    # Without `any_replica`, a replica that is between leaders would redirect the request.
+                    reply = await cluster.caller.ask(
+                        call, partial(_given, alone), Verb.WATCH, body, decode, any_replica=True
+                    )
                     if is_useful(reply):
                         return reply
                     has_reply = True
