@@ -139,7 +139,11 @@ class Polls:
                 return reply
         except BadRequest:
             pass
-        body[3] = 0
+        return await self.poll_each(gid, ticket, cursor, unlisted)
+
+    async def poll_each(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
+        """Poll the group's replicas in turn, without waiting for changes. This needs no leader."""
+        body = [_POLL, self._flags, self._prefix, 0, ticket, *cursor.to_wire(), unlisted]
         return await self._ask_each(gid, body, _reply, lambda reply: reply.status != GONE) or Reply(GONE)
 
     async def _group_route(self, gid: int, call: Call) -> Route:

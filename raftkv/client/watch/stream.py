@@ -245,25 +245,33 @@ class Watch:
         """Poll until the group has no watched shard left. Return the reason if the watch must be reset."""
         loop, polls = asyncio.get_running_loop(), self._polls
         stalled_s = 0.0
+        is_replaced = False  # then any replica that is left may still tell where the shards went
         while gid in self._cursors:
             while len(self._events) >= QUEUED_EVENTS_MAX:
                 self._has_room.clear()
                 await self._has_room.wait()
             cursor, sent_s = self._cursors[gid], loop.time()
             problem: RaftKVError | None = None
+            unlisted = self._unlisted_of(cursor) if self._unlisted else []
             try:
-                unlisted = self._unlisted_of(cursor) if self._unlisted else []
-                reply, began_s = await polls.shared_poll(gid, feed.ticket, cursor, unlisted, sent_s)
+                if is_replaced:
+                    reply, began_s = await polls.poll_each(gid, feed.ticket, cursor, unlisted), sent_s
+                else:
+                    reply, began_s = await polls.shared_poll(gid, feed.ticket, cursor, unlisted, sent_s)
             except (Unavailable, Busy, WrongPeer, WrongCluster) as error:
+                if is_replaced:
+                    return f"group {gid} no longer responds, and other groups serve its shards"
                 problem = error
                 is_silent = not isinstance(error, Busy) and stalled_s + loop.time() - sent_s >= polls.timeout_s / 2
                 if is_silent and await self._is_replaced(gid, cursor):
-                    return f"group {gid} no longer responds, and other groups serve its shards"
+                    is_replaced = True
+                    continue
                 await asyncio.sleep(RETRY_S)
             else:
                 if reply.status in (GONE, RESET):
                     return reply.reason or GONE_REASON
                 self._take(gid, feed, reply, began_s)
+                is_replaced = is_replaced and reply.status != CONFIRMED
                 if reply.status in (CONFIRMED, PARTIAL) or reply.pages or reply.left or reply.arrived:
                     stalled_s = 0.0
                     continue
