@@ -35,6 +35,10 @@ ENTRY_POSITIONS: Final = 1 << 20
 UNKNOWN: Final = -1
 CHUNK_RECORDS_MAX: Final = 256
 CHUNK_BYTES_MAX: Final = 64 * 1024
+CHUNKS_MIN: Final = 4
+"""A small history has smaller chunks. Otherwise, evicting one would evict the newest records, too."""
+RECORD_BYTES: Final = 32
+"""The packed size of a record without its key and value, roughly."""
 LARGE_BYTES_MIN: Final = 8 * 1024
 UNPACKED_CHUNKS_MAX: Final = 32
 """How many chunks are cached unpacked, in about 3 MiB. Watchers that fall behind together read the same ones."""
@@ -96,8 +100,9 @@ class History:
             kept, size_bytes = size_bytes, 0
             self._evict()
         self._open.append((position, shard, revision, kind, key, kept, number))
-        self._open_bytes += len(key) + size_bytes
-        if len(self._open) >= CHUNK_RECORDS_MAX or self._open_bytes >= CHUNK_BYTES_MAX:
+        self._open_bytes += RECORD_BYTES + len(key) + size_bytes
+        is_full = self._open_bytes >= CHUNK_BYTES_MAX or self._open_bytes * CHUNKS_MIN >= self.bytes_max
+        if is_full or len(self._open) >= CHUNK_RECORDS_MAX:
             self._close_chunk()
 
     def left(self, shard: int, arrived_by: int, config_num: int, gid: int) -> None:
