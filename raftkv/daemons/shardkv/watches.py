@@ -23,6 +23,7 @@ from raftkv.daemons.shardkv.lock_queues import LockQueues
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.machines.history import LEFT, UNKNOWN, Record, position_after
 from raftkv.machines.kv import KvMachine
+from raftkv.machines.shards import Shard
 from raftkv.machines.watch_reads import EXAMINED_MAX
 from raftkv.protocol.errors import Busy, Locked, Malformed, RaftKVError, ShuttingDown, Unavailable
 from raftkv.protocol.limits import SHARDS_MAX, WATCH_CONFIRM_S, WATCH_POLLS_MAX, WATCH_WAIT_MS_MAX
@@ -133,12 +134,20 @@ class Watches:
     def _start_is_fresh(self, start: Start, error: RaftKVError | None) -> None:
         if error is not None:
             start[0].refuse(start[1], error)
-            return
-        matching = [each for each in self._machine.participants.writers() if self._blocks(start[2], each[0], each[1])]
-        self._answer_start(start, matching, self._waits.deadline_s())
+        else:
+            self._await_prepared(start, self._waits.deadline_s())
 
-    def _answer_start(self, start: Start, prepared: list[tuple[int, bytes]], deadline_s: float) -> None:
-        """Return the position once the `prepared` transactions, which may be acknowledged already, have ended."""
+    def _await_prepared(self, start: Start, deadline_s: float) -> None:
+        matching = [each for each in self._machine.participants.writers() if self._blocks(start[2], each[0], each[1])]
+        self._answer_start(start, list(self._machine.shards.serving.values()), matching, deadline_s)
+
+    def _answer_start(
+        self, start: Start, seen: list[Shard], prepared: list[tuple[int, bytes]], deadline_s: float
+    ) -> None:
+        """Return the position once the `prepared` transactions, which may be acknowledged already, have ended.
+
+        They are those of the shards `seen`. A shard that arrives meanwhile may bring more.
+        """
         client, request_id, keys, wanted = start
         shards = self._machine.shards
         for shard, txid in prepared:
@@ -147,10 +156,13 @@ class Watches:
                     (shard, txid, "read"),
                     deadline_s,
                     partial(self._machine.participants.is_prepared, shard, txid),
-                    partial(self._answer_start, start, prepared, deadline_s),
+                    partial(self._answer_start, start, seen, prepared, deadline_s),
                     partial(client.refuse, request_id, Locked(txid)),
                 )
                 return
+        if prepared and seen != list(shards.serving.values()):
+            self._await_prepared(start, deadline_s)
+            return
         try:
             self.replica.check_readable()
             if wanted not in shards.serving:
