@@ -14,6 +14,7 @@
     restore_workload
                 an interrupted restore, and a client that checks its atomicity
     auth/       an admin who grants and revokes, and clients that try what they must not be allowed
+    watch/      watchers, writers and lock holders, checked against the committed changes
     recorder    records the history of client operations
     nemesis/    fault injection
     invariants  safety invariants, checked after every event-loop iteration (also txn_invariants)

@@ -38,6 +38,7 @@ from raftkv.sim.scenario import Scenario, draw
 from raftkv.sim.scheduler import Scheduler
 from raftkv.sim.txn_invariants import EndInvariant, decisions_differ, locks_left
 from raftkv.sim.txn_workload import TxnRecorder
+from raftkv.sim.watch.workload import WatchWorkload
 from raftkv.sim.workload import Workload
 from raftkv.storage.engine import StorageEngine
 
@@ -180,6 +181,9 @@ class Cluster:
             wal_segment_bytes=int(draw(rng, plan.wal_segment_kib)) * 1024,
             cluster_key=self.key,
         )
+        if scenario.watch.watchers:
+            history_bytes = round(draw(self.world.rng("history"), scenario.watch.history_bytes))
+            common = dataclasses.replace(common, watch_history_bytes=history_bytes)
         self._group_of: dict[DaemonProcess, Group] = {}
         self._invariants: dict[Group, GroupInvariants] = {}
         self._shards = ShardInvariants()
@@ -247,6 +251,7 @@ class Cluster:
         self.outgoing: set[str] = set()
         """The hosts of replicas that an operator has ever tried to remove, alone or with their group."""
         self.auth = None if self.key is None else AuthWorkload(self)
+        self.watch = WatchWorkload(self) if scenario.watch.watchers else None
 
     @property
     def all_hosts(self) -> list[str]:
@@ -356,6 +361,7 @@ class Cluster:
         successor = DaemonProcess(self.world, host, options, self.failed, self._exited)
         successor.release = self.daemons[0].release
         successor.after_turn = self._after_turn
+        successor.after_command = process.after_command
         successor.media.on_event = self.probes.hit
         successor.beside_next, successor.is_next = process.beside_next, process.is_next
         group.processes.append(successor)
@@ -401,6 +407,8 @@ class Cluster:
             self._ends.check(process)
         if self.auth is not None:
             self.auth.tables.check(process)
+        if self.watch is not None and group.gid:
+            self.watch.probe(process)
         if not group.formed:
             group.formed = all(
                 member.daemon is not None and member.daemon.replica is not None for member in group.processes
@@ -447,7 +455,9 @@ class Cluster:
             return "the restore is not complete"
         if self.auth is not None and (problem := self.auth.trouble()) is not None:
             return problem
-        return self._unsettled() if self.joined else "the groups could not join"
+        if not self.joined:
+            return "the groups could not join"
+        return self._unsettled() or (None if self.watch is None else self.watch.trouble())
 
     def _unsettled(self) -> str | None:
         """Name a group that doesn't serve exactly the shards that it owns, or else a transaction that isn't over.

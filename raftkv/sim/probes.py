@@ -84,6 +84,20 @@ NAMED = (
     "impostor refused",
     "workload's connections closed",
     "group rejoined after missing changes",
+    "watch followed a handover",
+    "watch continued at another replica",
+    "watch resumed within a revision",
+    "watch reset by eviction",
+    "watch reset by a restart or snapshot",
+    "watch reset by a flush",
+    "watch reset by a discard",
+    "watch reset by a restore",
+    "watch reset by unreachable replicas",
+    "watch failed without progress",
+    "progress blocked by a prepared transaction",
+    "guarded write committed",
+    "stale holder's write refused",
+    "lock taken over from an expired holder",
 )
 
 KNOWN = tuple(dict.fromkeys((*LOGGED.values(), *NAMED, *(f"client got {name}" for name in ERRORS))))

@@ -16,15 +16,18 @@ from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.options import DaemonOptions
 from raftkv.machines.kv import KvMachine
+from raftkv.machines.machine import Command
+from raftkv.machines.results import Result
 from raftkv.machines.rows import DATA_END, DATA_PREFIX
 from raftkv.protocol.levels import PRESENT
+from raftkv.raft.entry import Entry
 from raftkv.sim.disk import DiskProfile, Media, SimDisk
 from raftkv.sim.loop import Clock, ProcessEnded, SimLoop
 from raftkv.sim.network import Interface, Network
 from raftkv.sim.next_release import NEXT, NextKvMachine, refuse_later_row
 from raftkv.sim.scheduler import Scheduler
 from raftkv.sim.workers import launch_worker
-from raftkv.storage.engine import Range
+from raftkv.storage.engine import Overlay, Range, StorageEngine
 from raftkv.storage.errors import StorageError, WriteStall
 from raftkv.storage.memory import MemoryBacking, MemoryEngine
 from raftkv.storage.store import APPLIED_KEY
@@ -195,6 +198,37 @@ class SimEngine(MemoryEngine):
         super().write(changes, range_deletes)
 
 
+class ObservedKvMachine(KvMachine):
+    """Calls `observe(machine, view, command)` after each command, before later ones of the entry overwrite its rows."""
+
+    def __init__(self, gid: int, observe: Callable[[Any, Overlay, Command], None]) -> None:
+        self.loads = 0
+        self.first_index = 0
+        """The first entry that was applied since the state was last loaded; 0 if none was."""
+        self.index = 0
+        self.commands = 0
+        """How many commands of entry `index` have been applied."""
+        self._observe = observe
+        super().__init__(gid)
+
+    def load(self, engine: StorageEngine | None) -> None:
+        super().load(engine)
+        self.loads += 1
+        self.first_index = 0
+
+    def _begin_entry(self, view: Overlay, entry: Entry) -> None:
+        super()._begin_entry(view, entry)
+        self.first_index = self.first_index or entry.index
+        self.index = entry.index
+        self.commands = 0
+
+    def _run(self, view: Overlay, command: Command) -> Result:
+        result = super()._run(view, command)
+        self.commands += 1
+        self._observe(self, view, command)
+        return result
+
+
 class DaemonProcess(Process):
     """A machine whose process is a RaftKV daemon.
 
@@ -220,6 +254,8 @@ class DaemonProcess(Process):
         self.started = False
         """Whether the daemon listens."""
         self.after_turn: Callable[[DaemonProcess], None] = lambda process: None
+        self.after_command: Callable[[Any, Overlay, Command], None] | None = None
+        """If set, the daemon has an `ObservedKvMachine` that calls it."""
         self.excuses = 0
         """How many faults are under way that may make the daemon end itself."""
         self.excused_until = 0.0
@@ -272,7 +308,7 @@ class DaemonProcess(Process):
             self.incarnation,
             self.failpoints,
             release=NEXT if self.is_next else self.release,
-            make_kv=NextKvMachine if self.is_next else KvMachine,
+            make_kv=self._machine,
             launch_worker=launch_worker,
             probes_lag=self.world.probes_lag,
         )
@@ -284,6 +320,11 @@ class DaemonProcess(Process):
         await self._stopping.wait()
         await daemon.stop()
         self.exit("stopped")
+
+    def _machine(self, gid: int) -> KvMachine:
+        if self.is_next:
+            return NextKvMachine(gid)
+        return KvMachine(gid) if self.after_command is None else ObservedKvMachine(gid, self.after_command)
 
     def _engine(self, directory: str) -> MemoryEngine:
         assert self.disk is not None

@@ -167,6 +167,8 @@ class _Run:
             cluster.violate(f"NothingLeftBehind: {left}")
         if cluster.auth is not None:
             cluster.auth.revocations.check_final_data()
+        if cluster.watch is not None:
+            cluster.watch.check_final_data()
 
     def _enough(self) -> bool:
         """Whether the run has had as many operations, faults and revocations as its scenario asks for."""

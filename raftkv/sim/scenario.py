@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT, WATCH_HISTORY_BYTES_MIN
 
 T = TypeVar("T")
 
@@ -163,6 +164,25 @@ class AuthPlan:
 
 
 @dataclass(frozen=True)
+class WatchPlan:
+    """Watches and named locks. Each client process has so many `watchers`, `writers` and lock `contenders`.
+
+    Each seed draws one `history_bytes` for all replicas, and each watcher its own `timeout_s`. A watcher closes and
+    reopens its watch after about `session_s`. In the share `discards` of the seeds, all keys are cleared after the
+    faults, all groups leave and join again, and a backup is restored. Such a scenario can't have other workloads.
+    """
+
+    watchers: int = 0
+    writers: int = 1
+    contenders: int = 1
+    history_bytes: Range = (WATCH_HISTORY_BYTES_MIN, WATCH_HISTORY_BYTES_DEFAULT)
+    think_s: Range = (0.05, 0.25)
+    timeout_s: Range = (1.5, 4.0)
+    session_s: Range = (2.0, 30.0)
+    discards: float = 0.0
+
+
+@dataclass(frozen=True)
 class NetworkPlan:
     latency_ms: Range = (0.5, 2.0)
     jitter_ms: Range = (0.1, 2.0)
@@ -210,6 +230,7 @@ class Scenario:
     counters: CounterPlan = field(default_factory=CounterPlan)
     backups: BackupPlan = field(default_factory=BackupPlan)
     auth: AuthPlan = field(default_factory=AuthPlan)
+    watch: WatchPlan = field(default_factory=WatchPlan)
     network: NetworkPlan = field(default_factory=NetworkPlan)
     disk: DiskPlan = field(default_factory=DiskPlan)
     nemesis: NemesisPlan = field(default_factory=NemesisPlan)

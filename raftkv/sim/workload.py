@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
+from typing import Any
 
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.credentials import Password
@@ -51,6 +52,8 @@ class Workload:
         self.is_held_back = False
         """Whether no client may start yet, because the cluster has to be empty for a restore, or has no users."""
         self.login: Password | None = None
+        self.more_users: Callable[[int, RaftKV], Coroutine[Any, Any, None]] | None = None
+        """Runs further users in each client process."""
         self._controllers = controllers
         self._gateways = gateways
         rng = world.rng("workload")
@@ -135,6 +138,8 @@ class Workload:
             for work in (others.subscribe, others.publish if number else others.flush):
                 own = random.Random(rng.getrandbits(64))
                 users.append(loop.create_task(work(self._gateways_of(number, own), own)))
+        if self.more_users is not None:
+            await self.more_users(number, kv)
         for task in users:
             await task
         await kv.close()

@@ -17,6 +17,7 @@ from tests.sim.move_ablations import MOVE_ABLATIONS
 from tests.sim.readiness_ablations import READINESS_ABLATIONS
 from tests.sim.redis_ablations import REDIS_ABLATIONS
 from tests.sim.txn_ablations import TXN_ABLATIONS
+from tests.sim.watch_ablations import WATCH_ABLATIONS
 
 ABLATIONS = (
     ablations.ABLATIONS
@@ -30,6 +31,7 @@ ABLATIONS = (
     | READINESS_ABLATIONS
     | COUNTER_ABLATIONS
     | AUTH_ABLATIONS
+    | WATCH_ABLATIONS
 )
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")
@@ -63,6 +65,9 @@ LIKELY_SEEDS = {
     "log writes share disk sectors": 4,
     "user table not confirmed after a restart": 2,
     "no forwarding fence": 2,
+    "no watch reset after a snapshot install": 7,
+    "watch progress without a quorum": 2,
+    "cut-off watch reports no error": 4,
 }
 """Seeds that are tried first, which saves minutes. When a change gives them other histories, the rest is searched."""
 

@@ -4,7 +4,7 @@ A scenario lists faults and gives each a weight. A fault is injected, lasts for 
 functions that inject faults are grouped by kind:
 
     processes    kills, power losses, pauses, slow CPUs, leadership transfers
-    clients      killed clients, and clients with a wrong shard map
+    clients      killed, paused and stranded clients, and clients with a wrong shard map
     partitions   network partitions
     connections  slow, lossy, reset and half-open connections; garbage input
     disks        slow, stalled, failing and full disks

@@ -1,13 +1,15 @@
-"""Client faults: a client is killed, or is given a shard map that never existed."""
+"""Client faults: a client is killed, paused or cut off, or is given a shard map that never existed."""
 
 from __future__ import annotations
 
 from raftkv.machines.shard_map import ShardMap
 from raftkv.sim.nemesis.nemesis import Nemesis
-from raftkv.sim.nemesis.table import Undo, an_instant, lasting, nothing
+from raftkv.sim.nemesis.table import Undo, an_instant, fault, lasting, nothing
+from raftkv.sim.network import cut_between
 from raftkv.sim.scenario import draw
 
 CLIENT_DOWN_S = (0.1, 2.0)
+LONG_CUT_S = (15.0, 25.0)
 
 
 @lasting(an_instant)
@@ -20,6 +22,25 @@ def kill_client(nemesis: Nemesis) -> Undo | None:
     workload.kill(number)
     nemesis.cluster.world.scheduler.after(draw(nemesis.rng, CLIENT_DOWN_S), workload.start, number)
     return nothing
+
+
+@fault
+def pause_client(nemesis: Nemesis) -> Undo | None:
+    process = nemesis.rng.choice(nemesis.cluster.workload.processes)
+    if not process.running or process.paused:
+        return None
+    nemesis.say(f"pause client {process.host}")
+    process.pause()
+    return process.resume
+
+
+@lasting(lambda rng: draw(rng, LONG_CUT_S))
+def strand_client(nemesis: Nemesis) -> Undo | None:
+    """A client is cut off from all daemons for longer than any of its timeouts."""
+    cluster = nemesis.cluster
+    host = nemesis.rng.choice(cluster.workload.processes).host
+    nemesis.say(f"cut client {host} for a long time")
+    return cut_between(cluster.world.network, [host], [process.host for process in cluster.daemons])
 
 
 @lasting(an_instant)

@@ -1,0 +1,153 @@
+"""The invariant ResetHasACause: a watch is reset only if it can't be continued.
+
+That is so after a flush, discard or restore of watched keys, and if no reachable replica has the watch's position. A
+replica must have a position if it has applied all later entries since it last loaded its state, and their changes take
+less than a quarter of its history's size. It counts as reachable unless the watcher asked it and got no useful reply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from raftkv.client.retry import Call, brief
+from raftkv.client.watch.cursors import Cursor
+from raftkv.client.watch.polls import Polls, Reply
+from raftkv.client.watch.stream import Watch, _Feed
+from raftkv.machines.history import ENTRY_POSITIONS, LARGE_BYTES_MIN
+from raftkv.protocol.errors import NotLeader
+from raftkv.sim.probes import Probes
+from raftkv.sim.process import DaemonProcess, ObservedKvMachine
+from raftkv.sim.watch.oracle import GroupLog, Oracle
+from raftkv.sim.watch.sequences import Sequence
+
+if TYPE_CHECKING:
+    from raftkv.sim.cluster import Cluster
+
+T = TypeVar("T")
+
+RECORD_BYTES_MAX: Final = 32
+"""What a record takes at most, besides its key and value."""
+_NOT_LEADER: Final = brief(NotLeader())
+
+
+class Sent(NamedTuple):
+    """When a poll was sent: the number of earlier requests, and each known replica's state machine and its loads."""
+
+    calls: int
+    machines: dict[DaemonProcess, tuple[ObservedKvMachine, int]]
+
+
+class ObservedPolls(Polls):
+    """Remembers a watch's requests, and the replicas that it could have sent each group's last poll to."""
+
+    simulation: Cluster
+    calls: list[Call]
+    sent: dict[int, Sent]
+
+    def call(self, timeout_s: float | None = None) -> Call:
+        self.calls.append(super().call(timeout_s))
+        return self.calls[-1]
+
+    async def poll(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
+        self.sent[gid] = Sent(len(self.calls), self.machines(gid))
+        return await super().poll(gid, ticket, cursor, unlisted)
+
+    async def poll_each(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
+        self.sent[gid] = Sent(len(self.calls), self.machines(gid))
+        return await super().poll_each(gid, ticket, cursor, unlisted)
+
+    async def _ask_each(
+        self, gid: int, body: list[Any], decode: Callable[[Any], T], is_useful: Callable[[T], bool]
+    ) -> T | None:
+        reply = await super()._ask_each(gid, body, decode, is_useful)
+        if reply is not None:
+            self.simulation.probes.hit("watch continued at another replica")
+        return reply
+
+    def machines(self, gid: int) -> dict[DaemonProcess, tuple[ObservedKvMachine, int]]:
+        router = self._cluster.router
+        known = router._groups.get(gid) or router._departed.get(gid)
+        found = {}
+        for process in self.simulation.groups[gid].processes:
+            replica = process.daemon.replica if process.running and process.daemon is not None else None
+            if replica is not None and (known is None or process.options.address in known.addresses):
+                assert isinstance(replica.machine, ObservedKvMachine)
+                found[process] = replica.machine, replica.machine.loads
+        return found
+
+
+class Resets:
+    """Judges each decision of `watch` to reset, when it is made: the consumer may get the event much later."""
+
+    def __init__(
+        self, cluster: Cluster, oracle: Oracle, watch: Watch, sequence: Sequence, violate: Callable[[str, str], None]
+    ) -> None:
+        self.times_s: list[float] = []
+        """When the resets were decided that haven't been delivered yet."""
+        self._scheduler = cluster.world.scheduler
+        self._probes: Probes = cluster.probes
+        self._oracle = oracle
+        self._watch = watch
+        self._sequence = sequence
+        self._violate = violate
+        polls = watch._polls
+        self._polls = ObservedPolls(watch._cluster, polls._prefix, polls._flags, any_replica=polls._any_replica)
+        self._polls.simulation, self._polls.calls, self._polls.sent = cluster, [], {}
+        self._follow = watch._follow
+        watch._polls, watch._follow = self._polls, self._follow_and_judge  # type: ignore[method-assign]
+
+    async def _follow_and_judge(self, gid: int, feed: _Feed) -> str:
+        reason = await self._follow(gid, feed)
+        if reason:
+            self.times_s.append(self._scheduler.now)
+            self._judge(gid, self._watch._cursors[gid], reason)
+        return reason
+
+    def _judge(self, gid: int, cursor: Cursor, reason: str) -> None:
+        group, selection = self._oracle.groups[gid], self._sequence.selection
+        index = _first_needed(group, cursor)
+        for each in group.breaks:
+            overlaps = selection.prefix.startswith(each.prefix) or selection.has(each.prefix)
+            if each.log_index >= index and cursor.covered >> each.shard & 1 and overlaps:
+                self._probes.hit(f"watch reset by a {each.cause}")
+                return
+        sent, cause = self._polls.sent[gid], "a restart or snapshot"
+        unreachable = {address for call in self._polls.calls[sent.calls :] for address in _unreachable(call)}
+        for process, (machine, loads) in self._polls.machines(gid).items():
+            assert process.daemon is not None and process.daemon.replica is not None
+            first_index = machine.first_index or process.daemon.replica.applied_index + 1
+            if sent.machines.get(process) != (machine, loads) or first_index > index:
+                continue
+            if self._bytes_since(group, index) >= process.options.watch_history_bytes // 4:
+                cause = "eviction"
+            elif process.options.address in unreachable:
+                cause = "unreachable replicas"
+            else:
+                text = f"reset ({reason}) at entry {index}, but {process.host} has all entries from {first_index} on"
+                self._violate("ResetHasACause", text)
+                return
+        self._probes.hit(f"watch reset by {cause}")
+
+    def _bytes_since(self, group: GroupLog, index: int) -> int:
+        """Return the size of the records from entry `index` on. Large values count only if the watcher needs them."""
+        sequence, size_bytes = self._sequence, 0
+        for log_index, key, value_bytes in group.records:
+            if log_index >= index:
+                counts = value_bytes < LARGE_BYTES_MIN or (sequence.selection.has(key) and not sequence.keys_only)
+                size_bytes += RECORD_BYTES_MAX + len(key) + value_bytes * counts
+        return size_bytes
+
+
+def _unreachable(call: Call) -> list[str]:
+    """Return the addresses that failed. A redirect counts only if the request then tried that replica to the end."""
+    has_insisted = len(call.tried) == 1 and not call.has_time(asyncio.get_running_loop().time())
+    return [each.address for each in call.tried.values() if has_insisted or each.ending != _NOT_LEADER]
+
+
+def _first_needed(group: GroupLog, cursor: Cursor) -> int:
+    """Return the index of the first entry of the group that a watcher with this cursor hasn't passed."""
+    positions = [cursor.position, *cursor.offsets.values()] if cursor.shards else []
+    arrivals = [group.arrivals.get(awaited, group.applied[0]) for awaited in cursor.awaited.items()]
+    return min([position // ENTRY_POSITIONS for position in positions] + arrivals)

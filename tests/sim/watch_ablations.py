@@ -1,0 +1,96 @@
+"""Rules of watches and named locks, each with a way to switch it off in the real daemons or the SDK."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftkv.client.transactions import Transaction
+from raftkv.client.watch import stream
+from raftkv.daemons.shardkv.watches import Watches
+from raftkv.machines.history import LEFT, UNKNOWN, History
+from raftkv.machines.watch_reads import WatchReads
+from raftkv.sim.scenario import Scenario, load
+from tests.sim.ablations import Ablation
+
+WATCH = load("watch")
+COMPLETE = ("WatchIsComplete",)
+PROGRESS = ("ProgressIsTrue",)
+
+
+def only(name: str, groups: int = 1, **faults: float) -> Scenario:
+    """Return a short `watch` with these faults, and with snapshots every few entries."""
+    return replace(
+        WATCH,
+        name=f"watch, {name}",
+        virtual_seconds=12,
+        operations_min=0,
+        faults_min=0,
+        cluster=replace(WATCH.cluster, groups=groups, snapshot_entries=(5, 5)),
+        watch=replace(WATCH.watch, history_bytes=(1 << 25, 1 << 25), discards=0.0),
+        nemesis=replace(WATCH.nemesis, faults=faults, at_once=2, start_s=(2.0, 2.0)),
+    )
+
+
+def history_outlasts_a_snapshot(patch: pytest.MonkeyPatch) -> None:
+    clear = History.clear
+    patch.setattr(History, "clear", lambda self: clear(self) if getattr(self, "floor", UNKNOWN) == UNKNOWN else None)
+
+
+def handover_forgotten(patch: pytest.MonkeyPatch) -> None:
+    add_marker = WatchReads._add_marker
+
+    def without_departures(self: WatchReads, batch: Any, poll: Any, record: Any) -> None:
+        if record[3] != LEFT:
+            add_marker(self, batch, poll, record)
+
+    patch.setattr(WatchReads, "_add_marker", without_departures)
+
+
+def progress_without_a_quorum(patch: pytest.MonkeyPatch) -> None:
+    tick = Watches._tick
+
+    def without_barrier(self: Watches) -> None:
+        self._is_barrier_wanted = False
+        self._barrier_ended(None, None)
+        tick(self)
+
+    patch.setattr(Watches, "_tick", without_barrier)
+
+
+def prepared_ignored(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Watches, "_is_in_doubt", lambda self, poll: False)
+
+
+def always_reset(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(WatchReads, "_is_same_log", lambda self, poll: False)
+
+
+def stall_not_reported(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(stream, "STALL_S_MIN", math.inf)
+
+
+def guard_not_validated(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Transaction, "_commit_guarded", Transaction._commit)
+
+
+CALM = only("calm")
+FOLLOWERS = only("followers", isolate_follower=1)
+STEPS = only("stalled commits", groups=2, stall_at_step=1)
+
+WATCH_ABLATIONS = {
+    "no watch reset after a snapshot install": Ablation(history_outlasts_a_snapshot, FOLLOWERS, COMPLETE),
+    "watch misses a shard's handover": Ablation(
+        handover_forgotten, only("moves", groups=2, move=1), PROGRESS + COMPLETE
+    ),
+    "watch progress without a quorum": Ablation(progress_without_a_quorum, FOLLOWERS, PROGRESS),
+    "watch progress ignores prepared transactions": Ablation(prepared_ignored, STEPS, PROGRESS),
+    "watch always resets": Ablation(always_reset, CALM, ("ResetHasACause",)),
+    "cut-off watch reports no error": Ablation(
+        stall_not_reported, replace(only("stranded", strand_client=1), virtual_seconds=25), ("WatchNeverHangs",)
+    ),
+    "lock guard not validated": Ablation(guard_not_validated, CALM, ("NoStaleWriteCommits",)),
+}
