@@ -80,7 +80,9 @@ class SyncWatch:
         """An event stays queued until the next call, because Ctrl-C may discard this call's result."""
         if self._watch._events and self._watch._events[0] is self._returned:
             self._watch._pop()
-        return await self._watch._peek()
+        while (change := self._watch._pending()) is not None:
+            await change
+        return self._watch._events[0] if self._watch._events else None
 
     def _check_process(self) -> None:
         if self._process != os.getpid():

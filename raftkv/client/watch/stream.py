@@ -94,7 +94,8 @@ class Watch:
         self._feeds: dict[int, _Feed] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._events: deque[Event] = deque()
-        self._has_event = asyncio.Event()
+        self._readers: list[asyncio.Future[None]] = []
+        """The consumers that wait. An `asyncio.Event` would double the objects that each event allocates."""
         self._has_room = asyncio.Event()
         self._delivered: Event | None = None
         self._progress_s = -math.inf
@@ -141,34 +142,45 @@ class Watch:
         return self
 
     async def __anext__(self) -> Event:
-        event = self._events[0] if self._events else await self._peek()
-        if event is None:
+        while (change := self._pending()) is not None:
+            await change
+        if not self._events:
             raise StopAsyncIteration
-        self._pop()
-        return event
+        return self._pop()
 
     # ---- the queue
 
-    async def _peek(self) -> Event | None:
-        """Wait for the next event, and return it without removing it. Return None if the watch is closed."""
+    def _pending(self) -> asyncio.Future[None] | None:
+        """Return what to wait for; None if an event is queued or the watch is closed. Raise the watch's error."""
+        if self._events:
+            return None
         if self._ended is None:
             raise BadRequest("the watch has not started; enter it with a `with` statement")
-        while not self._events and not self._ended.done():
-            self._has_event.clear()
-            await self._has_event.wait()
-        if not self._events and self._error is not None:
+        if self._error is not None:
             raise self._error
-        return self._events[0] if self._events else None
+        if self._ended.done():
+            return None
+        while self._readers and self._readers[-1].cancelled():
+            self._readers.pop()
+        self._readers.append(self._ended.get_loop().create_future())
+        return self._readers[-1]
 
-    def _pop(self) -> None:
+    def _wake_readers(self) -> None:
+        while self._readers:
+            if not (reader := self._readers.pop()).done():
+                reader.set_result(None)
+
+    def _pop(self) -> Event:
+        if len(self._events) >= QUEUED_EVENTS_MAX:
+            self._has_room.set()
         self._delivered = self._events.popleft()
-        self._has_room.set()
+        return self._delivered
 
     def _push(self, event: Event) -> None:
         if type(event) is Progress and len(self._events) > 1 and type(self._events[-1]) is Progress:
             self._events.pop()
         self._events.append(event)
-        self._has_event.set()
+        self._wake_readers()
 
     @property
     def _resumable(self) -> Cursors:
@@ -226,7 +238,7 @@ class Watch:
         if self._ended is not None and not self._ended.done():
             self._error = error
             self._ended.set_result(None)
-            self._has_event.set()
+            self._wake_readers()
             self._cluster.on_close.pop(self._client_closed, None)
             self._stop_feeds()
 
