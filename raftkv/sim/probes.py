@@ -87,6 +87,7 @@ NAMED = (
     "watch followed a handover",
     "watch continued at another replica",
     "watch resumed within a revision",
+    "watch shared a poll",
     "watch reset by eviction",
     "watch reset by a restart or snapshot",
     "watch reset by a flush",

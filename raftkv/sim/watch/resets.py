@@ -45,18 +45,33 @@ class ObservedPolls(Polls):
     simulation: Cluster
     calls: list[Call]
     sent: dict[int, Sent]
+    shared: dict[tuple[Any, ...], Sent]
+    """The same by the poll's fields. Watches that may share polls share this and `calls`."""
 
     def call(self, timeout_s: float | None = None) -> Call:
         self.calls.append(super().call(timeout_s))
         return self.calls[-1]
 
     async def poll(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
-        self.sent[gid] = Sent(len(self.calls), self.machines(gid))
+        self._note(gid, ticket, cursor)
         return await super().poll(gid, ticket, cursor, unlisted)
 
     async def poll_each(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
-        self.sent[gid] = Sent(len(self.calls), self.machines(gid))
+        self._note(gid, ticket, cursor)
         return await super().poll_each(gid, ticket, cursor, unlisted)
+
+    async def shared_poll(
+        self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any], now_s: float
+    ) -> tuple[Reply, float]:
+        before = self.sent.get(gid)
+        outcome = await super().shared_poll(gid, ticket, cursor, unlisted, now_s)
+        if self.sent.get(gid) is before:
+            self.simulation.probes.hit("watch shared a poll")
+            self.sent[gid] = self.shared[gid, ticket, cursor[:3]]
+        return outcome
+
+    def _note(self, gid: int, ticket: int, cursor: Cursor) -> None:
+        self.sent[gid] = self.shared[gid, ticket, cursor[:3]] = Sent(len(self.calls), self.machines(gid))
 
     async def _ask_each(
         self, gid: int, body: list[Any], decode: Callable[[Any], T], is_useful: Callable[[T], bool]
@@ -94,9 +109,13 @@ class Resets:
         self._violate = violate
         polls = watch._polls
         self._polls = ObservedPolls(watch._cluster, polls._prefix, polls._flags, any_replica=polls._any_replica)
-        self._polls.simulation, self._polls.calls, self._polls.sent = cluster, [], {}
+        self._polls.simulation, self._polls.calls, self._polls.sent, self._polls.shared = cluster, [], {}, {}
         self._follow = watch._follow
         watch._polls, watch._follow = self._polls, self._follow_and_judge  # type: ignore[method-assign]
+
+    def join(self, other: Resets) -> None:
+        """Note that the two watches have one client, and select the same keys."""
+        self._polls.calls, self._polls.shared = other._polls.calls, other._polls.shared
 
     async def _follow_and_judge(self, gid: int, feed: _Feed) -> str:
         reason = await self._follow(gid, feed)

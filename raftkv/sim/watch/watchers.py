@@ -6,6 +6,7 @@ The invariant WatchNeverHangs: a watcher that waits gets an event or an error wi
 from __future__ import annotations
 
 import asyncio
+import copy
 import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -31,6 +32,7 @@ SELECTIONS: Final = (
     Selection(b"w/{t}1", is_exact=True),
 )
 SAVED_MAX: Final = 30
+TWINS: Final = 0.3
 SLOW_S: Final = (0.05, 4.0)
 TICK_S: Final = 0.5
 HANG_SLACK_S: Final = 12.0
@@ -92,14 +94,25 @@ class Watcher:
 
     async def _session(self, kv: RaftKV) -> None:
         """Open a watch, usually from the last token, and consume it until it fails or the watcher loses interest."""
-        rng, scheduler, saved = self._rng, self._cluster.world.scheduler, self._saved
+        rng, saved = self._rng, self._saved
         choice = 1.0 if self._cluster.workload.stopping else rng.random()
         if choice < 0.12:
             self._sequence = self._new_sequence()
             saved.clear()
         elif choice < 0.35 and saved:
             del saved[rng.randrange(len(saved)) + 1 :]
-        sequence, resumed, initial = self._sequence, saved[-1] if saved else None, rng.random() < 0.5
+        await self._watch(kv, None)
+
+    def _start_twin(self, kv: RaftKV, resets: Resets) -> asyncio.Task[None]:
+        """Start another watch of the same keys in the same client. The two come to share their polls."""
+        twin, mine = copy.copy(self), self._sequence
+        twin.name, twin._saved = f"twin of {self.name}", []
+        twin._sequence = Sequence(self._oracle, mine.selection, mine.keys_only, self._cluster.probes, twin._violate)
+        return asyncio.get_running_loop().create_task(twin._watch(kv, resets))
+
+    async def _watch(self, kv: RaftKV, twin_of: Resets | None) -> None:
+        rng, scheduler = self._rng, self._cluster.world.scheduler
+        sequence, resumed, initial = self._sequence, self._saved[-1] if self._saved else None, rng.random() < 0.5
         prefix, is_exact = sequence.selection
         watch = kv.watch(
             b"" if is_exact else prefix,
@@ -110,7 +123,11 @@ class Watcher:
         )
         resets, entered_s = Resets(self._cluster, self._oracle, watch, sequence, self._violate), scheduler.now
         until_s = entered_s + rng.expovariate(1 / self._session_s)
-        is_entered = False
+        is_entered, twin = False, None
+        if twin_of is not None:
+            resets.join(twin_of)
+        elif rng.random() < TWINS:
+            twin = self._start_twin(kv, resets)
         try:
             async with watch:
                 is_entered = True
@@ -129,6 +146,13 @@ class Watcher:
             if is_entered:
                 self._cluster.probes.hit("watch failed without progress")
                 self._save(watch.token)
+        finally:
+            if twin is not None:
+                twin.cancel()
+        if twin is not None:
+            await asyncio.wait([twin])
+            if not twin.cancelled():
+                twin.result()
 
     def _begin(self, resumed: Saved | None, initial: bool, entered_s: float, resets: Resets) -> None:
         sequence = self._sequence
