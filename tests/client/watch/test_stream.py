@@ -291,3 +291,29 @@ def test_a_transaction_arrives_in_one_batch_however_large() -> None:
         watcher = rig.watch(TAG)
         rig.put_many(tagged(3, bytes(600_000)))
         assert [len(event.changes) for event in watcher.catch_up().events if isinstance(event, Changes)] == [3]
+
+
+def test_watches_of_one_client_share_their_polls_and_stay_independent() -> None:
+    with WatchRig() as rig:
+        first, server = rig.watch(), watches_of(rig.leader(rig.group_of(1)))
+        clerk = first.clerk
+        idle, closed = (clerk.do(first.kv.watch().__aenter__()) for _ in range(2))
+        written = [rig.put(KEYS[0], b"1")]
+        rig.sleep(0.01)
+        sent = server.changes_sent
+        written.append(rig.put(KEYS[0], b"2"))
+        rig.sleep(0.01)
+        assert (len(server), server.changes_sent - sent) == (1, 1)
+        clerk.do(first.watch.close())  # its poll is the one in flight
+        written += [rig.put(KEYS[0], b"%d" % number) for number in range(3 * QUEUED_EVENTS_MAX)]
+        clerk.do(closed.close())
+
+        async def read(watch):
+            changes = []
+            while len(changes) < len(written):
+                event = await anext(watch)
+                changes += event.changes if isinstance(event, Changes) else []
+            return changes
+
+        assert clerk.do(read(idle)) == written
+        assert first.changes == written[:2]
