@@ -66,7 +66,7 @@ client has its own connection to the leader. CPU is in percent of one core. The 
 * `watch`: one process sends 1,000 puts of 100 bytes per second through one client, in an open loop. Another process has
   the watchers; in the cell 1000/1, 1,000 watchers share one client. Watchers and puts are spread evenly over 100
   prefixes, or one prefix per watcher if there are fewer. The delay of each event counts from the sending of its put,
-  and also from the acknowledgement, which the event may precede. The writer's lag is how late it sent its puts. A
+  and also from the acknowledgement (0 if the event precedes it). The writer's lag is how late it sent its puts. A
   missing or repeated event aborts the comparison, except for gaps of a watcher that was reset; resets are counted.
 * `lock`: each contender has its own client, all in one process, and releases the lock as soon as it has it. Only an
   acquisition by another contender than the last holder is a handover. Its delay counts from the start of the release.

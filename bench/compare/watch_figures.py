@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import statistics
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
 from bench.compare.measurements import CompareError, Figures
 from bench.compare.watch_client import RESET
+from raftkv.bench.histogram import Histogram
 
 Row = tuple[int, int, int]
 
@@ -26,12 +26,12 @@ def delays(
     if not counted:
         raise CompareError("all watchers were reset, and none received an event during the measurement")
     measured = range(first, len(puts))
-    after_ack_ms = _sorted_ms(received_ns - acked_ns[number] for number, received_ns in counted)
+    after_ack = _histogram(received_ns - acked_ns[number] for number, received_ns in counted)
     details = {
-        "acked_p50_ms": _percentile(after_ack_ms, 50),
-        "acked_p99_ms": _percentile(after_ack_ms, 99),
-        "put_p99_ms": _percentile(_sorted_ms(acked_ns[number] - sent_ns[number] for number in measured), 99),
-        "lag_p99_ms": _percentile(_sorted_ms(sent_ns[n] - start_ns - n * 10**9 // rate for n in measured), 99),
+        "acked_p50_ms": _ms(after_ack, 50),
+        "acked_p99_ms": _ms(after_ack, 99),
+        "put_p99_ms": _ms(_histogram(acked_ns[number] - sent_ns[number] for number in measured), 99),
+        "lag_p99_ms": _ms(_histogram(sent_ns[n] - start_ns - n * 10**9 // rate for n in measured), 99),
         "events": len(counted),
         "resets": sum(number == RESET for _, number, _ in events),
     }
@@ -68,22 +68,25 @@ def handovers(acquisitions: Sequence[Row], contenders: int, start_ns: int, secon
     counts = Counter(row[0] for _, row in pairs)
     details = {
         "repeats_per_s": (len(pairs) - len(delays_ns)) / seconds,
-        "wait_p99_ms": _percentile(_sorted_ms(row[2] - row[1] for _, row in pairs), 99),
+        "wait_p99_ms": _ms(_histogram(row[2] - row[1] for _, row in pairs), 99),
         "least_share_percent": 100 * min(counts[contender] for contender in range(contenders)) / len(pairs),
     }
     return _figures(len(delays_ns), seconds, delays_ns, details)
 
 
 def _figures(count: int, seconds: float, delays_ns: Iterable[int], details: dict[str, float]) -> Figures:
-    times_ms = _sorted_ms(delays_ns)
-    p50_ms, p99_ms = _percentile(times_ms, 50), _percentile(times_ms, 99)
-    return Figures(count, count / seconds, statistics.fmean(times_ms), p50_ms, p99_ms, times_ms[-1], details=details)
+    times = _histogram(delays_ns)
+    mean_ms, max_ms = times.sum_ns / times.count / 1e6, times.max_ns / 1e6
+    return Figures(count, count / seconds, mean_ms, _ms(times, 50), _ms(times, 99), max_ms, details=details)
 
 
-def _sorted_ms(times_ns: Iterable[int]) -> list[float]:
-    """A histogram won't do: an event that precedes its put's acknowledgement has a negative delay."""
-    return sorted(time_ns / 1e6 for time_ns in times_ns)
+def _histogram(times_ns: Iterable[int]) -> Histogram:
+    """An event may precede its put's acknowledgement. That counts as no delay."""
+    histogram = Histogram()
+    for time_ns in times_ns:
+        histogram.record(max(0, time_ns))
+    return histogram
 
 
-def _percentile(ordered: Sequence[float], percent: int) -> float:
-    return ordered[len(ordered) * percent // 100]
+def _ms(times: Histogram, percent: int) -> float:
+    return (times.percentile_ns(percent) or 0) / 1e6

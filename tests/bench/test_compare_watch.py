@@ -45,13 +45,13 @@ def test_delays_count_from_sending_and_from_the_acknowledgement() -> None:
     assert (figures.requests, figures.mean_ms, figures.max_ms) == (2, 6, 9)
     assert figures.rate == pytest.approx(100)
     assert figures.details == {
-        "acked_p50_ms": 2, "acked_p99_ms": 2, "put_p99_ms": 7, "lag_p99_ms": 3, "events": 2, "resets": 1,
+        "acked_p50_ms": 0, "acked_p99_ms": 2, "put_p99_ms": 7, "lag_p99_ms": 3, "events": 2, "resets": 1,
     }  # fmt: skip
 
 
 def test_an_event_may_precede_the_acknowledgement() -> None:
     figures = delays([(0, 0, 4 * MS)], [(0, 0, 3 * MS)], watchers=1, prefixes=1, first=0, start_ns=0, rate=1)
-    assert (figures.p99_ms, figures.details["acked_p99_ms"]) == (3, -1)
+    assert (figures.p99_ms, figures.details["acked_p99_ms"]) == (3, 0)
 
 
 @pytest.mark.parametrize(
