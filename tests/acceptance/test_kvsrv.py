@@ -18,8 +18,10 @@ import pytest
 
 from raftkv.machines.kv import PUT
 from raftkv.protocol.errors import VersionMismatch
+from raftkv.protocol.limits import WATCH_HISTORY_BYTES_MIN
 from raftkv.protocol.messages import ReadOp, Verb
 from raftkv.raft.entry import EntryKind
+from raftkv.sim.cluster import shards_of
 from raftkv.sim.disk import Media, SimDisk
 from raftkv.sim.loop import SimLoop
 from raftkv.sim.network import Interface, Network, SimTransport
@@ -280,7 +282,7 @@ def run_and_settle(rig: Rig, clerk: Clerk, work: Coroutine[Any, Any, None]) -> i
 
 def test_the_count_of_memory_counts() -> None:
     """It sees a value in the store, and not the simulated disk."""
-    with Rig(1, 0, max_raft_state=65536) as rig:
+    with memory_rig() as rig:
         clerk = rig.clerk()
         empty = heap_bytes(rig)
         clerk.do(clerk.put(b"k", bytes(MIB)))
@@ -291,7 +293,10 @@ def test_the_count_of_memory_counts() -> None:
 
 
 def memory_rig(seed: int = 0) -> Rig:
-    return Rig(1, seed, max_raft_state=65536)
+    """The log and the watches' history keep recent values on purpose, so both get a small limit."""
+    rig = Rig(1, seed, max_raft_state=65536)
+    shards_of(rig.servers[0]).shards.history.bytes_max = WATCH_HISTORY_BYTES_MIN
+    return rig
 
 
 def test_mem_get_2(record_property: Record) -> None:
