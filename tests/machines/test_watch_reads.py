@@ -84,8 +84,9 @@ def test_the_largest_reply_fits_in_a_frame() -> None:
 def test_resuming_at_the_eviction_boundary_on_a_deletion() -> None:
     """etcd #18089."""
     group = Group()
-    group.history.bytes_max = 8000
     group.run(*[put(b"a")] * CHUNK_RECORDS_MAX, group.client.command(op.DELETE, b"a"), *[put(b"b")] * CHUNK_RECORDS_MAX)
+    group.history.bytes_max = group.history.size_bytes - 1
+    group.history._evict()
     floor = group.history.floor
     assert [change[:4] for change in read(group, Cursor(floor, 1, 1), b"a").changes] == [(floor, 0, 257, DELETE)]
     for cursor in (Cursor(floor - 1, 1, 1), Cursor(floor, 1, 1, {0: floor - 1}), Cursor(0, 1, 1)):
