@@ -35,6 +35,8 @@ FAILOVER_S: Final = 2.5
 """The time that a poll has beyond its wait, to try other replicas."""
 OTHER_REPLICA_S: Final = 1.5
 """How long each further replica may take to say whether it has a position."""
+BRIEF_WAIT_MS: Final = 1
+"""With no wait at all, a watch that can't be confirmed would poll in a busy loop."""
 _POLL: Final = int(WatchOp.POLL)
 _KINDS: Final = {PUT: "put", TTL: "ttl", DELETE: "delete", EXPIRE: "expire"}
 
@@ -64,6 +66,8 @@ class Polls:
         self._any_replica = any_replica
         self._own: dict[int, Replicas] = {}
         """For each group that is read from any replica, a view in which "the leader" is the last one that answered."""
+        self._useful: dict[int, str] = {}
+        """For each group, the replica that `_ask_each` asks first: the last one whose reply was useful."""
         self.wait_s = min(WAIT_S_MAX, cluster.timeout_s / 4)
         self.timeout_s = self.wait_s + min(FAILOVER_S, max(OTHER_REPLICA_S, cluster.timeout_s / 2))
 
@@ -142,8 +146,8 @@ class Polls:
         return await self.poll_each(gid, ticket, cursor, unlisted)
 
     async def poll_each(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
-        """Poll the group's replicas in turn, without waiting for changes. This needs no leader."""
-        body = [_POLL, self._flags, self._prefix, 0, ticket, *cursor.to_wire(), unlisted]
+        """Poll the group's replicas in turn; each waits for changes only until its next tick. This needs no leader."""
+        body = [_POLL, self._flags, self._prefix, BRIEF_WAIT_MS, ticket, *cursor.to_wire(), unlisted]
         return await self._ask_each(gid, body, _reply, lambda reply: reply.status != GONE) or Reply(GONE)
 
     async def _group_route(self, gid: int, call: Call) -> Route:
@@ -163,7 +167,7 @@ class Polls:
         route = await cluster.router.group_route(self.call(), gid)
         body = [body[0], self._flags | FOLLOWER_OK, *body[2:]]
         refusal, has_reply = None, False
-        for address in route.replicas.addresses:
+        for address in sorted(route.replicas.addresses, key=lambda each: each != self._useful.get(gid)):
             alone = Route(route.config_num, Replicas("shardkv", gid, (address,), cluster.rng))
             call = self.call(OTHER_REPLICA_S)
             call.wait_s = TICK_SLACK_S
@@ -174,6 +178,7 @@ class Polls:
                         call, partial(_given, alone), Verb.WATCH, body, decode, any_replica=True
                     )
                     if is_useful(reply):
+                        self._useful[gid] = address
                         return reply
                     has_reply = True
             except BadRequest as error:

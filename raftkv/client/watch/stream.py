@@ -112,7 +112,8 @@ class Watch:
     async def __aenter__(self) -> Watch:
         if self._shards:
             raise BadRequest("a watch can be entered only once; create a new one")
-        count = (await self._cluster.router.shard_map(self._polls.call())).shards
+        call = self._polls.call()  # after a fork, this replaces the router
+        count = (await self._cluster.router.shard_map(call)).shards
         is_single = self._is_exact or has_tag(self._prefix)
         shards = 1 << shard_of(self._prefix, count) if is_single else (1 << count) - 1
         self._scope = self._scope._replace(cluster_id=await self._cluster.router.cluster_id(self._polls.call()))

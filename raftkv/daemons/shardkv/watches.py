@@ -1,7 +1,7 @@
 """Serves watches: parks each poll until a change matches it or its wait ends, and confirms progress.
 
-A watcher has no state here between polls, so a slow one costs nothing. Parked polls are indexed by prefix. Replies are
-computed in slices of bounded work, so that many watchers can't stall the event loop.
+A watcher has no state here between polls, so a slow one costs nothing. Parked polls are indexed by key or prefix.
+Replies are computed in slices of bounded work, so that many watchers can't stall the event loop.
 
 A replica behind a partition looks idle. While watchers wait for a confirmation, the replica therefore passes one read
 barrier per tick, for all of them. A commit is acknowledged before its shards apply it, so a confirmation also waits for
@@ -43,6 +43,9 @@ from raftkv.protocol.watch_messages import (
 TICK_S: Final = 0.25
 POLL_COST: Final = 32
 """The work of answering an empty poll, in examined records. A slice ends after EXAMINED_MAX."""
+PARKED_BYTES_MAX: Final = 128 * 1024 * 1024
+"""The memory for the lists of shards in all parked polls. Few polls have any, but one can take megabytes."""
+ITEM_BYTES: Final = 128
 _POLL: Final = int(WatchOp.POLL)
 
 Start = tuple[ClientConnection, int, Filter, int]
@@ -53,7 +56,7 @@ Start = tuple[ClientConnection, int, Filter, int]
 class Poll:
     """A poll in progress. Nothing before position `skip_to` concerns it; 0 if it hasn't read the history yet."""
 
-    __slots__ = ("body", "client", "deadline_s", "request_id", "skip_to", "ticket", "users_num")
+    __slots__ = ("body", "client", "deadline_s", "request_id", "size_bytes", "skip_to", "ticket", "users_num")
 
     def __init__(self, client: ClientConnection, request_id: int, body: PollBody, now_s: float, users_num: int) -> None:
         self.client = client
@@ -63,6 +66,9 @@ class Poll:
         self.users_num = users_num
         self.ticket = 0
         self.skip_to = 0
+        self.size_bytes = ITEM_BYTES * (len(body.offsets) + len(body.awaited))
+        for _, after_key in body.unlisted:
+            self.size_bytes += ITEM_BYTES + len(after_key or b"")
 
 
 class Watches:
@@ -79,12 +85,18 @@ class Watches:
         self._loop = asyncio.get_running_loop()
         self._replica: Replica | None = None
         self.lock_queues = LockQueues(self._is_held)
-        self._parked: dict[bytes, dict[Poll, None]] = {}
+        self._by_prefix: dict[bytes, dict[Poll, None]] = {}
+        self._by_key: dict[bytes, dict[Poll, None]] = {}
         self._parked_count = 0
+        self._parked_bytes = 0
         self._lengths: dict[int, int] = {}
-        """How many prefixes in `_parked` have each length."""
+        """How many prefixes in `_by_prefix` have each length."""
         self._ready: deque[Poll] = deque()
         self._is_scheduled = False
+        self._direct_cost = 0
+        """The records examined since the last slice for polls that were served on arrival."""
+        self._served = (-1, b"")
+        """The bitmap of the served shards, after the value of `Shards.changes` for which it is valid."""
         self._timer: asyncio.TimerHandle | None = None
         self._end = 0
         """The position of the applied state. The parked polls have been matched against all records before it."""
@@ -170,8 +182,9 @@ class Watches:
         except RaftKVError as refusal:
             client.refuse(request_id, refusal)
         else:
-            served = bitmap(sum([1 << shard for shard in shards.serving]))
-            client.reply(request_id, [position_after(self.replica.applier.index), shards.config_num, served])
+            if self._served[0] != shards.changes:  # this takes 10 ms for SHARDS_MAX shards
+                self._served = shards.changes, bitmap(sum([1 << shard for shard in shards.serving]))
+            client.reply(request_id, [position_after(self.replica.applier.index), shards.config_num, self._served[1]])
 
     def _turn(self, client: ClientConnection, request_id: int, shard: int, key: bytes, wait_ms: int) -> None:
         replica = self.replica
@@ -208,11 +221,11 @@ class Watches:
         if poll.ticket > self._passed:
             self._is_barrier_wanted = True
         self._start_ticking()
-        if self._ready or body.position < self._history.recent or body.offsets or body.unlisted or body.awaited:
+        if self._ready or body.position < self._history.recent or poll.size_bytes or self._direct_cost >= EXAMINED_MAX:
             self._ready.append(poll)
             self._schedule()
         else:
-            self._serve(poll)
+            self._direct_cost += self._serve(poll)
 
     # ---- events of the replica
 
@@ -222,7 +235,7 @@ class Watches:
         self._end = position_after(self.replica.applier.index)
         if history.floor == UNKNOWN:
             history.floor = self._end
-        if not self._parked and not self.lock_queues.queues:
+        if not self._parked_count and not self.lock_queues.queues:
             return
         if position < history.floor:
             self._wake_all(position)
@@ -265,12 +278,16 @@ class Watches:
         key: bytes = record[4]
         if self.lock_queues.queues and record[5] is None:
             self.lock_queues.released(key)
-        for length in list(self._lengths):
-            polls = self._parked.get(key[:length]) if length <= len(key) else None
-            if polls is not None:
-                for poll in list(polls):
-                    if length == len(key) or not poll.body.filter.is_exact:
-                        self._wake(poll, record[0])
+        if self._by_key:
+            self._wake_each(self._by_key.get(key), record[0])
+        for length in list(self._lengths) if len(self._lengths) <= len(key) else list(range(len(key) + 1)):
+            if length <= len(key):
+                self._wake_each(self._by_prefix.get(key[:length]), record[0])
+
+    def _wake_each(self, polls: dict[Poll, None] | None, position: int) -> None:
+        if polls is not None:
+            for poll in list(polls):
+                self._wake(poll, position)
 
     def _wake_all(self, position: int) -> None:
         for poll in self._all_parked():
@@ -283,27 +300,33 @@ class Watches:
         self._ready.append(poll)
 
     def _all_parked(self) -> list[Poll]:
-        return [poll for polls in self._parked.values() for poll in polls]
+        return [poll for index in (self._by_prefix, self._by_key) for polls in index.values() for poll in polls]
 
     def _park(self, poll: Poll) -> None:
-        prefix = poll.body.filter.prefix
-        polls = self._parked.get(prefix)
+        prefix, is_exact = poll.body.filter.prefix, poll.body.filter.is_exact
+        index = self._by_key if is_exact else self._by_prefix
+        polls = index.get(prefix)
         if polls is None:
-            polls = self._parked[prefix] = {}
-            self._lengths[len(prefix)] = self._lengths.get(len(prefix), 0) + 1
+            polls = index[prefix] = {}
+            if not is_exact:
+                self._lengths[len(prefix)] = self._lengths.get(len(prefix), 0) + 1
         polls[poll] = None
         self._parked_count += 1
+        self._parked_bytes += poll.size_bytes
 
     def _unpark(self, poll: Poll) -> None:
-        prefix = poll.body.filter.prefix
-        polls = self._parked[prefix]
+        prefix, is_exact = poll.body.filter.prefix, poll.body.filter.is_exact
+        index = self._by_key if is_exact else self._by_prefix
+        polls = index[prefix]
         del polls[poll]
         self._parked_count -= 1
+        self._parked_bytes -= poll.size_bytes
         if not polls:
-            del self._parked[prefix]
-            self._lengths[len(prefix)] -= 1
-            if not self._lengths[len(prefix)]:
-                del self._lengths[len(prefix)]
+            del index[prefix]
+            if not is_exact:
+                self._lengths[len(prefix)] -= 1
+                if not self._lengths[len(prefix)]:
+                    del self._lengths[len(prefix)]
 
     # ---- replies
 
@@ -314,14 +337,14 @@ class Watches:
 
     def _work(self) -> None:
         self._is_scheduled = False
-        cost = 0
+        self._direct_cost = cost = 0
         while self._ready and cost < EXAMINED_MAX:
             cost += POLL_COST + self._serve(self._ready.popleft())
         if self._ready:
             self._schedule()
 
     def _serve(self, poll: Poll) -> int:
-        """Answer the poll or park it. Return the number of records examined."""
+        """Answer the poll or park it. Return the work that it took, in examined records."""
         client, body, replica = poll.client, poll.body, self.replica
         if client.closed:
             return 0
@@ -346,11 +369,13 @@ class Watches:
             head = [status, poll.ticket, batch.position, self._machine.shards.config_num]
             self.changes_sent += len(batch.changes)
             client.reply(poll.request_id, [*head, batch.changes, batch.left, batch.arrived, batch.pages])
+        elif self._parked_bytes + poll.size_bytes > PARKED_BYTES_MAX:
+            client.refuse(poll.request_id, Busy("too many watchers wait for migrating shards"))
         else:
             poll.skip_to = batch.position
             self._park(poll)
             self._start_ticking()
-        return batch.cost
+        return batch.cost + len(body.offsets) + len(body.awaited)
 
     def _serve_later(self, poll: Poll) -> None:
         self._ready.append(poll)

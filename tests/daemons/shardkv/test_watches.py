@@ -14,15 +14,15 @@ from raftkv.machines.commands import TXN_DECIDE, TXN_PREPARE
 from raftkv.machines.txn_commands import make_txid
 from raftkv.protocol.errors import Busy, NotLeader, RaftKVError, Unavailable
 from raftkv.protocol.messages import FOLLOWER_OK, Verb
-from raftkv.protocol.watch_messages import CONFIRMED, GONE, WatchOp
+from raftkv.protocol.watch_messages import CONFIRMED, EXACT, GONE, WatchOp
 from tests.acceptance.rigs import Raw
 from tests.client.watch.rig import KEYS, LOG_BYTES, WatchRig, watches_of
 
 KEY = KEYS[0]
 
 
-def poll(token: str, *, flags: int = FOLLOWER_OK, wait_ms: int = 0) -> list[Any]:
-    return [WatchOp.POLL, flags, b"", wait_ms, 0, *decode_token(token)[1][1].to_wire(), []]
+def poll(token: str, *, flags: int = FOLLOWER_OK, wait_ms: int = 0, prefix: bytes = b"") -> list[Any]:
+    return [WatchOp.POLL, flags, prefix, wait_ms, 0, *decode_token(token)[1][1].to_wire(), []]
 
 
 def ask(rig: WatchRig, process: Any, body: list[Any]) -> Any:
@@ -223,3 +223,58 @@ def test_a_daemon_without_watches_is_passed_over() -> None:
             del process.daemon._service._verbs[Verb.WATCH]
         with pytest.raises(RaftKVError, match=r"watches need release 0\.3\.0 or later in group 1"):
             rig.watch(KEY)
+
+
+def test_a_watch_that_passes_over_the_leader_and_is_not_confirmed_polls_once_per_tick() -> None:
+    with WatchRig() as rig:
+        leader, watcher = rig.leader(), rig.watch(KEY)
+        del leader.daemon._service._verbs[Verb.WATCH]
+        watcher.catch_up()
+        txid = make_txid(rig.admin.kv._cluster.router.map_time_ms, bytes(8))
+        prepare = msgpack.packb([TXN_PREPARE, txid, 7, 1, [[0, [], [[KEY, b"in doubt"]]]]])
+        rig.admin.do(Raw(rig.admin, leader).request(Verb.TXN, [1, prepare]))
+        channel = watcher.kv._cluster.pool.ready(watcher.clerk.address_of(leader))
+        before = channel.replies_received
+        rig.sleep(8 * watches.TICK_S)
+        assert 4 <= channel.replies_received - before <= 9
+
+
+def test_a_watch_that_passes_over_the_leader_does_not_wait_for_a_dead_replica_each_time() -> None:
+    with WatchRig() as rig:
+        watcher = rig.watch(KEY, timeout_s=10.0)
+        del rig.leader().daemon._service._verbs[Verb.WATCH]
+        rig.followers()[0].kill()
+        rig.sleep(5.0)
+        written = []
+        for value in (b"1", b"2"):
+            written.append(rig.put(KEY, value))
+            rig.sleep(0.3)
+            assert watcher.changes == written
+
+
+def test_a_change_wakes_exactly_the_matching_polls_among_many_lengths() -> None:
+    with WatchRig() as rig:
+        leader, token = rig.leader(), rig.token()
+        filters = [(flags, b"a" * length) for flags in (0, EXACT) for length in range(6)]
+        tasks = [ask(rig, leader, poll(token, flags=flags, prefix=prefix, wait_ms=5000)) for flags, prefix in filters]
+        rig.sleep(0.05)
+        assert len(watches_of(leader)._lengths) == 6
+        rig.put(b"aa", b"v")
+        rig.sleep(0.05)
+        woken = [each for each, task in zip(filters, tasks, strict=True) if task.done]
+        assert woken == [(0, b""), (0, b"a"), (0, b"aa"), (EXACT, b"aa")]
+        assert sorted(watches_of(leader)._lengths) == [3, 4, 5]
+
+
+def test_the_memory_of_parked_polls_is_bounded() -> None:
+    with WatchRig() as rig:
+        leader, token = rig.leader(), rig.token()
+        heavy = [*poll(token, wait_ms=500)[:-1], [[99, bytes(1000)]]]
+        watches_of(leader)._parked_bytes = taken = watches.PARKED_BYTES_MAX - 2000
+        tasks = []
+        for body in (heavy, heavy, poll(token, wait_ms=500)):
+            tasks.append(ask(rig, leader, body))
+            rig.sleep(0.05)
+        assert [type(task.error) if task.done else None for task in tasks] == [None, Busy, None]
+        rig.sleep(1.0)
+        assert watches_of(leader)._parked_bytes == taken
