@@ -150,12 +150,16 @@ class Resets:
         self._probes.hit(f"watch reset by {cause}")
 
     def _bytes_since(self, group: GroupLog, index: int) -> int:
-        """Return the size of the records from entry `index` on. Large values count only if the watcher needs them."""
-        sequence, size_bytes = self._sequence, 0
+        """Return the size of the records from entry `index` on.
+
+        Large values are evicted first, oldest first. So they count from the first one that the watcher needs.
+        """
+        sequence, size_bytes, needs_large = self._sequence, 0, False
         for log_index, key, value_bytes in group.records:
             if log_index >= index:
-                counts = value_bytes < LARGE_BYTES_MIN or (sequence.selection.has(key) and not sequence.keys_only)
-                size_bytes += RECORD_BYTES_MAX + len(key) + value_bytes * counts
+                is_large = value_bytes >= LARGE_BYTES_MIN
+                needs_large |= is_large and sequence.selection.has(key) and not sequence.keys_only
+                size_bytes += RECORD_BYTES_MAX + len(key) + value_bytes * (needs_large or not is_large)
         return size_bytes
 
 
