@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Call
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, ProgramFailed
-from raftkv.cli.jobs.job import TICK_S_MAX, Job, check_program
+from raftkv.cli.jobs.executables import check_program
+from raftkv.cli.jobs.job import TICK_S_MAX, Job
 from raftkv.cli.jobs.signals import ENDING, Signals
 from raftkv.cli.results import Emit, Feed, Nothing, Result
 from raftkv.client.recipes import KeptKey, Leaders, Lock

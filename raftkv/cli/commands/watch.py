@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 async def watch(session: Session, call: Call) -> Result:
     """Return the endless stream of the changes of a key or prefix."""
     from raftkv.cli.commands.watch_events import Delivery
-    from raftkv.cli.commands.watch_program import check_program
+    from raftkv.cli.jobs.executables import check_program
 
     if call.words and "key" in call.options:
         raise UsageError("Watch takes PREFIX or --key, not both")

@@ -49,7 +49,10 @@ class Delivery:
                 if "state" in self._call.options:
                     self._state = stack.enter_context(StateFile(self._call.options["state"]))
                 async with self._create_watch() as watch:
+                    is_fresh = not any((self._saved_token, *map(self._call.options.get, ("after", "initial"))))
                     self._start(watch.token)
+                    if is_fresh and self._call.options.get("progress"):  # tells a script that the watch has begun
+                        await self._output([WatchEvent("progress", lambda: watch.token)], emit)
                     while True:
                         await self._deliver(await _next_event(watch, emit), emit)
             except asyncio.CancelledError:
@@ -61,6 +64,10 @@ class Delivery:
                     raise
                 text = describe(error, controllers=self._session.settings.controllers, command="Watch")
                 raise LocalFailure(f"{self._call}: {text}; {advice}", exit_code_of(error)) from None
+
+    @property
+    def _saved_token(self) -> str | None:
+        return None if self._state is None else self._state.token
 
     def _create_watch(self) -> Watch:
         option = self._call.options.get
@@ -92,7 +99,12 @@ class Delivery:
             note(f"{self._session.settings.program}: watching {what}; Ctrl-C stops")
 
     async def _deliver(self, batch: Event, emit: Emit) -> None:
-        events = _events_of(batch, with_progress=self._call.options.get("progress", False))
+        await self._output(_events_of(batch, with_progress=self._call.options.get("progress", False)), emit)
+        self._delivered = lambda: batch.token
+        if self._state is not None and (token := batch.token) != self._state.token:
+            self._state.save(token)
+
+    async def _output(self, events: list[WatchEvent], emit: Emit) -> None:
         if self._call.program:
             for event in events:
                 try:
@@ -103,9 +115,6 @@ class Delivery:
                 self._delivered = event.token
         else:
             await emit(events)
-        self._delivered = lambda: batch.token
-        if self._state is not None and (token := batch.token) != self._state.token:
-            self._state.save(token)
 
     def _how_to_resume(self) -> str | None:
         if self._delivered is None:

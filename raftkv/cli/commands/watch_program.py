@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
-import shutil
 import signal
 from collections.abc import Sequence
 from contextlib import suppress
+from time import monotonic
 
-from raftkv.cli.exit_codes import LocalFailure, UsageError
+from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.forms import as_typed
+from raftkv.cli.jobs.executables import cannot_run
+from raftkv.cli.jobs.processes import with_descendants
 from raftkv.cli.results import WatchEvent
 from raftkv.cli.words import show_word
 
 GRACE_S = 5.0
 """How long a command has between SIGTERM and SIGKILL when the watch is interrupted."""
-
-
-def check_program(name: bytes) -> None:
-    """Raise UsageError if the command can't be run. Otherwise only the first event would show that."""
-    if shutil.which(os.fsdecode(name)) is None:
-        advice = "for a shell command, use -- sh -c '…'" if b" " in name else "check its name and PATH"
-        raise UsageError(f"command {show_word(name)} was not found, or is not executable; {advice}")
+POLL_S = 0.02
 
 
 async def run_program(program: Sequence[bytes], event: WatchEvent) -> None:
@@ -37,14 +34,19 @@ async def run_program(program: Sequence[bytes], event: WatchEvent) -> None:
     reading, writing = os.pipe()
     with os.fdopen(reading, "rb", 0) as source, os.fdopen(writing, "wb", 0) as sink:
         pipe, _ = await asyncio.get_running_loop().connect_write_pipe(asyncio.Protocol, sink)
+        starting = asyncio.ensure_future(asyncio.create_subprocess_exec(*program, stdin=source, env=environment))
         try:
-            process = await asyncio.create_subprocess_exec(*program, stdin=source, env=environment)
+            process = await asyncio.shield(starting)  # if cancelled, it would kill the command without notice
             source.close()
             pipe.write(event.value or b"")
             pipe.close()
-            status = await _wait(process)
+            status = await process.wait()
+        except asyncio.CancelledError:
+            with suppress(OSError):
+                await _stop(await starting)
+            raise
         except OSError as error:
-            raise LocalFailure(f"can't run command {show_word(program[0])}: {error.strerror}") from None
+            raise cannot_run(program[0], error.errno or errno.EIO, exists=True) from None
         finally:
             if pipe.get_write_buffer_size() or not pipe.is_closing():
                 pipe.abort()
@@ -56,15 +58,22 @@ async def run_program(program: Sequence[bytes], event: WatchEvent) -> None:
         raise LocalFailure(f"command {show_word(program[0])} {how} on the event {what}")
 
 
-async def _wait(process: asyncio.subprocess.Process) -> int:
-    try:
-        return await process.wait()
-    except asyncio.CancelledError:
-        with suppress(ProcessLookupError):
-            process.terminate()
-            try:
-                await asyncio.wait_for(process.wait(), GRACE_S)
-            except TimeoutError:
-                process.kill()
-                await process.wait()
-        raise
+async def _stop(process: asyncio.subprocess.Process) -> None:
+    """Stop the command and its descendants. They share the watch's process group, and with it the terminal."""
+    pids = with_descendants({process.pid})
+    _send(process, pids, signal.SIGTERM)
+    deadline_s = monotonic() + GRACE_S
+    while monotonic() < deadline_s:
+        await asyncio.sleep(POLL_S)
+        pids = with_descendants(pids)
+        if not pids and process.returncode is not None:
+            break
+    _send(process, pids, signal.SIGKILL)
+    await process.wait()
+
+
+def _send(process: asyncio.subprocess.Process, pids: set[int], number: int) -> None:
+    """Signal the command first, or it could react to a child's death by starting its next step."""
+    for pid in [process.pid] * (process.returncode is None) + sorted(pids - {process.pid}):
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)

@@ -9,22 +9,20 @@ from __future__ import annotations
 import errno
 import math
 import os
-import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
-from pathlib import Path
 from time import monotonic
 
-from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.jobs import guardian
+from raftkv.cli.jobs.executables import cannot_run
 from raftkv.cli.jobs.guardian import signal_group
+from raftkv.cli.jobs.processes import is_group_running
 from raftkv.cli.jobs.signals import ENDING, Signals
 from raftkv.cli.jobs.terminal import Terminal
 from raftkv.cli.printers import note
-from raftkv.cli.words import show_word
 from raftkv.client.recipes import LOST_AT, KeptKey
 from raftkv.protocol.errors import LockLost
 
@@ -36,27 +34,6 @@ POLL_S = 0.02
 LINGER_S = 1.0
 """How long other processes of the group, such as a `tee`, may run after the program has exited."""
 FORWARDED = (*ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTSTP, signal.SIGWINCH)
-
-
-def check_program(name: bytes) -> None:
-    """Raise LocalFailure if there is no executable file of this name."""
-    if name and shutil.which(name) is not None:
-        return
-    exists = Path(os.fsdecode(name)).exists() if b"/" in name else name and shutil.which(name, os.F_OK)
-    raise _cannot_run(name, errno.EACCES if exists else errno.ENOENT)
-
-
-def _cannot_run(name: bytes, number: int, *, exists: bool = False) -> LocalFailure:
-    reasons = {
-        errno.ENOENT: "its interpreter was not found; check its #! line" if exists else "command not found",
-        errno.EACCES: "not an executable file; check its permissions",
-        errno.ENOEXEC: "unknown executable format; a script needs a #! line",
-    }
-    reason = reasons.get(number) or os.strerror(number).lower()
-    if not exists and b" " in name:
-        reason += "; pass each argument separately, or use sh -c '…'"
-    code = ExitCode.COMMAND_NOT_FOUND if number == errno.ENOENT else ExitCode.CANNOT_EXECUTE
-    return LocalFailure(f"can't run {show_word(name)}: {reason}", code)
 
 
 class Job:
@@ -119,7 +96,7 @@ class Job:
         except OSError as error:
             if had_terminal:
                 self._terminal.hand_over(None, self._own_group)
-            raise _cannot_run(program[0], error.errno or errno.EIO, exists=True) from None
+            raise cannot_run(program[0], error.errno or errno.EIO, exists=True) from None
         self._group = child.pid
         return child
 
@@ -128,7 +105,7 @@ class Job:
         while True:
             self._update_deadline()
             self._reap()
-            if self._status is not None and not _is_running(self._group):
+            if self._status is not None and not is_group_running(self._group):
                 return
             now_s = monotonic()
             if now_s >= self._linger_s:
@@ -240,20 +217,3 @@ class _Guardian:
     def close(self) -> None:
         with self._process:
             self._process.kill()
-
-
-def _is_running(group: int) -> bool:
-    """Return whether a process group has a member other than zombies, which a container may never reap."""
-    try:
-        os.killpg(group, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        pass
-    states = set()
-    for path in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError, ValueError):
-            state, _, its_group, *_ = (path / "stat").read_bytes().rpartition(b")")[2].split()
-            if int(its_group) == group:
-                states.add(state)
-    return states != {b"Z"}

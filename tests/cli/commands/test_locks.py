@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.cli.exit_codes import LocalFailure, UsageError
-from raftkv.cli.jobs.job import check_program
+from raftkv.cli.jobs.executables import check_program
 from raftkv.cli.shell.completion import candidates
 from raftkv.cli.shell.highlighting import styled
 from raftkv.cli.shell.hints import hint

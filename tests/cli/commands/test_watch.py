@@ -120,6 +120,14 @@ def test_a_token_from_a_listing_gives_a_reset(cluster):
     assert events[0]["reason"] == "the token is from an incomplete listing"
 
 
+def test_the_first_progress_event_says_at_once_that_the_watch_has_begun(cluster):
+    (begun,) = objects(watch(cluster, "--progress -o json", seconds=0.3))
+    assert begun["event"] == "progress"
+    cluster.kv("put a 1")
+    assert watch(cluster, f"--progress --after {begun['token']}").out.startswith("put\ta\t1\nprogress\n")
+    assert watch(cluster, "--progress --initial").out.startswith("put\ta\t1\nsynced\n")
+
+
 def test_a_partition_is_an_error_that_says_how_to_resume(cluster):
     async def partition(kv):
         await kv.put("a", "1")
@@ -146,8 +154,8 @@ def test_wrong_arguments(cluster):
     for arguments, code, problem in [
         ("a --key b", 2, "takes PREFIX or --key, not both"),
         ("--after t --state f", 2, "takes --after or --state, not both"),
-        ("-- no-such-command", 2, 'command "no-such-command" was not found'),
-        ("-- 'echo a'", 2, "use -- sh -c"),
+        ("-- no-such-command", 127, "command not found"),
+        ("-- 'echo a'", 127, "use sh -c"),
         ("--after 17", 1, "this is not a watch token"),
         ("a* --initial", 130, "is a literal prefix, not a glob pattern; try a"),
     ]:

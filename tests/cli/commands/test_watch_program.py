@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import select
 
 import pytest
 
@@ -9,6 +10,7 @@ from raftkv.cli.commands import watch_program
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.results import WatchEvent
 from raftkv.cli.words import split_words
+from tests.waiting import HANG_S
 
 LARGE = bytes(range(256)) * 4096
 SHOW = 'printf "%s|%s|%s|" "$RAFTKV_EVENT" "$RAFTKV_REVISION" "$RAFTKV_KEY"; cat'
@@ -54,7 +56,7 @@ def test_a_failure_names_the_event(script, how):
 
 def test_a_file_that_cannot_be_executed(tmp_path):
     (tmp_path / "script").touch(0o700)
-    with pytest.raises(LocalFailure, match=r"can't run command .*Exec format error"):
+    with pytest.raises(LocalFailure, match=r"can't run .*a script needs a #! line"):
         asyncio.run(watch_program.run_program([bytes(tmp_path / "script")], put()))
 
 
@@ -71,3 +73,20 @@ def test_an_interrupted_command_that_ignores_sigterm_is_killed(tmp_path, monkeyp
 
     with pytest.raises(ProcessLookupError):
         os.kill(asyncio.run(main()), 0)
+
+
+@pytest.mark.parametrize(("action", "grace_s"), [("-", 600), ("''", 0.01)])
+def test_an_interrupted_command_leaves_no_descendants(action, grace_s, tmp_path, monkeypatch):
+    monkeypatch.setattr(watch_program, "GRACE_S", grace_s)
+    fifo = tmp_path / "fifo"
+    os.mkfifo(fifo)
+
+    async def main():
+        script = f"( (trap {action} TERM; exec sleep 600 > {fifo}); true); true"
+        task = asyncio.ensure_future(running(script, put()))
+        with await asyncio.to_thread(fifo.open, "rb") as output:
+            task.cancel()
+            await asyncio.wait([task])
+            assert select.select([output], [], [], HANG_S)[0] == [output]  # its only writer has ended
+
+    asyncio.run(main())
