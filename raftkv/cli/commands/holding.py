@@ -45,6 +45,9 @@ async def hold(session: Session, call: Call, held: KeptKey) -> Result:
             session.go_on = None
             if signals.ending and not session.one_shot:
                 await _pass_on(session, signals.ending)
+    if signals.is_ctrl_c and session.one_shot:  # bash continues a loop or script unless its child has died of SIGINT
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGINT)
     if status < 0:
         raise ProgramFailed(f"the command was terminated by signal {-status}", SIGNALLED - status)
     if status > 0:

@@ -146,11 +146,19 @@ class Job:
                 else:
                     self._status = os.waitstatus_to_exitcode(found[1])
                     self._linger_s = monotonic() + LINGER_S if self._kill_s == math.inf else math.inf
-                    if self._status == -signal.SIGINT and self._terminal.is_with(self._group):
-                        signal_group(self._own_group, signal.SIGINT)  # Ctrl-C is also meant for a calling loop
+                    if self._status == -signal.SIGINT:
+                        self._interrupted()
                     self._terminal.hand_over(self._group, self._own_group)
             while self._status is not None and os.waitpid(-self._group, os.WNOHANG)[0]:
                 pass
+
+    def _interrupted(self) -> None:
+        """If the job has died of Ctrl-C, let a calling loop or script see that, too."""
+        if self._terminal.is_with(self._group):
+            signal_group(self._own_group, signal.SIGINT)
+            self._signals.is_ctrl_c = True
+        elif self._terminal.is_with(self._own_group):
+            self._signals.is_ctrl_c = self._signals.ending == signal.SIGINT
 
     def _stopped(self, number: int) -> None:
         """Give the job the terminal if it waits for that. After Ctrl-Z, stop too, so that the user's shell goes on."""

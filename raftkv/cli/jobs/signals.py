@@ -16,6 +16,8 @@ class Signals:
 
     def __init__(self) -> None:
         self.ending = 0
+        self.is_ctrl_c = False
+        """Whether Ctrl-C on the terminal has killed the job."""
         self._pending: deque[int] = deque()
         self._woken = asyncio.Event()
         self._loop = asyncio.get_running_loop()

@@ -206,6 +206,17 @@ def test_job_control(environment, kv, pipe):
 
 
 @pytest.mark.release
+@pytest.mark.parametrize(("shell", "stdin"), [("bash", ""), ("bash", "< /dev/null"), ("sh", "")])
+def test_ctrl_c_ends_a_calling_script(environment, kv, shell, stdin):
+    script = f"raftkv-kv lock loop --ttl 1h -- sh -c 'echo ready; exec sleep 1000' {stdin}; echo continued"
+    with pexpect.spawn(shell, ["-c", script], env=environment, timeout=HANG_S, ignore_sighup=True) as caller:
+        caller.expect("ready")
+        caller.sendcontrol("c")
+        assert caller.expect(["continued", pexpect.EOF]) == 1
+        wait_until(lambda: kv.get("loop") is None)
+
+
+@pytest.mark.release
 def test_the_shell_survives_ctrl_c(shared_cluster, kv, tmp_path):
     shell = Terminal("raftkv-kv", controllers=shared_cluster.addresses, state_home=tmp_path)
     with shell.child:
