@@ -58,4 +58,7 @@ def main(prefix: str, file: Path) -> None:
 if __name__ == "__main__":
     if len(sys.argv) != 3:
         sys.exit(f"usage: {sys.argv[0]} PREFIX FILE")
-    main(sys.argv[1], Path(sys.argv[2]))
+    try:
+        main(sys.argv[1], Path(sys.argv[2]))
+    except (OSError, raftkv.RaftKVError) as failure:
+        sys.exit(f"{sys.argv[0]}: {failure}")

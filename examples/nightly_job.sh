@@ -6,7 +6,8 @@
 # One machine runs the command while the others wait. If it fails or dies, the next one takes over, so the command
 # must be safe to repeat. The lock only prevents overlapping runs; the key done:NAME:DAY prevents a second run.
 set -eu
-name=${1:?usage: nightly_job.sh NAME COMMAND...}
+[ $# -ge 2 ] || { echo "usage: $0 NAME COMMAND..." >&2; exit 2; }
+name=$1
 shift
 
 exec raftkv-kv lock "lock:$name" -- sh -euc '

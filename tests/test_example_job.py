@@ -23,3 +23,8 @@ def test_another_machine_takes_over_and_the_job_succeeds_once(shared_cluster, tm
     assert sorted(machine.wait(HANG_S) for machine in machines) == [0, 0, 9]
     first, second = map(int, (tmp_path / "runs").read_text().split())
     assert first < second == int(shared_cluster.kv("get", "done:report:monday").out)
+
+
+def test_a_missing_command_is_a_usage_error():
+    ran = subprocess.run([JOB, "report"], capture_output=True, text=True, env=clean_environment(PATH="/nonexistent"))
+    assert (ran.returncode, ran.stderr) == (2, f"usage: {JOB} NAME COMMAND...\n")
