@@ -16,6 +16,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
@@ -30,6 +31,7 @@ T = TypeVar("T")
 LOOK_S = 1.0
 """How often a background thread checks whether the program has dropped the object that it works for."""
 
+CLOSED = "the client is closed"
 REENTERED = (
     "the client is not reentrant: a signal handler or callback can't use it during another call in the same thread"
 )
@@ -108,7 +110,8 @@ class Runner:
 
     @property
     def closed(self) -> bool:
-        return self._closing
+        """Whether the client is closed, or unusable: when the interpreter exits, it stops daemon threads anywhere."""
+        return self._closing or (sys.is_finalizing() and (self._driver is not None or self._lock.locked()))
 
     @property
     def is_inside(self) -> bool:
@@ -150,7 +153,7 @@ class Runner:
         """Close the client. Requests of other threads fail, and are over when this returns."""
         if self._process != os.getpid():
             self.begin_anew()
-        if not self._closing:
+        if not self.closed:
             self._run(self._close(), closes=True)
 
     # ---- inside
@@ -160,6 +163,9 @@ class Runner:
         if thread in self.inside and not is_entered:
             coroutine.close()
             raise RuntimeError(REENTERED)
+        if self.closed:  # before `_lock`, which a stopped thread may hold
+            coroutine.close()
+            raise Unavailable(CLOSED)
         is_main, has_loop = thread == threading.main_thread().ident, asyncio._get_running_loop() is not None
         request = _Request(coroutine, in_main_thread=is_main and not has_loop)
         restore = self._catch_sigint(request) if is_main else _nothing
@@ -192,7 +198,7 @@ class Runner:
         with self._lock:
             if self._closing:
                 request.coroutine.close()
-                raise Unavailable("the client is closed")
+                raise Unavailable(CLOSED)
             self._closing = closes
             if self._driver is None:
                 self._driver = request

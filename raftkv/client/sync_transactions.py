@@ -127,7 +127,8 @@ class SyncTransaction:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
-        self._runner.run(self._txn.__aexit__(kind, error, where))
+        if kind is not GeneratorExit or not self._runner.closed:  # a finalizer could only print the error
+            self._runner.run(self._txn.__aexit__(kind, error, where))
 
     def _keep_locks(self) -> None:
         heartbeat = self._txn.heartbeat

@@ -276,3 +276,31 @@ def test_a_forked_child_releases_nothing_and_a_program_ends_silently(shared_clus
     command = [sys.executable, "-c", PROGRAM, shared_cluster.addresses, name, ending]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, check=False)
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "LockLost\nBadRequest\n0.0\n0 True\nNone\n", "")
+
+
+UNFINISHED = """
+import sys, time
+import raftkv
+
+kv = raftkv.connect(sys.argv[1], timeout_s=120)
+name = sys.argv[2]
+
+def work():
+    try:
+        with kv.lock(name, ttl_s=3600), kv.transaction() as txn:
+            txn.lock(name + "/key")
+            yield
+    finally:
+        kv.close()
+
+leaders, working = kv.observe(name + "/election"), work()
+print(next(leaders), next(working))
+while kv._runner._driver is None:
+    time.sleep(0.01)
+"""
+
+
+def test_a_program_with_unfinished_generators_ends_silently(shared_cluster, name):
+    command = [sys.executable, "-c", UNFINISHED, shared_cluster.addresses, name]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, check=False)
+    assert (ran.returncode, ran.stdout, ran.stderr) == (0, "None None\n", "")
