@@ -93,6 +93,8 @@ class GroupCalls:
         self._channels: dict[str, Channel] = {}
         self._dialling: dict[str, asyncio.Lock] = {}
         self._leaders: dict[int, str] = {}
+        self._silent: dict[int, str] = {}
+        """The former leader of each group that last left a `send` unanswered. It is asked last."""
         self._relays: dict[int, Relayed] = {}
         """The way to each leader that can't be reached from here, by gid."""
         self._looking: set[asyncio.Task[None]] = set()
@@ -113,6 +115,8 @@ class GroupCalls:
     def _sent(self, gid: int, channel: Channel, heard: int, deliver: Callable[[Any], None], answer: Any) -> None:
         if isinstance(answer, _ASK_ANOTHER):
             _abort_if_unresponsive(channel, heard, answer)
+            if isinstance(answer, NoAnswer):
+                self._silent[gid] = channel.address
             if self._leaders.get(gid) == channel.address:
                 del self._leaders[gid]
         deliver(answer)
@@ -133,7 +137,7 @@ class GroupCalls:
                 return await self._by_relay(gid, self._look_for_leader(gid, relayed), verb, body)
         tried: dict[str, RaftKVError] = {}
         may_relay: set[str] = set()
-        queue = list(addresses)
+        queue = sorted(addresses, key=lambda address: address == self._silent.get(gid))
         if gid in self._leaders:
             queue.insert(0, self._leaders[gid])
         while queue:

@@ -7,8 +7,9 @@ import pytest
 from raftkv.client.attempts import OPTIMISTIC_MAX
 from raftkv.client.transactions import TxnPhase
 from raftkv.protocol.errors import BadRequest, LockLost
+from raftkv.sim.cluster import shards_of
 from tests.client.contention import increment
-from tests.client.lock_rig import TTL_S, Holder, rig, spy  # noqa: F401
+from tests.client.lock_rig import TTL_S, Holder, replicated, rig, spy  # noqa: F401
 from tests.virtual import now
 
 # ruff: noqa: F811
@@ -153,6 +154,24 @@ def test_a_stuck_commit_does_not_cost_the_lock(rig):
     rig.sleep(2 * TTL_S)
     rig.other.do(blocker.abort())
     assert rig.finish(task, 5) == 1
+    holder.release()
+
+
+@pytest.mark.long
+def test_a_leader_that_hangs_during_a_commit_does_not_cost_the_lock(replicated):
+    """The prepared transaction blocks renewals until the coordinator has found the new leader."""
+    rig = replicated
+    holder, leader = rig.holder(ttl_s=10), rig.leader_of(rig.name)
+    holder.clerk.do(run_guarded(holder, lambda txn: increment(txn, rig.b)))
+    rig.sleep(3.2)
+    task = holder.clerk.spawn(run_guarded(holder, lambda txn: increment(txn, rig.b)))
+    while not shards_of(leader).participants.in_doubt():
+        assert not task.done
+        rig.sleep(0.0002)
+    rig.end(leader, "pause")
+    rig.sleep(4)
+    rig.revive(leader)
+    assert task.result == 2
     holder.release()
 
 
