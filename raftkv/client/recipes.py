@@ -368,9 +368,13 @@ class KeptKey:
             self._no_renewal.set()
 
     @contextlib.asynccontextmanager
-    async def _pinned(self) -> AsyncIterator[int]:
-        """Yield the key's version, and postpone renewals meanwhile. Raise LockLost."""
-        await self._no_renewal.wait()
+    async def _pinned(self, *, is_locked: bool) -> AsyncIterator[int]:
+        """Yield the key's version, and postpone renewals meanwhile. Raise LockLost.
+
+        With `is_locked`, the transaction has an explicit lock on the key, so a renewal can't finish before the commit.
+        """
+        if not is_locked:
+            await self._no_renewal.wait()
         self.check()
         self._commits += 1
         try:

@@ -348,7 +348,8 @@ class Transaction:
         try:
             async with contextlib.AsyncExitStack() as pins:
                 for held in self._guards:
-                    await self._note_version(held.key, await pins.enter_async_context(held._pinned()))
+                    pin = held._pinned(is_locked=held.key in self._locked)
+                    await self._note_version(held.key, await pins.enter_async_context(pin))
                 self._check_open()
                 await self._commit()
         except Conflict as conflict:

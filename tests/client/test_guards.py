@@ -111,6 +111,17 @@ def test_a_retry_with_explicit_locks_does_not_block_renewals(rig):
     holder.release()
 
 
+def test_a_commit_does_not_wait_for_a_renewal_that_its_explicit_lock_blocks(rig):
+    holder = rig.holder()
+    txn = holder.clerk.do(begin(rig, holder, "single-group"))
+    holder.clerk.do(txn.lock(rig.name))
+    rig.sleep(0.4 * TTL_S)
+    holder.clerk.do(txn.commit())
+    rig.sleep(TTL_S)
+    assert written(rig) == "a"
+    holder.release()
+
+
 def test_a_loss_is_not_retried(rig):
     holder, runs = rig.holder(), []
 
