@@ -11,9 +11,9 @@ from raftkv.client.kv import RaftKV as RaftKV
 from raftkv.client.kv import Value as Value
 from raftkv.client.losses import Forecast as Forecast
 from raftkv.client.members import MemberChange as MemberChange
-from raftkv.client.recipes import KeptKey as KeptKey
-from raftkv.client.recipes import Leader as Leader
-from raftkv.client.recipes import Lock as Lock
+from raftkv.client.recipes.kept_key import KeptKey as KeptKey
+from raftkv.client.recipes.lock import Lock as Lock
+from raftkv.client.recipes.observers import Leader as Leader
 from raftkv.client.sync import SyncControllers as SyncControllers
 from raftkv.client.sync import SyncRaftKV as SyncRaftKV
 from raftkv.client.sync_transactions import SyncTransaction as SyncTransaction

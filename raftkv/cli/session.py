@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from raftkv.backup.requests import BackupClient
     from raftkv.client.losses import Forecast
     from raftkv.client.members import MemberChange
-    from raftkv.client.recipes import KeptKey, Lock
+    from raftkv.client.recipes.kept_key import KeptKey
+    from raftkv.client.recipes.lock import Lock
     from raftkv.client.transactions import TxnPhase
     from raftkv.client.watch.stream import Watch
     from raftkv.machines.shard_map import ShardMap

@@ -58,7 +58,9 @@ if TYPE_CHECKING:
 
     # Imported where they are used: a program that uses no transactions starts faster without them.
     from raftkv.client.attempts import Attempts
-    from raftkv.client.recipes import KeptKey, Leader, Lock
+    from raftkv.client.recipes.kept_key import KeptKey
+    from raftkv.client.recipes.lock import Lock
+    from raftkv.client.recipes.observers import Leader
     from raftkv.client.transactions import Transaction
     from raftkv.client.txn_status import TxnStatus
     from raftkv.client.watch.stream import Watch
@@ -338,7 +340,7 @@ class RaftKV:
         background, and expires `ttl_s` after its holder has died. A paused holder may not notice in time that it has
         lost the lock, so protect resources with `fence`, or with a transaction's `guard`.
         """
-        from raftkv.client.recipes import Lock
+        from raftkv.client.recipes.lock import Lock
 
         return Lock(self, name, None, ttl_s, wait_s)
 
@@ -346,13 +348,13 @@ class RaftKV:
         self, name: bytes | str, value: bytes | str, *, ttl_s: float = 10.0, wait_s: float | None = None
     ) -> Lock:
         """Like `lock`, but publish `value` to `observe` while holding the lock: the holder is the election's leader."""
-        from raftkv.client.recipes import Lock
+        from raftkv.client.recipes.lock import Lock
 
         return Lock(self, name, as_value(value), ttl_s, wait_s)
 
     async def observe(self, name: bytes | str) -> AsyncGenerator[Leader | None, None]:
         """Yield the election's current leader, or None if it has none, and then each change. Raise as `watch` does."""
-        from raftkv.client.recipes import Leaders
+        from raftkv.client.recipes.observers import Leaders
 
         leaders = Leaders(as_key(name))
         async with self.watch(key=name, initial=True) as watch:
@@ -365,7 +367,7 @@ class RaftKV:
 
         An existing value is overwritten. If the process dies, the key expires within `ttl_s`.
         """
-        from raftkv.client.recipes import KeptKey
+        from raftkv.client.recipes.kept_key import KeptKey
 
         return KeptKey(self, key, value, ttl_s)
 

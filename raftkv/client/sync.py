@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     import ssl
 
     from raftkv.client.losses import Forecast
-    from raftkv.client.recipes import Leader
+    from raftkv.client.recipes.observers import Leader
     from raftkv.client.sync_transactions import SyncTransaction
     from raftkv.client.sync_watch import SyncKeptKey, SyncLock, SyncWatch
     from raftkv.client.txn_status import TxnStatus
@@ -260,7 +260,7 @@ class SyncRaftKV:
 
     def observe(self, name: bytes | str) -> Generator[Leader | None, None, None]:
         """Yield the election's current leader, or None if it has none, and then each change. Raise as `watch` does."""
-        from raftkv.client.recipes import Leaders
+        from raftkv.client.recipes.observers import Leaders
 
         leaders = Leaders(as_key(name))
         with self.watch(key=name, initial=True) as watch:

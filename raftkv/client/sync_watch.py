@@ -13,7 +13,8 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
-from raftkv.client.recipes import UNDO_S, KeptKey, Lock
+from raftkv.client.recipes.kept_key import UNDO_S, KeptKey
+from raftkv.client.recipes.lock import Lock
 from raftkv.client.runner import Runner
 from raftkv.client.watch.events import Event
 from raftkv.client.watch.stream import Watch

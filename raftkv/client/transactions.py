@@ -64,7 +64,7 @@ from raftkv.protocol.limits import ID_BYTES, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_
 from raftkv.protocol.messages import TELL_CONTENDED, UNCONFIRMED, ReadOp
 
 if TYPE_CHECKING:
-    from raftkv.client.recipes import KeptKey
+    from raftkv.client.recipes.kept_key import KeptKey
 
 CONFLICT_KEYS_MAX = 100
 CHECKS_AT_ONCE = 16

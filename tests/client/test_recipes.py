@@ -7,7 +7,8 @@ from contextlib import aclosing
 
 import pytest
 
-from raftkv.client.recipes import INSPECT_AFTER_S, LOST_AT, UNDO_S
+from raftkv.client.recipes.kept_key import LOST_AT, UNDO_S
+from raftkv.client.recipes.lock import INSPECT_AFTER_S
 from raftkv.protocol.errors import BadRequest, LockLost, LockTimeout, OutcomeUnknown, Unavailable
 from tests.acceptance.kv_rig import Rig
 from tests.client.lock_rig import TTL_S, Holder, replicated, rig, spy  # noqa: F401

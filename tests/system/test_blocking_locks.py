@@ -10,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raftkv import BadRequest, Changes, LockLost, Synced, Unavailable
-from raftkv.client import recipes, runner
+from raftkv.client import runner
+from raftkv.client.recipes import kept_key, lock
 from tests.virtual import NEVER_S
 from tests.waiting import HANG_S, wait_until
 
@@ -40,13 +41,13 @@ def name(request):
 @pytest.fixture
 def fast_renewals(monkeypatch):
     """A lock with the TTL NEVER_S is renewed every 20 ms."""
-    monkeypatch.setattr(recipes, "RENEW_AT", 0.02 / NEVER_S)
+    monkeypatch.setattr(kept_key, "RENEW_AT", 0.02 / NEVER_S)
 
 
 @pytest.fixture
 def early_inspection(monkeypatch):
     """A waiter calls `get` as soon as it has found the lock held."""
-    monkeypatch.setattr(recipes, "INSPECT_AFTER_S", 0)
+    monkeypatch.setattr(lock, "INSPECT_AFTER_S", 0)
 
 
 def next_changes(watch):

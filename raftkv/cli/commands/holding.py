@@ -13,7 +13,9 @@ from raftkv.cli.jobs.executables import check_program
 from raftkv.cli.jobs.job import TICK_S_MAX, Job
 from raftkv.cli.jobs.signals import ENDING, Signals
 from raftkv.cli.results import Emit, Feed, Nothing, Result
-from raftkv.client.recipes import KeptKey, Leaders, Lock
+from raftkv.client.recipes.kept_key import KeptKey
+from raftkv.client.recipes.lock import Lock
+from raftkv.client.recipes.observers import Leaders
 from raftkv.protocol.errors import LockLost, LockTimeout
 
 if TYPE_CHECKING:

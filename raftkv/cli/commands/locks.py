@@ -62,7 +62,7 @@ async def keep(session: Session, call: Call) -> Result:
 
 
 def _ttl_s(call: Call) -> float:
-    from raftkv.client.recipes import TTL_S_MIN
+    from raftkv.client.recipes.kept_key import TTL_S_MIN
 
     ttl_s: float = call.options.get("ttl", TTL_S_DEFAULT)
     if ttl_s < TTL_S_MIN:

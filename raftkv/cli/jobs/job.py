@@ -23,7 +23,7 @@ from raftkv.cli.jobs.processes import is_group_running
 from raftkv.cli.jobs.signals import ENDING, Signals
 from raftkv.cli.jobs.terminal import Terminal
 from raftkv.cli.printers import note
-from raftkv.client.recipes import LOST_AT, KeptKey
+from raftkv.client.recipes.kept_key import LOST_AT, KeptKey
 from raftkv.protocol.errors import LockLost
 
 GRACE = 0.2

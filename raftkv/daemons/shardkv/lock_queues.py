@@ -1,6 +1,6 @@
 """Queues the clients that wait for a named lock, so that each release wakes only one of them.
 
-A lock is an ordinary key, which its holder acquires with a conditional put (`client/recipes.py`). These queues only
+A lock is an ordinary key, which its holder acquires with a conditional put (`client/recipes/`). These queues only
 tell a client when to try. They are kept at the leader, are not replicated, and have no effect on safety.
 
 The first waiter is woken as soon as a release is proposed. Its put then follows the delete in the log, without waiting

@@ -13,7 +13,7 @@ from itertools import count, pairwise
 from typing import TYPE_CHECKING, Final
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.recipes import Lock
+from raftkv.client.recipes.lock import Lock
 from raftkv.client.watch.events import Change
 from raftkv.protocol.errors import Conflict, LockLost, LockTimeout
 from raftkv.sim.scenario import draw

@@ -1,7 +1,4 @@
-"""Kept keys, named locks and leader election, built from conditional writes, expiry and watches (docs/watch.md).
-
-A lock is one expiring key whose value begins with a random holder ID. The version with which a holder creates the key
-is its fencing token. An election is a lock whose value also has a part for observers.
+"""`KeptKey`: an expiring key that its holder renews in the background, and deletes at the end.
 
 A holder counts its validity from the time at which it first *sent* the last successful write: a retried write may
 report success long after it was applied. It gives up well before the key can expire, so that it has time to stop.
@@ -14,22 +11,19 @@ import contextlib
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Protocol, Self
+from typing import Final, Protocol, Self
 
-from raftkv.client.cluster import Cluster, bad_reply
+from raftkv.client.cluster import Cluster
 from raftkv.client.patience import with_patience
+from raftkv.client.recipes.observers import KeyState
 from raftkv.client.values import Value, as_key, as_value
-from raftkv.client.watch.events import Changes, Event, Reset, Synced
-from raftkv.client.watch.polls import TICK_SLACK_S, WAIT_S_MAX
 from raftkv.client.watch.stream import Watch
-from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import (
     BadRequest,
     Busy,
     Denied,
     Locked,
     LockLost,
-    LockTimeout,
     NotAuthenticated,
     OutcomeUnknown,
     RaftKVError,
@@ -37,9 +31,6 @@ from raftkv.protocol.errors import (
     VersionMismatch,
     show,
 )
-from raftkv.protocol.limits import ID_BYTES
-from raftkv.protocol.messages import Verb
-from raftkv.protocol.watch_messages import WatchOp
 
 TTL_S_MIN: Final = 0.1
 RENEW_AT: Final = 1 / 3
@@ -52,14 +43,11 @@ WATCH_AFTER_S: Final = 0.1
 """A holder starts to watch its key after this time. Most short holds are over by then."""
 UNDO_S: Final = 1.0
 """How long a client tries to delete its key after a failed acquisition, or after a cancellation."""
-INSPECT_AFTER_S: Final = 1.0
-"""A waiter reads the key after this time, to check that it is a lock. Most waits are over by then."""
-HOLDER_ID_BYTES: Final = 2 * ID_BYTES
-_TRANSIENT: Final = (Unavailable, OutcomeUnknown, Busy, Locked)
+TRANSIENT: Final = (Unavailable, OutcomeUnknown, Busy, Locked)
 
 
 class Store(Protocol):
-    """The part of `RaftKV` that this module uses."""
+    """The part of `RaftKV` that this package uses."""
 
     _cluster: Cluster
 
@@ -68,57 +56,6 @@ class Store(Protocol):
     async def expire(self, key: bytes, ttl_s: float, *, if_version: int) -> int: ...
     async def delete(self, key: bytes, *, if_version: int) -> bool: ...
     def watch(self, *, key: bytes, initial: bool) -> Watch: ...
-
-
-class Leader(NamedTuple):
-    """The current winner of an election: its published `value`, and an ID that differs for each campaign."""
-
-    value: bytes
-    holder_id: str
-
-
-class KeyState:
-    """Reduces the events of a watch of one key, with a listing, to the key's value."""
-
-    def __init__(self) -> None:
-        self._is_synced = False
-        self._value: bytes | None = None
-
-    def take(self, event: Event) -> list[bytes | None]:
-        """Return the values that the key has had according to this event; None stands for its absence."""
-        if isinstance(event, Reset):
-            self._is_synced, self._value = False, None
-        elif isinstance(event, Synced):
-            self._is_synced = True
-            return [self._value]
-        elif isinstance(event, Changes):
-            self._value = event.changes[-1].value
-            return [change.value for change in event.changes] if self._is_synced else []
-        return []
-
-
-class Leaders:
-    """Reduces the events of a watch of an election's key to the changes of its leader."""
-
-    def __init__(self, key: bytes) -> None:
-        self._key = key
-        self._state = KeyState()
-        self._reported: list[Leader | None] = []
-
-    def take(self, event: Event) -> list[Leader | None]:
-        news: list[Leader | None] = []
-        for value in self._state.take(event):
-            leader = None if value is None else self._leader(value)
-            if self._reported != [leader]:
-                self._reported = [leader]
-                news.append(leader)
-        return news
-
-    def _leader(self, value: bytes) -> Leader:
-        leader = _holder(value)
-        if leader is None:
-            raise BadRequest(f"key {show(self._key)} is not an election; its value was not written by a campaign")
-        return leader
 
 
 class KeptKey:
@@ -329,7 +266,7 @@ class KeptKey:
             try:
                 async with self._renewing():
                     is_held = await self._renew()
-            except _TRANSIENT:
+            except TRANSIENT:
                 await asyncio.sleep(RETRY_S)
             except RaftKVError as error:
                 self._lose(f"its renewal was refused: {error}")
@@ -341,7 +278,7 @@ class KeptKey:
         with_patience(None)
         try:
             while not self._reason:
-                with contextlib.suppress(*_TRANSIENT):
+                with contextlib.suppress(*TRANSIENT):
                     state = KeyState()
                     async with self._store.watch(key=self.key, initial=True) as watch:
                         async for event in watch:
@@ -408,99 +345,3 @@ class KeptKey:
         for task in self._tasks:
             if task is not asyncio.current_task():
                 task.cancel()
-
-
-class Lock(KeptKey):
-    """A named lock, created by `RaftKV.lock` or `campaign`. `async with` acquires and releases it.
-
-    `fence` is the fencing token: it exceeds that of every earlier holder. `lost` is set if the lock was deleted or
-    overwritten, or couldn't be renewed in time. The block is not interrupted then, but leaving it raises LockLost.
-    """
-
-    _noun = "lock"
-    _has_unique_value = True
-
-    def __init__(
-        self, store: Store, name: bytes | str, value: bytes | str | None, ttl_s: float, wait_s: float | None
-    ) -> None:
-        if wait_s is not None and not wait_s >= 0:
-            raise BadRequest(f"wait_s must be 0 or more, or None, not {wait_s!r}")
-        store._cluster.begin_anew()
-        holder_id = b"%0*x" % (HOLDER_ID_BYTES, store._cluster.rng.getrandbits(8 * ID_BYTES))
-        super().__init__(store, name, holder_id if value is None else holder_id + b" " + as_value(value), ttl_s)
-        self.fence = 0
-        self._wait_s = math.inf if wait_s is None else wait_s
-
-    async def _acquire(self) -> None:
-        """Once the lock has been seen held, keep waiting through outages: a standby must outlast them."""
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + self._wait_s
-        inspect_s = min(deadline_s, loop.time() + INSPECT_AFTER_S)
-        is_waiting = False
-        while True:
-            try:
-                if await self._try():
-                    self.fence = self._version
-                    return
-                is_waiting = True
-                if loop.time() >= inspect_s:
-                    await self._inspect()
-                    inspect_s = deadline_s
-                if loop.time() >= deadline_s:
-                    raise LockTimeout(f"{self._name} is held by another client; waited {self._wait_s:g} s")
-                with contextlib.suppress(TimeoutError):  # the leader ends waits only at its ticks
-                    async with asyncio.timeout_at(None if deadline_s == math.inf else deadline_s):
-                        await self._wait_for_turn(min(WAIT_S_MAX, deadline_s - loop.time()))
-            except _TRANSIENT:
-                if not is_waiting or loop.time() >= deadline_s or self._store._cluster.pool.closed:
-                    raise
-                await asyncio.sleep(RETRY_S)
-
-    async def _try(self) -> bool:
-        """Create the key, or adopt it if an earlier attempt has created it. Return whether it is held."""
-        try:
-            return await self._put(0)
-        except VersionMismatch:
-            if (self._version or self._is_unsure) and await self._is_ours():
-                self._valid_from_s = -math.inf
-                return await self._freshen()
-        self._version = 0
-        return False
-
-    async def _inspect(self) -> None:
-        """Raise BadRequest if the name is taken by an ordinary key."""
-        found = await self._store.get(self.key)
-        if found is not None and (found.ttl_s is None or _holder(found.value) is None):
-            why = "it has no TTL" if found.ttl_s is None else "its value was not written by a lock holder"
-            raise BadRequest(f"key {show(self.key)} is not a lock: {why}; use another name, or delete the key")
-
-    async def _wait_for_turn(self, wait_s: float) -> None:
-        """Wait at the leader until the lock is probably free, or for about `wait_s`."""
-        cluster = self._store._cluster
-        call = cluster.call("lock", self.key, timeout_s=cluster.timeout_s + wait_s + TICK_SLACK_S)
-        call.wait_s = wait_s + TICK_SLACK_S
-        shard = shard_of(self.key, (await cluster.router.shard_map(call)).shards)
-        body = [WatchOp.TURN, 0, self.key, shard, max(0, int(wait_s * 1000))]
-        try:
-            is_permanent = await cluster.caller.ask(
-                call, lambda call: cluster.router.route(call, shard), Verb.WATCH, body, _flag
-            )
-        except BadRequest:  # a release before 0.3.0
-            await asyncio.sleep(RETRY_S)
-            return
-        if is_permanent:
-            await self._inspect()
-
-
-def _holder(value: bytes) -> Leader | None:
-    """Decode the value of a lock's key. Return None for any other value."""
-    holder_id, _, published = value.partition(b" ")
-    if len(holder_id) != HOLDER_ID_BYTES or holder_id.strip(b"0123456789abcdef"):
-        return None
-    return Leader(published, holder_id.decode())
-
-
-def _flag(body: Any) -> bool:
-    if type(body) is not list or not body or type(body[0]) is not bool:
-        raise bad_reply("a lock request")
-    return body[0]

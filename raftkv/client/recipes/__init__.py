@@ -1,0 +1,6 @@
+"""Kept keys, named locks and leader election, built from conditional writes, expiry and watches (docs/watch.md).
+
+observers  reduces a watch of one key to its values, or to the leaders of an election
+kept_key   `KeptKey`: an expiring key that is renewed in the background
+lock       `Lock`: a kept key that only one client can acquire
+"""
