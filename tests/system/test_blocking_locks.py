@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raftkv import BadRequest, Changes, LockLost, Synced, Unavailable
-from raftkv.client import runner
+from raftkv.client import runner, sync_watch
 from raftkv.client.recipes import kept_key, lock
 from tests.virtual import NEVER_S
 from tests.waiting import HANG_S, wait_until
@@ -48,6 +48,13 @@ def fast_renewals(monkeypatch):
 def early_inspection(monkeypatch):
     """A waiter calls `get` as soon as it has found the lock held."""
     monkeypatch.setattr(lock, "INSPECT_AFTER_S", 0)
+
+
+@pytest.fixture
+def patient_undo(monkeypatch):
+    """An interrupted client has time to delete its key, also on a slow machine."""
+    for module in (kept_key, sync_watch):
+        monkeypatch.setattr(module, "UNDO_S", HANG_S)
 
 
 def next_changes(watch):
@@ -143,6 +150,7 @@ def test_dropped_objects_stop_their_threads(kv, name, monkeypatch):
 # ---- signals
 
 
+@pytest.mark.usefixtures("patient_undo")
 @pytest.mark.parametrize("is_after", [False, True])
 @pytest.mark.parametrize("method", ["put", "delete"])
 def test_ctrl_c_around_a_write_is_a_keyboard_interrupt_and_frees_the_lock(kv, name, method, is_after):
@@ -176,6 +184,7 @@ def test_a_signal_right_after_entering_undoes_it(kv, name, monkeypatch, kind, er
     assert (kv.get(name), kv._kv._cluster.on_close) == (None, {})
 
 
+@pytest.mark.usefixtures("patient_undo")
 @pytest.mark.parametrize("times", [1, 2])
 def test_ctrl_c_before_the_release_starts_frees_the_lock_or_lets_it_expire(kv, name, times):
     calls = []
@@ -259,7 +268,7 @@ with kv.lock(name, ttl_s=3600) as held, kv.watch(key=name) as watch:
                 use()
             except raftkv.RaftKVError as error:
                 print(type(error).__name__)
-        with kv.lock(name + "/child"):
+        with kv.lock(name + "/child", ttl_s=3600):
             print(held.remaining_s)
         sys.exit()
     print(os.waitpid(child, 0)[1], kv.get(name).version == held.fence)
