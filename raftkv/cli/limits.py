@@ -115,6 +115,11 @@ _DAEMON = (
         "[watchers](watch.md#resuming) and clients that wait for a named lock",
         "*busy:* watchers and lock waiters per daemon is reached",
     ),
+    Limit(
+        "daemons.shardkv.watches.PARKED_BYTES_MAX",
+        "total size of the lists of shards in waiting watchers' requests",
+        "*busy:* too many watchers wait for migrating shards",
+    ),
 )
 _REDIS = (
     Limit("daemons.redis.wire.parser.ARGUMENTS_MAX", "arguments per command", "invalid multibulk length"),
