@@ -10,19 +10,23 @@ same positions, but may retain different ranges of them. No command may depend o
     (position, shard, revision, CLEARED, prefix, spared, 0)           keys were deleted without being enumerated
     (position, shard, 0, DISCARDED or RESTORED, b"", None, 0)
 
-Older records are packed into chunks, which takes a third of the memory and leaves fewer objects to free. A large value
-is kept apart, with its length in the record. Large values are evicted first, so they don't shorten the history of other
-keys.
+Every write pays for the history, and most are never watched. So recording allocates nothing for a plain put, and each
+entry's records are packed while they are still in the CPU's cache. They become tuples only when they are read.
+
+A large value is kept apart, with its length in the record. Large values are evicted first, so they don't shorten the
+history of other keys.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgpack
 
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
+from raftkv.protocol.watch_messages import PUT
 
 LEFT: Final = 16
 ARRIVED: Final = 17
@@ -61,6 +65,8 @@ class History:
 
     def __init__(self) -> None:
         self.bytes_max = WATCH_HISTORY_BYTES_DEFAULT
+        self.decode_row: Callable[[bytes], tuple[bytes, int]] | None = None
+        """Returns the value and the version in a row of `add_row`."""
         self._pack = msgpack.Packer().pack
         self._entry = 0
         self._next = 0
@@ -70,39 +76,68 @@ class History:
         self.floor = UNKNOWN
         self.size_bytes = 0
         self.moves: dict[tuple[int, int, int], int] = {}
-        self._open: list[Record] = []
-        self._open_bytes = 0
         self.recent = 0
-        """The records from this position on aren't packed, and so are cheap to read."""
+        """The records from this position on are in the last two chunks, and so are cheap to read."""
+        self._run: list[Any] = []
+        """Consecutive records that aren't packed yet: the first position, then a tuple or three items for each."""
         self._chunks: list[bytes] = []
+        """Each is a sequence of packed runs."""
         self._chunk_ends: list[int] = []
         """The position of the last record of each chunk."""
-        self._last_chunk: list[Record] = []
-        """The last chunk's records. Watchers that keep up never make a replica unpack a chunk."""
         self._unpacked: dict[int, list[Record]] = {}
         self._large: dict[int, bytes] = {}
         self._large_bytes = 0
+        self._open_chunk()
+
+    def _open_chunk(self) -> None:
+        self._open: list[bytes] = []
+        self._open_count = 0
+        self._open_bytes = 0
+        self._open_records: list[Record] = []
+        self._runs_read = 0
+        """How many runs of `_open` are in `_open_records`."""
 
     # ---- recording
 
     def begin_entry(self, index: int) -> None:
+        self.pack_run()
         self._entry = self._next = index * ENTRY_POSITIONS
 
+    def pack_run(self) -> None:
+        if self._run:
+            self._open.append(self._pack(self._run))
+            self._run.clear()
+
+    def add_row(self, shard: int, key: bytes, row: bytes) -> None:
+        """Record a put without an expiry. Its value must be smaller than LARGE_BYTES_MIN."""
+        run = self._run
+        if not run:
+            run.append(self._next)
+        run.append(shard)
+        run.append(key)
+        run.append(row)
+        self._added(len(key) + len(row))
+
     def add(self, shard: int, revision: int, kind: int, key: bytes, value: bytes | None, number: int) -> None:
-        position = self._next
-        self._next = position + 1
         size_bytes = 0 if value is None else len(value)
         kept: Any = value
         if value is not None and size_bytes >= LARGE_BYTES_MIN and kind < LEFT:
-            self._large[position] = value
+            self._large[self._next] = value
             self._large_bytes += size_bytes
             self.size_bytes += size_bytes
             kept, size_bytes = size_bytes, 0
             self._evict()
-        self._open.append((position, shard, revision, kind, key, kept, number))
-        self._open_bytes += RECORD_BYTES + len(key) + size_bytes
+        if not self._run:
+            self._run.append(self._next)
+        self._run.append((shard, revision, kind, key, kept, number))
+        self._added(len(key) + size_bytes)
+
+    def _added(self, size_bytes: int) -> None:
+        self._next += 1
+        self._open_count += 1
+        self._open_bytes += RECORD_BYTES + size_bytes
         is_full = self._open_bytes >= CHUNK_BYTES_MAX or self._open_bytes * CHUNKS_MIN >= self.bytes_max
-        if is_full or len(self._open) >= CHUNK_RECORDS_MAX:
+        if is_full or self._open_count >= CHUNK_RECORDS_MAX:
             self._close_chunk()
 
     def left(self, shard: int, arrived_by: int, config_num: int, gid: int) -> None:
@@ -122,12 +157,12 @@ class History:
             self.clear()
             self.floor, self._next = self._entry + ENTRY_POSITIONS, self._entry
             return
-        chunk: bytes = self._pack(self._open)
-        self._chunks.append(chunk)
-        self._chunk_ends.append(self._open[-1][0])
-        self.recent = self._open[0][0]
-        self._last_chunk, self._open, self._open_bytes = self._open, [], 0
-        self.size_bytes += len(chunk)
+        self.pack_run()
+        self.recent = self._chunk_ends[-1] + 1 if self._chunks else 0
+        self._chunks.append(b"".join(self._open))
+        self._chunk_ends.append(self._next - 1)
+        self.size_bytes += len(self._chunks[-1])
+        self._open_chunk()
         self._evict()
 
     def _evict(self) -> None:
@@ -151,10 +186,14 @@ class History:
 
     def since(self, position: int) -> list[Record]:
         """Return the next records from `position` on, at most a chunk of them. An empty list means the end."""
-        records = self._open
         if self._chunks and position <= self._chunk_ends[-1]:
-            number = bisect_left(self._chunk_ends, position)
-            records = self._last_chunk if number == len(self._chunks) - 1 else self._unpack(number)
+            records = self._unpack(bisect_left(self._chunk_ends, position))
+        else:
+            records = self._open_records
+            self.pack_run()
+            while self._runs_read < len(self._open):
+                self._expand(msgpack.unpackb(self._open[self._runs_read], use_list=False), records)
+                self._runs_read += 1
         if not records or records[-1][0] < position:
             return []
         return records[bisect_left(records, (position,)) :]
@@ -164,8 +203,26 @@ class History:
         if end not in self._unpacked:
             if len(self._unpacked) >= UNPACKED_CHUNKS_MAX:
                 del self._unpacked[next(iter(self._unpacked))]
-            self._unpacked[end] = list(msgpack.unpackb(self._chunks[number], use_list=False))
+            self._unpacked[end] = []
+            runs = msgpack.Unpacker(use_list=False, read_size=len(self._chunks[number]))
+            runs.feed(self._chunks[number])
+            for run in runs:
+                self._expand(run, self._unpacked[end])
         return self._unpacked[end]
+
+    def _expand(self, run: Any, records: list[Record]) -> None:
+        position: int = run[0]
+        at = 1
+        while at < len(run):
+            if type(run[at]) is tuple:
+                records.append((position, *run[at]))
+                at += 1
+            else:
+                assert self.decode_row is not None
+                value, revision = self.decode_row(run[at + 2])
+                records.append((position, run[at], revision, PUT, run[at + 1], value, 0))
+                at += 3
+            position += 1
 
     def large_value(self, position: int) -> bytes | None:
         """Return the value of a record that has only its length; None if the value was evicted."""

@@ -21,7 +21,7 @@ from zlib import crc32
 
 from raftkv.machines.clearing import few_rows, ranges_to_clear
 from raftkv.machines.expiry import HELD_MS, ExpiryIndex
-from raftkv.machines.history import CLEARED, RESTORED
+from raftkv.machines.history import CLEARED, LARGE_BYTES_MIN, RESTORED
 from raftkv.machines.records import Found, Item, Pair
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import (
@@ -55,6 +55,7 @@ class Keyspace:
     def __init__(self, shards: Shards) -> None:
         self._shards = shards
         self._history = shards.history
+        self._history.decode_row = unpack_value
         self.expiry = ExpiryIndex(shards)
 
     # ---- reads for clients
@@ -275,10 +276,15 @@ class Keyspace:
         self, view: Overlay, shard: Shard, kind: int, key: bytes, value: bytes, ttl_ms: int, expires_ms: int
     ) -> None:
         """Write a value row at the shard's current revision."""
-        self._history.add(shard.number, shard.revision, kind, key, value, ttl_ms)
         row_key = shard.value_prefix + key
+        if not ttl_ms and not expires_ms and kind == PUT and len(value) < LARGE_BYTES_MIN:
+            row = VALUE_HEADER.pack(0, shard.revision) + value  # `pack_value`, inlined
+            view.put(row_key, row)
+            self._history.add_row(shard.number, key, row)
+            return
+        self._history.add(shard.number, shard.revision, kind, key, value, ttl_ms)
         if not ttl_ms and not expires_ms:
-            view.put(row_key, VALUE_HEADER.pack(0, shard.revision) + value)  # `pack_value`, inlined
+            view.put(row_key, pack_value(shard.revision, value, 0))
             return
         clock_ms = self._shards.clock_ms(shard)
         if ttl_ms:

@@ -157,6 +157,7 @@ class KvMachine(SessionedMachine):
     def apply(self, view: Overlay, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result]:
         results = super().apply(view, entry, commands)
         self.exports.note_changes(view, entry.index)
+        self.shards.history.pack_run()
         return results
 
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:
