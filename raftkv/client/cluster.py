@@ -79,7 +79,7 @@ class Cluster:
         self.sessions = Sessions(rng)
         self.on_close: dict[Callable[[], None], None] = {}
         """Functions that stop tasks which use the connections. `close` calls them before it closes the connections."""
-        self.shared_polls: dict[Hashable, list[asyncio.Future[Any]]] = {}
+        self.shared_polls: dict[Hashable, list[Any]] = {}
         """For each poll of a watch that is in flight, the other watches that wait for its reply."""
         self._unsettled: dict[Call, asyncio.Task[Any] | None] = {}
 

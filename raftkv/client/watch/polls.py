@@ -3,15 +3,12 @@
 Polls go to the group's leader, which learns of commits first. A watcher that reads from followers stays with one
 replica, because only the replica that issued a ticket can confirm it. Replicas retain different parts of the history,
 so a position counts as gone only after all that respond have said so.
-
-A client's watches of the same keys soon have equal cursors, and then share their polls.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -21,7 +18,7 @@ from raftkv.client.replicas import Replicas
 from raftkv.client.retry import Call
 from raftkv.client.watch.cursors import Cursor
 from raftkv.client.watch.events import Change
-from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, RaftKVError, Unavailable
+from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, Unavailable
 from raftkv.protocol.messages import FOLLOWER_OK, Verb
 from raftkv.protocol.watch_messages import DELETE, EXPIRE, GONE, PUT, RESET, TTL, WatchOp
 
@@ -63,6 +60,7 @@ class Polls:
         self._cluster = cluster
         self._prefix = prefix
         self._flags = flags
+        self.selection = (prefix, flags)
         self._any_replica = any_replica
         self._own: dict[int, Replicas] = {}
         """For each group that is read from any replica, a view in which "the leader" is the last one that answered."""
@@ -98,33 +96,9 @@ class Polls:
             shards &= ~found.shards
         return cursors
 
-    async def shared_poll(
-        self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any], now_s: float
-    ) -> tuple[Reply, float]:
-        """Poll, or wait for an identical poll of another watch. Also return the time at which that poll began."""
-        if unlisted or cursor.offsets or cursor.awaited:
-            return await self.poll(gid, ticket, cursor, unlisted), now_s
-        in_flight, key = self._cluster.shared_polls, (self._prefix, self._flags, gid, ticket, cursor[:3])
-        outcome: tuple[Reply, float] | RaftKVError | None = None
-        while (waiters := in_flight.get(key)) is not None:
-            waiters.append(asyncio.get_running_loop().create_future())
-            outcome = await waiters[-1]
-            if isinstance(outcome, tuple):
-                return outcome
-            if outcome is not None:  # otherwise the other watch was closed
-                raise outcome
-        waiters = in_flight[key] = []
-        try:
-            outcome = await self.poll(gid, ticket, cursor, unlisted), now_s
-            return outcome
-        except RaftKVError as error:
-            outcome = error
-            raise
-        finally:
-            del in_flight[key]
-            for waiter in waiters:
-                if not waiter.done():
-                    waiter.set_result(outcome)
+    @property
+    def in_flight(self) -> dict[Hashable, list[Any]]:
+        return self._cluster.shared_polls
 
     async def poll(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
         call = self.call(self.timeout_s)

@@ -25,11 +25,12 @@ from raftkv.client.values import as_key
 from raftkv.client.watch.cursors import Cursor, Cursors, Scope, covers_once, decode_token
 from raftkv.client.watch.events import Change, Changes, Event, Progress, Reset, Synced
 from raftkv.client.watch.polls import Polls, Reply
+from raftkv.client.watch.sharing import Poller
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable, WrongCluster, WrongPeer
 from raftkv.protocol.limits import WATCH_LISTED_SHARDS_MAX
 from raftkv.protocol.messages import KEYS_ONLY
-from raftkv.protocol.watch_messages import CONFIRMED, EXACT, GONE, PARTIAL, RESET
+from raftkv.protocol.watch_messages import CONFIRMED, CURRENT, EXACT, GONE, PARTIAL, RESET
 
 QUEUED_EVENTS_MAX: Final = 8
 STALL_S_MIN: Final = 1.5
@@ -37,21 +38,39 @@ STALL_S_MIN: Final = 1.5
 PROBE_S: Final = 1.0
 """How long the watch looks for the shards of a silent group at other groups."""
 RETRY_S: Final = 0.1
-OVERRUN_S_MAX: Final = 2 * PROBE_S + RETRY_S + 0.5
-"""By how much a failed poll, the two requests of the probe and the pause may together exceed the poll's timeout."""
+OVERRUN_S_MAX: Final = STALL_S_MIN / 2 + 2 * PROBE_S + RETRY_S + 0.5
+"""By how much absorbed replies, a failed poll, the probe's two requests and the pause may exceed the poll's timeout."""
 GONE_REASON: Final = "no replica has the changes since the watch's position"
 
 
-class _Feed:
-    """The polling of one group. All writes to its shards that were acknowledged before `as_of` have been queued."""
+class _Feed(Poller):
+    """The polling of one group. All writes to its shards that were acknowledged before `as_of` have been queued.
 
-    __slots__ = ("as_of", "task", "ticket", "ticket_s")
+    It has made no progress for `stalled_s` before `since_s`.
+    """
 
-    def __init__(self, task: asyncio.Task[None], as_of: float) -> None:
+    __slots__ = ("as_of", "since_s", "stalled_s", "task", "ticket_s", "watch")
+
+    def __init__(self, watch: Watch, gid: int, task: asyncio.Task[None], as_of: float) -> None:
+        super().__init__(gid)
+        self.watch = watch
         self.task = task
         self.as_of = as_of
-        self.ticket = 0
-        self.ticket_s = 0.0
+        self.ticket_s = self.since_s = self.stalled_s = 0.0
+
+    @property
+    def cursor(self) -> Cursor:
+        return self.watch._cursors[self.gid]
+
+    def absorb(self, reply: Reply, began_s: float, now_s: float) -> bool:
+        if reply.left or len(self.watch._events) >= QUEUED_EVENTS_MAX - 1:
+            return False
+        if reply.status == CONFIRMED:
+            self.since_s, self.stalled_s = now_s, 0.0
+        elif reply.status != CURRENT or now_s - self.since_s > STALL_S_MIN / 2:
+            return False
+        self.watch._take(self.gid, self, reply, began_s)
+        return True
 
 
 class Watch:
@@ -224,7 +243,7 @@ class Watch:
         task = asyncio.get_running_loop().create_task(self._run(gid), name=f"watch of group {gid}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        self._feeds[gid] = _Feed(task, as_of)
+        self._feeds[gid] = _Feed(self, gid, task, as_of)
 
     def _stop_feeds(self) -> None:
         self._feeds.clear()
@@ -257,26 +276,28 @@ class Watch:
     async def _follow(self, gid: int, feed: _Feed) -> str:
         """Poll until the group has no watched shard left. Return the reason if the watch must be reset."""
         loop, polls = asyncio.get_running_loop(), self._polls
-        stalled_s = 0.0
         is_replaced = False  # then any replica that is left may still tell where the shards went
         while gid in self._cursors:
             while len(self._events) >= QUEUED_EVENTS_MAX:
                 self._has_room.clear()
                 await self._has_room.wait()
-            cursor, sent_s = self._cursors[gid], loop.time()
+            cursor, began_s = self._cursors[gid], loop.time()
+            feed.since_s = began_s
             problem: RaftKVError | None = None
             unlisted = self._unlisted_of(cursor) if self._unlisted else []
             try:
                 if is_replaced:
-                    reply, began_s = await polls.poll_each(gid, feed.ticket, cursor, unlisted), sent_s
+                    reply = await polls.poll_each(gid, feed.ticket, cursor, unlisted)
+                elif unlisted or cursor.offsets or cursor.awaited:
+                    reply = await polls.poll(gid, feed.ticket, cursor, unlisted)
                 else:
-                    reply, began_s = await polls.shared_poll(gid, feed.ticket, cursor, unlisted, sent_s)
+                    reply, began_s = await feed.poll(polls)
             except (Unavailable, Busy, WrongPeer, WrongCluster) as error:
                 if is_replaced:
                     return f"group {gid} no longer responds, and other groups serve its shards"
                 problem = error
-                is_silent = not isinstance(error, Busy) and stalled_s + loop.time() - sent_s >= polls.timeout_s / 2
-                if is_silent and await self._is_replaced(gid, cursor):
+                is_silent = feed.stalled_s + loop.time() - feed.since_s >= polls.timeout_s / 2
+                if is_silent and not isinstance(error, Busy) and await self._is_replaced(gid, cursor):
                     is_replaced = True
                     continue
                 await asyncio.sleep(RETRY_S)
@@ -286,14 +307,14 @@ class Watch:
                 self._take(gid, feed, reply, began_s)
                 is_replaced = is_replaced and reply.status != CONFIRMED
                 if reply.status in (CONFIRMED, PARTIAL) or reply.pages or reply.left or reply.arrived:
-                    stalled_s = 0.0
+                    feed.stalled_s = 0.0
                     continue
-            took_s = loop.time() - sent_s
+            took_s = loop.time() - feed.since_s
             if took_s < polls.timeout_s + OVERRUN_S_MAX:  # otherwise this process was paused, or its loop blocked
-                stalled_s += took_s
+                feed.stalled_s += took_s
             elif problem is not None:
-                stalled_s += polls.timeout_s / 2
-            if stalled_s >= max(self._cluster.timeout_s, STALL_S_MIN):
+                feed.stalled_s += polls.timeout_s / 2
+            if feed.stalled_s >= max(self._cluster.timeout_s, STALL_S_MIN):
                 raise self._stalled(gid, cursor, problem)
         del self._feeds[gid]
         return ""

@@ -44,9 +44,8 @@ class ObservedPolls(Polls):
 
     simulation: Cluster
     calls: list[Call]
-    sent: dict[int, Sent]
-    shared: dict[tuple[Any, ...], Sent]
-    """The same by the poll's fields. Watches that may share polls share this and `calls`."""
+    sent: dict[tuple[Any, ...], Sent]
+    """By the poll's fields. Watches that may share polls share this and `calls`."""
 
     def call(self, timeout_s: float | None = None) -> Call:
         self.calls.append(super().call(timeout_s))
@@ -60,18 +59,10 @@ class ObservedPolls(Polls):
         self._note(gid, ticket, cursor)
         return await super().poll_each(gid, ticket, cursor, unlisted)
 
-    async def shared_poll(
-        self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any], now_s: float
-    ) -> tuple[Reply, float]:
-        before = self.sent.get(gid)
-        outcome = await super().shared_poll(gid, ticket, cursor, unlisted, now_s)
-        if self.sent.get(gid) is before:
-            self.simulation.probes.hit("watch shared a poll")
-            self.sent[gid] = self.shared[gid, ticket, cursor[:3]]
-        return outcome
-
     def _note(self, gid: int, ticket: int, cursor: Cursor) -> None:
-        self.sent[gid] = self.shared[gid, ticket, cursor[:3]] = Sent(len(self.calls), self.machines(gid))
+        if self.in_flight.get((self.selection, gid, ticket, cursor[:3])):
+            self.simulation.probes.hit("watch shared a poll")
+        self.sent[gid, ticket, cursor[:3]] = Sent(len(self.calls), self.machines(gid))
 
     async def _ask_each(
         self, gid: int, body: list[Any], decode: Callable[[Any], T], is_useful: Callable[[T], bool]
@@ -109,22 +100,22 @@ class Resets:
         self._violate = violate
         polls = watch._polls
         self._polls = ObservedPolls(watch._cluster, polls._prefix, polls._flags, any_replica=polls._any_replica)
-        self._polls.simulation, self._polls.calls, self._polls.sent, self._polls.shared = cluster, [], {}, {}
+        self._polls.simulation, self._polls.calls, self._polls.sent = cluster, [], {}
         self._follow = watch._follow
         watch._polls, watch._follow = self._polls, self._follow_and_judge  # type: ignore[method-assign]
 
     def join(self, other: Resets) -> None:
         """Note that the two watches have one client, and select the same keys."""
-        self._polls.calls, self._polls.shared = other._polls.calls, other._polls.shared
+        self._polls.calls, self._polls.sent = other._polls.calls, other._polls.sent
 
     async def _follow_and_judge(self, gid: int, feed: _Feed) -> str:
         reason = await self._follow(gid, feed)
         if reason:
             self.times_s.append(self._scheduler.now)
-            self._judge(gid, self._watch._cursors[gid], reason)
+            self._judge(gid, feed.ticket, feed.cursor, reason)
         return reason
 
-    def _judge(self, gid: int, cursor: Cursor, reason: str) -> None:
+    def _judge(self, gid: int, ticket: int, cursor: Cursor, reason: str) -> None:
         group, selection = self._oracle.groups[gid], self._sequence.selection
         index = _first_needed(group, cursor)
         for each in group.breaks:
@@ -132,7 +123,7 @@ class Resets:
             if each.log_index >= index and cursor.covered >> each.shard & 1 and overlaps:
                 self._probes.hit(f"watch reset by a {each.cause}")
                 return
-        sent, cause = self._polls.sent[gid], "a restart or snapshot"
+        sent, cause = self._polls.sent[gid, ticket, cursor[:3]], "a restart or snapshot"
         unreachable = {address for call in self._polls.calls[sent.calls :] for address in _unreachable(call)}
         for process, (machine, loads) in self._polls.machines(gid).items():
             assert process.daemon is not None and process.daemon.replica is not None
