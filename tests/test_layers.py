@@ -10,7 +10,20 @@ import pytest
 
 ROOT = Path(__file__).parent.parent / "raftkv"
 
-LAYERS = ("raft", "protocol", "storage", "machines", "client", "daemons", "backup", "sim", "bench", "cli", "testing")
+LAYERS = (
+    "raft",
+    "protocol",
+    "storage",
+    "machines",
+    "client",
+    "daemons",
+    "backup",
+    "salvage",
+    "sim",
+    "bench",
+    "cli",
+    "testing",
+)
 """Lowest first: a layer imports from itself and from those before it only."""
 
 NOT_IMPORTED_BY = {

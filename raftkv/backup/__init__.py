@@ -6,6 +6,7 @@ Talking to the cluster:
     instant     takes a consistent snapshot: a write barrier on all groups, and a checkpoint of each
     fetching    downloads the checkpoint files
     restoring   a full restore into an empty cluster, or a partial one into a live cluster
+    outcomes    asks a live cluster how the transactions ended that a backup leaves undecided
     throttle    the rate limiter for backups and restores
 
 Files:

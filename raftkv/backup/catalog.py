@@ -15,7 +15,7 @@ from pathlib import Path
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import MANIFEST_BYTES_MAX, Manifest, decode_manifest
 
-_GENERATED_NAME = re.compile(r"backup-([0-9]{6,})\.json|stream-[0-9-]+T[0-9]+Z\.json")
+_GENERATED_NAME = re.compile(r"backup-([0-9]{6,})\.json|(?:stream|salvage)-[0-9-]+T[0-9]+Z\.json")
 _MANIFEST_KEYS = {"format", "release", "sha256", "backup"}
 
 

@@ -7,25 +7,30 @@ barrier sealed those votes, so the cluster can't abort it afterwards.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from raftkv.backup.manifest import Manifest
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.locks import Prepared
+from raftkv.machines.locks import Prepared, outcome_key, unpack_outcome
 from raftkv.machines.records import Pair
+from raftkv.machines.shards import Shard
 from raftkv.protocol.users import User
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.store import read_level
 
 
 class Contents:
-    """The pairs of a backup. `engines` has the opened copy of each of the manifest's groups, in their order."""
+    """The pairs of a backup. `engines` has the opened copy of each of the manifest's groups, in their order.
+
+    `shards` has each shard that the backup has, with its engine. A caller that has learned elsewhere that a prepared
+    transaction is committed adds its txid to `committed_later`.
+    """
 
     def __init__(self, manifest: Manifest, engines: Sequence[StorageEngine]) -> None:
         self.manifest = manifest
         self._machines: dict[int, tuple[KvMachine, StorageEngine]] = {}
-        self._coordinators: dict[int, tuple[CoordinatorMachine, StorageEngine]] = {}
+        self.coordinators: dict[int, tuple[CoordinatorMachine, StorageEngine]] = {}
         for group, engine in zip(manifest.groups, engines, strict=True):
             machine = KvMachine(group.gid) if group.role == "shardkv" else CoordinatorMachine()
             machine.load(engine)
@@ -33,22 +38,30 @@ class Contents:
             if isinstance(machine, KvMachine):
                 self._machines[group.gid] = machine, engine
             else:
-                self._coordinators[group.gid] = machine, engine
+                self.coordinators[group.gid] = machine, engine
+        self.shards: dict[int, tuple[Shard, StorageEngine]] = {
+            number: (self._machines[gid][0].shards.here[number], self._machines[gid][1])
+            for number, gid in enumerate(manifest.places)
+            if gid
+        }
+        self.committed_later: set[bytes] = set()
 
     @property
     def users(self) -> Mapping[str, User]:
         """The users in the newest of the groups' tables. A backup has no copy of the controllers, which keep it."""
         tables = [each[0].users for each in self._machines.values()]
-        tables += [each[0].users for each in self._coordinators.values()]
+        tables += [each[0].users for each in self.coordinators.values()]
         return max(tables, key=lambda table: table.num).users if tables else {}
 
-    def pairs(self, prefix: bytes = b"", start: tuple[int, bytes] = (0, b"")) -> Iterator[tuple[int, Pair]]:
-        """Yield the pairs whose keys begin with `prefix`, each with its shard. Raise StorageError.
+    def pairs(
+        self, prefix: bytes = b"", start: tuple[int, bytes] = (0, b""), shards: Collection[int] | None = None
+    ) -> Iterator[tuple[int, Pair]]:
+        """Yield the pairs whose keys begin with `prefix`, of all or some `shards`. Raise StorageError.
 
-        They come in the order of (shard, key), from `start` on.
+        They come with their shard, in the order of (shard, key), from `start` on.
         """
         for shard, gid in enumerate(self.manifest.places):
-            if gid and shard >= start[0]:
+            if gid and shard >= start[0] and (shards is None or shard in shards):
                 machine, engine = self._machines[gid]
                 _, first_key = max((shard, prefix), start)
                 for pair in machine.reads.pairs_at_rest(engine, shard, self._is_committed, first_key):
@@ -56,20 +69,33 @@ class Contents:
                         break
                     yield shard, pair
 
-    def _is_committed(self, txid: bytes, prepared: Prepared) -> bool:
+    def prepared(self) -> Iterator[tuple[int, bytes, Prepared]]:
+        """Yield (shard, txid, vote) for each transaction that a shard has prepared."""
+        for number, (shard, _) in self.shards.items():
+            for txid, prepared in shard.locks.prepared.items():
+                yield number, txid, prepared
+
+    def outcomes(self, txid: bytes) -> dict[int, bool]:
+        """Return whether a transaction is committed, for each shard in which it has ended."""
+        rows = {number: engine.get(outcome_key(shard, txid)) for number, (shard, engine) in self.shards.items()}
+        return {number: unpack_outcome(row).committed for number, row in rows.items() if row is not None}
+
+    def decision(self, txid: bytes, prepared: Prepared) -> bool | None:
+        """Return whether a prepared transaction is committed; None if the backup shows no commit and no abort."""
         if prepared.shards and all(self._has_voted(shard, txid) for shard in prepared.shards):
             return True
-        known = self._coordinators.get(prepared.coordinator)
+        known = self.coordinators.get(prepared.coordinator)
         record = None if known is None else known[0].record(known[1], txid)
-        if record is not None and record.state in (TxnState.COMMITTED, TxnState.ABORTED):
-            return record.state == TxnState.COMMITTED
-        for shard, gid in enumerate(self.manifest.places):
-            if gid:
-                machine, engine = self._machines[gid]
-                outcome = machine.participants.outcome(engine, machine.shards.here[shard], txid)
-                if outcome is not None and outcome.committed:
-                    return True
-        return False
+        state = None if record is None else record.state
+        outcomes = self.outcomes(txid)
+        if state == TxnState.COMMITTED or any(outcomes.values()):
+            return True
+        if prepared.shards:  # a fence also leaves tombstones in shards that have no vote
+            return None if outcomes.keys().isdisjoint(prepared.shards) else False
+        return False if state == TxnState.ABORTED or outcomes else None
+
+    def _is_committed(self, txid: bytes, prepared: Prepared) -> bool:
+        return txid in self.committed_later or bool(self.decision(txid, prepared))
 
     def _has_voted(self, shard: int, txid: bytes) -> bool:
         gid = self.manifest.places[shard]

@@ -24,8 +24,7 @@ from pathlib import Path
 from raftkv.backup.catalog import Catalog
 from raftkv.backup.contents import Contents
 from raftkv.backup.errors import BackupError, RestoreInProgress
-from raftkv.backup.fetching import Fetcher
-from raftkv.backup.manifest import FILES, MANIFEST_BYTES_MAX, GroupFiles, Manifest, decode_manifest
+from raftkv.backup.manifest import FILES, MANIFEST_BYTES_MAX, Files, GroupFiles, Manifest, decode_manifest
 from raftkv.backup.scratch import scratch_directory
 from raftkv.client.tasks import gather_ordered
 from raftkv.storage.checkpoint import Part
@@ -38,6 +37,7 @@ SYNC_BYTES = 4 << 20
 """A file is synced after so many bytes. One sync of all would hold up the log of a replica on the same disk."""
 LOCK_POLL_S = 0.05
 READING_LOCK = "reading.lock"
+WRITING_LOCK = "writing.lock"
 _STORE = re.compile(r"[0-9a-f]{32}")
 _FILE = re.compile(r"[0-9]+-[0-9a-f]{8}-.+")
 
@@ -105,7 +105,7 @@ class Directory:
             raise BackupError(
                 f"{error.filename}: {reason}; choose another directory, or write a single file with `backup - > FILE`"
             ) from None
-        with self._lock_file("writing.lock", os.O_RDWR) as lock, self._lock_file(READING_LOCK, os.O_RDWR):
+        with self._lock_file(WRITING_LOCK, os.O_RDWR) as lock, self._lock_file(READING_LOCK, os.O_RDWR):
             if not _try_lock(lock, fcntl.LOCK_EX):
                 raise BackupError(f"another backup is being written into {self.path}: wait for it to finish")
             yield
@@ -115,9 +115,9 @@ class Directory:
         paths = sorted(map(self.path.joinpath, self._files()), key=lambda path: path.stat().st_mtime_ns, reverse=True)
         return list(dict.fromkeys(path.parent.name for path in paths))
 
-    async def fetch(self, fetcher: Fetcher, advance: Advance) -> None:
+    async def fetch(self, files: Files, advance: Advance) -> None:
         """Fetch the files that are missing or damaged. Those that failed backups have left make room first."""
-        manifest = fetcher.manifest
+        manifest = files.manifest
         with suppress(BackupError):
             self.prune(None, also_needed=manifest.files)
 
@@ -127,15 +127,18 @@ class Directory:
                 if await self._problem(name, part, lambda _: None) is None:
                     advance(part.size_bytes)
                 else:
-                    await self.store(name, fetcher.chunks(name), advance)
+                    await self.store(name, files.chunks(name), advance)
             self._disk.sync_directory(str(self.path / FILES / group.store))
 
         await gather_ordered(map(fetch, manifest.groups), GROUPS_AT_ONCE)
         self._disk.sync_directory(str(self.path / FILES))  # a failed backup may have created a subdirectory unsynced
 
     def complete(self, manifest: Manifest) -> Path:
-        """Write the manifest of a backup whose files are there, with the next number. Return its path."""
-        number = self._catalog().last_number + 1
+        """Write the manifest of a backup whose files are there, and return its path.
+
+        It gets the next number, unless it is salvaged: retention never deletes a backup without a number.
+        """
+        number = 0 if manifest.salvage else self._catalog().last_number + 1
         while self._disk.exists(str(path := self.path / manifest._replace(number=number).file_name)):
             number += 1
         self._disk.write_durably(str(path), manifest._replace(number=number).encode())

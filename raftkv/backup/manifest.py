@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from raftkv import __version__
 from raftkv.backup.errors import BackupError
@@ -17,6 +18,8 @@ from raftkv.protocol.levels import PRESENT
 from raftkv.storage.checkpoint import PART_NAME, Part
 
 FORMAT = 1
+SALVAGE_FORMAT = 2
+"""The format of a salvaged backup. Earlier releases must refuse it: they would take missing shards for empty ones."""
 MANIFEST_BYTES_MAX = 64 << 20
 FILES = "files"
 
@@ -35,12 +38,23 @@ class GroupFiles(NamedTuple):
         return f"{FILES}/{self.store}/{part.size_bytes}-{part.crc:08x}-{part.name}"
 
 
+class Salvaged(NamedTuple):
+    """The shards of a salvaged backup that may lack the latest writes, that had no copy, and that weren't selected."""
+
+    stale: tuple[int, ...]
+    missing: tuple[int, ...]
+    omitted: tuple[int, ...]
+
+
 class Manifest(NamedTuple):
     """One backup: the cluster during halt number `halt`, at `map_time_ms`.
 
     `made_ms` is that moment in Unix time, by the clock of the machine that made the backup. `places` says for each
     shard which group's copy has it; 0 if no group has ever had the shard. `number` counts the backups in a directory,
     and is 0 in a stream.
+
+    If `salvage` is set, the copies are from different moments, `halt` and `number` are 0, and the times are those of
+    the latest copy.
     """
 
     cluster_id: str
@@ -51,19 +65,22 @@ class Manifest(NamedTuple):
     places: tuple[int, ...]
     groups: tuple[GroupFiles, ...]
     number: int = 0
+    salvage: Salvaged | None = None
 
     @property
     def id(self) -> bytes:
         """16 bytes that no other backup has."""
-        return hashlib.sha256(f"{self.cluster_id}/{self.halt}".encode()).digest()[:16]
+        moment = self.halt if self.salvage is None else checksum_of([self.places, self.groups])
+        return hashlib.sha256(f"{self.cluster_id}/{moment}".encode()).digest()[:16]
 
     @property
     def made(self) -> str:
-        return datetime.fromtimestamp(self.made_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        return utc_text(self.made_ms)
 
     @property
     def file_name(self) -> str:
-        return f"backup-{self.number:06}.json" if self.number else f"stream-{self.made.replace(':', '')}.json"
+        kind = "stream" if self.salvage is None else "salvage"
+        return f"backup-{self.number:06}.json" if self.number else f"{kind}-{self.made.replace(':', '')}.json"
 
     @property
     def files(self) -> dict[str, Part]:
@@ -76,15 +93,28 @@ class Manifest(NamedTuple):
 
     def encode(self) -> bytes:
         backup = {**self._asdict(), "groups": [group._asdict() for group in self.groups]}
-        document = {"format": FORMAT, "release": __version__, "sha256": checksum_of(backup), "backup": backup}
+        del backup["salvage"]
+        if self.salvage is not None:
+            backup["salvage"] = self.salvage._asdict()
+        number = FORMAT if self.salvage is None else SALVAGE_FORMAT
+        document = {"format": number, "release": __version__, "sha256": checksum_of(backup), "backup": backup}
         return json.dumps(document).encode() + b"\n"
+
+
+class Files(Protocol):
+    """A backup that is about to be written: its manifest, and a source of its files."""
+
+    manifest: Manifest
+
+    def chunks(self, path: str) -> AsyncIterator[bytes]:
+        """Yield the bytes of a file of the manifest. Raise an error at the end if they are wrong."""
 
 
 def decode_manifest(encoded: bytes, where: str) -> Manifest:
     """Return the manifest in a file, which errors call `where`. Raise BackupError."""
     try:
         document = json.loads(encoded)
-        if document["format"] > FORMAT or document["backup"]["level"] > PRESENT.highest:
+        if document["format"] > SALVAGE_FORMAT or document["backup"]["level"] > PRESENT.highest:
             raise BackupError(
                 f"{where} was written by release {document['release']}, and release {__version__} can't read it: "
                 "use that release or a later one"
@@ -92,6 +122,7 @@ def decode_manifest(encoded: bytes, where: str) -> Manifest:
         backup = document["backup"]
         if checksum_of(backup) != document["sha256"]:
             raise BackupError(f"{where} has been changed (checksum mismatch)")
+        salvage = backup.get("salvage")
         return Manifest(
             str(backup["cluster_id"]),
             int(backup["level"]),
@@ -110,9 +141,14 @@ def decode_manifest(encoded: bytes, where: str) -> Manifest:
                 for each in backup["groups"]
             ),
             int(backup["number"]),
+            None if salvage is None else Salvaged(*(tuple(map(int, salvage[name])) for name in Salvaged._fields)),
         )
     except (ValueError, TypeError, KeyError, RecursionError):
         raise BackupError(f"{where} is not the manifest of a backup, or it is damaged") from None
+
+
+def utc_text(unix_ms: int) -> str:
+    return datetime.fromtimestamp(unix_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def parts_of(rows: Any) -> tuple[Part, ...]:

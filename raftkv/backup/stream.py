@@ -17,8 +17,7 @@ from pathlib import Path
 
 from raftkv.backup.directory import Advance, Directory
 from raftkv.backup.errors import BackupError
-from raftkv.backup.fetching import Fetcher
-from raftkv.backup.manifest import MANIFEST_BYTES_MAX, Manifest, decode_manifest
+from raftkv.backup.manifest import MANIFEST_BYTES_MAX, Files, Manifest, decode_manifest
 from raftkv.storage.checkpoint import Part
 from raftkv.storage.disk import FILL_BYTES, Worker
 
@@ -35,9 +34,9 @@ _WRAPPERS = {
 _worker = Worker("backup-stream")
 
 
-async def write_stream(fetcher: Fetcher, descriptor: int, advance: Advance) -> None:
+async def write_stream(files: Files, descriptor: int, advance: Advance) -> None:
     """Write all files of a backup, and then its manifest. If `descriptor` is a file's, sync that."""
-    manifest = fetcher.manifest
+    manifest = files.manifest
     encoded = manifest.encode()
 
     async def write(*pieces: bytes) -> None:
@@ -51,7 +50,7 @@ async def write_stream(fetcher: Fetcher, descriptor: int, advance: Advance) -> N
     await write(header(ANNOUNCEMENT, len(encoded)), encoded, _padding(len(encoded)))
     for name, part in manifest.files.items():
         await write(header(name, part.size_bytes))
-        async for chunk in fetcher.chunks(name):
+        async for chunk in files.chunks(name):
             await write(chunk)
             advance(len(chunk))
         await write(_padding(part.size_bytes))

@@ -206,6 +206,10 @@ def ranges(numbers: Sequence[int]) -> str:
     return ",".join(parts)
 
 
+def shards_text(numbers: Sequence[int]) -> str:
+    return f"{'shard' if len(numbers) == 1 else 'shards'} {ranges(numbers)}"
+
+
 # ---- what most commands show
 
 

@@ -65,6 +65,7 @@ _COMMANDS = {  # name: module, its click command, summary; without a module, `ra
     "health": ("raftkv.cli.daemon_health", "health", "Check the health of one daemon."),
     "local": ("raftkv.cli.local.command", "local", "Start, stop and inspect a cluster on this machine."),
     "secure": ("raftkv.cli.secure.command", "secure", "Create certificates, the cluster key and settings for hosts."),
+    "salvage": ("raftkv.cli.salvage.command", "salvage", "Make a backup from data directories, without a quorum."),
     "bench": ("raftkv.cli.bench", "bench", "Benchmark a running cluster; report throughput and latency."),
     "top": ("raftkv.cli.top.screen", "top", "Monitor leaders, lag, rates, shards, migrations and transactions."),
     "completion": ("raftkv.cli.completion", "completion", "Print a shell completion script."),

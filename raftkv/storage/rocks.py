@@ -76,6 +76,7 @@ class RocksEngine:
         write_buffer_bytes: int = WRITE_BUFFER_BYTES,
         level0_files_max: int = LEVEL0_FILES_MAX,
         read_only: bool = False,
+        compacts: bool = True,
     ) -> None:
         self._directory = directory
         self._recent: Changes = {}
@@ -98,6 +99,7 @@ class RocksEngine:
             options = _options(cache_bytes, write_buffer_bytes, level0_files_max)
             # If its file CURRENT is lost, RocksDB would begin a new database and delete the tables of the old one.
             options.create_if_missing(not _has_tables(directory))
+            options.set_disable_auto_compactions(not compacts)
             if read_only:
                 options.set_max_open_files(READ_ONLY_FILES_MAX)
             self._db = _open(directory, options, AccessType.read_only(False) if read_only else AccessType.read_write())

@@ -9,8 +9,8 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
@@ -112,11 +112,11 @@ def _fields(instant: Instant, fetcher: Fetcher) -> dict[str, object]:
     return {"summary": summary, "made": made, "bytes": size_bytes, "sent_bytes": sent_bytes, "halted_ms": halted_ms}
 
 
-async def tally(contents: Contents, prefix: bytes = b"") -> tuple[int, int, int]:
+async def tally(contents: Contents, prefix: bytes = b"", shards: Collection[int] | None = None) -> tuple[int, int, int]:
     """Read the pairs of a backup. Return how many there are, how many of them expire, and their bytes."""
     keys = expiring = size_bytes = 0
     with progress("Checking", len(contents.manifest.places), counted=False) as show:
-        for keys, (shard, pair) in enumerate(contents.pairs(prefix), 1):
+        for keys, (shard, pair) in enumerate(contents.pairs(prefix, shards=shards), 1):
             expiring += bool(pair.left_ms)
             size_bytes += len(pair.key) + len(pair.value)
             if keys % SHOWN_EVERY == 0:
@@ -163,12 +163,9 @@ def explained(session: Session, call: Call, where: str) -> Iterator[Stand]:
         nonlocal standing
         standing = text
 
-    handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP) if session.one_shot}
-    for number, handler in handlers.items():  # clean up as after Ctrl-C: resume the groups, delete unpacked data
-        if number == signal.SIGTERM or handler is not signal.SIG_IGN:  # nohup
-            signal.signal(number, lambda *_: signal.raise_signal(signal.SIGINT))
     try:
-        yield stand
+        with terminated_as_by_ctrl_c() if session.one_shot else nullcontext():
+            yield stand
     except asyncio.CancelledError:
         session.go_on = standing or None
         raise
@@ -179,12 +176,28 @@ def explained(session: Session, call: Call, where: str) -> Iterator[Stand]:
         elif isinstance(error, RaftKVError):
             text = describe(error, controllers=session.settings.controllers, command=call.command.name)
         elif isinstance(error, OSError) and error.strerror:
-            advice = ": free some disk space" if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
-            text = f"{error.filename or where}: {error.strerror}{advice}"
+            text = os_error_text(error, where)
         raise LocalFailure(f"{call}: {'; '.join(filter(None, (text, standing)))}", code) from None
+
+
+@contextmanager
+def terminated_as_by_ctrl_c() -> Iterator[None]:
+    """Let SIGTERM and SIGHUP clean up as Ctrl-C does during the block: resume the groups, delete temporary files."""
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP)}
+    for number, handler in handlers.items():
+        if number == signal.SIGTERM or handler is not signal.SIG_IGN:  # nohup
+            signal.signal(number, lambda *_: signal.raise_signal(signal.SIGINT))
+    try:
+        yield
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)
+
+
+def os_error_text(error: OSError, where: str) -> str:
+    """Describe an error of the file system. `where` is named if the error names no file."""
+    advice = ": free some disk space" if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
+    return f"{error.filename or where}: {error.strerror or error}{advice}"
 
 
 @contextmanager

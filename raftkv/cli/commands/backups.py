@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from raftkv.cli.command_table import Argument, Call, Command, Option, parse_bytes, parse_count
 from raftkv.cli.forms import Forms
 from raftkv.cli.results import Result
+from raftkv.protocol.limits import SHARDS_MAX
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
 BACKUP_BYTES_PER_S = 64 << 20
 RATE_MIN = 64 << 10
 _RATE = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,3})?) ?(?:([kmg])i?)?b?(?:/s)?", re.ASCII | re.IGNORECASE)
+_SHARDS = re.compile(r"([0-9]{1,9})(?:-([0-9]{1,9}))?")
 _UNITS = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 
 _SUMMARY = Forms(
@@ -32,6 +34,18 @@ def parse_rate(text: str) -> int:
             f"{text!r} is not a valid rate; use bytes per second (at least 64k), such as 20M, or 0 for no limit"
         )
     return int(rate)
+
+
+def parse_shards(text: str) -> frozenset[int]:
+    """Convert a list such as `3,5-7` to shard numbers. Raises ValueError."""
+    shards: set[int] = set()
+    for part in text.split(","):
+        found = _SHARDS.fullmatch(part.strip())
+        first, last = (int(found[1]), int(found[2] or found[1])) if found else (0, -1)
+        if not first <= last < SHARDS_MAX:
+            raise ValueError(f"{text!r} is not a list of shards; use numbers below {SHARDS_MAX}, such as 3,5-7")
+        shards.update(range(first, last + 1))
+    return frozenset(shards)
 
 
 async def _back_up(session: Session, call: Call) -> Result:
@@ -89,15 +103,23 @@ RESTORE = Command(
             "PREFIX",
             variable=False,
         ),
+        Option(
+            ("--shards",),
+            "restore only these shards of the backup, using ordinary writes",
+            parse_shards,
+            "3,5-7",
+            variable=False,
+        ),
         Option(("--into",), "with --only: replace that prefix with this PREFIX", parse_bytes, "PREFIX", variable=False),
-        Option(("--overwrite",), "with --only: overwrite existing keys instead of skipping them", variable=False),
+        Option(("--overwrite",), "with --only or --shards: overwrite existing keys", variable=False),
         Option(("--users",), "also create the backup's users that don't exist, with their secrets", variable=False),
         Option(("--only-users",), "like --users, but restore no keys", variable=False),
         Option(("--cancel",), "cancel an unfinished restore and reopen the cluster, empty", variable=False),
         _rate("0"),
     ),
-    "Restores into an empty cluster with any number of groups, replicas and shards. With --only, restores selected\n"
-    "keys into a cluster that is in use.\n"
+    "Restores into an empty cluster with any number of groups, replicas and shards. With --only or --shards, restores\n"
+    "selected keys into a cluster that is in use, and deletes none. --shards refills a group's shards after\n"
+    "`Leave --lost`.\n"
     "BACKUP is a backup directory (its latest backup is used), a backup-NUMBER.json in such a directory, a file\n"
     "written by `Backup -`, or - for standard input. A stream is unpacked in $TMPDIR first.\n"
     "The cluster is closed to clients until a full restore completes. Run the same command to resume an\n"
@@ -109,6 +131,7 @@ RESTORE = Command(
         "Restore /backups/kv --users",
         "Restore /backups/kv/backup-000007.json --check",
         "Restore /backups/kv --only user:7: --into old:user:7:",
+        "Restore /backups/kv --shards 3,5",
     ),
     writes=True,
     forms=_SUMMARY,

@@ -1,4 +1,4 @@
-"""Implements `raftkv-ctl Restore`: a full restore, selected keys (`--only`), users, or verification (`--check`)."""
+"""Implements `raftkv-ctl Restore`: a full restore, selected keys or shards, users, or verification."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from raftkv.backup.contents import Contents
 from raftkv.backup.directory import Directory, read_manifest
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import Manifest
+from raftkv.backup.outcomes import ask_outcomes
 from raftkv.backup.restoring import Restoring, bring_back, cancel, check_target, floor_of, wait_until_open
 from raftkv.backup.scratch import scratch_directory
 from raftkv.backup.stream import StreamReader, open_stream
@@ -22,6 +23,7 @@ from raftkv.cli.command_table import Call
 from raftkv.cli.commands.backing_up import Stand, bytes_bar, explained, path_in, pipe_of, size_text, tally
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
+from raftkv.cli.forms import ranges, shards_text
 from raftkv.cli.printers import note
 from raftkv.cli.results import Done, Result, count
 from raftkv.cli.words import show_word
@@ -63,8 +65,10 @@ async def restore(session: Session, call: Call) -> Result:
             return await _cancel(session, call, stand)
         async with AsyncExitStack() as cleanup:
             source = await _find(session, call, cleanup)
+            if not call.options.get("only_users"):
+                _check_shards(session, call, source.manifest)
             if call.options.get("check"):
-                return await _check(await source.open(), call.options.get("only", b""))
+                return await _check(await source.open(), call)
             if call.options.get("users") or call.options.get("only_users"):
                 await _check_may_add_users(session, call)
             if call.options.get("only_users"):
@@ -73,7 +77,7 @@ async def restore(session: Session, call: Call) -> Result:
                 return Done(
                     {"summary": f"{summary} as of {source.manifest.made}", "made": source.manifest.made, **users}
                 )
-            if "only" in call.options:
+            if "only" in call.options or "shards" in call.options:
                 return await _some_keys(session, call, await source.open(), stand)
             return await _whole(session, call, source, stand)
 
@@ -86,10 +90,30 @@ def _check_options(call: Call) -> None:
         raise UsageError("Restore: specify the backup: its directory, or - for standard input")
     if "only_users" in given and len(given) > 1:
         raise UsageError("Restore: --only-users can't be combined with other options")
-    if "users" in given and given & {"check", "only"}:
+    if "users" in given and given & {"check", "only", "shards"}:
         raise UsageError("Restore: --users is for a full restore; --only-users restores the users alone")
-    if given & {"into", "overwrite"} and "only" not in given:
+    if "only" not in given and ("into" in given or ("overwrite" in given and "shards" not in given)):
         raise UsageError('Restore: --into and --overwrite need --only PREFIX; --only "" selects all keys')
+
+
+def _check_shards(session: Session, call: Call, manifest: Manifest) -> None:
+    """Raise BackupError if the backup lacks shards that the call needs. Say what else a salvaged backup lacks."""
+    everything = range(len(manifest.places))
+    wanted = set(call.options.get("shards", everything))
+    if max(wanted) not in everything:
+        raise BackupError(f"there is no shard {max(wanted)}: the backup has shards {ranges(everything)}")
+    if manifest.salvage is None:
+        return
+    stale, missing, omitted = (sorted(wanted.intersection(shards)) for shards in manifest.salvage)
+    held = ranges(sorted(set(everything).difference(manifest.salvage.missing, manifest.salvage.omitted)))
+    is_whole = not call.options.keys() & {"shards", "only", "check"}
+    if (omitted and is_whole) or ("shards" in call.options and (missing or omitted)):
+        raise BackupError(f"this backup was salvaged, and has only some shards: select from them with --shards {held}")
+    remarks = [
+        *([f"it lacks {shards_text([*missing, *omitted])}"] if missing or omitted else []),
+        *([f"the latest writes to {shards_text(stale)} may be missing"] if stale else []),
+    ]
+    note(f"{session.settings.program}: {call}: {'; '.join(['this backup was salvaged', *remarks])}")
 
 
 async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Source:
@@ -120,15 +144,16 @@ async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Sourc
     return _Source(manifest, unpacked, stream, cleanup)
 
 
-async def _check(contents: Contents, prefix: bytes) -> Result:
+async def _check(contents: Contents, call: Call) -> Result:
     manifest = contents.manifest
-    keys, expiring, size_bytes = await tally(contents, prefix)
+    keys, expiring, size_bytes = await tally(contents, call.options.get("only", b""), call.options.get("shards"))
     summary = (
         f"{count(keys, 'key')} ({expiring} expiring, {size_text(size_bytes)}) as of {manifest.made}, "
         f"of cluster {manifest.cluster_id}"
     )
     found = {"keys": keys, "expiring": expiring, "bytes": size_bytes, "users": len(contents.users)}
     summary += f", with {count(len(contents.users), 'user')}" if contents.users else ""
+    found["salvaged"] = manifest.salvage is not None
     return Done({"summary": summary, "made": manifest.made, "cluster_id": manifest.cluster_id, **found})
 
 
@@ -198,9 +223,12 @@ async def _users(session: Session, call: Call, contents: Contents) -> tuple[str,
 
 
 async def _some_keys(session: Session, call: Call, contents: Contents, stand: Stand) -> Result:
-    only: bytes = call.options["only"]
+    only: bytes = call.options.get("only", b"")
+    shards: frozenset[int] | None = call.options.get("shards")
+    if shards is not None:
+        await _ask_outcomes(session, call, contents, shards)
     into: bytes = call.options.get("into", only)
-    pairs = (pair._replace(key=into + pair.key[len(only) :]) for _, pair in contents.pairs(only))
+    pairs = (pair._replace(key=into + pair.key[len(only) :]) for _, pair in contents.pairs(only, shards=shards))
     stored: Counter[bool] = Counter()
     stand("some keys may have been restored; it is safe to run the command again")
     with progress("Restore", None, counted=False) as show:
@@ -212,11 +240,21 @@ async def _some_keys(session: Session, call: Call, contents: Contents, stand: St
         throttle = Throttle(call.options.get("rate", 0))
         await bring_back(_kv(session, call), pairs, throttle, done, overwrite="overwrite" in call.options)
     made = contents.manifest.made
-    if not stored:
+    if not stored and "only" in call.options:
         raise LocalFailure(f"{call}: no key in the backup of {made} begins with {show_word(only)}", ExitCode.NOT_FOUND)
     kept = f"; {count(stored[False], 'key')} left as found, which --overwrite replaces" if stored[False] else ""
     summary = f"{count(stored[True], 'key')} as of {made}{kept}"
     return Done({"summary": summary, "made": made, "keys": stored[True], "kept": stored[False]})
+
+
+async def _ask_outcomes(session: Session, call: Call, contents: Contents, shards: frozenset[int]) -> None:
+    async with session.own_backup_client(call.options) as client:
+        now_ms = (await client.standing()).map_time_ms
+    for txid, keys in await ask_outcomes(_kv(session, call), contents, shards, now_ms):
+        note(
+            f"{session.settings.program}: {call}: the cluster no longer knows the outcome of transaction {txid.hex()}, "
+            f"so its writes are not restored: {' '.join(map(show_word, keys))}"
+        )
 
 
 async def _cancel(session: Session, call: Call, stand: Stand) -> Result:

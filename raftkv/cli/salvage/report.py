@@ -1,0 +1,151 @@
+"""The report of `raftkv salvage`, as text and as JSON."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from raftkv.backup.manifest import utc_text
+from raftkv.cli.forms import as_typed, json_bytes, printable, ranges, shards_text, table
+from raftkv.cli.results import count
+from raftkv.salvage.findings import Findings
+from raftkv.salvage.holders import Condition, Holding
+from raftkv.salvage.survivors import Survivor
+from raftkv.salvage.transactions import Transaction, Verdict
+
+TRANSACTIONS_SHOWN = 20
+KEYS_SHOWN = 4
+_MEANINGS = {
+    Verdict.PARTIAL: "committed, but absent from some of its shards",
+    Verdict.IN_DOUBT: "left out, although its client may have been told that it committed",
+}
+
+
+def fields_of(findings: Findings) -> dict[str, Any]:
+    return {
+        "cluster_id": findings.manifest.cluster_id,
+        "made": findings.manifest.made,
+        "complete": findings.is_complete,
+        "keys": sum(findings.keys),
+        "users": len(findings.contents.users),
+        "groups": [_group_object(survivor) for survivor in findings.survivors],
+        "problems": [{"directory": _text(path), "problem": _text(text)} for path, text in findings.problems.items()],
+        "shards": [
+            {"shard": number, "condition": each.condition, "gid": each.gid or None, "keys": keys, "reason": each.reason}
+            for number, (each, keys) in enumerate(zip(findings.holdings, findings.keys, strict=True))
+        ],
+        "missing": findings.shards(Condition.MISSING),
+        "transactions": [
+            {
+                "txid": each.txid.hex(),
+                "outcome": each.verdict,
+                "shards": each.shards,
+                "absent_from": each.absent,
+                "keys": [json_bytes(key) for key in each.keys],
+            }
+            for each in findings.transactions
+        ],
+        "unlisted_transactions": findings.unlisted,
+    }
+
+
+def _group_object(survivor: Survivor) -> dict[str, Any]:
+    source = survivor.candidate.source
+    return {
+        "role": survivor.role,
+        "gid": survivor.gid,
+        "replica": survivor.candidate.identity.replica,
+        "directory": _text(source.path),
+        "voters": survivor.voters,
+        "voters_read": survivor.voters_read,
+        "majority": survivor.has_majority,
+        "last_index": survivor.applied.index,
+        "last_term": survivor.applied.term,
+        "cluster_time_ms": survivor.map_time_ms,
+        "modified": utc_text(source.modified_ms),
+    }
+
+
+def lines_of(findings: Findings) -> list[str]:
+    survivors = table(
+        ("SURVIVOR", "VOTERS", "LAST INDEX", "CLUSTER TIME", "MODIFIED", "DIRECTORY"),
+        map(_survivor_row, findings.survivors),
+    )
+    problems = [_text(f"{path} is {text}") for path, text in findings.problems.items()]
+    sections: list[Sequence[str]] = [
+        [f"Cluster {findings.manifest.cluster_id}", *survivors, *problems],
+        table(("SHARDS", "FROM", "KEYS", "CONDITION"), _shard_rows(findings)),
+        _transaction_lines(findings),
+        list(_conclusion(findings)),
+    ]
+    return [line for section in sections if section for line in ("", *section)][1:]
+
+
+def _survivor_row(survivor: Survivor) -> list[str]:
+    group = {"shardkv": str(survivor.gid), "coordinator": f"coordinator-{survivor.gid}"}.get(
+        survivor.role, survivor.role
+    )
+    source = survivor.candidate.source
+    return [
+        f"{group}/{survivor.candidate.identity.replica}",
+        f"{survivor.voters_read} of {survivor.voters}",
+        str(survivor.applied.index),
+        f"{survivor.map_time_ms / 1000:.1f} s",
+        utc_text(source.modified_ms),
+        _text(source.path),
+    ]
+
+
+def _shard_rows(findings: Findings) -> Iterator[list[str]]:
+    alike: dict[Holding, list[int]] = {}
+    for number, holding in enumerate(findings.holdings):
+        alike.setdefault(holding, []).append(number)
+    for (condition, gid, reason), numbers in alike.items():
+        keys = str(sum(findings.keys[number] for number in numbers)) if gid else "-"
+        word = "may be stale" if condition is Condition.STALE else condition
+        yield [ranges(numbers), f"group {gid}" if gid else "-", keys, f"{word}: {reason}" if reason else word]
+
+
+def _transaction_lines(findings: Findings) -> list[str]:
+    counts = Counter(each.verdict for each in findings.transactions)
+    doubtful = [each for each in findings.transactions if each.verdict in _MEANINGS]
+    if not counts:
+        return []
+    lines = [f"Transactions: {', '.join(f'{counts[verdict]} {verdict}' for verdict in Verdict if counts[verdict])}"]
+    if doubtful:
+        rows = map(_transaction_row, doubtful[:TRANSACTIONS_SHOWN])
+        lines += table(("TXID", "OUTCOME", "IN SHARDS", "ABSENT FROM", "KNOWN KEYS"), rows)
+    if len(doubtful) > TRANSACTIONS_SHOWN:
+        lines.append(f"… and {len(doubtful) - TRANSACTIONS_SHOWN} more, which -o json lists")
+    if findings.unlisted:
+        lines.append(f"Another {findings.unlisted} are partial or in doubt, and are not listed.")
+    lines += [f"{verdict}: {meaning}" for verdict, meaning in _MEANINGS.items() if counts[verdict]]
+    if counts[Verdict.IN_DOUBT] and findings.shards(Condition.OMITTED):
+        lines.append("`restore --shards` asks the running cluster for the outcomes of those in doubt.")
+    return lines
+
+
+def _transaction_row(transaction: Transaction) -> list[str]:
+    txid, verdict, shards, absent, keys = transaction
+    words = [as_typed(key) for key in keys[:KEYS_SHOWN]] + ["…"] * (len(keys) > KEYS_SHOWN)
+    return [txid.hex(), verdict, ranges(shards), ranges(absent) or "?", " ".join(words) or "-"]
+
+
+def _conclusion(findings: Findings) -> Iterator[str]:
+    users = f" and {count(len(findings.contents.users), 'user')}" if findings.contents.users else ""
+    yield f"Found {count(sum(findings.keys), 'key')}{users}."
+    if findings.is_complete:
+        yield f"No acknowledged write is missing{' in these shards' if findings.shards(Condition.OMITTED) else ''}."
+    if missing := findings.shards(Condition.MISSING):
+        yield f"All keys of {shards_text(missing)} are missing."
+    if stale := findings.shards(Condition.STALE):
+        yield f"In {shards_text(stale)}, the latest writes may be missing, and deleted keys may be back."
+        yield "A transaction among those writes may be partial, even if it is not listed."
+    if any(each.verdict is Verdict.IN_DOUBT for each in findings.transactions):
+        yield "The transactions in doubt may have been acknowledged."
+
+
+def _text(text: str) -> str:
+    return printable(os.fsencode(text))

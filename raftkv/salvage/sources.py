@@ -1,0 +1,84 @@
+"""Finds the data directories to salvage, and keeps daemons out of them. This module must never write."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from raftkv.backup.errors import BackupError
+from raftkv.storage.disk import Disk
+
+DEPTH_MAX = 4
+"""How many levels below a given directory data directories are found."""
+_DIRECTORIES = {"wal", "engine"}
+
+
+class Source(NamedTuple):
+    """A data directory. `modified_ms` is the Unix time of the last write to its log."""
+
+    disk: Disk
+    path: str
+    modified_ms: int = 0
+
+
+def find(paths: Sequence[Path]) -> list[Path]:
+    """Return the data directories that `paths` are or contain, once each. Raise BackupError and OSError."""
+    found: dict[tuple[int, int], Path] = {}
+    for path in paths:
+        below = list(_walk(path, DEPTH_MAX))
+        if not below:
+            names = os.listdir(path)  # noqa: PTH208
+            what = "is not a data directory and contains none" if names else "is empty"
+            is_backup = "reading.lock" in names
+            advice = "restore a backup with `raftkv-ctl restore`" if is_backup else "specify a daemon's --data-dir"
+            raise BackupError(f"{path} {what}: {advice}")
+        for directory in below:
+            status = directory.stat()
+            found.setdefault((status.st_dev, status.st_ino), directory)
+    return list(found.values())
+
+
+def _walk(path: Path, depth: int) -> Iterator[Path]:
+    """Raise OSError at a directory that can't be listed, or a dangling link: it might have been the best survivor."""
+    names = set(os.listdir(path))  # noqa: PTH208
+    if names >= _DIRECTORIES or ("identity" in names and names & {*_DIRECTORIES, "CURRENT", "LOCK"}):
+        yield path
+    elif depth:
+        for name in sorted(names - {"lost+found"}):
+            if not name.startswith(".") and stat.S_ISDIR((path / name).stat().st_mode):
+                yield from _walk(path / name, depth - 1)
+
+
+@contextmanager
+def locked(disk: Disk, directories: Sequence[Path]) -> Iterator[list[Source]]:
+    """Keep daemons from starting in `directories` during the block. Raise BackupError if one is running there."""
+    with ExitStack() as stack:
+        for directory in directories:
+            for path in (directory / "LOCK", directory):  # as in `OsDisk.lock`
+                with suppress(FileNotFoundError):
+                    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+                    stack.callback(os.close, descriptor)
+                    if _is_held(descriptor):
+                        raise BackupError(
+                            f"data directory {directory} is in use: stop its daemon, or specify only the directories "
+                            "of stopped daemons"
+                        )
+        yield [Source(disk, str(directory), _modified_ms(directory)) for directory in directories]
+
+
+def _is_held(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:  # on a file system without locks, no daemon could have started
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def _modified_ms(directory: Path) -> int:
+    segments = list(directory.glob("wal/*.wal"))
+    return max(0, *(path.lstat().st_mtime_ns // 1_000_000 for path in segments or [directory]))

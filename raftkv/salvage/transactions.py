@@ -1,0 +1,147 @@
+"""Reports the transactions of a salvaged backup that were in flight, or that only some of their shards have.
+
+This module decides nothing. `Contents.decision` does, from the backup's files alone, so a restore decides the same.
+
+A commit leaves an outcome row in each of its shards, but that row doesn't list the others. Votes, the coordinators'
+records and the survivors' logs do. Without any of these, a cross-group commit that only one shard knows is still
+recognized as partial.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from enum import StrEnum
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+import msgpack
+
+from raftkv.backup.contents import Contents
+from raftkv.machines.coordinator import CoordinatorMachine
+from raftkv.machines.locks import Prepared, outcome_key, unpack_outcome
+from raftkv.machines.participants import OUTCOME_LIFETIME_MS
+from raftkv.machines.rows import RECORD_PREFIX, prefix_end
+from raftkv.machines.shards import Shard
+from raftkv.machines.txn_commands import TXN_PREPARE, TXN_VOTE, make_txid, refuse_txn_shape
+from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.limits import ID_BYTES
+from raftkv.storage.engine import StorageEngine
+
+
+class Verdict(StrEnum):
+    """What a restore makes of a transaction."""
+
+    COMMITTED = "committed"
+    ABORTED = "aborted"
+    IN_DOUBT = "in doubt"
+    """It is aborted for lack of evidence, but its client may have been told that it committed."""
+    PARTIAL = "partial"
+    """It is committed, but some of its shards lack it."""
+
+
+class Transaction(NamedTuple):
+    """A transaction that `shards` have, and `absent` lack. `absent` and `keys`, its writes, are those still known."""
+
+    txid: bytes
+    verdict: Verdict
+    shards: list[int]
+    absent: list[int]
+    keys: list[bytes]
+
+
+class _Trace(NamedTuple):
+    """What one row or command says of a transaction. `shard` is set if that shard has committed or prepared it."""
+
+    txid: bytes
+    shard: int | None = None
+    is_cross_group: bool = True
+    named: Sequence[int] = ()
+    keys: Sequence[bytes] = ()
+    prepared: Prepared | None = None
+
+
+def logged_votes(commands: Iterable[list[Any]]) -> list[bytes]:
+    """Return the txid, shards and written keys of each vote in a log: sorted, and packed to save memory."""
+    packed = []
+    for command in commands:
+        if command[0] in (TXN_PREPARE, TXN_VOTE) and refuse_txn_shape(command, 0, PRESENT.highest) is None:
+            keys = [key for _, _, writes in command[-1] for key, _ in writes]
+            packed.append(command[1] + msgpack.packb([command[4] if command[0] == TXN_VOTE else [], keys]))
+    return sorted(packed)
+
+
+class Audit:
+    """Examines the transactions in `contents`.
+
+    `coordinators` has the coordinator groups with every decision, and `votes` the `logged_votes` of each survivor.
+    """
+
+    def __init__(self, contents: Contents, coordinators: Collection[int], votes: list[list[bytes]]) -> None:
+        manifest = contents.manifest
+        assert manifest.salvage is not None
+        self._contents = contents
+        self._coordinators = coordinators
+        self._votes = votes
+        self._omitted = set(manifest.salvage.omitted)
+        self._behind = {*manifest.salvage.stale, *manifest.salvage.missing}
+        floors = [shard.stamp_floor_ms for shard, _ in contents.shards.values()]
+        self._oldest = make_txid(max(0, manifest.map_time_ms - OUTCOME_LIFETIME_MS, *floors), b"")
+        """Shards may have discarded the outcomes of earlier txids, so that their absence proves nothing."""
+
+    def transactions(self) -> Iterator[Transaction | None]:
+        """Yield a result for each transaction, by txid; None for one that has ended and is whole."""
+        prepared = [
+            _Trace(txid, number, True, vote.shards, [key for key, _ in vote.writes], vote)
+            for number, txid, vote in self._contents.prepared()
+        ]
+        streams: list[Iterable[_Trace]] = [sorted(prepared, key=itemgetter(0))]
+        if self._behind:
+            streams += [self._commits(shard, engine) for shard, engine in self._contents.shards.values()]
+            streams += [self._records(machine, engine) for machine, engine in self._contents.coordinators.values()]
+            streams += [map(_unpacked, votes) for votes in self._votes]
+        for txid, traces in groupby(heapq.merge(*streams, key=itemgetter(0)), itemgetter(0)):
+            yield self._judge(txid, list(traces))
+
+    def _judge(self, txid: bytes, traces: list[_Trace]) -> Transaction | None:
+        present = {trace.shard for trace in traces if trace.shard is not None}
+        if not present or not any(trace.is_cross_group for trace in traces):
+            return None
+        votes = {trace.shard: trace.prepared for trace in traces if trace.prepared is not None}
+        prepared = next(iter(votes.values()), None)
+        if prepared is not None:
+            present |= {number for number, committed in self._contents.outcomes(txid).items() if committed}
+        named = {shard for trace in traces for shard in trace.named}
+        absent = named - present - self._omitted
+        is_recent = txid >= self._oldest
+        decision = True if prepared is None else self._contents.decision(txid, prepared)
+        if decision:
+            is_alone = bool(self._behind) and not named and not self._omitted and len(present) == 1
+            verdict = Verdict.PARTIAL if is_recent and (is_alone or absent & self._behind) else Verdict.COMMITTED
+            if verdict is Verdict.COMMITTED and prepared is None:
+                return None
+        else:
+            assert prepared is not None
+            was_refused = absent - self._behind if prepared.shards else prepared.coordinator in self._coordinators
+            is_certain = decision is False or (was_refused and (is_recent or self._behind.isdisjoint(votes)))
+            verdict = Verdict.ABORTED if is_certain else Verdict.IN_DOUBT
+        keys = sorted({key for trace in traces for key in trace.keys})
+        return Transaction(txid, verdict, sorted(present), sorted(absent), keys)
+
+    def _commits(self, shard: Shard, engine: StorageEngine) -> Iterator[_Trace]:
+        for key, row in engine.scan(outcome_key(shard, self._oldest), prefix_end(outcome_key(shard, b""))):
+            outcome = unpack_outcome(row)
+            if outcome.committed:
+                yield _Trace(key[-ID_BYTES:], shard.number, outcome.by_votes)
+
+    def _records(self, machine: CoordinatorMachine, engine: StorageEngine) -> Iterator[_Trace]:
+        for key, _ in engine.scan(RECORD_PREFIX + self._oldest, prefix_end(RECORD_PREFIX)):
+            record = machine.record(engine, key[-ID_BYTES:])
+            if record is not None and record.digest:  # a fence has none, and names all shards of the cluster
+                yield _Trace(key[-ID_BYTES:], named=record.shards)
+
+
+def _unpacked(vote: bytes) -> _Trace:
+    named, keys = msgpack.unpackb(vote[ID_BYTES:])
+    return _Trace(vote[:ID_BYTES], named=named, keys=keys)
