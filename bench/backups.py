@@ -9,7 +9,7 @@ Both modes start a cluster of three groups of three replicas on loopback.
 backup is restored into a new cluster with a different number of groups and shards, and the total balance is checked.
 
 `size`: fills the cluster with random 1,000-byte values, and backs it up while 63 connections put. It then repeatedly
-changes 1 % of the values and backs up into the same directory. The last backup is restored into two groups of three.
+changes 1 % of the values and backs up into the same directory.
 The maximum put latency during each backup is printed next to the maximum in the preceding seconds.
 """
 
@@ -133,11 +133,6 @@ def size(folder: Path, keys: int, backups: int) -> None:
             asyncio.run(change(cluster, keys))
             made.append(back_up_beside_puts(cluster, folder / "backups", run))
     print(halts(made), flush=True)
-    with running(Cluster(folder / "target", groups=2, shards=16)) as target:
-        began_s = time.monotonic()
-        restored = ctl(target, "restore", folder / "backups")["keys"]
-        took_s = time.monotonic() - began_s
-        print(f"{restored} restored in {took_s:.1f} s, {keys * VALUE_BYTES / took_s / 1e6:.1f} MB/s; {memory(target)}")
 
 
 def main() -> None:

@@ -45,6 +45,7 @@ SCRIPTS = {
         2,
     ),
     "failover": (["--times", "1"], r"^SIG(?:KILL|TERM): median ([\d.]+) s", 2),
+    "recovery": (["--megabytes", "1"], r"^1 MB (?:salvage|restore): ([\d.]+) s, .* peak (\d+) MB", 2),
     "resharding": (
         ["--seconds", "1", "--replicas", "1", "--megabytes", "1"],
         r"^quiet: (\d+) operations, p50 ([\d.]+) ms, p99 ([\d.]+) ms",
