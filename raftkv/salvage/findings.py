@@ -11,6 +11,8 @@ from contextlib import ExitStack, asynccontextmanager
 from raftkv.backup.contents import Contents
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import GroupFiles, Manifest, Salvaged
+from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.salvage.copies import Workspace
 from raftkv.salvage.holders import Condition, Holding, holders_of
 from raftkv.salvage.sources import Source
@@ -21,6 +23,7 @@ from raftkv.storage.disk import FILL_BYTES, join
 
 LISTED_MAX = 10_000
 """How many transactions that are partial or in doubt are listed. More are only counted."""
+_DOUBTFUL = (Verdict.PARTIAL, Verdict.IN_DOUBT)
 
 
 class Findings:
@@ -39,6 +42,7 @@ class Findings:
         self.keys = [0] * len(holdings)
         self.transactions: list[Transaction] = []
         self.unlisted = 0
+        self._losses = selection.losses
         self._disk = workspace.disk
         self._paths: dict[str, str] = {}
         places = tuple(holding.gid for holding in holdings)
@@ -47,12 +51,12 @@ class Findings:
             for survivor in self.survivors
             if survivor.role == "coordinator" or (survivor.role == "shardkv" and survivor.gid in places)
         ]
-        latest = max(self.survivors, key=lambda survivor: survivor.map_time_ms)
+        latest = max(self.survivors, key=_latest_ms)
         self.manifest = Manifest(
             cluster_id=selection.cluster_id.hex(),
             level=max(survivor.level for survivor in self.survivors),
             halt=0,
-            map_time_ms=latest.map_time_ms,
+            map_time_ms=_latest_ms(latest),
             made_ms=latest.candidate.source.modified_ms,
             places=places,
             groups=tuple(_files_of(survivor) for survivor in self._included),
@@ -65,9 +69,9 @@ class Findings:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the selected shards certainly have every acknowledged write."""
+        """Whether the selected shards certainly have every acknowledged write, and no partial transaction."""
         is_behind = self.shards(Condition.STALE) or self.shards(Condition.MISSING)
-        return not is_behind and all(each.verdict is not Verdict.IN_DOUBT for each in self.transactions)
+        return not (is_behind or self.unlisted or any(each.verdict in _DOUBTFUL for each in self.transactions))
 
     @property
     def size_bytes(self) -> int:
@@ -77,12 +81,13 @@ class Findings:
 
     async def audit(self, show: Show) -> None:
         show("checking transactions")
-        coordinators = {each.gid for each in self.survivors if each.role == "coordinator" and each.has_majority}
+        gids = [each.gid for each in self.survivors if each.role == "coordinator" and each.has_majority]
+        coordinators = {gid: self._losses.coordinators.get(gid, 0) for gid in gids}
         audit = Audit(self.contents, coordinators, [survivor.votes for survivor in self.survivors])
         doubtful = 0
         for count, transaction in enumerate(audit.transactions(), 1):
             if transaction is not None:
-                is_doubtful = transaction.verdict in (Verdict.PARTIAL, Verdict.IN_DOUBT)
+                is_doubtful = transaction.verdict in _DOUBTFUL
                 doubtful += is_doubtful
                 if doubtful <= LISTED_MAX or not is_doubtful:
                     self.transactions.append(transaction)
@@ -139,6 +144,19 @@ async def examine(
         findings = Findings(workspace, selection, holdings)
         await findings.audit(show)
         yield findings
+
+
+def _latest_ms(survivor: Survivor) -> int:
+    """Return the latest cluster time that a survivor knows of. Versions in a restored cluster are derived from it.
+
+    A restore makes cluster time and versions jump, and a shard has the new versions before its group logs the new time.
+    """
+    machine = survivor.machine
+    if isinstance(machine, KvMachine):
+        return max([survivor.map_time_ms, *(shard.stamp_floor_ms for shard in machine.shards.here.values())])
+    if isinstance(machine, ShardMapMachine) and machine.restore.is_on:
+        return max(survivor.map_time_ms, machine.restore.floor_ms)
+    return survivor.map_time_ms
 
 
 def _files_of(survivor: Survivor) -> GroupFiles:

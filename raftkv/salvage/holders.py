@@ -46,14 +46,31 @@ class _Held(NamedTuple):
     shard: Shard
 
 
+class _History:
+    """The configurations that `survivors` know, and what follows from them."""
+
+    def __init__(self, survivors: Sequence[Survivor]) -> None:
+        self.newest = max(survivors, key=lambda survivor: survivor.config_num)
+        self.groups = {survivor.gid: survivor for survivor in survivors if survivor.role == "shardkv"}
+        self.controllers = next((survivor for survivor in survivors if survivor.role == "controller"), None)
+
+    def config(self, num: int) -> ShardMap:
+        encoded = self.newest.engine.get(config_key(num))
+        assert encoded is not None, f"configuration {num} is missing"
+        return ShardMap.decode(encoded)
+
+    def has_left(self, gid: int, first: int, last: int) -> bool:
+        """Whether one of these configurations lacks a group. Only such a configuration can have declared it lost."""
+        return any(gid not in self.config(num).groups for num in range(max(1, first), last + 1))
+
+
 def holders_of(survivors: Sequence[Survivor]) -> list[Holding]:
     """Return the holder of each shard, by its number. The list is empty if no survivor has a shard map."""
-    newest = max(survivors, key=lambda survivor: survivor.config_num)
-    if not newest.config_num:
+    history = _History(survivors)
+    if not history.newest.config_num:
         return []
-    latest = _config(newest, newest.config_num)
-    groups = {survivor.gid: survivor for survivor in survivors if survivor.role == "shardkv"}
-    first = _first_assignments(newest, _restarts(survivors))
+    latest = history.config(history.newest.config_num)
+    first = _first_assignments(history, _restarts(survivors))
     copies: list[list[_Held]] = [[] for _ in latest.owners]
     for survivor in survivors:
         if isinstance(survivor.machine, KvMachine):
@@ -61,17 +78,17 @@ def holders_of(survivors: Sequence[Survivor]) -> list[Holding]:
                 if number in first and shard.incarnation.config_num >= first[number][0]:
                     copies[number].append(_Held(survivor, survivor.machine, shard))
     return [
-        _holding(copies[number], groups) or _absence(copies[number], groups, first.get(number), owner)
+        _holding(copies[number], history) or _absence(copies[number], history, first.get(number), owner)
         for number, owner in enumerate(latest.owners)
     ]
 
 
-def _holding(copies: list[_Held], groups: Mapping[int, Survivor]) -> Holding | None:
+def _holding(copies: list[_Held], history: _History) -> Holding | None:
     whole = [held for held in copies if _defect(held) is None]
     whole = [held for held in whole if not any(_was_taken_back(held, other) for other in whole)]
     if not whole:
         return None
-    survivor, machine, shard = max(whole, key=lambda held: held.shard.incarnation)
+    survivor, machine, shard = best = max(whole, key=lambda held: held.shard.incarnation)
     if shard.state == ShardState.EXPORTING:
         export = machine.exports.lists[shard.number]
         is_waiting = any(
@@ -80,10 +97,12 @@ def _holding(copies: list[_Held], groups: Mapping[int, Survivor]) -> Holding | N
             and held.shard.incarnation.config_num == export.config_num
             for held in copies
         )
-        if not (is_waiting and groups[export.to_gid].has_majority):
+        if not (is_waiting and history.groups[export.to_gid].has_majority):
             return Holding(Condition.STALE, survivor.gid, f"copy from its handoff to group {export.to_gid}")
     if not survivor.has_majority:
         return Holding(Condition.STALE, survivor.gid, "no majority of the group's directories")
+    if _may_be_taken_back(best, history):
+        return Holding(Condition.STALE, survivor.gid, "the group has left, and may have been declared lost")
     return Holding(Condition.COMPLETE, survivor.gid)
 
 
@@ -107,16 +126,29 @@ def _was_taken_back(held: _Held, source: _Held) -> bool:
         source.shard.incarnation < held.shard.incarnation
         and source.machine.shards.owner(held.shard.number).since > held.shard.incarnation.config_num
         and source.shard.revision > held.shard.revision
-        and source.shard.revision >= revision_after(held.survivor.map_time_ms)
+        and source.shard.revision >= revision_after(max(1, held.survivor.map_time_ms))
     )
 
 
-def _absence(copies: list[_Held], groups: Mapping[int, Survivor], first: tuple[int, int] | None, owner: int) -> Holding:
+def _may_be_taken_back(held: _Held, history: _History) -> bool:
+    """Whether the shard's source may have served its frozen copy again, after a loss that no survivor records."""
+    if (held.shard.number, held.shard.incarnation.config_num) not in held.machine.imports.releases:
+        return False
+    known = max(held.survivor.config_num, history.controllers.config_num if history.controllers else 0)
+    return history.has_left(held.survivor.gid, known + 1, history.newest.config_num)
+
+
+def _absence(copies: list[_Held], history: _History, first: tuple[int, int] | None, owner: int) -> Holding:
     """Explain why a shard has no usable copy."""
     if first is None:
-        return Holding(Condition.COMPLETE)
+        if history.controllers and history.controllers.has_majority:
+            return Holding(Condition.COMPLETE)
+        return Holding(Condition.MISSING, reason="all groups had left; no directory of a group that joined later")
     config_num, gid = first
-    if gid in groups and groups[gid].has_majority and groups[gid].config_num < config_num:
+    groups = history.groups
+    is_unserved = gid in groups and groups[gid].has_majority and groups[gid].config_num < config_num
+    # A group that had left may have been bootstrapped again, and have served the shard from other directories.
+    if is_unserved and not history.has_left(gid, groups[gid].config_num, config_num):
         return Holding(Condition.COMPLETE)
     defects = [defect for held in copies if (defect := _defect(held))]
     reason = f"not in the survivor of group {owner}" if owner in groups else f"no directory of group {owner}"
@@ -136,20 +168,14 @@ def _restarts(survivors: Sequence[Survivor]) -> dict[int, int]:
     return dict(sorted(restarts))
 
 
-def _first_assignments(newest: Survivor, restarts: Mapping[int, int]) -> dict[int, tuple[int, int]]:
+def _first_assignments(history: _History, restarts: Mapping[int, int]) -> dict[int, tuple[int, int]]:
     """Return (configuration, gid) of each shard's first owner since its data was discarded. Older copies are void."""
     first = {}
-    for num in range(newest.config_num, 0, -1):
-        config = _config(newest, num)
+    for num in range(history.newest.config_num, 0, -1):
+        config = history.config(num)
         if config.given_up_ms:
             break
         for number, gid in enumerate(config.owners):
             if gid and num >= restarts.get(number, 0):
                 first[number] = num, gid
     return first
-
-
-def _config(survivor: Survivor, num: int) -> ShardMap:
-    encoded = survivor.engine.get(config_key(num))
-    assert encoded is not None, f"configuration {num} is missing"
-    return ShardMap.decode(encoded)

@@ -45,7 +45,8 @@ AnyMachine = KvMachine | CoordinatorMachine | ShardMapMachine
 class Candidate:
     """A directory that has data. Its log ends at `position`, which is (term, index).
 
-    `committed_ms` is the cluster time in its engine before the replay, which only committed entries have advanced.
+    `committed_ms` and `committed_config` are the cluster time and the configuration number in its engine before the
+    replay, which only committed entries have advanced.
     """
 
     source: Source
@@ -53,6 +54,7 @@ class Candidate:
     copy: Copy
     position: tuple[int, int]
     committed_ms: int
+    committed_config: int
 
 
 @dataclass(eq=False)
@@ -90,18 +92,21 @@ class Survivor:
 
 
 class Selection:
-    """The survivors among some directories. `problems` says, by path, why a directory is skipped or used in part."""
+    """The survivors among some directories.
+
+    `problems` says, by path, why a directory is skipped or used in part. `losses` is the controllers' record, if any.
+    """
 
     def __init__(self, workspace: Workspace, cleanup: ExitStack, show: Show) -> None:
         self.cluster_id = b""
         self.survivors: list[Survivor] = []
         self.problems: dict[str, str] = {}
+        self.losses: Losses = NOTHING_LOST
         self._workspace = workspace
         self._cleanup = cleanup
         self._show = show
         self._lost: dict[int, int] = {}
         """The last configuration that declared each group lost, by gid."""
-        self._controllers: Losses = NOTHING_LOST
 
     async def select(self, sources: Sequence[Source]) -> None:
         """Raise BackupError, StorageError and OSError."""
@@ -121,7 +126,7 @@ class Selection:
             if survivor is not None:
                 self.survivors.append(survivor)
                 if isinstance(survivor.machine, ShardMapMachine):
-                    self._controllers = survivor.machine.losses(0)
+                    self.losses = survivor.machine.losses(0)
 
     def _identify(self, sources: Sequence[Source]) -> list[tuple[Source, Identity]]:
         found = []
@@ -145,19 +150,19 @@ class Selection:
             position = store.entries[-1].term if store.entries else store.start_term, store.wal.last_index
             if not position[1]:
                 raise Unusable("; ".join(copy.damage) or "it has no data")
-            committed_ms = _number(store.engine, MAP_TIME_KEY)
+            committed = _number(store.engine, MAP_TIME_KEY), _number(store.engine, CONFIG_NUM_KEY)
             for command in _commands(store.entries) if identity.role == "shardkv" else ():
                 if command[0] == CONFIG_LOST:
                     config_num = ShardMap.decode(command[1]).num
                     self._lost |= {gid: config_num for gid in command[3] if config_num > self._lost.get(gid, 0)}
         if copy.damage:
             self.problems[source.path] = f"damaged: {'; '.join(copy.damage)}"
-        return Candidate(source, identity, copy, position, committed_ms)
+        return Candidate(source, identity, copy, position, *committed)
 
     async def _best(self, candidates: list[Candidate]) -> Survivor | None:
         """Return the first candidate's state that is readable in full, or else the first that is readable in part."""
         fallback = None
-        for position, candidate in enumerate(candidates):
+        for candidate in candidates:
             path, copy = candidate.source.path, candidate.copy
             try:
                 survivor = await self._replay(candidate)
@@ -169,7 +174,7 @@ class Selection:
             if copy.damage:
                 self.problems[path] = f"damaged: {'; '.join(copy.damage)}"
             if survivor.is_replayed and not survivor.unreadable:
-                _count_voters(survivor, candidates[position:])
+                _count_voters(survivor, candidates)
                 return survivor
             _count_voters(survivor, [])
             fallback = fallback or survivor
@@ -179,25 +184,25 @@ class Selection:
         self._show(f"replaying {candidate.source.path}")
         copy, identity = candidate.copy, candidate.identity
         with copy.opened() as store:
-            is_replayed = await copy.replay(store, _machine_of(identity))
+            is_replayed = await copy.replay(store, machine_of(identity))
             votes = logged_votes(_commands(store.entries)) if identity.role == "shardkv" else []
         try:
             engine = self._cleanup.enter_context(closing(self._workspace.read_engine(copy.engine_directory)))
-            return Survivor(candidate, engine, _machine_of(identity), votes, is_replayed)
+            return Survivor(candidate, engine, machine_of(identity), votes, is_replayed)
         except DAMAGE as error:
             raise Unusable(copy.explain(error)) from None
 
     def _check_not_lost(self, survivor: Survivor, candidates: list[Candidate]) -> None:
         gid = survivor.gid
         if survivor.role == "shardkv":
-            lost_in = max(self._lost.get(gid, 0), self._controllers.groups.get(gid, 0))
+            lost_in = max(self._lost.get(gid, 0), self.losses.groups.get(gid, 0))
             if lost_in and survivor.config_num <= lost_in:
                 raise Unusable(f"configuration {lost_in} declared group {gid} lost; salvage it separately, if at all")
-        elif survivor.role == "coordinator" and survivor.map_time_ms < self._controllers.coordinators.get(gid, 0):
+        elif survivor.role == "coordinator" and survivor.map_time_ms < self.losses.coordinators.get(gid, 0):
             raise Unusable(f"coordinator group {gid} was declared lost")
         # Within one bootstrap, the more up-to-date log has all entries that the other has committed.
         for other in candidates[candidates.index(survivor.candidate) + 1 :] if survivor.is_replayed else ():
-            if other.committed_ms > survivor.map_time_ms and not survivor.candidate.copy.damage:
+            if other.committed_ms > survivor.map_time_ms or other.committed_config > survivor.config_num:
                 raise Unusable(f"it is from before its group was bootstrapped again, in {other.source.path}")
 
     async def _read_all(self, survivor: Survivor) -> None:
@@ -226,12 +231,14 @@ def _count_voters(survivor: Survivor, candidates: list[Candidate]) -> None:
     """Count the voters, by the survivor's last membership, that are known to have no better log."""
     membership = read_membership(survivor.candidate.source.path, survivor.engine)
     assert membership is not None
-    identities = [candidate.identity for candidate in candidates if not candidate.copy.damage]
+    ahead = {each.identity.store_id for each in candidates if each.position > survivor.candidate.position}
+    # An older copy of a directory that is ahead, but unusable, says nothing about that replica's log.
+    identities = [each.identity for each in candidates if not each.copy.damage and each.identity.store_id not in ahead]
     numbers = {each.number for each in identities if membership.store_of(each.number) in (None, each.store_id)}
     survivor.voters, survivor.voters_read = len(membership.voters), len(numbers & set(membership.voters))
 
 
-def _machine_of(identity: Identity) -> AnyMachine:
+def machine_of(identity: Identity) -> AnyMachine:
     if identity.role == "shardkv":
         return KvMachine(identity.gid)
     return CoordinatorMachine() if identity.role == "coordinator" else ShardMapMachine()

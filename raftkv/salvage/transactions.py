@@ -5,12 +5,14 @@ This module decides nothing. `Contents.decision` does, from the backup's files a
 A commit leaves an outcome row in each of its shards, but that row doesn't list the others. Votes, the coordinators'
 records and the survivors' logs do. Without any of these, a cross-group commit that only one shard knows is still
 recognized as partial.
+
+Only a majority's state proves an abort. A stale survivor's tail may have been overwritten by the opposite outcome.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from itertools import groupby
 from operator import itemgetter
@@ -19,12 +21,12 @@ from typing import Any, NamedTuple
 import msgpack
 
 from raftkv.backup.contents import Contents
-from raftkv.machines.coordinator import CoordinatorMachine
+from raftkv.machines.coordinator import CoordinatorMachine, Record, TxnState
 from raftkv.machines.locks import Prepared, outcome_key, unpack_outcome
 from raftkv.machines.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.rows import RECORD_PREFIX, prefix_end
 from raftkv.machines.shards import Shard
-from raftkv.machines.txn_commands import TXN_PREPARE, TXN_VOTE, make_txid, refuse_txn_shape
+from raftkv.machines.txn_commands import TXN_PREPARE, TXN_VOTE, make_txid, refuse_txn_shape, txid_ms
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.storage.engine import StorageEngine
@@ -75,10 +77,11 @@ def logged_votes(commands: Iterable[list[Any]]) -> list[bytes]:
 class Audit:
     """Examines the transactions in `contents`.
 
-    `coordinators` has the coordinator groups with every decision, and `votes` the `logged_votes` of each survivor.
+    `coordinators` has the coordinator groups with a majority, each with the cluster time since which it has every
+    decision. `votes` has the `logged_votes` of each survivor.
     """
 
-    def __init__(self, contents: Contents, coordinators: Collection[int], votes: list[list[bytes]]) -> None:
+    def __init__(self, contents: Contents, coordinators: Mapping[int, int], votes: list[list[bytes]]) -> None:
         manifest = contents.manifest
         assert manifest.salvage is not None
         self._contents = contents
@@ -110,24 +113,50 @@ class Audit:
             return None
         votes = {trace.shard: trace.prepared for trace in traces if trace.prepared is not None}
         prepared = next(iter(votes.values()), None)
-        if prepared is not None:
-            present |= {number for number, committed in self._contents.outcomes(txid).items() if committed}
         named = {shard for trace in traces for shard in trace.named}
+        outcomes = {} if prepared is None else self._contents.outcomes(txid)
+        present |= {number for number, committed in outcomes.items() if committed}
+        record = None if prepared is None else self._record(txid, prepared)
+        named.update(record.shards if record and record.digest else ())
         absent = named - present - self._omitted
         is_recent = txid >= self._oldest
-        decision = True if prepared is None else self._contents.decision(txid, prepared)
-        if decision:
+        if prepared is None or self._contents.decision(txid, prepared):
             is_alone = bool(self._behind) and not named and not self._omitted and len(present) == 1
-            verdict = Verdict.PARTIAL if is_recent and (is_alone or absent & self._behind) else Verdict.COMMITTED
+            is_partial = absent & outcomes.keys() or (is_recent and (is_alone or absent & self._behind))
+            verdict = Verdict.PARTIAL if is_partial else Verdict.COMMITTED
             if verdict is Verdict.COMMITTED and prepared is None:
                 return None
         else:
-            assert prepared is not None
-            was_refused = absent - self._behind if prepared.shards else prepared.coordinator in self._coordinators
-            is_certain = decision is False or (was_refused and (is_recent or self._behind.isdisjoint(votes)))
+            # A commit's outcomes and record are kept while any shard holds a vote, which a stale copy doesn't prove.
+            is_remembered = is_recent or self._behind.isdisjoint(votes)
+            is_certain = self._is_refused(txid, prepared, outcomes, record) or (
+                is_remembered and self._would_show_commit(txid, prepared, absent)
+            )
             verdict = Verdict.ABORTED if is_certain else Verdict.IN_DOUBT
         keys = sorted({key for trace in traces for key in trace.keys})
         return Transaction(txid, verdict, sorted(present), sorted(absent), keys)
+
+    def _is_refused(self, txid: bytes, prepared: Prepared, outcomes: dict[int, bool], record: Record | None) -> bool:
+        """Whether a majority has logged the abort of a transaction that nothing shows to be committed."""
+        tombstones = outcomes.keys() - self._behind
+        if prepared.shards:
+            return not tombstones.isdisjoint(prepared.shards)
+        is_aborted = record is not None and record.state == TxnState.ABORTED
+        return bool(tombstones) or (is_aborted and self._has_all_decisions(prepared.coordinator, txid))
+
+    def _would_show_commit(self, txid: bytes, prepared: Prepared, absent: set[int]) -> bool:
+        """Whether a majority is here without which the transaction can't have committed."""
+        if not prepared.shards:
+            return self._has_all_decisions(prepared.coordinator, txid)
+        shards = [self._contents.shards[number][0] for number in (absent - self._behind) & self._contents.shards.keys()]
+        return any(shard.stamp_floor_ms <= txid_ms(txid) for shard in shards)  # the others were declared lost since
+
+    def _has_all_decisions(self, coordinator: int, txid: bytes) -> bool:
+        return coordinator in self._coordinators and self._coordinators[coordinator] <= txid_ms(txid)
+
+    def _record(self, txid: bytes, prepared: Prepared) -> Record | None:
+        known = self._contents.coordinators.get(prepared.coordinator)
+        return None if known is None else known[0].record(known[1], txid)
 
     def _commits(self, shard: Shard, engine: StorageEngine) -> Iterator[_Trace]:
         for key, row in engine.scan(outcome_key(shard, self._oldest), prefix_end(outcome_key(shard, b""))):
