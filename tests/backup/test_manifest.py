@@ -1,0 +1,51 @@
+"""Salvaged manifests beside ordinary ones: formats, ids and retention."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from raftkv import __version__
+from raftkv.backup.directory import Directory
+from raftkv.backup.manifest import GroupFiles, Manifest, Salvaged, decode_manifest
+from raftkv.storage.checkpoint import Part
+from tests.backup.test_files import Files, add, names
+
+GROUP = GroupFiles("shardkv", 1, 0, "5" * 32, (Part("a", 1, 2),))
+ORDINARY = Manifest("c" * 32, 1, 7, 1_000, 1_800_000_000_000, (1, 0), (GROUP,), 3)
+SALVAGED = ORDINARY._replace(halt=0, number=0, salvage=Salvaged((0,), (1,), ()))
+FORMAT_1 = (
+    f'{{"format": 1, "release": "{__version__}", '
+    '"sha256": "601383e3a41ace2325e8bb4468515beb68e3feef1ac65105edf6b3fb81dd54f2", "backup": '
+    '{"cluster_id": "cccccccccccccccccccccccccccccccc", "level": 1, "halt": 7, "map_time_ms": 1000, '
+    '"made_ms": 1800000000000, "places": [1, 0], "groups": [{"role": "shardkv", "gid": 1, "replica": 0, '
+    '"store": "55555555555555555555555555555555", "parts": [["a", 1, 2]]}], "number": 3}}\n'
+).encode()
+
+
+def test_an_ordinary_manifest_is_what_earlier_releases_write() -> None:
+    assert (ORDINARY.encode(), decode_manifest(FORMAT_1, "file")) == (FORMAT_1, ORDINARY)
+    assert ORDINARY.id.hex() == "6e0009e4170299f02283b75f54d58875"
+
+
+def test_a_salvaged_manifest_has_a_format_that_they_refuse() -> None:
+    for manifest in (SALVAGED, SALVAGED._replace(salvage=Salvaged((), (), ()))):
+        decoded = decode_manifest(manifest.encode(), "file")
+        assert (json.loads(manifest.encode())["format"], decoded, decoded.id) == (2, manifest, manifest.id)
+
+
+def test_salvages_with_other_contents_have_other_ids() -> None:
+    """A restore resumes by the id, so it would mix two backups that share one."""
+    changed = SALVAGED._replace(groups=(GROUP._replace(parts=(Part("a", 1, 3),)),))
+    manifests = [ORDINARY, SALVAGED, SALVAGED._replace(salvage=None), SALVAGED._replace(places=(0, 1)), changed]
+    assert len({manifest.id for manifest in manifests}) == len(manifests)
+
+
+def test_retention_neither_deletes_nor_counts_a_salvage(tmp_path: Path) -> None:
+    directory, salvage = Directory(tmp_path), Files("s")
+    salvage.manifest = salvage.manifest._replace(halt=0, salvage=Salvaged((), (), ()))
+    for files in (salvage, Files("a"), Files("b"), Files("c")):
+        add(directory, files)
+    assert (directory.prune(2), names(directory)) == (1, ["b", "c", "s"])
+    assert sorted(each.number for each in directory.manifests().values()) == [0, 2, 3]
+    assert (tmp_path / "salvage-2027-01-15T080000Z.json").exists()

@@ -1,0 +1,143 @@
+"""The verdict on a transaction that writes key A in group 1 and key B in group 2, and what a restore reads of it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftkv.machines import commands as op
+from raftkv.machines.participants import OUTCOME_LIFETIME_MS
+from raftkv.machines.txn_commands import make_txid
+from raftkv.salvage import findings as findings_module
+from raftkv.salvage.findings import Findings
+from raftkv.salvage.transactions import Transaction, Verdict
+from tests.salvage.directories import LOST_MS, A, B, Log, config, controllers, join, lossy, pairs, salvage
+
+TXID = make_txid(1_000, bytes(8))
+LATER = [op.MAP_TIME, 2 * OUTCOME_LIFETIME_MS]
+BEGIN = [op.BEGIN, TXID, bytes(16), [0, 1]]
+COMMIT, ABORT = [op.DECIDE, TXID, True], [op.DECIDE, TXID, False]
+BOTH = {A, B}
+
+
+def group(shard: int, level: int, steps: str, txid: bytes = TXID) -> Log:
+    parts = [[shard, [], [[(A, B)[shard], b"new"]]]]
+    commands: dict[str, Any] = {
+        "yes": [op.TXN_VOTE, txid, 1, 1, [0, 1], parts] if level == 2 else [op.TXN_PREPARE, txid, 1, 1, parts],
+        "commit": [op.TXN_DECIDE, txid, True, [shard]],
+        "abort": [op.TXN_DECIDE, txid, False, [shard]],
+        "later": LATER,
+        "sweep": [op.TXN_SWEEP, OUTCOME_LIFETIME_MS, []],
+    }
+    return Log(shard + 1, level=level).then(config(1, 1, 2), *(commands[step] for step in steps.split()))
+
+
+def coordinators(*commands: Any) -> Log:
+    return Log(1, "coordinator", level=1).then(*commands)
+
+
+def examined(level: int, one: str, two: str | None, decisions: list[Any] | None, stale: str) -> Findings:
+    """`stale` has 1, 2 or c for each group of which a single directory survives. None stands for no directory."""
+    logs = {"1": group(0, level, one)}
+    if two is not None:
+        logs["2"] = group(1, level, two)
+    if decisions is not None:
+        logs["c"] = coordinators(*decisions)
+    return salvage(*(log for name, log in logs.items() if name not in stale), stale=[logs[name] for name in stale])
+
+
+def check(findings: Findings, verdict: str | None, keys: set[bytes], is_behind: bool) -> None:
+    assert [each.verdict for each in findings.transactions] == ([] if verdict is None else [verdict])
+    assert set(pairs(findings)) == keys
+    assert findings.is_complete == (not is_behind and verdict not in ("in doubt", "partial"))
+
+
+@pytest.mark.parametrize(
+    ("one", "two", "stale", "verdict", "keys"),
+    [
+        ("yes", "yes", "", "committed", BOTH),
+        ("yes", "yes", "12", "committed", BOTH),
+        ("yes", "yes commit", "1", "committed", BOTH),
+        ("yes commit", "yes commit", "12", None, BOTH),
+        ("yes", "", "", "aborted", set()),
+        ("yes", "", "1", "aborted", set()),
+        ("yes", "abort", "", "aborted", set()),
+        ("yes", "abort later", "1", "in doubt", set()),
+        ("yes later", "later sweep", "", "aborted", set()),
+        ("yes", "", "2", "in doubt", set()),
+        ("yes", "abort", "2", "in doubt", set()),
+        ("yes", None, "", "in doubt", set()),
+        ("yes", "yes commit later", "1", "committed", BOTH),
+        ("yes", "yes commit later sweep", "1", "in doubt", {B}),
+        ("yes commit", "", "2", "partial", {A}),
+        ("yes commit", "commit", "2", "partial", {A}),
+        ("yes commit", None, "", "partial", {A}),
+        ("yes commit", "yes commit later sweep", "2", None, BOTH),
+    ],
+)
+def test_votes_decide_at_version_2(
+    one: str, two: str | None, stale: str, verdict: str | None, keys: set[bytes]
+) -> None:
+    check(examined(2, one, two, None, stale), verdict, keys, bool(stale) or two is None)
+
+
+@pytest.mark.parametrize(
+    ("one", "two", "decisions", "stale", "verdict", "keys"),
+    [
+        ("yes", "yes", [BEGIN, COMMIT], "", "committed", BOTH),
+        ("yes", "yes", [BEGIN, COMMIT], "c", "committed", BOTH),
+        ("yes", "yes commit", None, "", "committed", BOTH),
+        ("yes", "yes", [BEGIN], "", "aborted", set()),
+        ("yes", "yes", [], "", "aborted", set()),
+        ("yes", "yes", [BEGIN, ABORT], "12", "aborted", set()),
+        ("yes", "yes abort", None, "", "aborted", set()),
+        ("yes", "yes", None, "", "in doubt", set()),
+        ("yes", "yes", [BEGIN], "c", "in doubt", set()),
+        ("yes", "yes", [BEGIN, [op.TAKE_OVER]], "c", "in doubt", set()),
+        ("yes", "yes commit later", [BEGIN, COMMIT, [op.END, [TXID]], LATER], "1", "in doubt", {B}),
+        ("yes", "", [BEGIN, COMMIT], "2", "partial", {A}),
+        ("yes commit", "", [BEGIN, COMMIT], "2", "partial", {A}),
+        ("yes commit", "", None, "2", "partial", {A}),
+        ("yes", "yes abort", [BEGIN, COMMIT], "c", "partial", {A}),
+    ],
+)
+def test_the_coordinators_decide_at_version_1(
+    one: str, two: str, decisions: list[Any] | None, stale: str, verdict: str, keys: set[bytes]
+) -> None:
+    check(examined(1, one, two, decisions, stale), verdict, keys, bool(stale.strip("c")))
+
+
+@pytest.mark.parametrize(("compacted", "absent", "keys"), [(False, [1], [A]), (True, [], [])])
+def test_a_partial_transaction_is_described_as_far_as_logs_remain(
+    compacted: bool, absent: list[int], keys: list[bytes]
+) -> None:
+    findings = salvage(group(0, 2, "yes commit"), compacted=compacted)
+    assert findings.transactions == [Transaction(TXID, Verdict.PARTIAL, [0], absent, keys)]
+
+
+def test_a_transaction_within_one_group_is_not_reported() -> None:
+    check(salvage(group(0, 2, "").then([op.TXN_COMMIT, TXID, [[0, [], [[A, b"new"]]]]])), None, {A}, True)
+
+
+def test_a_shard_that_was_declared_lost_may_have_voted() -> None:
+    check(salvage(group(0, 2, "yes").then(lossy(config(2, 1, 1), [2], [1]))), "in doubt", set(), False)
+
+
+def test_coordinators_that_were_declared_lost_may_have_committed() -> None:
+    lost = controllers(join(1, 2), [op.REGISTER, 1, ["h:1"]], [op.LOSE, "coordinator", [1], 0, [], []])
+    findings = salvage(group(0, 1, "yes"), group(1, 1, "yes"), coordinators([op.MAP_TIME, LOST_MS]), lost)
+    check(findings, "in doubt", set(), False)
+
+
+@pytest.mark.parametrize(("steps", "verdict", "keys"), [("yes", "in doubt", set()), ("yes commit", None, {A})])
+def test_shards_that_are_not_selected_prove_nothing(steps: str, verdict: str | None, keys: set[bytes]) -> None:
+    check(salvage(group(0, 2, steps), group(1, 2, ""), shards=[0]), verdict, keys, False)
+
+
+@pytest.mark.parametrize("listed", [0, 2, 3])
+def test_transactions_beyond_the_limit_are_counted(listed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(findings_module, "LISTED_MAX", listed)
+    reads = [[op.TXN_VOTE, make_txid(ms, bytes(8)), 1, 1, [0, 1], [[0, [[A, 0]], []]]] for ms in range(3)]
+    findings = salvage(group(0, 2, "").then(*reads), shards=[0])
+    assert (len(findings.transactions), findings.unlisted, findings.is_complete) == (listed, 3 - listed, False)
