@@ -252,7 +252,7 @@ class Disk(ABC):
     def checksum(self, path: str) -> tuple[int, int]:
         """Read a file, and return its size in bytes and its crc32."""
         size = crc = 0
-        file = self.open_file(path, new=False)
+        file = self._open_for_reading(path)
         try:
             while piece := file.read(size, FILL_BYTES):
                 crc = zlib.crc32(piece, crc)
@@ -260,6 +260,9 @@ class Disk(ABC):
         finally:
             file.close()
         return size, crc
+
+    def _open_for_reading(self, path: str) -> DiskFile:
+        return self.open_file(path, new=False)
 
     # -- the operations of a job --------------------------------------------------------------
 
@@ -582,6 +585,9 @@ class OsDisk(Disk):
     def open_file(self, path: str, *, new: bool) -> OsFile:
         flags = os.O_RDWR | os.O_CLOEXEC | ((os.O_CREAT | os.O_TRUNC) if new else 0)
         return OsFile(self, path, os.open(path, flags, 0o644))
+
+    def _open_for_reading(self, path: str) -> OsFile:
+        return OsFile(self, path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
 
     def lock(self, path: str) -> None:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
