@@ -39,7 +39,7 @@ class _Bar(AbstractContextManager[Show]):
             TextColumn("{task.description}"),
             BarColumn(),
             MofNCompleteColumn() if counted else TaskProgressColumn(),
-            TextColumn("{task.fields[text]}"),
+            TextColumn("{task.fields[text]}", markup=False),
         )
         self._progress = Progress(
             *columns, console=Steady(stderr=True), transient=True, redirect_stdout=False, redirect_stderr=False
