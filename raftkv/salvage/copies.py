@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import struct
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,6 +20,8 @@ from raftkv.backup.errors import BackupError
 from raftkv.daemons.replica.applying import STALL_RETRY_S, Applier
 from raftkv.machines.leveled import UnknownCommand
 from raftkv.machines.machine import Machine
+from raftkv.machines.rows import DATA_END, DATA_PREFIX, UnknownRowFormat
+from raftkv.protocol.messages import ROLES
 from raftkv.salvage.sources import Source
 from raftkv.storage.disk import Disk, join, name_of, parent_of
 from raftkv.storage.engine import TABLE_SUFFIX, EngineFactory
@@ -27,16 +31,22 @@ from raftkv.storage.errors import (
     DirectoryDamaged,
     EngineFailed,
     EngineUnreadable,
+    FormatTooNew,
     StateLost,
-    StorageError,
+    WrittenLater,
 )
-from raftkv.storage.identity import Identity
+from raftkv.storage.identity import Identity, check_identity
 from raftkv.storage.store import Store
 from raftkv.storage.wal import Wal
-from raftkv.storage.wal_format import BLOCK_BYTES
+from raftkv.storage.wal_format import BLOCK_BYTES, Bad, decode_segment_header
 
-DAMAGE = (Corruption, DirectoryDamaged, EngineFailed, EngineUnreadable, StateLost)
+_UNDECODABLE = (UnknownRowFormat, ValueError, TypeError, LookupError, AssertionError, struct.error)
+"""What decoding raises for wrong bytes with a valid checksum. A later release's rows are not among those, because it
+raises the cluster version in the identity file first."""
+DAMAGE = (Corruption, DirectoryDamaged, EngineFailed, EngineUnreadable, StateLost, *_UNDECODABLE)
 """The errors that may be a fault of one directory; `Copy.explain` tells. Any other ends the salvage."""
+_NOT_COPIED = (".", "LOG", "LOCK", "OPTIONS", "rocksdict-config")
+"""The engine writes these files again when it opens, so damage in them need not matter."""
 
 
 class Workspace(NamedTuple):
@@ -53,15 +63,21 @@ class Unusable(Exception):
 
 
 def read_identity(source: Source) -> Identity:
-    """Raise Unusable, FormatTooNew and OSError."""
+    """Raise Unusable and OSError, or StorageError if a later release has written the directory."""
     path = join(source.path, "identity")
     encoded = _read(source.disk, path)
     if encoded is None:
         raise Unusable("its identity file is missing or unreadable")
     try:
-        return Identity.decode(path, encoded)
+        identity = Identity.decode(path, encoded)
+        check_identity(source.path, identity, identity)
     except Corruption as error:
         raise Unusable(error.reason) from None
+    except _UNDECODABLE:
+        raise Unusable("its identity file can't be decoded") from None
+    if identity.role not in ROLES or identity.role == "client":
+        raise Unusable(f"its identity file names the unknown role {identity.role!r}")
+    return identity
 
 
 class Copy:
@@ -80,20 +96,22 @@ class Copy:
 
     @contextmanager
     def opened(self) -> Iterator[Store]:
-        """Make the copy and open it. Only its engine remains after the block. Raise Unusable."""
+        """Make the copy and open it. Only its engine remains after the block. Raise Unusable and BackupError."""
         self.remove()
         self.damage = []
-        self._disk.make_directory(self._wal)
         self._disk.make_directory(self.engine_directory)
         self._disk.write_durably(join(self._directory, "identity"), self._identity.encode())
         self._disk.write_durably(join(self._directory, "CURRENT"), b"1\n")
-        self._copy_log()
+        self.damage += self._copy_log(self._wal)
         self._copy_engine()
         try:
             with closing(self._open()) as store:
+                self._check_log_end(store)
                 yield store
         except DAMAGE as error:
             raise Unusable(self.explain(error)) from None
+        except (FormatTooNew, WrittenLater) as error:
+            raise BackupError(str(error).replace(self._directory, self._source.path)) from None
         self._disk.remove_tree(self._wal)
 
     def remove(self) -> None:
@@ -117,20 +135,24 @@ class Copy:
             while applier.index < store.wal.last_index:
                 applier.apply_some()
                 await asyncio.sleep(STALL_RETRY_S if applier.is_stalled else 0)
-        except EngineFailed as error:
+        except (EngineFailed, *_UNDECODABLE) as error:
             self.damage.append(f"{self.explain(error)}; the log is used up to entry {applier.index}")
         except UnknownCommand as command:
             raise BackupError(f"{self._source.path}: {command}: run the release that wrote it") from None
         await store.flush()
+        for start, end in ((b"", DATA_PREFIX), (DATA_END, b"\xff")):  # no shard is usable without these rows
+            for _ in store.engine.scan(start, end):
+                pass
         return applier.index >= store.wal.last_index
 
-    def explain(self, error: StorageError) -> str:
+    def explain(self, error: Exception) -> str:
         """Describe damage in terms of the source. Raise BackupError if this machine is at fault instead."""
         if isinstance(error, Corruption):
             return self._in_source(f"{error.path} is corrupt at byte {error.offset} ({error.reason})")
         if isinstance(error, StateLost):
             return "entries are missing between its engine and its log"
-        assert isinstance(error, DirectoryDamaged | EngineFailed | EngineUnreadable)
+        if not isinstance(error, DirectoryDamaged | EngineFailed | EngineUnreadable):
+            return f"its data can't be decoded ({type(error).__name__}: {error})"
         if any(os.strerror(number) in error.reason for number in PASSING if number != errno.EIO):
             raise BackupError(
                 f"{self._source.path} can't be read on this machine ({error.reason}): check its permissions, and the "
@@ -144,11 +166,19 @@ class Copy:
 
     # ---- copying
 
-    def _copy_log(self) -> None:
+    def _copy_log(self, target: str) -> list[str]:
+        """Return the damage that recovery would take for a torn write. Segments are created at their full size."""
         disk, directory = self._source.disk, join(self._source.path, "wal")
+        damage = []
+        self._disk.make_directory(target)
         for name in disk.list(directory) if disk.is_directory(directory) else ():
-            if name.endswith(".wal") and not name.startswith("."):  # an unreadable one fails as an empty one does
-                self._disk.write_durably(join(self._wal, name), _read(disk, join(directory, name)) or b"")
+            if name.endswith(".wal") and name.removesuffix(".wal").isdecimal():
+                data = _read(disk, join(directory, name)) or b""  # an unreadable one fails as an empty one does
+                self._disk.write_durably(join(target, name), data)
+                with suppress(Bad):
+                    if len(data) < decode_segment_header(data[:BLOCK_BYTES]).size_bytes:
+                        damage.append(f"wal/{name} is truncated at byte {len(data)}")
+        return damage
 
     def _copy_engine(self) -> None:
         disk, engines = self._source.disk, join(self._source.path, "engine")
@@ -162,8 +192,11 @@ class Copy:
             source, target = join(directory, name), join(self.engine_directory, name)
             if name.endswith(TABLE_SUFFIX):
                 Path(target).symlink_to(Path(source).absolute())
-            elif not name.startswith((".", "LOG", "LOCK")) and not disk.is_directory(source):
+            elif not name.startswith(_NOT_COPIED) and not disk.is_directory(source):
                 self._disk.write_durably(target, _read(disk, source) or b"")
+        manifests = [name for name in self._disk.list(self.engine_directory) if name.startswith("MANIFEST-")]
+        if len(manifests) == 1:  # the engine's CURRENT can only have named that one
+            self._disk.write_durably(join(self.engine_directory, "CURRENT"), os.fsencode(f"{manifests[0]}\n"))
 
     # ---- opening
 
@@ -178,22 +211,43 @@ class Copy:
                 reason = self.explain(error)
                 if not has_log or (not has_engine and not isinstance(error, Corruption)):
                     raise Unusable("; ".join(dict.fromkeys([*self.damage, reason]))) from None
-                if isinstance(error, EngineUnreadable | EngineFailed):  # the log may still begin at entry 1
+                if isinstance(error, (EngineUnreadable, EngineFailed, *_UNDECODABLE)):  # the log may begin at entry 1
                     self.damage.append(f"its engine can't be opened ({reason})")
                     self._disk.remove_tree(self.engine_directory)
                     self._disk.make_directory(self.engine_directory)
                     has_engine = False
+                elif isinstance(error, Corruption) and (after := self._segment_after_gap()):
+                    self.damage.append(f"the segment before wal/{after} is missing; later entries are lost")
+                    self._truncate_log(join(self._wal, after), 0)
                 elif (cut := self._cut_of(error)) and cut not in cuts:
                     self.damage += [] if cuts else [f"{reason}; later entries are lost"]
                     cuts.add(cut)
                     self._truncate_log(*cut)
                 else:
+                    self.damage = [each for each in self.damage if not each.startswith(reason)]
                     self.damage.append(f"{reason}; only its engine is used")
                     self._disk.remove_tree(self._wal)
                     Wal.open(self._disk, self._wal, segment_bytes=4 * BLOCK_BYTES)[0].close()
                     has_log = False
 
-    def _cut_of(self, error: StorageError) -> tuple[str, int] | None:
+    def _check_log_end(self, store: Store) -> None:
+        """Note if the log ended before the engine's state, which `Store.open` repairs silently.
+
+        A crash rarely leaves that. A lost last segment usually does, and it may have had acknowledged entries.
+        """
+        if store.start_index and not store.entries and not self.damage:
+            directory = join(self._directory, "unrepaired")
+            self._copy_log(directory)
+            with closing(Wal.open(self._disk, directory, may_create=False)[0]) as wal:
+                if wal.last_index < store.start_index:
+                    self.damage.append(f"its log ends at entry {wal.last_index}, but its engine at {store.start_index}")
+            self._disk.remove_tree(directory)
+
+    def _segment_after_gap(self) -> str | None:
+        names = [name for name in self._disk.list(self._wal) if name.endswith(".wal")]
+        return next((later for name, later in pairwise(names) if int(later[:-4]) > int(name[:-4]) + 1), None)
+
+    def _cut_of(self, error: Exception) -> tuple[str, int] | None:
         is_in_log = isinstance(error, Corruption) and parent_of(error.path) == self._wal
         return (error.path, error.offset) if isinstance(error, Corruption) and is_in_log else None
 

@@ -15,7 +15,8 @@ from raftkv.storage.disk import Disk
 
 DEPTH_MAX = 4
 """How many levels below a given directory data directories are found."""
-_DIRECTORIES = {"wal", "engine"}
+_OWN_NAMES = {"identity", "wal", "engine"}
+"""A damaged data directory may have lost any of these. CURRENT and LOCK alone prove nothing: RocksDB has them too."""
 
 
 class Source(NamedTuple):
@@ -46,7 +47,7 @@ def find(paths: Sequence[Path]) -> list[Path]:
 def _walk(path: Path, depth: int) -> Iterator[Path]:
     """Raise OSError at a directory that can't be listed, or a dangling link: it might have been the best survivor."""
     names = set(os.listdir(path))  # noqa: PTH208
-    if names >= _DIRECTORIES or ("identity" in names and names & {*_DIRECTORIES, "CURRENT", "LOCK"}):
+    if names & _OWN_NAMES and len(names & {*_OWN_NAMES, "CURRENT", "LOCK"}) > 1:
         yield path
     elif depth:
         for name in sorted(names - {"lost+found"}):

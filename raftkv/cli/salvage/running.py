@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import shlex
 import shutil
 import sys
 import tempfile
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -20,10 +21,9 @@ from raftkv.cli import interrupts
 from raftkv.cli.commands.backing_up import bytes_bar, os_error_text, shown, size_text, terminated_as_by_ctrl_c
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
-from raftkv.cli.forms import ranges, shards_text
+from raftkv.cli.forms import printable, ranges, shards_text
 from raftkv.cli.results import count
 from raftkv.cli.salvage import report
-from raftkv.machines.rows import UnknownRowFormat
 from raftkv.salvage import sources, writing
 from raftkv.salvage.copies import Workspace
 from raftkv.salvage.findings import Findings, examine
@@ -33,6 +33,8 @@ from raftkv.storage.errors import DiskFailed, StorageError
 from raftkv.storage.rocks import RocksEngine
 
 STREAM = "-"
+NO_BACKUP = "no backup was made"
+SCRATCH_PREFIX = "raftkv-backup-"
 
 
 class Request(NamedTuple):
@@ -53,22 +55,35 @@ def run(request: Request) -> None:
     try:
         interrupts.run(_salvage(request))
     except KeyboardInterrupt:
-        raise LocalFailure("salvage: interrupted; no backup was made", ExitCode.INTERRUPTED) from None
-    except DiskFailed as error:
-        raise LocalFailure(f"salvage: {error.path}: {error.reason}; check $TMPDIR; no backup was made") from None
-    except (BackupError, StorageError, UnknownRowFormat) as error:
-        raise LocalFailure(f"salvage: {error}; no backup was made") from None
+        raise LocalFailure(f"salvage: interrupted; {NO_BACKUP}", ExitCode.INTERRUPTED) from None
     except OSError as error:
-        where = "standard output" if request.target == STREAM else request.target or tempfile.gettempdir()
-        raise LocalFailure(f"salvage: {os_error_text(error, where)}; no backup was made") from None
+        raise LocalFailure(f"salvage: {_os_error_text(error)}; {NO_BACKUP}") from None
+    except (BackupError, StorageError) as error:
+        raise LocalFailure(f"salvage: {error}; {NO_BACKUP}") from None
+
+
+def _temporary_root() -> Path:
+    """`gettempdir` alone would write a test file into $TMPDIR, which may be inside a source."""
+    return Path(os.environ.get("TMPDIR") or tempfile.gettempdir())
+
+
+def _os_error_text(error: OSError) -> str:
+    """Describe an error in a source or the target, or else in the working copies, whose names would only confuse."""
+    root = _temporary_root().absolute()
+    if error.filename is not None and not str(error.filename).startswith(str(root / SCRATCH_PREFIX)):
+        return os_error_text(error, "")
+    reason = error.reason if isinstance(error, DiskFailed) else error.strerror or error
+    return f"can't write working copies in {root} ({reason}): set TMPDIR to another directory"
 
 
 async def _salvage(request: Request) -> None:
-    directories = sources.find([Path(each) for each in request.directories])
-    writing.check_outside(Path(tempfile.gettempdir()), directories)
-    target = None if request.target in (None, STREAM) else Path(str(request.target))
+    directories = sources.find([_path(each) for each in request.directories])
+    writing.check_outside(_temporary_root(), directories, "set TMPDIR to another directory")
+    if shown(_temporary_root()) != str(_temporary_root()):  # RocksDB would refuse every copy, as if it were damaged
+        raise BackupError(f"{shown(_temporary_root())} is not a UTF-8 name: set TMPDIR to another directory")
+    target = None if request.target in (None, STREAM) else _path(str(request.target))
     if target is not None:
-        writing.check_outside(target, directories)
+        writing.check_outside(target, directories, "choose another directory")
         writing.check_target(target)
     async with AsyncExitStack() as cleanup:
         cleanup.enter_context(terminated_as_by_ctrl_c())
@@ -78,26 +93,44 @@ async def _salvage(request: Request) -> None:
         root = str(cleanup.enter_context(scratch_directory()))
         workspace = Workspace(disk, root, partial(engine, compacts=False), partial(engine, read_only=True))
         with progress("Salvage", None, counted=False) as show:
-            findings = await cleanup.enter_async_context(examine(found, workspace, request.shards, partial(show, 0)))
+            examining = examine(found, workspace, request.shards, lambda step: show(0, printable(os.fsencode(step))))
+            findings = await cleanup.enter_async_context(examining)
         await _report_and_write(request, findings, target)
 
 
+def _path(name: str) -> Path:
+    return Path(os.path.expanduser(name))  # noqa: PTH111 - Path's own fails for an unknown user
+
+
 async def _report_and_write(request: Request, findings: Findings, target: Path | None) -> None:
-    say = partial(print, file=sys.stderr if request.target == STREAM else sys.stdout, flush=True)
     fields = report.fields_of(findings)
     if not request.as_json:
-        say(*report.lines_of(findings), sep="\n")
-    try:
-        if request.target is not None:
+        _say(request, report.lines_of(findings), NO_BACKUP)
+    lines, standing = [], NO_BACKUP
+    if request.target is not None:
+        try:
             _check_missing(request, findings)
             manifest = await _write(findings, target)
-            fields |= {"manifest": manifest and shown(manifest), "bytes": findings.manifest.size_bytes}
-            if not request.as_json:
-                say("", *_closing_lines(findings, manifest), sep="\n")
-        fields["ok"] = True
-    finally:
-        if request.as_json:
-            say(json.dumps({"ok": False, **fields}))
+        except BaseException:
+            with suppress(LocalFailure):
+                _say(request, [json.dumps({"ok": False, **fields})] if request.as_json else [], NO_BACKUP)
+            raise
+        fields |= {"manifest": manifest and shown(manifest), "bytes": findings.manifest.size_bytes}
+        lines, standing = ["", *_closing_lines(findings, manifest)], "the backup is complete"
+    _say(request, [json.dumps({"ok": True, **fields})] if request.as_json else lines, standing)
+
+
+def _say(request: Request, lines: list[str], standing: str) -> None:
+    """Print to standard output, or to standard error beside a stream. Raise LocalFailure, ending with `standing`."""
+    stream = sys.stderr if request.target == STREAM else sys.stdout
+    if stream is None or not lines:
+        return
+    try:
+        text = "\n".join(lines).encode(stream.encoding, "backslashreplace").decode(stream.encoding)
+        print(text, file=stream, flush=True)
+    except OSError as error:
+        if request.target != STREAM and not (request.target is None and isinstance(error, BrokenPipeError)):
+            raise LocalFailure(f"salvage: {os_error_text(error, 'standard output')}; {standing}") from None
 
 
 def _check_missing(request: Request, findings: Findings) -> None:
@@ -113,7 +146,7 @@ def _check_missing(request: Request, findings: Findings) -> None:
 
 
 def _check_space(target: Path, size_bytes: int) -> None:
-    free_bytes = shutil.disk_usage(next(path for path in (target, *target.absolute().parents) if path.exists())).free
+    free_bytes = shutil.disk_usage(writing.nearest_existing(target)).free
     if free_bytes < size_bytes:
         raise BackupError(
             f"{target} needs {size_text(size_bytes)}, but its disk has {size_text(free_bytes)} free: free some disk "
@@ -127,18 +160,23 @@ async def _write(findings: Findings, target: Path | None) -> Path | None:
     with progress("Computing checksums", None, counted=False):
         await findings.describe_files()
     with bytes_bar("Writing", findings.manifest.size_bytes) as advance:
-        if target is not None:
-            return await writing.write(findings, target, advance)
-        await write_stream(findings, sys.stdout.fileno(), advance)
-        return None
+        try:
+            if target is not None:
+                return await writing.write(findings, target, advance)
+            await write_stream(findings, sys.stdout.fileno(), advance)
+        except OSError as error:
+            raise BackupError(os_error_text(error, "standard output" if target is None else str(target))) from None
+    return None
 
 
 def _closing_lines(findings: Findings, manifest: Path | None) -> list[str]:
     summary = f"{count(sum(findings.keys), 'key')}, {size_text(findings.manifest.size_bytes)}"
-    backup = "FILE" if manifest is None else shlex.quote(shown(manifest.parent))
+    directory = "FILE" if manifest is None else printable(os.fsencode(manifest.parent))
+    backup = shlex.quote(f"./{directory}" if directory.startswith("-") else directory)
     users = " --users" if findings.contents.users else ""
-    held = [number for number, holding in enumerate(findings.holdings) if holding.gid]
+    held = sorted((*findings.shards(Condition.COMPLETE), *findings.shards(Condition.STALE)))
     step = f"start a new cluster, join its groups, and run `raftkv-ctl restore {backup}{users}`"
     if findings.shards(Condition.OMITTED):
         step = f"declare the group lost, and run `raftkv-ctl restore {backup} --shards {ranges(held)}`"
-    return [f"OK {summary}" if manifest is None else f"OK {shown(manifest)}: {summary}", f"Next: {step}."]
+    where = "" if manifest is None else f"{printable(os.fsencode(manifest))}: "
+    return [f"OK {where}{summary}", f"Next: {step}."]
