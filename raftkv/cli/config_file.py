@@ -36,6 +36,7 @@ class Config:
             **{name: dict(client) for name in ("bench", "health", "top")},
             **{name: dict(self.daemon) for name in DAEMONS},
             "local": {"status": output},
+            "salvage": output,
         }
 
 

@@ -169,6 +169,11 @@ def test_every_key_of_the_daemons_is_an_option_of_one() -> None:
             assert name == "health" or set(defaults[name]) <= own
 
 
+def test_salvage_takes_only_the_output_format_from_the_file() -> None:
+    config = Config(Path("f"), {"output": "json", "timeout": "1"})
+    assert config.click_defaults()["salvage"] == {"output": "json"}
+
+
 def _command(name: str) -> click.Command:
     command = _root().get_command(click.Context(click.Command("raftkv")), name)
     assert command is not None
