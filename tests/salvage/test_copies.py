@@ -223,6 +223,9 @@ def later_log(directory: Path) -> None:
 @pytest.mark.parametrize("change", [later_level, later_identity, later_log])
 def test_a_directory_of_a_later_release_is_refused(data: Path, change: Callable) -> None:
     change(data / "shardkv-1-0")
-    with unchanged(data), pytest.raises(LocalFailure, match=r"run (release 9.0.0|the release that wrote it)") as failure:
+    with (
+        unchanged(data),
+        pytest.raises(LocalFailure, match=r"run (release 9.0.0|the release that wrote it)") as failure,
+    ):
         salvage(*data.glob("shardkv-1-*"), to=data.parent / "backup")
     assert str(data / "shardkv-1-0") in str(failure.value) and not (data.parent / "backup").exists()
