@@ -13,6 +13,7 @@
                 a client that takes backups, each checked as a read of every key
     restore_workload
                 an interrupted restore, and a client that checks its atomicity
+    salvage/    salvage from power-failure images of the disks, checked against a plain replay and the history
     auth/       an admin who grants and revokes, and clients that try what they must not be allowed
     watch/      watchers, writers and lock holders, checked against the committed changes
     recorder    records the history of client operations

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from raftkv.backup.contents import Contents
@@ -24,7 +24,7 @@ from raftkv.sim.check.history import Operation, Output, Status, Step
 from raftkv.sim.disk import Media, SimDisk
 from raftkv.sim.process import ClientProcess
 from raftkv.sim.scenario import BackupPlan, draw
-from raftkv.sim.txn_workload import START_BALANCE, TxnRecorder, elements_of
+from raftkv.sim.txn_workload import START_BALANCE, Recorder, TxnRecorder, elements_of
 from raftkv.sim.workload import Workload
 from raftkv.storage.disk import join
 from raftkv.storage.memory import MemoryEngine
@@ -89,21 +89,36 @@ class BackupUser:
             self._recorder.probes.hit("backup of a moving shard")
 
     def _check(self, contents: Contents, began_ns: int, ended_ns: int) -> None:
-        found: dict[bytes, bytes] = {}
-        for _, pair in contents.pairs():
-            if pair.key in found:
-                self._transactions.violate(f"BackupHasKeysOnce: {pair.key!r} is there twice")
-            found[pair.key] = pair.value
-        recorder, transactions = self._recorder, self._transactions
-        host = self._process.host
-        for key in self._workload.keys:
-            read = Operation.get(recorder.name(host), key, Output.read(found.get(key)), began_ns, ended_ns)
-            recorder.history.add(read)
-        plan = transactions.plan
-        if not plan.users:
-            return
-        lists = [*transactions.full, *transactions.lists]
-        steps = [Step.read(key, elements_of(found.get(key, b""))) for key in lists]
-        recorder.history.add(Operation.txn(recorder.name(host), steps, began_ns, ended_ns, Status.OK))
-        transactions.check_bank([int(found.get(b"b%d" % number, START_BALANCE)) for number in range(plan.accounts)])
-        transactions.check_ring([int(found.get(b"r%d" % i, (i + 1) % plan.ring)) for i in range(plan.ring)])
+        found, host = pairs_of(contents, self._transactions.violate), self._process.host
+        reads = read_keys(self._recorder, host, found, self._workload.keys, began_ns, ended_ns)
+        for read in reads + read_transactions(self._transactions, host, found, began_ns, ended_ns):
+            self._recorder.history.add(read)
+
+
+def pairs_of(contents: Contents, violate: Callable[[str], None]) -> dict[bytes, bytes]:
+    found: dict[bytes, bytes] = {}
+    for _, pair in contents.pairs():
+        if pair.key in found:
+            violate(f"BackupHasKeysOnce: {pair.key!r} is there twice")
+        found[pair.key] = pair.value
+    return found
+
+
+def read_keys(
+    recorder: Recorder, host: str, found: Mapping[bytes, bytes], keys: Sequence[bytes], began_ns: int, ended_ns: int
+) -> list[Operation]:
+    """Return a read of each of the plain `keys` in a backup's pairs."""
+    return [Operation.get(recorder.name(host), key, Output.read(found.get(key)), began_ns, ended_ns) for key in keys]
+
+
+def read_transactions(
+    transactions: TxnRecorder, host: str, found: Mapping[bytes, bytes], began_ns: int, ended_ns: int
+) -> list[Operation]:
+    """Check the bank and the ring in a backup's pairs, and return a transaction that reads all lists, if any."""
+    plan = transactions.plan
+    if not plan.users:
+        return []
+    transactions.check_bank([int(found.get(b"b%d" % number, START_BALANCE)) for number in range(plan.accounts)])
+    transactions.check_ring([int(found.get(b"r%d" % i, (i + 1) % plan.ring)) for i in range(plan.ring)])
+    steps = [Step.read(key, elements_of(found.get(key, b""))) for key in [*transactions.full, *transactions.lists]]
+    return [Operation.txn(transactions.recorder.name(host), steps, began_ns, ended_ns, Status.OK)]

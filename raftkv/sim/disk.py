@@ -131,6 +131,13 @@ class Media:
         self._settle(whole, None, {})
         return whole
 
+    def after_power_loss(self, rng: random.Random) -> Media:
+        """Return another disk with what a power failure would leave of this one now."""
+        image = Media(rng, self.profile)
+        image.root, image.journal = copy.deepcopy((self.root, self.journal))
+        image.forget_unsynced()
+        return image
+
     def replace(self, root: Directory | None) -> Directory:
         """Put another disk into the machine, or an empty one for None. Return the former one, with its page cache."""
         before, self.root = self.root, root if root is not None else Directory()

@@ -99,6 +99,22 @@ NAMED = (
     "guarded write committed",
     "stale holder's write refused",
     "lock taken over from an expired holder",
+    "salvage from majorities",
+    "salvage from stale survivors",
+    "salvage: frozen holder",
+    "salvage: two copies of a shard",
+    "salvage: partial import",
+    "salvage: missing shard",
+    "salvage: longer log of an older term",
+    "salvage: uncommitted tail",
+    "salvage: membership change in progress",
+    "salvage: transaction committed",
+    "salvage: transaction aborted",
+    "salvage: transaction in doubt",
+    "salvage: transaction partial",
+    "salvage: torn transaction without evidence",
+    "salvage: a group has no majority",
+    "salvage: skipped after the last group left",
 )
 
 KNOWN = tuple(dict.fromkeys((*LOGGED.values(), *NAMED, *(f"client got {name}" for name in ERRORS))))

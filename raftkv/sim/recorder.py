@@ -90,6 +90,10 @@ class Recorder:
         self.failed += status is Status.FAIL
         self.unknown += status is Status.UNKNOWN
 
+    def in_flight(self) -> list[Operation]:
+        """Return the open writes, whose outcome would be unknown if the run ended now."""
+        return [operation for operation in self._open.values() if operation.kind is not Kind.GET]
+
     def give_up(self, host: str) -> None:
         """End the open operations of a process that is gone: nobody will hear what became of them."""
         for key, operation in list(self._open.items()):

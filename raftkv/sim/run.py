@@ -21,6 +21,7 @@ from raftkv.sim.cluster import Cluster
 from raftkv.sim.nemesis import Nemesis
 from raftkv.sim.probes import Probes, listening
 from raftkv.sim.process import ClientProcess
+from raftkv.sim.salvage.workload import SalvageWorkload
 from raftkv.sim.scenario import Scenario
 from raftkv.sim.scheduler import VirtualTimeStandsStill
 from raftkv.sim.workload import read_all_transactions, read_everything
@@ -121,6 +122,9 @@ class _Run:
         cluster, scenario = self.cluster, self.cluster.scenario
         cluster.start()
         self.nemesis.start()
+        salvage = SalvageWorkload(cluster, check)
+        if scenario.backups.salvage_every_s[1]:
+            cluster.stranger(salvage.main)
         self._until(scenario.virtual_seconds)
         self._wait(self._enough, 2 * scenario.virtual_seconds)
         if cluster.violations:
@@ -137,7 +141,7 @@ class _Run:
                 cluster.violate(f"NotWell: {scenario.liveness_seconds:g} s after healing: {cluster.trouble()}")
             return
         self.report.healed_after_s = self.scheduler.now - healed_at
-        if not self._wait(lambda: cluster.workload.quiet, self.scheduler.now + QUIET_TIMEOUT_S):
+        if not self._wait(lambda: cluster.workload.quiet and not salvage.is_busy, self.scheduler.now + QUIET_TIMEOUT_S):
             if not cluster.violations:
                 cluster.violate("NotWell: clients still wait for their last operations")
             return

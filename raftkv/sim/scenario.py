@@ -142,6 +142,8 @@ class BackupPlan:
     every_s: Range = (0.0, 0.0)
     restored_pairs: int = 0
     """The cluster begins with the restore of a backup that has so many pairs; at 0 it begins empty."""
+    salvage_every_s: Range = (0.0, 0.0)
+    """The interval between salvages from images of the disks; at 0 there are none. It excludes backups and expiry."""
 
 
 @dataclass(frozen=True)

@@ -127,6 +127,11 @@ class TxnRecorder:
             self.full.append(key)
             self.lists[self.lists.index(key)] = b"l%d" % (len(self.lists) + len(self.full) - 1)
 
+    def in_flight(self) -> list[Operation]:
+        """Return the open transactions that may be committed, whose outcome would be unknown if the run ended now."""
+        committing = [opened for opened in self._open.values() if opened.steps and opened.may_be_committed]
+        return [opened.operation(None, Status.UNKNOWN) for opened in committing]
+
     def give_up(self, host: str) -> None:
         """End the open transactions of a process that is gone: nobody will hear what became of them."""
         for key, opened in list(self._open.items()):

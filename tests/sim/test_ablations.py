@@ -16,6 +16,7 @@ from tests.sim.member_ablations import MEMBER_ABLATIONS
 from tests.sim.move_ablations import MOVE_ABLATIONS
 from tests.sim.readiness_ablations import READINESS_ABLATIONS
 from tests.sim.redis_ablations import REDIS_ABLATIONS
+from tests.sim.salvage_ablations import SALVAGE_ABLATIONS
 from tests.sim.txn_ablations import TXN_ABLATIONS
 from tests.sim.watch_ablations import WATCH_ABLATIONS
 
@@ -32,6 +33,7 @@ ABLATIONS = (
     | COUNTER_ABLATIONS
     | AUTH_ABLATIONS
     | WATCH_ABLATIONS
+    | SALVAGE_ABLATIONS
 )
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")
@@ -68,6 +70,9 @@ LIKELY_SEEDS = {
     "no watch reset after a snapshot install": 7,
     "watch progress without a quorum": 2,
     "cut-off watch reports no error": 4,
+    "salvage ranks logs by length": 5,
+    "salvage takes a partial import": 3,
+    "salvage doesn't count votes": 8,
 }
 """Seeds that are tried first, which saves minutes. When a change gives them other histories, the rest is searched."""
 
