@@ -119,6 +119,8 @@ def describe(error: BaseException, *, controllers: tuple[str, ...] = (), command
     if exit_code_of(error) is ExitCode.UNAVAILABLE and controllers and not names_address:
         text = f"{text} (controllers {', '.join(controllers)})"
     advice = _advice_if_nothing_listens(details) or _advice(error)
+    if command == "Status" and isinstance(error, errors.Unavailable):
+        advice = f"{advice}; if the controllers' disks are lost, see docs/recovery.md".removeprefix("; ")
     if not advice:
         return text
     return f"{text.rstrip('.')}; {advice}"
