@@ -187,9 +187,12 @@ async def _check_gone(client: Asked, role: str, groups: Mapping[int, Sequence[st
     """Raise BadRequest if a replica of these groups answers that still has its data directory."""
     for gid, address in (await living(client, role, groups)).items():
         name = f"group {gid}" if role == "shardkv" else f"coordinator group {gid}"
+        then = "if you accept losing its data"
+        if role == "shardkv":
+            then = "and save its data with `raftkv salvage` for `raftkv-ctl Restore --shards`; see docs/recovery.md"
         raise BadRequest(
             f"{name} responds at {address}, so its disks are not all lost; restart a majority of its replicas, or stop "
-            "this replica too if you accept losing its data"
+            f"this replica too {then}"
         )
 
 

@@ -399,9 +399,22 @@ def replicas_of(
                 )
     if leader is None:
         problems.append(f"{name}: no leader")
+        if _lacks_majority(view):
+            notices.append(f"{name}: no majority; restart the replicas, or see docs/recovery.md")
     else:
         problems += [f"{name}: {problem}" for problem in _behind(leader, view)]
     return replicas
+
+
+def _lacks_majority(view: View) -> bool:
+    """Return whether too few voters respond with their data to elect a leader. A group that bootstraps has no data."""
+    members = view.members
+    if members is None:
+        return True
+    if all(answer["state"] == UNFORMED for answer in view.answers.values()):
+        return any(answer.get("admission") for answer in view.answers.values())
+    answers = [view.answer_of(member) for member in members.members if member.votes]
+    return sum(answer is not None and answer["state"] != UNFORMED for answer in answers) < members.quorum
 
 
 def _change_of(address: str, members: Members | None) -> str | None:

@@ -94,6 +94,12 @@ def lines_of(forecast: Forecast) -> list[str]:
     if forecast.silent:
         silent = ", ".join(map(str, forecast.silent))
         lines.append(f"former groups not responding: {silent}; their copies of these shards are also lost")
+    if forecast.shards:
+        restore = f"raftkv-ctl Restore BACKUP --shards {ranges(forecast.shards)}"
+        lines.append(
+            f"to refill the empty shards afterwards, run `{restore}`; `raftkv salvage` makes a backup from a remaining "
+            "data directory; see docs/recovery.md"
+        )
     return lines or [f"no data is lost with {groups}: other groups hold all shards"]
 
 

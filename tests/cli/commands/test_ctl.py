@@ -206,6 +206,35 @@ def test_coordinators_count() -> None:
         "the coordinators: the replica at t:1 is down",
         "the coordinators: no leader",
     ]
+    assert "the coordinators: no majority; restart the replicas, or see docs/recovery.md" in health(fake).notices
+
+
+EMPTY = {"state": "unformed", "admission": "it waits to be admitted"}
+
+
+@pytest.mark.parametrize(("gid", "name"), [(0, "the controllers"), (1, "group 1")])
+@pytest.mark.parametrize(
+    ("replicas", "is_lost"),
+    [
+        ([{}, None, None], True),
+        ([{}, EMPTY, EMPTY], True),
+        ([EMPTY, EMPTY, EMPTY], True),
+        ([{}, {}, None], False),
+        ([{"state": "leader"}, None, None], False),
+        ([{"state": "unformed"}, {"state": "unformed"}, None], False),
+    ],
+    ids=["two down", "two empty", "all empty", "election", "followers unreachable from here", "bootstrap"],
+)
+def test_a_group_without_a_majority_points_to_disaster_recovery(
+    gid: int, name: str, replicas: list[dict[str, str] | None], is_lost: bool
+) -> None:
+    fake = healthy()
+    for replica, changes in enumerate(replicas):
+        del fake.statuses[f"g{gid}:{replica + 1}"]
+        if changes is not None:
+            fake.statuses[f"g{gid}:{replica + 1}"] = {**answer(gid, replica, "follower"), **changes}
+    pointers = [notice for notice in health(fake).notices if "recovery" in notice]
+    assert pointers == [f"{name}: no majority; restart the replicas, or see docs/recovery.md"] * is_lost
 
 
 def test_a_group_without_a_leader() -> None:

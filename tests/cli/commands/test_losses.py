@@ -16,6 +16,10 @@ from raftkv.client.losses import Forecast
 from raftkv.machines.shard_map import ShardMap
 from tests.cli.fakes import FakeControllers, Shell
 
+REFILL = (
+    "to refill the empty shards afterwards, run `raftkv-ctl Restore BACKUP --shards {}`; `raftkv salvage` makes a "
+    "backup from a remaining data directory; see docs/recovery.md"
+)
 LOST = Forecast("shardkv", (2,), 3, shards=(2, 3))
 DOUBTFUL = Forecast("coordinator", (1,), 3, in_doubt=2)
 
@@ -42,6 +46,7 @@ def test_what_is_lost_is_shown_before_the_question(capsys: pytest.CaptureFixture
     assert run(shell, preview_of(call)) is ExitCode.DONE
     assert shell.out.getvalue() == b""
     shown = "raftkv-ctl: shards 2-3 restart empty: their data is lost with group 2\n"
+    shown += f"raftkv-ctl: {REFILL.format('2-3')}\n"
     assert capsys.readouterr().err == shown
     question = "Leave 2 --lost: data held only by these groups is permanently lost. Continue? (y/N) "
     assert question_about(call) == question
@@ -102,7 +107,9 @@ def test_every_forecast_has_its_lines() -> None:
         "shards 5-6 revert to the copy that group 1 had at the handoff: later writes are lost",
         "shards 7 revert to the copy that group 3 had at the handoff: later writes are lost",
         "former groups not responding: 9; their copies of these shards are also lost",
+        REFILL.format("0-1"),
     ]
+    assert len(lines_of(forecast._replace(shards=(), silent=()))) == 2, "a backup may be older than the kept copies"
     assert lines_of(Forecast("shardkv", (2,), 3)) == ["no data is lost with group 2: other groups hold all shards"]
     assert lines_of(DOUBTFUL)[0] == "at most 2 transactions in doubt, which `raftkv-ctl Txns` shows as prepared"
     assert len(lines_of(DOUBTFUL._replace(in_doubt=0))) == 1

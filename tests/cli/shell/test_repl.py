@@ -258,7 +258,8 @@ def test_what_loses_data_is_asked_for(tmp_path: Path) -> None:
         for answer, is_done in [("n" + ENTER, False), ("y" + ENTER, True)]:
             rig.type("leave 2 --lost --no-wait" + ENTER)
             await rig.until(lambda: rig.screen.lines()[-1].endswith("Continue? (y/N)"))
-            assert "shards 3-4 restart empty: their data is lost with group 2" in rig.screen.lines()[-2]
+            shown = " ".join(rig.screen.lines()).rpartition("leave 2 --lost")[2]
+            assert "shards 3-4 restart empty: their data is lost with group 2" in shown and "--shards 3-4" in shown
             rig.type(answer)
             await rig.until_last(prompt)
             assert ("give up" in dict(client.calls)) == is_done
