@@ -102,11 +102,10 @@ class Copy:
         self._disk.make_directory(self.engine_directory)
         self._disk.write_durably(join(self._directory, "identity"), self._identity.encode())
         self._disk.write_durably(join(self._directory, "CURRENT"), b"1\n")
-        self.damage += self._copy_log(self._wal)
+        self.damage += self._copy_log()
         self._copy_engine()
         try:
             with closing(self._open()) as store:
-                self._check_log_end(store)
                 yield store
         except DAMAGE as error:
             raise Unusable(self.explain(error)) from None
@@ -166,15 +165,15 @@ class Copy:
 
     # ---- copying
 
-    def _copy_log(self, target: str) -> list[str]:
+    def _copy_log(self) -> list[str]:
         """Return the damage that recovery would take for a torn write. Segments are created at their full size."""
         disk, directory = self._source.disk, join(self._source.path, "wal")
         damage = []
-        self._disk.make_directory(target)
+        self._disk.make_directory(self._wal)
         for name in disk.list(directory) if disk.is_directory(directory) else ():
             if name.endswith(".wal") and name.removesuffix(".wal").isdecimal():
                 data = _read(disk, join(directory, name)) or b""  # an unreadable one fails as an empty one does
-                self._disk.write_durably(join(target, name), data)
+                self._disk.write_durably(join(self._wal, name), data)
                 with suppress(Bad):
                     if len(data) < decode_segment_header(data[:BLOCK_BYTES]).size_bytes:
                         damage.append(f"wal/{name} is truncated at byte {len(data)}")
@@ -229,19 +228,6 @@ class Copy:
                     self._disk.remove_tree(self._wal)
                     Wal.open(self._disk, self._wal, segment_bytes=4 * BLOCK_BYTES)[0].close()
                     has_log = False
-
-    def _check_log_end(self, store: Store) -> None:
-        """Note if the log ended before the engine's state, which `Store.open` repairs silently.
-
-        A crash rarely leaves that. A lost last segment usually does, and it may have had acknowledged entries.
-        """
-        if store.start_index and not store.entries and not self.damage:
-            directory = join(self._directory, "unrepaired")
-            self._copy_log(directory)
-            with closing(Wal.open(self._disk, directory, may_create=False)[0]) as wal:
-                if wal.last_index < store.start_index:
-                    self.damage.append(f"its log ends at entry {wal.last_index}, but its engine at {store.start_index}")
-            self._disk.remove_tree(directory)
 
     def _segment_after_gap(self) -> str | None:
         names = [name for name in self._disk.list(self._wal) if name.endswith(".wal")]

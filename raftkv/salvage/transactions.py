@@ -26,7 +26,7 @@ from raftkv.machines.locks import Prepared, outcome_key, unpack_outcome
 from raftkv.machines.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.rows import RECORD_PREFIX, prefix_end
 from raftkv.machines.shards import Shard
-from raftkv.machines.txn_commands import TXN_PREPARE, TXN_VOTE, make_txid, refuse_txn_shape, txid_ms
+from raftkv.machines.txn_commands import TXN_COMMIT, TXN_PREPARE, TXN_VOTE, make_txid, refuse_txn_shape, txid_ms
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.storage.engine import StorageEngine
@@ -65,12 +65,16 @@ class _Trace(NamedTuple):
 
 
 def logged_votes(commands: Iterable[list[Any]]) -> list[bytes]:
-    """Return the txid, shards and written keys of each vote in a log: sorted, and packed to save memory."""
+    """Return the txid, shards and written keys of each vote and multi-shard commit in a log: sorted and packed."""
     packed = []
     for command in commands:
-        if command[0] in (TXN_PREPARE, TXN_VOTE) and refuse_txn_shape(command, 0, PRESENT.highest) is None:
-            keys = [key for _, _, writes in command[-1] for key, _ in writes]
-            packed.append(command[1] + msgpack.packb([command[4] if command[0] == TXN_VOTE else [], keys]))
+        number, parts = command[0], command[-1]
+        if number not in (TXN_COMMIT, TXN_PREPARE, TXN_VOTE) or refuse_txn_shape(command, 0, PRESENT.highest):
+            continue
+        named = command[4] if number == TXN_VOTE else [part[0] for part in parts] if number == TXN_COMMIT else []
+        if len(named) != 1:
+            keys = [key for _, _, writes in parts for key, _ in writes]
+            packed.append(command[1] + msgpack.packb([named, keys]))
     return sorted(packed)
 
 

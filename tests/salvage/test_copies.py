@@ -99,6 +99,9 @@ def test_a_log_is_used_up_to_the_damage(data: Path, whole: dict, harm: Callable,
             asyncio.run(apply_all(store))
     harm(segments(directory)[position])
     report, pairs = salvaged(data, "0")
+    if is_last and harm is Path.unlink:  # an engine that is ahead of its log, as after a power failure
+        assert pairs == whole and report["problems"] == []
+        return
     [problem] = report["problems"]
     assert problem["problem"].startswith("damaged: ") and report["groups"][0]["voters_read"] == 0
     assert pairs.keys() >= whole.keys() & FLUSHED.keys()

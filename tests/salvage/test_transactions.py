@@ -120,6 +120,14 @@ def test_a_transaction_within_one_group_is_not_reported() -> None:
     check(salvage(group(0, 2, "").then([op.TXN_COMMIT, TXID, [[0, [], [[A, b"new"]]]]])), None, {A}, True)
 
 
+def test_a_commit_in_one_group_is_partial_if_a_shard_has_moved_to_a_lost_group() -> None:
+    commit = [op.TXN_COMMIT, TXID, [[0, [], [[A, b"new"]]], [1, [], [[B, b"new"]]]]]
+    log = Log(1).then(config(1, 1, 1, also=[2]), commit, config(2, 1, 2), [op.EXPORT_LIST, 1, 2, 2, 1])
+    list_id = len(log.entries)
+    log = log.then([op.EXPORT_ASK, 1, 2, 2, 1, list_id, list_id], [op.EXPORT_RELEASE, 1, 2, 2])
+    assert salvage(log).transactions == [Transaction(TXID, Verdict.PARTIAL, [0], [1], sorted(BOTH))]
+
+
 def test_a_shard_that_was_declared_lost_may_have_voted() -> None:
     check(salvage(group(0, 2, "yes").then(lossy(config(2, 1, 1), [2], [1]))), "in doubt", set(), False)
 

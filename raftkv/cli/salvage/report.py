@@ -70,7 +70,7 @@ def _group_object(survivor: Survivor) -> dict[str, Any]:
 
 def lines_of(findings: Findings) -> list[str]:
     survivors = table(
-        ("SURVIVOR", "VOTERS", "LAST INDEX", "CLUSTER TIME", "MODIFIED", "DIRECTORY"),
+        ("SURVIVOR", "VOTERS", "LAST INDEX", "MODIFIED", "DIRECTORY"),
         map(_survivor_row, findings.survivors),
     )
     problems = [_text(f"{path} is {text}") for path, text in findings.problems.items()]
@@ -92,7 +92,6 @@ def _survivor_row(survivor: Survivor) -> list[str]:
         f"{group}/{survivor.candidate.identity.replica}",
         f"{survivor.voters_read} of {survivor.voters}",
         str(survivor.applied.index),
-        f"{survivor.map_time_ms / 1000:.1f} s",
         utc_text(source.modified_ms),
         _text(source.path),
     ]
