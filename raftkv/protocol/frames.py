@@ -17,6 +17,8 @@ from raftkv.protocol.limits import ARRAY_LEN_MAX, FRAME_BYTES_MAX, MAP_LEN_MAX
 
 LENGTH = struct.Struct(">I")
 LENGTH_BYTES = LENGTH.size
+LARGE_BYTES_MIN = 16 * 1024
+"""A frame of this size that arrives in pieces is decoded in the buffer that collects them, which saves two copies."""
 
 TLS_RECORDS = (0x1503, 0x1603)
 """The first two bytes of an alert and of a hello of TLS (RFC 8446, 5.1). They show that the other end speaks TLS: as a
@@ -84,13 +86,24 @@ class FrameParser:
         """Return the frames that `data` completes, in order. Raise Malformed if `error` is set already."""
         if self.error is not None:
             raise self.error
-        if self._rest:
-            self._rest += data
-            if len(self._rest) < self._wanted_bytes:
-                return []
-            data = bytes(self._rest)
-            self._rest = bytearray()
         frames: list[list[Any]] = []
+        if self._rest:
+            missing = self._wanted_bytes - len(self._rest)
+            if len(data) < missing:
+                self._rest += data
+                return frames
+            if self._wanted_bytes < LARGE_BYTES_MIN:
+                data = b"".join((self._rest, data))
+            else:
+                self._rest += memoryview(data)[:missing]
+                try:
+                    frames.append(decode_body(memoryview(self._rest)[LENGTH_BYTES:]))
+                except Malformed as error:
+                    self._fail(error)
+                    return frames
+                self._bytes_max = self._bytes_max_later
+                data = data[missing:]
+            self._rest = bytearray()
         position = 0
         size = len(data)
         self._wanted_bytes = LENGTH_BYTES
@@ -111,9 +124,13 @@ class FrameParser:
                 frames.append(decode_body(data[start:position]))
                 self._bytes_max = self._bytes_max_later
         except Malformed as error:
-            error.__context__ = None  # its traceback, like this one's, holds the frame and this parser
-            self.error = error.with_traceback(None)
+            self._fail(error)
             return frames
         if position < size:
             self._rest += data[position:] if position else data
         return frames
+
+    def _fail(self, error: Malformed) -> None:
+        error.__context__ = None  # its traceback, like this one's, holds the frame and this parser
+        self.error = error.with_traceback(None)
+        self._rest = bytearray()

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.protocol.errors import Malformed, TooLarge
-from raftkv.protocol.frames import FrameParser, decode_body, encode_frame
+from raftkv.protocol.frames import LARGE_BYTES_MIN, FrameParser, decode_body, encode_frame
 from raftkv.protocol.limits import ARRAY_LEN_MAX, FRAME_BYTES_MAX, MAP_LEN_MAX
 from tests.protocol.refused_frames import ENDS, kept_share
 
@@ -180,6 +180,17 @@ def test_a_broken_stream_can_not_be_fed_again() -> None:
     assert parser.error is not None
     with pytest.raises(Malformed):
         parser.feed(encode_frame([1]))
+
+
+@pytest.mark.parametrize("first_cut", [2, 9, 5_000])
+@pytest.mark.parametrize("beyond", [-1, 0, 1, 6])
+def test_a_large_frame_in_pieces(first_cut: int, beyond: int) -> None:
+    frames: list[list[Any]] = [[1], [random.Random(1).randbytes(LARGE_BYTES_MIN)], [2]]
+    small, large, last = map(encode_frame, frames)
+    cuts = [len(small) + first_cut, 6_000, len(small + large) + beyond]
+    assert parse(small + large + last, cuts) == (frames, None)
+    found, error = parse(small + large[:4] + b"\xc1" + large[5:] + last, cuts)
+    assert found == [[1]] and isinstance(error, Malformed)
 
 
 def test_many_small_frames_in_odd_pieces() -> None:
