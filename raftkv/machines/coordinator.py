@@ -125,8 +125,11 @@ class CoordinatorMachine(Leveled):
 
     # ---- what a shell asks
 
-    def decode(self, data: bytes) -> list[Command]:
+    def decode(self, data: bytes | memoryview) -> list[Command]:
         return decode_commands(data)
+
+    def is_loading(self) -> bool:
+        return False
 
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:
         return []

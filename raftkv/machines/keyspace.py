@@ -128,8 +128,9 @@ class Keyspace:
         """Yield the pairs from key `start` on that haven't expired at `clock_ms`, ascending. Locks are ignored."""
         base = shard.value_prefix
         for row_key, row in engine.scan(base + start, prefix_end(base)):
-            expires_ms = expiry_of(row)
-            if not 0 < expires_ms <= clock_ms:
+            if not row[0]:
+                yield Pair(row_key[len(base) :], row[VALUE_HEADER_BYTES:], 0)  # `unpack_value`, inlined
+            elif not 0 < (expires_ms := expiry_of(row)) <= clock_ms:
                 yield Pair(row_key[len(base) :], unpack_value(row)[0], expires_ms and expires_ms - clock_ms)
 
     def stored(
@@ -305,12 +306,20 @@ class Keyspace:
 
     # ---- changes of a shard that isn't served; `Shards.change` writes its meta row and loads its expiry index later
 
-    def fill(self, view: Overlay, shard: Shard, key: bytes, value: bytes, ttl_ms: int, version: int) -> None:
-        """Store a pair of a backup in a shard that is closed for a restore, and whose clock has stopped."""
-        expires_ms = min(shard.clock_ms + ttl_ms, NUMBER_MAX) if ttl_ms else 0
-        view.put(shard.value_prefix + key, pack_value(version, value, expires_ms))
-        if expires_ms:
-            view.put(expiry_key(shard.expiry_prefix, expires_ms, key), b"")
+    def fill(self, view: Overlay, shards: list[Shard], pairs: list[Any], version: int) -> None:
+        """Store each [key, value, ttl_ms] of a backup in its shard, which is closed, and whose clock has stopped."""
+        header = pack_value(version, b"", 0)
+        for position, shard in enumerate(shards):
+            pair: list[Any] = pairs[position]
+            key: bytes = pair[0]
+            value: bytes = pair[1]
+            ttl_ms: int = pair[2]
+            if ttl_ms:
+                expires_ms = min(shard.clock_ms + ttl_ms, NUMBER_MAX)
+                view.put(shard.value_prefix + key, pack_value(version, value, expires_ms))
+                view.put(expiry_key(shard.expiry_prefix, expires_ms, key), b"")
+            else:
+                view.put(shard.value_prefix + key, header + value)
 
     def complete_restore(self, shard: Shard, version: int) -> None:
         """Continue above `version`, that of the restored keys. Absent keys get a version that no restored key has."""

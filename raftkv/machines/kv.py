@@ -163,6 +163,9 @@ class KvMachine(SessionedMachine):
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:
         return self.shards.dead_ranges()
 
+    def is_loading(self) -> bool:
+        return self.refill.closed_for != 0
+
     # ---- the steps of `SessionedMachine.apply`
 
     def _begin_entry(self, view: Overlay, entry: Entry) -> None:

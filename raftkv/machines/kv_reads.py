@@ -82,8 +82,8 @@ class Reads:
             for key, item in decided.items()
             if item is not None and not 0 < item.expires_ms <= clock_ms
         ]
-        stored = _without(self._keyspace.pairs(engine, shard, start, clock_ms), decided)
-        return iter(heapq.merge(stored, sorted(written)))
+        stored = self._keyspace.pairs(engine, shard, start, clock_ms)
+        return iter(heapq.merge(_without(stored, decided), sorted(written))) if decided else stored
 
 
 def _without(pairs: Iterator[Pair], keys: dict[bytes, Item | None]) -> Iterator[Pair]:

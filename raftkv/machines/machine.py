@@ -49,7 +49,7 @@ class Machine(Protocol):
     def load(self, engine: StorageEngine) -> None:
         """Replace what is in memory by the state that the engine holds: at boot, and after a snapshot was installed."""
 
-    def decode(self, data: bytes) -> list[Command]:
+    def decode(self, data: bytes | memoryview) -> list[Command]:
         """Return the commands in the data of a COMMANDS entry. Data that is no array has none, and no effect."""
 
     def apply(self, view: Overlay, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result]:
@@ -63,6 +63,9 @@ class Machine(Protocol):
 
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:
         """Return ranges of engine keys, [start, end) each, that have no live rows: their disk space can be freed."""
+
+    def is_loading(self) -> bool:
+        """Whether the machine is being bulk loaded and serves no clients, so that only write throughput matters."""
 
 
 def decode_command(encoded: bytes) -> Command:
@@ -86,7 +89,7 @@ def join_commands(encoded: Sequence[bytes]) -> bytes:
     return header + b"".join(encoded)
 
 
-def decode_commands(data: bytes) -> list[Command]:
+def decode_commands(data: bytes | memoryview) -> list[Command]:
     """Return the commands in the data of an entry; an empty list if the data isn't a msgpack array."""
     try:
         commands = msgpack.unpackb(data)
@@ -141,11 +144,14 @@ class SessionedMachine(Leveled, ABC):
         """Map time, by which old sessions are dropped: a lower bound of the controllers' replicated time, in ms."""
         return self._map_time_ms
 
-    def decode(self, data: bytes) -> list[Command]:
+    def decode(self, data: bytes | memoryview) -> list[Command]:
         return decode_commands(data)
 
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:
         return []
+
+    def is_loading(self) -> bool:
+        return False
 
     def apply(self, view: Overlay, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result]:
         self._begin_entry(view, entry)

@@ -161,9 +161,7 @@ class Refill:
         numbers = [shard_of(pair[0], count) for pair in pairs]
         if not here.keys() >= set(numbers):
             return bad_request("a key does not belong to this group")
-        version = revision_after(self._floor_ms)
-        for position, (key, value, left_ms) in enumerate(pairs):
-            self._keyspace.fill(view, here[numbers[position]], key, value, left_ms, version)
+        self._keyspace.fill(view, [here[number] for number in numbers], pairs, revision_after(self._floor_ms))
         return [OK, len(pairs)]
 
     def open(self, view: Overlay, restore: int, is_complete: bool) -> Result:
@@ -206,7 +204,8 @@ def refuse_backup_fields(op: int, fields: list[Any]) -> Result | None:
 def _is_pair(pair: Any) -> bool:
     if type(pair) is not list or len(pair) != 3:
         return False
-    key, value, left_ms = pair
+    items: list[Any] = pair  # compiled code indexes a list faster than it unpacks an object
+    key, value, left_ms = items[0], items[1], items[2]
     if type(key) is not bytes or type(value) is not bytes:
         return False
     return len(key) <= KEY_BYTES_MAX and len(value) <= VALUE_BYTES_MAX and _is_within(left_ms, 0, NUMBER_MAX)

@@ -14,6 +14,8 @@ from enum import IntEnum
 
 ENTRY_HEADER = struct.Struct(">QQBQ")
 ENTRY_HEADER_BYTES = ENTRY_HEADER.size
+VIEW_BYTES_MIN = 16 * 1024
+"""For fewer bytes, a copy costs no more than a memoryview."""
 
 
 class EntryKind(IntEnum):
@@ -67,6 +69,13 @@ class Entry:
     @property
     def data(self) -> bytes:
         return self.encoded[ENTRY_HEADER_BYTES:]
+
+    @property
+    def data_view(self) -> bytes | memoryview:
+        """The data, without a copy if it is large."""
+        if len(self.encoded) < VIEW_BYTES_MIN:
+            return self.encoded[ENTRY_HEADER_BYTES:]
+        return memoryview(self.encoded)[ENTRY_HEADER_BYTES:]
 
     @property
     def size_bytes(self) -> int:

@@ -73,6 +73,10 @@ class DiskFile(ABC):
     def sync(self) -> None:
         """Make durable all that was written to the file, with the metadata that is needed to read it back."""
 
+    def allocate(self, size_bytes: int) -> bool:
+        """Durably extend a new file with zeros, without writing them. Return False if the file system can't."""
+        return False
+
     @abstractmethod
     def drop_cache(self) -> None:
         """Ask the system to forget its cache of the file, so that the next read shows what is on the device.
@@ -187,14 +191,18 @@ class Disk(ABC):
         """Make or replace a file durably. A crash during the call leaves all of the old file, or all of the new one."""
         self.create(path, len(data), data).close()
 
-    def create(self, path: str, size_bytes: int, head: bytes) -> DiskFile:
-        """Make a file that holds `head` and then zeros. It gets its name once all of it is durable."""
+    def create(self, path: str, size_bytes: int, head: bytes, is_filled: bool = True) -> DiskFile:
+        """Make a file that holds `head` and then zeros. It gets its name once all of it is durable.
+
+        Unless `is_filled`, the zeros may be only allocated. Each later sync must then write metadata as well.
+        """
         temporary = path + TEMPORARY_SUFFIX
         file = self.open_file(temporary, new=True)
         try:
             if head:
                 file.write(0, head)
-            for offset in range(len(head), size_bytes, FILL_BYTES):
+            filled_bytes = size_bytes if is_filled or not file.allocate(size_bytes) else 0
+            for offset in range(len(head), filled_bytes, FILL_BYTES):
                 if offset > len(head):
                     file.sync()  # one sync of all pieces would hold up everybody else's on this device
                 file.write(offset, ZEROS[: min(FILL_BYTES, size_bytes - offset)])
@@ -306,12 +314,12 @@ class Disk(ABC):
         """
         self.submit(WAL_LANE, Job("write_all_and_sync", (file, writes)), done)
 
-    def create_in_background(self, path: str, size_bytes: int, head: bytes, done: Done) -> None:
+    def create_in_background(self, path: str, size_bytes: int, head: bytes, done: Done, is_filled: bool = True) -> None:
         """Make a file as `create` does, but in the background, where no write to the log has to wait for it.
 
         `done` gets the open file.
         """
-        self.submit(BULK_LANE, Job("create", (path, size_bytes, head)), done)
+        self.submit(BULK_LANE, Job("create", (path, size_bytes, head, is_filled)), done)
 
     def discard(self, paths: Sequence[str]) -> None:
         """Remove files and directories in the background, in order. After a failure the rest stays until start-up."""
@@ -460,6 +468,18 @@ class OsFile(DiskFile):
 
     def sync(self) -> None:
         _sync(self._descriptor, _sync_data)
+
+    def allocate(self, size_bytes: int) -> bool:
+        if sys.platform == "linux":
+            try:
+                os.posix_fallocate(self._descriptor, 0, size_bytes)
+            except OSError as error:
+                if error.errno not in (errno.EINVAL, errno.ENOTSUP):
+                    raise
+            else:
+                _sync(self._descriptor, os.fsync)
+                return True
+        return False
 
     def drop_cache(self) -> None:
         if sys.platform == "linux":

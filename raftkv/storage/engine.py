@@ -51,6 +51,13 @@ class StorageEngine(Protocol):
         """
         ...
 
+    def set_loading(self, is_loading: bool) -> None:
+        """Begin or end a bulk load, in which the engine may trade read speed for write speed. No data changes.
+
+        The call takes effect at the next `flush`, and is forgotten when the engine is closed.
+        """
+        ...
+
     async def flush(self) -> None:
         """Make durable all that was written before the call. Raises EngineFailed."""
         ...

@@ -82,6 +82,9 @@ class MemoryEngine:
         self._unflushed.append(write)
         self._apply(write)
 
+    def set_loading(self, is_loading: bool) -> None:
+        """Do nothing, because there are no compactions to defer."""
+
     async def flush(self) -> None:
         async with self._flushing:  # a later state is never replaced by an earlier one
             if not self._unflushed:

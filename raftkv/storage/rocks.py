@@ -48,11 +48,17 @@ search all memtables."""
 LEVEL0_FILES_MAX = 64
 """With more files at its level 0, RocksDB refuses writes (it would delay them without `no_slowdown`). Every flush makes
 such a file, so the number is high."""
+LOADING_FILES_MAX = 40
+"""During a bulk load, compactions wait for this many files at level 0. Every flushed file spans the whole key range,
+because it has the applied row, so each compaction rewrites the whole next level. The distance to LEVEL0_FILES_MAX
+leaves room for the writes that arrive during a compaction."""
 DELETED_SHARE = 0.25
 """RocksDB soon compacts a table in which a larger share of the rows are deletions, without waiting for later writes."""
 LOG_FILE_BYTES_MAX = 1 << 20
 READ_ONLY_FILES_MAX = 32
 """How many files an engine keeps open that is only read. A restore has one such engine for each group."""
+READ_AHEAD_BYTES = 256 << 10
+"""The size of a scan's reads in a read-only engine, whose scans are long."""
 RECENT_ROWS_MAX = 256
 """How many changed rows this engine keeps before it gives them to RocksDB together, which takes about half a
 millisecond."""
@@ -79,6 +85,9 @@ class RocksEngine:
         compacts: bool = True,
     ) -> None:
         self._directory = directory
+        self._is_read_only = read_only
+        self._may_compact = self._compacts = compacts
+        self._is_loading = False
         self._recent: Changes = {}
         """The latest changes, which this engine keeps in memory and hasn't given to RocksDB yet."""
         self._recent_bytes = 0
@@ -145,6 +154,9 @@ class RocksEngine:
             pass
         options = ReadOptions()
         options.set_iterate_upper_bound(end)
+        if self._is_read_only:
+            options.set_readahead_size(READ_AHEAD_BYTES)
+            options.fill_cache(False)  # type: ignore[call-arg] # the stub lacks the argument
         cursor = self._db.iter(options)
         cursor.seek(start)
         return merged(self._walk(cursor, options), changes_in(self._recent, start, end))
@@ -235,9 +247,21 @@ class RocksEngine:
                 raise WriteStall(self._directory) from None
             raise EngineFailed(self._directory, _one_line(error)) from error
 
+    def set_loading(self, is_loading: bool) -> None:
+        self._is_loading = is_loading
+
     async def flush(self) -> None:
         await self._settled()
-        await self._slow(self._db.flush, True)
+        await self._slow(self._flush)
+
+    def _flush(self) -> None:
+        """Flush, then pause or resume automatic compactions. RocksDB has no limit on level 0 while they are paused."""
+        self._db.flush(True)
+        is_deferred = self._is_loading and sum(not file["level"] for file in self._db.live_files()) < LOADING_FILES_MAX
+        compacts = self._may_compact and not is_deferred
+        if compacts != self._compacts:  # rare, and it must be: the call syncs a small file while it holds the GIL
+            self._db.set_options({"disable_auto_compactions": "false" if compacts else "true"})
+            self._compacts = compacts
 
     async def checkpoint(self, directory: str, keys: Sequence[bytes] = ()) -> list[bytes | None]:
         await self._settled()

@@ -291,6 +291,11 @@ class Store:
         self.membership = membership
         self.wal.reset(hard_state, 0, 0, membership, done)
 
+    def set_loading(self, is_loading: bool) -> None:
+        """Tune the log and the engine for a bulk load, or for low latency again. A `flush` must follow."""
+        self.wal.is_loading = is_loading
+        self.engine.set_loading(is_loading)
+
     async def flush(self) -> int:
         """Make the engine's state durable, and return the applied index that is durable now. Raises EngineFailed."""
         applied, engine = self.applied, self.engine

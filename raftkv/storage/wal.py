@@ -3,7 +3,8 @@
 Group commit: one write and sync is in flight at a time, and everything appended meanwhile goes into the next one.
 Segments are preallocated and zero-filled, so that a sync writes only data, not metadata. The log waits for a new
 segment only if it grows faster than the disk can zero-fill one. A segment gets its final name when its first batch is
-durable.
+durable. During a bulk load, segments are only preallocated: zero-filling would double the bytes written, and large
+batches gain little from it.
 
 The WAL must never call `done` before the data is durable, retry a failed write or sync (the disk's contents are then
 unknown, so `on_failure` terminates the process), write to a sector that contains older batches (a power failure could
@@ -92,6 +93,8 @@ class Wal:
         """Called once, after a write has failed. It must end the process."""
         self.on_dropped: Callable[[list[Segment]], None] = self._remove
         """Called with segments that the log has no use for any more, oldest first. It has to remove or move them."""
+        self.is_loading = False
+        """Whether throughput matters more than the latency of a sync, so that new segments aren't zero-filled."""
         self.directory = directory
         self._disk = disk
         self._segment_bytes = segment_bytes
@@ -109,6 +112,8 @@ class Wal:
         self._durable = active.header.base + position
         self._next: tuple[Segment, DiskFile] | None = None
         self._preparing = False
+        self._last_unfilled = 0
+        """The number of the last segment that was made without zero-filling."""
         self._no_room_ahead = False
         self._pending: deque[_Batch] = deque()
         self._in_flight: _Batch | None = None
@@ -356,6 +361,8 @@ class Wal:
         """Begin to write the oldest pending batch, if there is one, and a segment with room for it."""
         if not self._pending or self._ended:
             return
+        if self._active.header.number <= self._last_unfilled and not self.is_loading:
+            self._leave_unfilled()
         batch = self._pending[0]
         write = self._encode(batch)
         if write is None:
@@ -447,6 +454,16 @@ class Wal:
         self._next = None
         return True
 
+    def _leave_unfilled(self) -> None:
+        """After a bulk load, prepare a zero-filled segment, and end the active one as soon as that is ready."""
+        if self._next is not None and self._next[0].header.number <= self._last_unfilled:
+            self._next[1].close()
+            self._next = None  # the filled one takes its name
+        if self._next is not None:
+            self._position = self._active.header.size_bytes
+        elif not self._no_room_ahead:
+            self._prepare(self._segment_bytes)
+
     def _activate(self, segment: Segment, file: DiskFile) -> None:
         self._sealed.append(self._active)
         self._file.close()
@@ -467,7 +484,9 @@ class Wal:
         self._preparing = True
         segment = self._following(size_bytes)
         path = segment.path + TEMPORARY_SUFFIX
-        self._disk.create_in_background(path, size_bytes, b"", partial(self._prepared, segment))
+        number = segment.header.number
+        self._last_unfilled = number if self.is_loading else min(self._last_unfilled, number - 1)
+        self._disk.create_in_background(path, size_bytes, b"", partial(self._prepared, segment), not self.is_loading)
 
     def _prepared(self, segment: Segment, file: DiskFile | None, error: Exception | None) -> None:
         self._preparing = False

@@ -42,6 +42,9 @@ class DictEngine:
             else:
                 self.rows[key] = row
 
+    def set_loading(self, is_loading: bool) -> None:
+        return None
+
     async def flush(self) -> None:
         return None
 

@@ -51,6 +51,11 @@ def test_nothing_is_served_before_the_opening() -> None:
     assert get(replica, b"stays") == (b"s", VERSION)
 
 
+def test_a_group_is_loading_only_while_it_is_closed() -> None:
+    histories = [[], [CLOSE], [CLOSE, FILL], [CLOSE, FILL, OPEN], [CLOSE, FILL, [op.RESTORE_OPEN, 1, False]]]
+    assert [group(*commands).machine.is_loading() for commands in histories] == [False, True, True, False, False]
+
+
 def test_the_time_of_the_restore_costs_keys_nothing() -> None:
     replica = group(CLOSE, FILL)
     replica.tick(7_200_000)

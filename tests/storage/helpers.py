@@ -124,6 +124,7 @@ class LogDriver:
         state = model.state
         done = self._done(len(model.states))
         choice = rng.random()
+        self.wal.is_loading = len(model.states) % 24 >= 12
         if choice < 0.7:
             low = max(state.start_index + 1, model.last_index - rng.choice((-1, -1, -1, 0, 2, 5)))
             first = min(low, model.last_index + 1)

@@ -133,6 +133,24 @@ def test_jobs_of_a_file_run_in_order_and_report_in_the_loop(place: tuple[Disk, s
     disk.close()
 
 
+@pytest.mark.parametrize("refusal", [0, errno.ENOTSUP, errno.ENOSPC])
+def test_a_file_that_is_only_allocated_has_zeros(refusal: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: int) -> None:
+        raise OSError(refusal, os.strerror(refusal))
+
+    if refusal:
+        monkeypatch.setattr(os, "posix_fallocate", refuse, raising=False)
+    disk, path = OsDisk(), tmp_path / "f"
+    if refusal == errno.ENOSPC and sys.platform == "linux":
+        with pytest.raises(OSError, match="No space"):
+            disk.create(str(path), 10_000, b"head", False)
+        assert not list(tmp_path.iterdir())
+    else:
+        disk.create(str(path), 10_000, b"head", False).close()
+        assert path.read_bytes() == b"head".ljust(10_000, b"\0")
+    disk.close()
+
+
 def test_a_failed_job_reports_its_error(place: tuple[Disk, str]) -> None:
     disk, root = place
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.storage import rocks
 from raftkv.storage.rocks import BLOOM_BITS_PER_KEY, RocksEngine
 from tests.storage.helpers import run
 
@@ -81,3 +82,31 @@ def test_the_format_of_the_files_is_that_of_release_0_1_0(tmp_path: Path) -> Non
         assert {
             section: {name: written[section][name] for name in names} for section, names in FORMAT.items()
         } == FORMAT
+
+
+@pytest.mark.parametrize("end", ["limit", "end of the load", "restart"])
+def test_a_bulk_load_defers_compactions_until(end: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def is_deferred() -> bool:
+        return written_options(tmp_path)['CFOptions "default"'].getboolean("disable_auto_compactions") is True
+
+    def add_file(number: int) -> None:
+        engine.write({b"\0applied": b"%d" % number, b"s%d" % number: b"v"})
+        run(engine.flush())
+
+    monkeypatch.setattr(rocks, "LOADING_FILES_MAX", 6)
+    engine = RocksEngine(str(tmp_path))
+    engine.set_loading(True)
+    for number in range(5):
+        add_file(number)
+    assert is_deferred() and len(list(tmp_path.glob("*.sst"))) == 5
+    if end == "limit":
+        add_file(5)
+    elif end == "restart":
+        engine.close()
+        engine = RocksEngine(str(tmp_path))
+    else:
+        engine.set_loading(False)
+        run(engine.flush())
+    assert not is_deferred()
+    assert [engine.get(b"s%d" % number) for number in range(5)] == [b"v"] * 5
+    engine.close()

@@ -173,6 +173,30 @@ def test_segments_roll_and_are_filled_ahead_of_need(disk: FakeDisk) -> None:
     assert state.hard_state == HardState(1, 1)
 
 
+@pytest.mark.parametrize("loaded", range(5, 20))
+def test_after_a_bulk_load_the_log_moves_to_a_filled_segment(disk: FakeDisk, loaded: int) -> None:
+    is_filled = {f"{DIRECTORY}/000000000001.wal": True}
+
+    def note(job: Job) -> float:
+        if job.operation == "create":
+            is_filled[job.arguments[0].removesuffix(TEMPORARY_SUFFIX)] = job.arguments[3]
+        return 0.0
+
+    async def scenario() -> None:
+        wal, _ = open_wal(disk)
+        for index in range(1, loaded + 13):
+            wal.is_loading = index <= loaded
+            await append(wal, HardState(1, 1), entries(index, index))
+            await settle()
+            assert index < loaded + 2 or is_filled[wal.active.path]
+            assert index != loaded or list(is_filled.values()).count(True) == 1 < len(is_filled)
+
+    disk.latency_s = note
+    run(scenario())
+    disk.power_loss()
+    assert open_wal(disk)[1].entries == entries(1, loaded + 12)
+
+
 def test_a_batch_larger_than_a_segment_gets_a_segment_of_its_size(disk: FakeDisk) -> None:
     big = entry(2, 1, b"x" * (5 * SEGMENT_BYTES))
 

@@ -152,7 +152,7 @@ class Applier:
         is_halted = self.is_halted
         if entry.kind == EntryKind.COMMANDS:
             memo = entry.memo
-            commands = self._machine.decode(entry.data) if memo is None else memo
+            commands = self._machine.decode(entry.data_view) if memo is None else memo
         elif entry.kind == EntryKind.MEMBERSHIP:
             membership = Membership.decode(entry.data)
         elif entry.kind == EntryKind.LEVEL:

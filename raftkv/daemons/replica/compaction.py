@@ -11,6 +11,8 @@ deleted for a while. `Machine.dead_ranges` finds ranges left by an earlier proce
 Individually deleted keys are handled the same way once they total RECLAIM_BYTES_MIN: the engine reports the ranges in
 which they waste space. The engine compacts large numbers of small keys automatically, once the deletions are in its
 tables. The latest deletions stay in memory until a flush, so the engine is also flushed when writes stop.
+
+While the group is closed for a restore, the store is tuned for a bulk load. Each change of that mode takes a flush.
 """
 
 from __future__ import annotations
@@ -60,6 +62,7 @@ class Compaction:
         self._reclaiming = False
         self._lacks_room = False
         self._awaiting_rest = False
+        self._is_loading = False
         self.flushes = 0
 
     def consider(self) -> None:
@@ -71,6 +74,9 @@ class Compaction:
         if not self._reclaiming and self._has_deleted_much():
             self.deleted(())
         if self._running or self._replica.snapshots.installing:
+            return
+        if self._replica.machine.is_loading() != self._is_loading:
+            self._begin()
             return
         entries = self._replica.applied_index - self._flushed_index
         grown_bytes = raft.log_bytes - self._kept_bytes
@@ -112,6 +118,8 @@ class Compaction:
 
     async def _flush_and_compact(self) -> None:
         try:
+            self._is_loading = self._replica.machine.is_loading()
+            self._replica.store.set_loading(self._is_loading)  # each time: a snapshot may have replaced the engine
             flushed = await self._replica.store.flush()
             self.flushes += 1
             self._flushed_index = flushed
@@ -119,6 +127,8 @@ class Compaction:
             self._kept_bytes = self._replica.raft.log_bytes
         finally:
             self._running = False
+        if self._replica.machine.is_loading() != self._is_loading:  # no further entry may come to trigger this
+            self.consider()
 
     async def _reclaim(self) -> None:
         try:

@@ -25,6 +25,10 @@ class Cut:
         self.raft = self
         self.store = SimpleNamespace(applied=SimpleNamespace(index=0), flush=self._flush, compact=self._compact_wal)
         self.store.engine = SimpleNamespace(deleted_bytes=0)
+        self.is_loading = False
+        self.machine = SimpleNamespace(is_loading=lambda: self.is_loading)
+        self.modes: list[bool] = []
+        self.store.set_loading = self.modes.append
         self.start_index = self.start_term = self.log_bytes = 0
         self.start_membership = None
         self.wal_start_index = 0
@@ -59,6 +63,22 @@ async def cut(replica: Cut) -> int:
         await asyncio.sleep(0)
     assert not failed
     return turns
+
+
+def test_a_bulk_load_that_ends_during_a_flush_is_followed_by_another_flush() -> None:
+    async def scenario() -> None:
+        replica = Cut(10_000)
+        replica.is_loading = True
+        flusher = Compaction(cast(Any, replica), Tasks(lambda name, error: pytest.fail(name)), 1 << 30, 1 << 30)
+        flusher.consider()
+        await asyncio.sleep(0)
+        replica.is_loading = False
+        flusher.consider()
+        assert replica.modes == [True]
+        await asyncio.sleep(1)
+        assert (replica.modes, flusher.flushes) == ([True, False], 2)
+
+    run_virtual(scenario())
 
 
 def test_a_long_log_is_forgotten_in_slices_and_others_have_their_turn_in_between() -> None:
