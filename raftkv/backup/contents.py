@@ -65,7 +65,7 @@ class Contents:
                 machine, engine = self._machines[gid]
                 _, first_key = max((shard, prefix), start)
                 for pair in machine.reads.pairs_at_rest(engine, shard, self._is_committed, first_key):
-                    if not pair.key.startswith(prefix):
+                    if prefix and not pair.key.startswith(prefix):
                         break
                     yield shard, pair
 

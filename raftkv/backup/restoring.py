@@ -7,7 +7,7 @@ may run it, so an interrupted restore is simply started again. Raises BackupErro
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
@@ -29,9 +29,10 @@ from raftkv.protocol.restores import Restore
 
 GAP_MS = 1 << 30
 """How far the restored cluster's map time is above the backup's, at least. Its versions are 2^40 above by that."""
-BATCH_PAIRS = 1_000
-BATCH_BYTES = 256 * 1024
-BATCHES_AT_ONCE = 6
+BATCH_PAIRS = 2_000
+BATCH_BYTES = 900 * 1024
+"""With its framing a batch stays below 1 MiB, the most that a replica's log writes without a thread."""
+BATCHES_AT_ONCE = 12
 MARK_S = 1.0
 """How often the controllers are told how far the restore is."""
 OPEN_POLL_S = 0.05
@@ -61,9 +62,13 @@ def floor_of(manifest: Manifest, now_ms: int) -> int:
 
 
 class Restoring:
-    """A restore that has begun, so that the shard map can't change. `mark` says where its pairs go on."""
+    """A restore that has begun, so that the shard map can't change. `mark` says where its pairs go on.
+
+    `stored_bytes` counts the keys and values that this object has stored.
+    """
 
     def __init__(self, client: BackupClient, shard_map: ShardMap, restore: Restore) -> None:
+        self.stored_bytes = 0
         self._client = client
         self._map = shard_map
         self._restore = restore
@@ -89,9 +94,9 @@ class Restoring:
         under_way: deque[asyncio.Task[Mark]] = deque()
         marked_s = loop.time()
         try:
-            for batch, size_bytes, mark in _batches(pairs, self.mark.pairs):
+            for batch, size_bytes, mark in _batches(pairs, self.mark.pairs, throttle.step_bytes(BATCH_BYTES)):
                 await throttle.wait(size_bytes)
-                under_way.append(loop.create_task(self._store(batch, mark)))
+                under_way.append(loop.create_task(self._store(batch, size_bytes, mark)))
                 await asyncio.sleep(0)
                 while under_way and (len(under_way) >= BATCHES_AT_ONCE or under_way[0].done()):
                     self.mark = await under_way.popleft()
@@ -101,6 +106,7 @@ class Restoring:
                     marked_s = loop.time()
             while under_way:
                 self.mark = await under_way.popleft()
+                show(self.mark)
         finally:
             for task in under_way:
                 task.cancel()
@@ -111,24 +117,48 @@ class Restoring:
         if not await self._client.end_restore(self._restore.number, is_complete=True):
             raise BackupError("another client has cancelled the restore")
 
-    async def _store(self, batch: list[Pair], mark: Mark) -> Mark:
+    async def _store(self, batch: list[Pair], size_bytes: int, mark: Mark) -> Mark:
         owners = self._map.owners
-        of_group: dict[int, list[Pair]] = {}
+        shards = len(owners)
+        of_group: defaultdict[int, list[Pair]] = defaultdict(list)
         for pair in batch:
-            of_group.setdefault(owners[shard_of(pair.key, len(owners))], []).append(pair)
+            of_group[owners[shard_of(pair.key, shards)]].append(pair)
         fills = [self._client.fill_group(self._map, gid, self._restore.number, some) for gid, some in of_group.items()]
         await gather_ordered(fills, len(fills))
+        self.stored_bytes += size_bytes
         return mark
 
 
-def _batches(pairs: Iterable[tuple[int, Pair]], before: int) -> Iterator[tuple[list[Pair], int, Mark]]:
+class Gauge:
+    """Estimates which share of a backup is restored. A manifest has neither the sizes of its shards nor their keys.
+
+    A shard is taken to be as large as the average of the earlier ones, and the first as its share of the files.
+    """
+
+    def __init__(self, manifest: Manifest, first_shard: int) -> None:
+        self._shards = len(manifest.places)
+        self._shard = self._first_shard = first_shard
+        self._before_bytes = 0
+        self._shard_bytes = manifest.size_bytes / self._shards
+
+    def share(self, shard: int, stored_bytes: int) -> float:
+        """Return a number from 0 to 1, given the shard of the latest mark and the bytes stored since `first_shard`."""
+        if shard > self._shard:
+            self._shard, self._before_bytes = shard, stored_bytes
+            self._shard_bytes = stored_bytes / (shard - self._first_shard)
+        return (shard + min(1.0, (stored_bytes - self._before_bytes) / max(1.0, self._shard_bytes))) / self._shards
+
+
+def _batches(
+    pairs: Iterable[tuple[int, Pair]], before: int, batch_bytes: int
+) -> Iterator[tuple[list[Pair], int, Mark]]:
     """Yield the pairs in batches, each with its size and with the mark behind it. `before` pairs are stored already."""
     batch: list[Pair] = []
     size_bytes = 0
     for shard, pair in pairs:
         batch.append(pair)
         size_bytes += len(pair.key) + len(pair.value)
-        if len(batch) >= BATCH_PAIRS or size_bytes >= BATCH_BYTES:
+        if len(batch) >= BATCH_PAIRS or size_bytes >= batch_bytes:
             before += len(batch)
             yield batch, size_bytes, Mark(shard, pair.key + b"\0", before)
             batch, size_bytes = [], 0

@@ -15,6 +15,10 @@ class Throttle:
         self._bytes_per_s = bytes_per_s
         self._free_s = float("-inf")
 
+    def step_bytes(self, bytes_max: int) -> int:
+        """Return how many bytes to send at a time: at most `bytes_max`, and at most those of one second."""
+        return min(bytes_max, self._bytes_per_s or bytes_max)
+
     async def wait(self, size_bytes: int) -> None:
         """Wait until so many more bytes may pass."""
         if self._bytes_per_s:

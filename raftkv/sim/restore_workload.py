@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from raftkv.backup.errors import BackupError
 from raftkv.backup.requests import BackupClient
-from raftkv.backup.restoring import BATCH_BYTES, GAP_MS, NOT_EMPTY, Restoring
+from raftkv.backup.restoring import GAP_MS, NOT_EMPTY, Restoring
 from raftkv.backup.throttle import Throttle
 from raftkv.client.kv import RaftKV
 from raftkv.machines.losses import revision_after
@@ -24,6 +24,8 @@ from raftkv.sim.probes import Probes
 
 PREFIX = b"restored:"
 LEFT_MS = 3_600_000
+BATCH_BYTES = 256 * 1024
+"""The restore's rate per second, which also limits the size of its batches."""
 LARGE_EVERY = 8
 """Every so many pairs one is large enough to end a batch."""
 _RIGHT, _WRONG = b"r" * 16, b"w" * 16

@@ -20,7 +20,7 @@ import pytest
 from raftkv.backup.directory import Directory
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import GroupFiles, Manifest, decode_manifest
-from raftkv.backup.restoring import floor_of
+from raftkv.backup.restoring import Gauge, floor_of
 from raftkv.backup.stream import StreamReader, write_stream
 from raftkv.machines.losses import revision_after
 from raftkv.storage.checkpoint import Part
@@ -298,3 +298,13 @@ def test_a_stream_that_is_torn_anywhere_or_changed_is_refused(stream: Path, dire
     for content, text in bad.items():
         with pytest.raises(BackupError, match=text):
             asyncio.run(unpack(stream, content, directory))
+
+
+@pytest.mark.parametrize("first_shard", [0, 2])
+@pytest.mark.parametrize("files_bytes", [0, 100, 400, 4_000])
+def test_the_progress_is_smooth_whatever_the_size_of_the_files(files_bytes: int, first_shard: int) -> None:
+    gauge = Gauge(Mock(places=[1] * 4, size_bytes=files_bytes), first_shard)
+    positions = range(100 * first_shard, 400)
+    shares = [gauge.share(position // 100, position - positions[0]) for position in positions]
+    assert shares == sorted(shares)
+    assert shares[100:] == pytest.approx([position / 400 for position in positions[100:]])

@@ -15,7 +15,7 @@ from raftkv.backup.directory import Directory, read_manifest
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import Manifest
 from raftkv.backup.outcomes import ask_outcomes
-from raftkv.backup.restoring import Restoring, bring_back, cancel, check_target, floor_of, wait_until_open
+from raftkv.backup.restoring import Gauge, Mark, Restoring, bring_back, cancel, check_target, floor_of, wait_until_open
 from raftkv.backup.scratch import scratch_directory
 from raftkv.backup.stream import StreamReader, open_stream
 from raftkv.backup.throttle import Throttle
@@ -35,6 +35,7 @@ from raftkv.protocol.users import Mode
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
+BAR_STEPS = 1_000
 CLOSED = "the cluster stays closed: run the same command to resume, or `raftkv-ctl Restore --cancel` to reopen it empty"
 OPENING = "the restore has ended, and each group reopens once the controllers notify it"
 USERS_SO_FAR = "some users may have been restored; it is safe to run the command again"
@@ -181,9 +182,15 @@ async def _whole(session: Session, call: Call, source: _Source, stand: Stand) ->
             note(f"{session.settings.program}: {call}: resuming after {count(before, 'key')}")
         throttle = Throttle(call.options.get("rate", 0))
         try:
-            with progress("Restore", len(manifest.places), counted=False) as show:
-                pairs = contents.pairs(start=(shard, key))
-                await restoring.fill(pairs, throttle, lambda mark: show(mark.shard, count(mark.pairs, "key")))
+            with progress("Restore", BAR_STEPS, counted=False) as show:
+                gauge, began_s = Gauge(manifest, shard), time.monotonic()
+
+                def advance(mark: Mark) -> None:
+                    done = int(BAR_STEPS * gauge.share(mark.shard, restoring.stored_bytes))
+                    rate = int(restoring.stored_bytes / max(time.monotonic() - began_s, 0.001))
+                    show(done, f"{count(mark.pairs, 'key')}, {size_text(rate)}/s")
+
+                await restoring.fill(contents.pairs(start=(shard, key)), throttle, advance)
             if call.options.get("users"):  # before the cluster opens, so that the same command resumes it
                 added, users = await _users(session, call, contents)
             stand("all keys are restored; if `raftkv-ctl Status` reports the cluster as closed, run the command again")
