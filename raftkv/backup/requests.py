@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -91,13 +91,14 @@ class BackupClient(Controllers):
 
     async def close_group(self, shard_map: ShardMap, gid: int, restore: Restore) -> bool:
         """Close the shards of a group, unless they hold data. Return whether they are closed."""
-        command = [RESTORE_CLOSE, restore.number, shard_map.num, restore.floor_ms]
+        command = encode_body([RESTORE_CLOSE, restore.number, shard_map.num, restore.floor_ms])
         return bool(await self._log_at(shard_map, gid, command, bool))
 
-    async def fill_group(self, shard_map: ShardMap, gid: int, number: int, pairs: list[Pair]) -> None:
-        await self._log_at(shard_map, gid, [RESTORE_FILL, number, pairs], int)
+    def fill_group(self, shard_map: ShardMap, gid: int, number: int, pairs: list[Pair]) -> Coroutine[Any, Any, int]:
+        """Store pairs in a group. They are encoded at once, so that the caller can free them before it waits."""
+        return self._log_at(shard_map, gid, encode_body([RESTORE_FILL, number, pairs]), int)
 
-    async def _log_at(self, shard_map: ShardMap, gid: int, command: list[Any], result_type: type[int]) -> int:
+    async def _log_at(self, shard_map: ShardMap, gid: int, command: bytes, result_type: type[int]) -> int:
         """Have a group carry out a command that may be repeated, so that no outcome is ever unknown."""
         cluster = self._cluster
 
@@ -105,4 +106,4 @@ class BackupClient(Controllers):
             return Route(shard_map.num, cluster.router.replicas(shard_map, gid))
 
         call = cluster.call(f"restore of group {gid}")
-        return await cluster.caller.ask(call, route_of, Verb.RESTORE, [encode_body(command)], result_of(result_type))
+        return await cluster.caller.ask(call, route_of, Verb.RESTORE, [command], result_of(result_type))

@@ -124,6 +124,7 @@ class Restoring:
         for pair in batch:
             of_group[owners[shard_of(pair.key, shards)]].append(pair)
         fills = [self._client.fill_group(self._map, gid, self._restore.number, some) for gid, some in of_group.items()]
+        del batch, of_group  # or the garbage collector would traverse the pairs of all batches in flight
         await gather_ordered(fills, len(fills))
         self.stored_bytes += size_bytes
         return mark

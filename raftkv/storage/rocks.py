@@ -69,6 +69,8 @@ READ_ROW_BYTES_MAX = 4096
 """Longer rows aren't kept: what is saved is the call of RocksDB, which costs about as much for every row."""
 ROW_OVERHEAD_BYTES = 200
 """What Python takes for a row that is kept, beside its bytes."""
+_COMPACTING = {"disable_auto_compactions": "false", "compression": "kSnappyCompression"}
+_DEFERRING = {"disable_auto_compactions": "true", "compression": "kNoCompression"}
 
 
 class RocksEngine:
@@ -255,12 +257,15 @@ class RocksEngine:
         await self._slow(self._flush)
 
     def _flush(self) -> None:
-        """Flush, then pause or resume automatic compactions. RocksDB has no limit on level 0 while they are paused."""
+        """Flush, then pause or resume automatic compactions.
+
+        While they are paused, RocksDB has no limit on level 0, and compression is left to the compaction that follows.
+        """
         self._db.flush(True)
         is_deferred = self._is_loading and sum(not file["level"] for file in self._db.live_files()) < LOADING_FILES_MAX
         compacts = self._may_compact and not is_deferred
         if compacts != self._compacts:  # rare, and it must be: the call syncs a small file while it holds the GIL
-            self._db.set_options({"disable_auto_compactions": "false" if compacts else "true"})
+            self._db.set_options(_COMPACTING if compacts else _DEFERRING)
             self._compacts = compacts
 
     async def checkpoint(self, directory: str, keys: Sequence[bytes] = ()) -> list[bytes | None]:

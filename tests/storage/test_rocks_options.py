@@ -108,5 +108,6 @@ def test_a_bulk_load_defers_compactions_until(end: str, tmp_path: Path, monkeypa
         engine.set_loading(False)
         run(engine.flush())
     assert not is_deferred()
+    assert written_options(tmp_path)['CFOptions "default"']["compression"] == "kSnappyCompression"
     assert [engine.get(b"s%d" % number) for number in range(5)] == [b"v"] * 5
     engine.close()
