@@ -7,6 +7,7 @@ may run it, so an interrupted restore is simply started again. Raises BackupErro
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
@@ -33,6 +34,9 @@ BATCH_PAIRS = 2_000
 BATCH_BYTES = 900 * 1024
 """With its framing a batch stays below 1 MiB, the most that a replica's log writes without a thread."""
 BATCHES_AT_ONCE = 12
+QUEUED_S = 0.5
+"""Fewer batches are in flight if the cluster needs longer than this for them. A batch that is not answered within a
+second is sent again, which would overload a slow link or disk further."""
 MARK_S = 1.0
 """How often the controllers are told how far the restore is."""
 OPEN_POLL_S = 0.05
@@ -69,6 +73,7 @@ class Restoring:
 
     def __init__(self, client: BackupClient, shard_map: ShardMap, restore: Restore) -> None:
         self.stored_bytes = 0
+        self._at_once = 1
         self._client = client
         self._map = shard_map
         self._restore = restore
@@ -96,9 +101,9 @@ class Restoring:
         try:
             for batch, size_bytes, mark in _batches(pairs, self.mark.pairs, throttle.step_bytes(BATCH_BYTES)):
                 await throttle.wait(size_bytes)
-                under_way.append(loop.create_task(self._store(batch, size_bytes, mark)))
+                under_way.append(loop.create_task(self._store(batch, size_bytes, mark, len(under_way) + 1)))
                 await asyncio.sleep(0)
-                while under_way and (len(under_way) >= BATCHES_AT_ONCE or under_way[0].done()):
+                while under_way and (len(under_way) >= self._at_once or under_way[0].done()):
                     self.mark = await under_way.popleft()
                     show(self.mark)
                 if loop.time() - marked_s >= MARK_S:
@@ -117,7 +122,8 @@ class Restoring:
         if not await self._client.end_restore(self._restore.number, is_complete=True):
             raise BackupError("another client has cancelled the restore")
 
-    async def _store(self, batch: list[Pair], size_bytes: int, mark: Mark) -> Mark:
+    async def _store(self, batch: list[Pair], size_bytes: int, mark: Mark, in_flight: int) -> Mark:
+        loop = asyncio.get_running_loop()
         owners = self._map.owners
         shards = len(owners)
         of_group: defaultdict[int, list[Pair]] = defaultdict(list)
@@ -125,7 +131,10 @@ class Restoring:
             of_group[owners[shard_of(pair.key, shards)]].append(pair)
         fills = [self._client.fill_group(self._map, gid, self._restore.number, some) for gid, some in of_group.items()]
         del batch, of_group  # or the garbage collector would traverse the pairs of all batches in flight
+        sent_s = loop.time()
         await gather_ordered(fills, len(fills))
+        batches_per_s = in_flight / max(loop.time() - sent_s, 0.001)
+        self._at_once = min(BATCHES_AT_ONCE, math.ceil(QUEUED_S * batches_per_s))
         self.stored_bytes += size_bytes
         return mark
 
