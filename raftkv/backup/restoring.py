@@ -32,7 +32,6 @@ GAP_MS = 1 << 30
 """How far the restored cluster's map time is above the backup's, at least. Its versions are 2^40 above by that."""
 BATCH_PAIRS = 2_000
 BATCH_BYTES = 900 * 1024
-"""With its framing a batch stays below 1 MiB, the most that a replica's log writes without a thread."""
 BATCHES_AT_ONCE = 12
 QUEUED_S = 0.5
 """Fewer batches are in flight if the cluster needs longer than this for them. A batch that is not answered within a

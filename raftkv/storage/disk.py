@@ -478,6 +478,7 @@ class OsFile(DiskFile):
                     raise
             else:
                 _sync(self._descriptor, os.fsync)
+                self._direct_descriptor = -1  # on ext4, io_submit(2) waits for a write to part of an unwritten block
                 return True
         return False
 

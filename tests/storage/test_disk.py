@@ -151,6 +151,15 @@ def test_a_file_that_is_only_allocated_has_zeros(refusal: int, tmp_path: Path, m
     disk.close()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has direct writes")
+def test_a_file_that_is_only_allocated_gets_no_direct_writes(tmp_path: Path) -> None:
+    disk = OsDisk()
+    file = disk.open_file(str(tmp_path / "f"), new=True)
+    assert file.allocate(8192) and file.direct_descriptor == -1
+    file.close()
+    disk.close()
+
+
 def test_a_failed_job_reports_its_error(place: tuple[Disk, str]) -> None:
     disk, root = place
 
