@@ -52,6 +52,7 @@ def test_only_the_keyspace_names_value_rows_or_advances_revisions() -> None:
         "machines/shards.py": {"value_prefix", "KIND_VALUE"},  # defines the prefix
         "machines/imports.py": {"revision", "last_delete_revision"},  # arrive with the shard
         "sim/watch/oracle.py": {"value_prefix", "unpack_value"},  # only reads, to check watches independently
+        "sim/salvage/images.py": {"value_prefix", "unpack_value"},  # likewise, for salvage
     }
 
 
