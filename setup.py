@@ -22,7 +22,7 @@ from typing import Any
 from setuptools import setup
 from setuptools.command.build_ext import build_ext
 
-PACKAGES = ("raft", "machines")
+PACKAGES = ("raft", "machines", "machines/collections")
 MODULES = (
     "storage/disk", "storage/engine", "storage/memory", "storage/rocks", "storage/store", "storage/wal",
     "storage/wal_format",
@@ -42,7 +42,9 @@ MODULES = (
     "daemons/redis/commands/expiry", "daemons/redis/commands/strings",
     "daemons/redis/execution/command", "daemons/redis/execution/executor", "daemons/redis/execution/jobs",
     "daemons/redis/execution/local", "daemons/redis/execution/queues", "daemons/redis/execution/router",
-    "daemons/redis/execution/view",
+    "daemons/redis/execution/view", "daemons/redis/execution/edits", "daemons/redis/execution/operations",
+    "daemons/redis/execution/plans", "daemons/redis/commands/collections/hashes",
+    "daemons/redis/commands/collections/lists", "daemons/redis/commands/collections/sorted_sets",
     "daemons/redis/session/multi", "daemons/redis/session/pauses", "daemons/redis/session/state",
     "daemons/redis/wire/parser",
     "sim/disk", "sim/next_release", "sim/process",

@@ -85,6 +85,7 @@ from raftkv.protocol.errors import VersionMismatch as VersionMismatch
 from raftkv.protocol.errors import WrongCluster as WrongCluster
 from raftkv.protocol.errors import WrongGroup as WrongGroup
 from raftkv.protocol.errors import WrongPeer as WrongPeer
+from raftkv.protocol.errors import WrongType as WrongType
 from raftkv.protocol.member_messages import MemberOp as MemberOp
 from raftkv.protocol.tls import BadTls as BadTls
 from raftkv.protocol.tls import client_context as client_context

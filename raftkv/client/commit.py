@@ -71,11 +71,15 @@ class Commit:
         """Whether the transaction may be committed already, or may still get committed, as far as the client knows."""
         return self._call.may_have_applied and not self._is_resolved
 
-    async def run(self) -> None:
-        """Commit the transaction, and wait until that is done. Raise Conflict, Aborted, CommitUnknown, Timeout, …"""
+    async def run(self, was_sent: bool = False) -> None:
+        """Commit the transaction, and wait until that is done. Raise Conflict, Aborted, CommitUnknown, Timeout, …
+
+        `was_sent` says that the caller has submitted it to one group's log, with an unknown outcome.
+        """
+        self._call.unknown = was_sent
         with self._cluster.unsettled(self._call):
             try:
-                if not self._cluster.router.are_apart(self._shards):
+                if was_sent or not self._cluster.router.are_apart(self._shards):
                     with suppress(_SeveralGroups):
                         return await self._at_one_group()
                 self._coordinators = await self._find_coordinators()

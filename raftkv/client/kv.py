@@ -51,7 +51,7 @@ from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.credentials import ClusterKey, credentials_of
 from raftkv.protocol.errors import Aborted, BadRequest, Conflict, VersionMismatch
 from raftkv.protocol.levels import INCR_LEVEL
-from raftkv.protocol.messages import FOLLOWER_OK, ReadOp, Verb
+from raftkv.protocol.messages import FOLLOWER_OK, TYPED, ReadOp, Verb
 
 if TYPE_CHECKING:
     import ssl
@@ -126,7 +126,9 @@ class RaftKV:
         """
         key = as_key(key)
         call = self._cluster.call("get", key)
-        trace: tuple[bool, int] = await self._read(call, await self._shard_of(call, key), ReadOp.GET, [key], _trace)
+        trace: tuple[bool, int] = await self._read(
+            call, await self._shard_of(call, key), ReadOp.GET, [key], _trace, TYPED
+        )
         return trace
 
     async def put(
@@ -204,7 +206,7 @@ class RaftKV:
         """Return the subset of `keys` that exist, without fetching values. Like `get_many`, this is not atomic."""
 
         async def exists(key: bytes) -> bool:
-            return await self.get(key) is not None
+            return (await self.trace(key))[0]
 
         found = await self._read_many("exists", ReadOp.EXISTS, as_keys(keys), _flags, exists)
         return Keys(key for key, is_there in found.items() if is_there)

@@ -194,6 +194,7 @@ class Transaction:
         if key in self._writes:
             written = self._writes[key]
             if isinstance(written, list):
+                assert len(written) == 3, "only the Redis gateway writes operations, and it does so last"
                 value, ttl_ms, expires_ms = written
                 if ttl_ms:
                     return ExpiringValue(value, 0, ttl_ms / 1000)

@@ -12,6 +12,8 @@ from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX
 
 T = TypeVar("T")
 
+COLLECTION_KINDS = 5
+
 
 class Value(NamedTuple):
     """A value and its version, which the shard assigned to the write. Later writes in a shard get higher versions."""
@@ -48,6 +50,14 @@ class ExpiringValue(Value):
         made = super().__new__(cls, value, version)
         made.ttl_s, made.expires_ms = ttl_s, expires_ms
         return made
+
+
+class Collection(Value):
+    """A key that holds a collection of type `kind`. Only reads with the flag TYPED or KEYS_ONLY return one."""
+
+    ttl_s: float | None = None
+    expires_ms: int | None = None
+    kind = 0
 
 
 class Values(dict[bytes, Value]):
@@ -162,7 +172,11 @@ def decode_value(body: Any, of: str = "a get") -> tuple[Value | None, int]:
         if type(value) is bytes and not expiry:
             return Value(value, version), version
         if type(value) is bytes and len(expiry) >= 2 and type(expiry[0]) is int and type(expiry[1]) is int:
-            return ExpiringValue(value, version, expiry[0] / 1000, expiry[1]), version
+            if len(expiry) == 2 or type(expiry[2]) is not int or not 0 < expiry[2] <= COLLECTION_KINDS:
+                return ExpiringValue(value, version, expiry[0] / 1000, expiry[1]), version
+            found = Collection(value, version)
+            found.ttl_s, found.expires_ms, found.kind = expiry[0] / 1000 or None, expiry[1] or None, expiry[2]
+            return found, version
     raise bad_reply(of)
 
 

@@ -6,6 +6,11 @@ Shard groups:
     keyspace       the only reader and writer of value rows; expiry holds its index of expiring keys
     kv_writes      client writes outside transactions; counters has the arithmetic of INCR, clearing plans CLEAR
     kv_reads       client reads and scans, and reads of a whole shard for a backup
+    collections/   the data structures of hashes, lists, sets, sorted sets and streams
+    collection_rows, collection_writes
+                   store collections in rows, and execute writes to them; floats has the arithmetic of INCRBYFLOAT
+    receipts       the elements that blocking pops have taken, and large replies
+    delete_marks   the versions of recently deleted keys, for Redis' WATCH
     history        the recent changes, in memory; watch_reads answers watchers' polls from them
     records        record types for read results and written values
     shards         the group's shards and the ownership history; shard_states has the state transition table

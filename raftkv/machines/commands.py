@@ -18,6 +18,8 @@ The following fields need explanation. `_ms` stands for milliseconds, and a gid 
     rows_max           the maximum number of keys to examine
     by                 a signed 64-bit integer
     spared             a longer prefix whose keys are not deleted; empty for none
+    operations         a bin: the msgpack array of operations that `collections/operations.py` describes
+    owner              the owner ID of a collection's pages (`collection_rows.py`)
 
     config_num         in a migration: the configuration that assigned the shard to the destination group
     attempt            the number of this import attempt, from 1
@@ -41,7 +43,8 @@ The following fields need explanation. `_ms` stands for milliseconds, and a gid 
     age                when this transaction, or an earlier attempt at it, first requested a lock; encoded like a txid
     parts              an array of [shard, reads, writes]; reads are [key, version], writes [key, value], each key once.
                        The value is nil to delete the key, and [value, ttl_ms, expires_ms] if it is to expire: the time
-                       to live counts from the commit
+                       to live counts from the commit. From cluster version 2 on it may be [operations, the 16-byte
+                       digest of their replies] (`collection_writes.py`)
     coordinator        the gid of the coordinator group
     term               the term of that group's leader
     shards             in TXN_VOTE: all shards of the transaction, including those of other groups
@@ -70,6 +73,7 @@ SET: Final = 8  # store a value, for a sender that never repeats the command
 DELETE_IF: Final = 9  # delete a key if it is at a version
 CLEAR: Final = 10  # delete the shard's keys that have a prefix
 INCR: Final = 11  # add to the integer in a key
+OPERATE: Final = 12  # apply operations to the collection in a key
 CONFIG: Final = 32  # take the next configuration
 MAP_TIME: Final = 33  # move map time on, and drop what has grown too old
 IMPORT_START: Final = 34  # begin to copy a shard
@@ -100,6 +104,7 @@ TXN_PROBE: Final = 58  # make the votes of these shards final: seal another lead
 TXN_ABORT: Final = 59  # abort a transaction of which some shard has a tombstone, even if these have voted yes
 TXN_SWEEP: Final = 60  # take a safe point, drop old outcomes, and report how far the safe point may advance
 USERS: Final = 61  # update the copy of the user table
+REAP: Final = 62  # delete pages of a collection that no longer exists
 
 # Controllers
 INIT: Final = 64  # found the cluster
@@ -204,6 +209,7 @@ GROUP_COMMANDS: Final[CommandTable] = table_of(
         CommandSpec(DELETE_IF, "DELETE_IF", (*_HEADER, "key", "if_version"), _CLIENT, 1),
         CommandSpec(CLEAR, "CLEAR", (*_HEADER, "prefix", "spared"), _CLIENT, 1),
         CommandSpec(INCR, "INCR", (*_HEADER, "key", "by"), _CLIENT, 2),
+        CommandSpec(OPERATE, "OPERATE", (*_HEADER, "key", "operations"), _CLIENT, 2),
         CommandSpec(CONFIG, "CONFIG", ("encoded_map",), _LEADER),
         CommandSpec(MAP_TIME, "MAP_TIME", ("map_time_ms",), _LEADER),
         CommandSpec(IMPORT_START, "IMPORT_START", ("shard", "config_num", "attempt", "source_gid", "list_id"), _LEADER),
@@ -258,6 +264,7 @@ GROUP_COMMANDS: Final[CommandTable] = table_of(
         CommandSpec(TXN_PROBE, "TXN_PROBE", ("txid", "coordinator", "term", "shards"), _COORDINATOR, 2),
         CommandSpec(TXN_ABORT, "TXN_ABORT", ("txid", "shards"), _COORDINATOR, 2),
         CommandSpec(TXN_SWEEP, "TXN_SWEEP", ("safe_ms", "shards"), _COORDINATOR, 2),
+        CommandSpec(REAP, "REAP", ("shard", "owner"), _LEADER, 2),
         _USERS,
     )
 )

@@ -20,7 +20,7 @@ import msgpack
 
 from raftkv.machines.keyspace import has_keys
 from raftkv.machines.results import DRAIN_OVER, LAST_GROUP, OK, UNAVAILABLE, Result
-from raftkv.machines.rows import DRAIN_KEY, KIND_LOCK, KIND_PREPARED, pack_u64, prefix_end, unpack_u64
+from raftkv.machines.rows import DRAIN_KEY, KIND_LOCK, KIND_PREPARED, KIND_RECEIPT, pack_u64, prefix_end, unpack_u64
 from raftkv.machines.shard_states import ShardEvent, ShardState
 
 if TYPE_CHECKING:
@@ -154,10 +154,10 @@ class Drain:
 
 
 def holds_data(view: Overlay, shard: Shard) -> bool:
-    """Whether the shard has any key, or a transaction has a lock in it. Then it can't be drained or restored.
+    """Whether the shard has any key, lock or receipt. Then it can't be drained or restored.
 
     Sessions and outcomes of transactions don't count, and may be lost. When the shard begins again, it refuses every
     request that was first sent before, so that none of them has to be recognized.
     """
-    prefixes = [shard.prefix + kind for kind in (KIND_LOCK, KIND_PREPARED)]
+    prefixes = [shard.prefix + kind for kind in (KIND_LOCK, KIND_PREPARED, KIND_RECEIPT)]
     return has_keys(view, shard) or any(True for prefix in prefixes for _ in view.scan(prefix, prefix_end(prefix)))

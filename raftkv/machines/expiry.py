@@ -7,6 +7,8 @@ every replica.
 Each expiring key has an index row with the time of its next check, which is no later than its expiry. Writes never
 remove index rows, so a plain write costs nothing extra. A key whose expiry is extended repeatedly has only one row.
 PURGE deletes the due keys that have expired, and schedules another check for the others.
+
+The index also schedules the end of receipts and reply rows (`receipts.py`).
 """
 
 from __future__ import annotations
@@ -47,27 +49,34 @@ class ExpiryIndex:
         due = [(at_ms - shards.serving[number].clock_ms, number) for number, (at_ms, _) in shards.due.items()]
         return [number for at_ms, number in sorted(due) if at_ms <= time_ms]
 
-    def schedule(self, view: Overlay, shard: Shard, at_ms: int, key: bytes) -> None:
+    def schedule(self, view: Overlay, shard: Shard, at_ms: int, key: bytes, row: bytes = b"") -> None:
         """Schedule a check of the key at `at_ms` of the shard's clock. The shard must be served here."""
-        view.put(expiry_key(shard.expiry_prefix, at_ms, key), b"")
+        view.put(expiry_key(shard.expiry_prefix, at_ms, key), row)
         due = self._shards.due
         if shard.number not in due or (at_ms, key) < due[shard.number]:
             due[shard.number] = (at_ms, key)
             self._changes += 1
 
-    def take_due(self, view: Overlay, shard: Shard, rows_max: int) -> list[tuple[bytes, bytes]]:
-        """Return up to `rows_max` due checks as (index row's key, key). The caller must delete these index rows."""
+    def schedule_row(self, view: Overlay, shard: Shard, at_ms: int, suffix: bytes) -> None:
+        """Like `schedule`, for the row whose engine key is the shard's prefix followed by `suffix`."""
+        self.schedule(view, shard, at_ms, suffix, b"\x01")
+
+    def take_due(self, view: Overlay, shard: Shard, rows_max: int) -> list[tuple[bytes, bytes, bool]]:
+        """Return up to `rows_max` due checks as (index row's key, key or suffix, whether it is a suffix).
+
+        The caller must delete these index rows.
+        """
         due, clock_ms = self._shards.due, self._shards.clock_ms(shard)
-        checks: list[tuple[bytes, bytes]] = []
+        checks: list[tuple[bytes, bytes, bool]] = []
         if shard.number not in due:
             return checks
         # Start at the due key itself, not at its millisecond: the engine is slow to skip the deleted rows before it.
         start = expiry_key(shard.expiry_prefix, *due.pop(shard.number))
-        for index_key, _ in view.scan(start, prefix_end(shard.expiry_prefix)):
+        for index_key, row in view.scan(start, prefix_end(shard.expiry_prefix)):
             at_ms, key = split_expiry_key(index_key)
             if at_ms > clock_ms or len(checks) == rows_max:
                 due[shard.number] = (at_ms, key)
                 break
-            checks.append((index_key, key))
+            checks.append((index_key, key, row != b""))
         self._changes += 1
         return checks

@@ -4,7 +4,7 @@ Changes can't be derived from the log, which holds requests, so they are recorde
 a change has a *position*: the entry's index, and the number of earlier records of that entry. All replicas assign the
 same positions, but may retain different ranges of them. No command may depend on the history.
 
-    (position, shard, revision, kind, key, value or None, ttl_ms)     PUT, TTL, DELETE, EXPIRE
+    (position, shard, revision, kind, key, value or None, ttl_ms)     PUT, TTL, DELETE, EXPIRE, COLLECTION
     (position, shard, config_num, LEFT, b"", None, gid)               the shard was frozen for group `gid`
     (position, shard, config_num, ARRIVED, b"", None, 0)
     (position, shard, revision, CLEARED, prefix, spared, 0)           keys were deleted without being enumerated

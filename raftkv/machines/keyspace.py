@@ -15,11 +15,14 @@ therefore not purged, and reads of that key fail with `Locked` until the transac
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
 from raftkv.machines.clearing import few_rows, ranges_to_clear
+from raftkv.machines.collections.operations import EXPIRE as EXPIRE_COLLECTION
+from raftkv.machines.collections.operations import TYPE_NAMES
+from raftkv.machines.delete_marks import forget_marks, last_deleted_version, mark_deleted
 from raftkv.machines.expiry import HELD_MS, ExpiryIndex
 from raftkv.machines.history import CLEARED, LARGE_BYTES_MIN, RESTORED
 from raftkv.machines.records import Found, Item, Pair
@@ -29,14 +32,16 @@ from raftkv.machines.rows import (
     VALUE_HEADER_BYTES,
     expiry_key,
     expiry_of,
+    kind_of,
     pack_value,
     prefix_end,
     unpack_value,
 )
 from raftkv.machines.txn_commands import EXPIRED_MARK
 from raftkv.protocol import errors
+from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import NUMBER_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX
-from raftkv.protocol.watch_messages import DELETE, EXPIRE, PUT, TTL
+from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, PUT, TTL
 
 if TYPE_CHECKING:
     from raftkv.machines.shards import Shard, Shards
@@ -57,6 +62,8 @@ class Keyspace:
         self._history = shards.history
         self._history.decode_row = unpack_value
         self.expiry = ExpiryIndex(shards)
+        self.on_rows_due: Callable[[Overlay, Shard, list[bytes]], None] | None = None
+        """PURGE calls this with the suffixes that were given to `expiry.schedule_row`."""
 
     # ---- reads for clients
 
@@ -71,15 +78,21 @@ class Keyspace:
             trace = shard.last_delete_revision if traces is None else traces[crc32(key) % TRACE_BUCKETS]
             return Found(None, self._absent_version(shard), 0, 0, trace)
         if row[0]:
-            return self._read_expiring(shard, key, row)
+            return self._read_flagged(shard, key, row)
         return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[1:VALUE_HEADER_BYTES]))  # `unpack_value`, inlined
 
     def value(self, engine: StorageEngine, shard: Shard, key: bytes) -> bytes | None:
-        """Return `read(...).value`, without the cost of the record."""
+        """Return `read(...).value`, without the cost of the record. Raise WrongType for a collection."""
         row = engine.get(shard.value_prefix + key)
         if row is None:
             return None
-        return self._read_expiring(shard, key, row).value if row[0] else row[VALUE_HEADER_BYTES:]
+        return as_string(self._read_flagged(shard, key, row)).value if row[0] else row[VALUE_HEADER_BYTES:]
+
+    def last_version(self, engine: StorageEngine, shard: Shard, key: bytes, absent: Found) -> int:
+        """Return an upper bound of the versions that a key has had, which `read` has found `absent`."""
+        if absent.trace & EXPIRED_MARK:
+            return absent.trace ^ EXPIRED_MARK
+        return min(absent.trace, last_deleted_version(engine, shard, self._shards.count, key))
 
     def page(
         self,
@@ -111,7 +124,7 @@ class Keyspace:
             return page, False
         for row_key, row in engine.scan(start, end):
             key = row_key[len(base) :]
-            value, *rest = self._read_expiring(shard, key, row).to_wire() if row[0] else unpack_value(row)
+            value, *rest = self._read_flagged(shard, key, row).to_wire() if row[0] else unpack_value(row)
             if value is None:
                 expired_left -= 1
                 if expired_left:
@@ -135,8 +148,8 @@ class Keyspace:
 
     def stored(
         self, engine: StorageEngine, shard: Shard, prefix: bytes, after_key: bytes | None
-    ) -> Iterator[tuple[bytes, bytes, int]]:
-        """Yield (key, value, version) of the keys that begin with `prefix` and follow `after_key`, ascending.
+    ) -> Iterator[tuple[bytes, bytes, int, int]]:
+        """Yield (key, value, version, type) of the keys that begin with `prefix` and follow `after_key`, ascending.
 
         This is the state that the history describes: locks are ignored, and an expired key remains until its purge.
         """
@@ -147,14 +160,14 @@ class Keyspace:
         if start < end:
             for row_key, row in engine.scan(start, end):
                 value, version = unpack_value(row)
-                yield row_key[len(base) :], value, version
+                yield row_key[len(base) :], b"" if kind_of(row) else value, version, kind_of(row)
 
-    def _read_expiring(self, shard: Shard, key: bytes, row: bytes) -> Found:
+    def _read_flagged(self, shard: Shard, key: bytes, row: bytes) -> Found:
         value, version = unpack_value(row)
         expires_ms = expiry_of(row)
         ttl_ms = expires_ms - self._shards.clock_ms(shard)
-        if ttl_ms > 0:
-            return Found(value, version, ttl_ms, expires_ms)
+        if ttl_ms > 0 or not expires_ms:
+            return Found(value, version, ttl_ms if expires_ms else 0, expires_ms, 0, kind_of(row))
         readers = shard.locks.readers.get(key)
         if readers:
             raise errors.Locked(min(readers))
@@ -168,8 +181,16 @@ class Keyspace:
         if row is None or (row[0] and self._has_expired(shard, row)):
             return _ABSENT
         if row[0]:
-            return self._read_expiring(shard, key, row)
+            return self._read_flagged(shard, key, row)
         return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[1:VALUE_HEADER_BYTES]))
+
+    def unpurged(self, rows: Overlay | StorageEngine, shard: Shard, key: bytes) -> Found:
+        """Like `live`, but an expired key remains until its purge. The result has no remaining time."""
+        row = rows.get(shard.value_prefix + key)
+        if row is None:
+            return _ABSENT
+        value, version = unpack_value(row)
+        return Found(value, version, 0, expiry_of(row), 0, kind_of(row))
 
     def version(self, view: Overlay, shard: Shard, key: bytes) -> int:
         """Return the key's version, by which a transaction detects whether the key has changed since it was read."""
@@ -179,8 +200,8 @@ class Keyspace:
         version = unpack_value(row)[1]
         return version | EXPIRED_MARK if row[0] and self._has_expired(shard, row) else version
 
-    def _has_expired(self, shard: Shard, expiring_row: bytes) -> bool:
-        return expiry_of(expiring_row) <= self._shards.clock_ms(shard)
+    def _has_expired(self, shard: Shard, row: bytes) -> bool:
+        return 0 < expiry_of(row) <= self._shards.clock_ms(shard)
 
     def _absent_version(self, shard: Shard) -> int:
         return shard.last_delete_revision | self._shards.absent_mark
@@ -189,26 +210,50 @@ class Keyspace:
 
     def put(self, view: Overlay, shard: Shard, key: bytes, value: bytes, ttl_ms: int, expires_ms: int) -> int:
         """Store a value at the shard's next revision, and return that. The two times are those of an `Item`."""
-        self._next_revision(shard)
+        self.next_revision(shard)
         self._store(view, shard, PUT, key, value, ttl_ms, expires_ms)
         return shard.revision
 
-    def set_ttl(self, view: Overlay, shard: Shard, key: bytes, value: bytes, ttl_ms: int) -> int:
+    def set_ttl(self, view: Overlay, shard: Shard, key: bytes, found: Found, ttl_ms: int) -> int:
         """Let a key expire after `ttl_ms`, or never if that is 0, and return its new version.
 
-        `value` is the key's current value, which the caller has read.
+        `found` is the key's current value, which the caller has read.
         """
-        self._next_revision(shard)
-        self._store(view, shard, TTL, key, value, ttl_ms, 0)
+        assert found.value is not None
+        self.next_revision(shard)
+        if found.kind:
+            self.put_collection(view, shard, key, bytes((found.kind, EXPIRE_COLLECTION)), found.value, ttl_ms, 0)
+        else:
+            self._store(view, shard, TTL, key, found.value, ttl_ms, 0)
         return shard.revision
+
+    def put_collection(
+        self, view: Overlay, shard: Shard, key: bytes, summary: bytes, value: bytes, ttl_ms: int, expires_ms: int
+    ) -> None:
+        """Store a collection at the shard's current revision. `summary` is its type, and the operations applied."""
+        self._history.add(shard.number, shard.revision, COLLECTION, key, summary, ttl_ms)
+        self._write_row(view, shard, key, summary[0], value, ttl_ms, expires_ms)
+
+    def remove(self, view: Overlay, shard: Shard, key: bytes) -> None:
+        """Delete a key at the shard's current revision, if it has a row."""
+        row = view.get(shard.value_prefix + key)
+        if row is not None:
+            self._remove(view, shard, DELETE, key, row)
+
+    def purge_now(self, view: Overlay, shard: Shard, key: bytes) -> None:
+        """Purge the key if it has expired. No prepared transaction may hold it."""
+        row = view.get(shard.value_prefix + key)
+        if row is not None and self._has_expired(shard, row):
+            self.next_revision(shard)
+            self._remove(view, shard, EXPIRE, key, row)
 
     def delete(self, view: Overlay, shard: Shard, key: bytes) -> bool:
         """Delete a key at the shard's next revision. Return False, and change nothing, if it is absent or expired."""
         row = view.get(shard.value_prefix + key)
         if row is None or (row[0] and self._has_expired(shard, row)):
             return False
-        self._next_revision(shard)
-        self._remove(view, shard, DELETE, key)
+        self.next_revision(shard)
+        self._remove(view, shard, DELETE, key, row)
         return True
 
     def commit(self, view: Overlay, shard: Shard, writes: list[tuple[bytes, Item | None]]) -> int:
@@ -217,10 +262,10 @@ class Keyspace:
             (key, item) for key, item in writes if item is not None or view.get(shard.value_prefix + key) is not None
         ]
         if changes:
-            self._next_revision(shard)
+            self.next_revision(shard)
         for key, item in changes:
             if item is None:
-                self._remove(view, shard, DELETE, key)
+                self.remove(view, shard, key)
             else:
                 self._store(view, shard, PUT, key, item.value, item.ttl_ms, item.expires_ms)
         return shard.revision
@@ -235,18 +280,22 @@ class Keyspace:
             return [OK, 0]
         clock_ms, before = self._shards.clock_ms(shard), shard.revision
         checks = self.expiry.take_due(view, shard, rows_max)
-        for index_key, key in checks:
+        for index_key, key, is_suffix in checks:
             view.delete(index_key)
-            row = view.get(shard.value_prefix + key)
-            expires_ms = 0 if row is None else expiry_of(row)
+            row = None if is_suffix else view.get(shard.value_prefix + key)
+            if row is None:
+                continue
+            expires_ms = expiry_of(row)
             if expires_ms > clock_ms:
                 self.expiry.schedule(view, shard, expires_ms, key)
             elif expires_ms and shard.locks.of_prepared(key, b"") is not None:
                 self.expiry.schedule(view, shard, clock_ms + HELD_MS, key)
             elif expires_ms:
                 if shard.revision == before:
-                    self._next_revision(shard)
-                self._remove(view, shard, EXPIRE, key)
+                    self.next_revision(shard)
+                self._remove(view, shard, EXPIRE, key, row)
+        if self.on_rows_due is not None:
+            self.on_rows_due(view, shard, [suffix for _, suffix, is_suffix in checks if is_suffix])
         return [OK, len(checks)]
 
     def clear(self, view: Overlay, shard: Shard, prefix: bytes, spared: bytes, held: list[bytes]) -> bool:
@@ -259,17 +308,17 @@ class Keyspace:
         if row_keys is None:
             for start, end in ranges:
                 view.delete_range(start, end)
-            self._next_revision(shard)
-            _reset_traces(shard)
+            self.next_revision(shard)
+            _reset_traces(view, shard)
             self._history.add(shard.number, shard.revision, CLEARED, prefix, spared, 0)
             return True
         if row_keys:
-            self._next_revision(shard)
+            self.next_revision(shard)
         for row_key in row_keys:
-            self._remove(view, shard, DELETE, row_key[len(shard.value_prefix) :])
+            self.remove(view, shard, row_key[len(shard.value_prefix) :])
         return False
 
-    def _next_revision(self, shard: Shard) -> None:
+    def next_revision(self, shard: Shard) -> None:
         shard.revision += 1
         self._shards.counted(shard)
 
@@ -277,15 +326,20 @@ class Keyspace:
         self, view: Overlay, shard: Shard, kind: int, key: bytes, value: bytes, ttl_ms: int, expires_ms: int
     ) -> None:
         """Write a value row at the shard's current revision."""
-        row_key = shard.value_prefix + key
         if not ttl_ms and not expires_ms and kind == PUT and len(value) < LARGE_BYTES_MIN:
             row = VALUE_HEADER.pack(0, shard.revision) + value  # `pack_value`, inlined
-            view.put(row_key, row)
+            view.put(shard.value_prefix + key, row)
             self._history.add_row(shard.number, key, row)
             return
         self._history.add(shard.number, shard.revision, kind, key, value, ttl_ms)
+        self._write_row(view, shard, key, 0, value, ttl_ms, expires_ms)
+
+    def _write_row(
+        self, view: Overlay, shard: Shard, key: bytes, kind: int, value: bytes, ttl_ms: int, expires_ms: int
+    ) -> None:
+        row_key = shard.value_prefix + key
         if not ttl_ms and not expires_ms:
-            view.put(row_key, pack_value(shard.revision, value, 0))
+            view.put(row_key, pack_value(shard.revision, value, 0, kind))
             return
         clock_ms = self._shards.clock_ms(shard)
         if ttl_ms:
@@ -294,12 +348,14 @@ class Keyspace:
         # A live value that expires no later than the new one already has a check that comes in time.
         if before is None or not clock_ms < expiry_of(before) <= expires_ms:
             self.expiry.schedule(view, shard, expires_ms, key)
-        view.put(row_key, pack_value(shard.revision, value, expires_ms))
+        view.put(row_key, pack_value(shard.revision, value, expires_ms, kind))
 
-    def _remove(self, view: Overlay, shard: Shard, kind: int, key: bytes) -> None:
+    def _remove(self, view: Overlay, shard: Shard, kind: int, key: bytes, row: bytes) -> None:
         """Delete a value row at the shard's current revision."""
         self._history.add(shard.number, shard.revision, kind, key, None, 0)
         view.delete(shard.value_prefix + key)
+        if self._shards.level >= COLLECTIONS_LEVEL:
+            mark_deleted(view, shard, self._shards.count, key, int.from_bytes(row[1:VALUE_HEADER_BYTES]))
         if shard.delete_traces is None:
             shard.delete_traces = [shard.last_delete_revision] * TRACE_BUCKETS
         shard.delete_traces[crc32(key) % TRACE_BUCKETS] = shard.last_delete_revision = shard.revision
@@ -321,10 +377,10 @@ class Keyspace:
             else:
                 view.put(shard.value_prefix + key, header + value)
 
-    def complete_restore(self, shard: Shard, version: int) -> None:
+    def complete_restore(self, view: Overlay, shard: Shard, version: int) -> None:
         """Continue above `version`, that of the restored keys. Absent keys get a version that no restored key has."""
         shard.revision = max(shard.revision, version) + 1
-        _reset_traces(shard)
+        _reset_traces(view, shard)
         self._history.add(shard.number, 0, RESTORED, b"", None, 0)
 
     def cancel_restore(self, view: Overlay, shard: Shard) -> None:
@@ -342,7 +398,15 @@ def has_keys(view: Overlay, shard: Shard) -> bool:
     return next(view.scan(shard.value_prefix, prefix_end(shard.value_prefix)), None) is not None
 
 
-def _reset_traces(shard: Shard) -> None:
+def as_string(found: Found) -> Found:
+    """Return `found`. Raise WrongType if it is a collection."""
+    if found.kind:
+        raise errors.WrongType(TYPE_NAMES[found.kind])
+    return found
+
+
+def _reset_traces(view: Overlay, shard: Shard) -> None:
     """Note that any key may have been deleted at the shard's current revision."""
     shard.last_delete_revision = shard.revision
     shard.delete_traces = None
+    forget_marks(view, shard)

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raftkv.machines import commands as op
+from raftkv.machines.collection_rows import CollectionRows
+from raftkv.machines.collection_writes import CollectionWrites
 from raftkv.machines.commands import APPEND as APPEND
 from raftkv.machines.commands import APPEND_IF as APPEND_IF
 from raftkv.machines.commands import CAS as CAS
@@ -33,6 +35,7 @@ from raftkv.machines.kv_writes import Writes
 from raftkv.machines.machine import Command, SessionedMachine
 from raftkv.machines.participants import Participants
 from raftkv.machines.placement import Placement
+from raftkv.machines.receipts import Receipts
 from raftkv.machines.restores import Refill
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import MAP_TIME_KEY, pack_u64, prefix_end, unpack_u64
@@ -54,6 +57,7 @@ class KvMachine(SessionedMachine):
 
     - `shards`: the configuration, and the shards that are here. `placement`: where the others are.
     - `keyspace`: the value rows. `reads`, `writes` and `watch_reads`: clients' requests on them.
+    - `collections`: the pages of collections. `receipts`: the elements that blocking pops have taken.
     - `participants`: transactions and their locks.
     - `imports` and `exports`: the two sides of a move.
     - `drain` and `refill`: close the shards before the last group leaves, and for a restore.
@@ -73,14 +77,17 @@ class KvMachine(SessionedMachine):
         self.users = UserTable()
         self.shards = shards = Shards(gid)
         self.keyspace = Keyspace(shards)
+        self.collections = CollectionRows(shards, self.keyspace)
+        self.receipts = Receipts(shards, self.keyspace, self.collections)
+        self.collection_writes = CollectionWrites(self.keyspace, self.collections, self.receipts)
         self.imports = Imports(shards)
         self.exports = Exports(shards, self.keyspace)
         self.drain = Drain(shards)
         self.refill = Refill(shards, self.keyspace)
         self.placement = Placement(shards, self.imports, self.exports, self.drain, self.refill)
-        self.participants = Participants(shards, self.keyspace, self.placement)
-        self.reads = Reads(shards, self.placement, self.keyspace)
-        self.writes = Writes(shards, self.keyspace, self.exports)
+        self.participants = Participants(shards, self.keyspace, self.placement, self.collection_writes)
+        self.reads = Reads(shards, self.placement, self.keyspace, self.collections)
+        self.writes = Writes(shards, self.keyspace, self.exports, self.collection_writes)
         self.watch_reads = WatchReads(shards, self.keyspace)
         configs = Configs(shards, self.imports, self.exports, self.drain, self.refill, self.participants)
         self._serving = shards.serving
@@ -95,6 +102,7 @@ class KvMachine(SessionedMachine):
             op.RESTORE_FILL: self.refill.fill,
             op.RESTORE_OPEN: self.refill.open,
             op.PURGE: self.keyspace.purge,
+            op.REAP: self.collections.reap,
             op.LOCATED: shards.located,
             op.USERS: self.users.take,
             op.IMPORT_START: self.imports.start,
@@ -174,6 +182,7 @@ class KvMachine(SessionedMachine):
         Cluster time is a different clock: only MAP_TIME commands and imported shards advance it.
         """
         self._index = entry.index
+        self.collections.entry_work_bytes = 0
         self.shards.history.begin_entry(entry.index)
         if entry.stamp_ms > self.shards.time_ms:
             self.shards.time_ms = entry.stamp_ms
@@ -192,7 +201,8 @@ class KvMachine(SessionedMachine):
             return self.writes.execute_set(view, shard, key, value, ttl_ms, expires_ms)
         session_key = shard.session_prefix + command[CLIENT_ID]
         horizon_ms = max(self._horizon_ms, shard.stamp_floor_ms)
-        return self._sessions.answer_once(view, session_key, horizon_ms, command, self.writes.execute, shard)
+        result = self._sessions.answer_once(view, session_key, horizon_ms, command, self.writes.execute, shard)
+        return self.collection_writes.with_replies(view, shard, command, result) if command[0] == op.OPERATE else result
 
     def _flush(self, view: Overlay) -> None:
         self._sessions.flush(view)

@@ -10,11 +10,13 @@ import heapq
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
+from raftkv.machines.collections.operations import Operation
 from raftkv.machines.records import Found, Item, Pair, item_from_wire
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol import errors
 
 if TYPE_CHECKING:
+    from raftkv.machines.collection_rows import CollectionRows
     from raftkv.machines.keyspace import Keyspace
     from raftkv.machines.locks import Prepared
     from raftkv.machines.placement import Placement
@@ -25,7 +27,8 @@ if TYPE_CHECKING:
 class Reads:
     """Reads keys by the number of their shard."""
 
-    def __init__(self, shards: Shards, placement: Placement, keyspace: Keyspace) -> None:
+    def __init__(self, shards: Shards, placement: Placement, keyspace: Keyspace, collections: CollectionRows) -> None:
+        self._collections = collections
         self._shards = shards
         self._placement = placement
         self._keyspace = keyspace
@@ -37,6 +40,27 @@ class Reads:
     def value(self, engine: StorageEngine, number: int, key: bytes) -> bytes | None:
         """Return `get(...).value`, without the cost of the record."""
         return self._keyspace.value(engine, self._readable(number, key, False), key)
+
+    def traced(self, engine: StorageEngine, number: int, key: bytes) -> Found:
+        """Like `get`, but the trace of an absent key is an upper bound of the versions that it has had."""
+        found = self.get(engine, number, key)
+        if found.value is None:
+            found.trace = self._keyspace.last_version(engine, self._shards.serving[number], key, found)
+        return found
+
+    def query(
+        self, engine: StorageEngine, number: int, key: bytes, operations: list[Operation]
+    ) -> tuple[Found, list[Any]]:
+        """Return the key, and the replies to operations that only read it. Raise TooLarge or BadRequest."""
+        found = self.get(engine, number, key)
+        return found, self._collections.query(engine, self._shards.serving[number], key, found, operations)
+
+    def pages(self, engine: StorageEngine, number: int, key: bytes, version: int, numbers: list[int]) -> list[bytes]:
+        """Return the first of these pages of a collection. Raise Conflict unless the key is still at `version`."""
+        found = self.get(engine, number, key)
+        if found.value is None or found.version != version or not found.kind:
+            raise errors.Conflict([key])
+        return self._collections.pages(engine, self._shards.serving[number], key, found.value, numbers)
 
     def versions(self, engine: StorageEngine, number: int, keys: Sequence[bytes]) -> list[int]:
         """Return the keys' versions in one applied state, with which a transaction validates its reads."""

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from raftkv.machines.clearing import fit_in_result, held_keys
+from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.machines.commands import (
     APPEND,
     APPEND_IF,
@@ -18,17 +19,19 @@ from raftkv.machines.commands import (
     DELETE_IF,
     EXPIRE_IF,
     INCR,
+    OPERATE,
     PUT,
     PUT_EXPIRING,
 )
 from raftkv.machines.counters import incremented
 from raftkv.machines.header import KEY
 from raftkv.machines.machine import Command
-from raftkv.machines.results import CAS_MISMATCH, LOCKED, OK, TOO_LARGE, VERSION_MISMATCH, Result
+from raftkv.machines.results import CAS_MISMATCH, LOCKED, OK, TOO_LARGE, VERSION_MISMATCH, WRONG_TYPE, Result
 from raftkv.protocol import errors
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
+    from raftkv.machines.collection_writes import CollectionWrites
     from raftkv.machines.exports import Exports
     from raftkv.machines.keyspace import Keyspace
     from raftkv.machines.shards import Shard, Shards
@@ -42,7 +45,7 @@ Instead of a longer value it has None, beside a version that isn't 0."""
 class Writes:
     """The write commands. `handlers` has those that belong to a client's session, by number."""
 
-    def __init__(self, shards: Shards, keyspace: Keyspace, exports: Exports) -> None:
+    def __init__(self, shards: Shards, keyspace: Keyspace, exports: Exports, collections: CollectionWrites) -> None:
         self._shards = shards
         self._keyspace = keyspace
         self._exports = exports
@@ -57,6 +60,7 @@ class Writes:
             DELETE: self._delete,
             DELETE_IF: self._delete_if,
             CLEAR: self._clear,
+            OPERATE: collections.operate,
         }
 
     def execute(self, view: Overlay, shard: Shard, command: Command) -> Result:
@@ -100,6 +104,8 @@ class Writes:
     def _extend(self, view: Overlay, shard: Shard, key: bytes, suffix: bytes) -> Result:
         """Append `suffix` to the key's value, which keeps its expiry."""
         found = self._keyspace.live(view, shard, key)
+        if found.kind:
+            return [WRONG_TYPE, TYPE_NAMES[found.kind]]
         value = suffix if found.value is None else found.value + suffix
         if len(value) > VALUE_BYTES_MAX:
             return [TOO_LARGE, "the value with the suffix", VALUE_BYTES_MAX]
@@ -109,6 +115,8 @@ class Writes:
         """Add to the key's counter, which keeps its expiry. The result is [0, sum, version]."""
         _, _, _, _, _, _, key, by = command
         found = self._keyspace.live(view, shard, key)
+        if found.kind:
+            return [WRONG_TYPE, TYPE_NAMES[found.kind]]
         try:
             total = incremented(found.value, by)
         except errors.BadCounter as error:
@@ -120,6 +128,8 @@ class Writes:
         found = self._keyspace.live(view, shard, key)
         if found.value is None:
             return [CAS_MISMATCH, None, 0]
+        if found.kind:
+            return [WRONG_TYPE, TYPE_NAMES[found.kind]]
         if found.value != expected:
             return [CAS_MISMATCH, found.value if len(found.value) <= CAS_CURRENT_BYTES_MAX else None, found.version]
         return [OK, self._keyspace.put(view, shard, key, new, 0, 0)]
@@ -132,7 +142,7 @@ class Writes:
             return [VERSION_MISMATCH, 0]
         if if_version not in (None, found.version):
             return [VERSION_MISMATCH, found.version]
-        return [OK, self._keyspace.set_ttl(view, shard, key, found.value, ttl_ms)]
+        return [OK, self._keyspace.set_ttl(view, shard, key, found, ttl_ms)]
 
     def _delete(self, view: Overlay, shard: Shard, command: Command) -> Result:
         _, _, _, _, _, _, key = command

@@ -21,6 +21,7 @@ import struct
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from raftkv.machines.collections.pages import Budget
 from raftkv.machines.locks import (
     LOCK_MS,
     LOCKS_MAX,
@@ -40,7 +41,7 @@ from raftkv.machines.locks import (
     unpack_outcome,
 )
 from raftkv.machines.machine import Command
-from raftkv.machines.records import Found, item_from_wire
+from raftkv.machines.records import Found, Item, item_from_wire
 from raftkv.machines.results import (
     ABORTED,
     BUSY,
@@ -74,12 +75,14 @@ from raftkv.machines.txn_commands import (
     TXN_RESOLVE,
     TXN_SWEEP,
     TXN_VOTE,
+    has_operations,
     is_as_read,
     txid_ms,
 )
 from raftkv.protocol.levels import VOTES_LEVEL
 
 if TYPE_CHECKING:
+    from raftkv.machines.collection_writes import CollectionWrites
     from raftkv.machines.keyspace import Keyspace
     from raftkv.machines.placement import Placement
     from raftkv.machines.shards import Shard, Shards
@@ -137,7 +140,8 @@ class HeldLock(NamedTuple):
 class Participants:
     """Votes on transactions, commits and aborts them, and gives them locks, in the shards of one group."""
 
-    def __init__(self, shards: Shards, keyspace: Keyspace, placement: Placement) -> None:
+    def __init__(self, shards: Shards, keyspace: Keyspace, placement: Placement, collections: CollectionWrites) -> None:
+        self._collections = collections
         self._shards = shards
         self._keyspace = keyspace
         self._placement = placement
@@ -267,7 +271,7 @@ class Participants:
         if shard is not None and shard.locks.writers.get(key) == txid and shard.locks.prepared[txid].shards:
             for written, wire in shard.locks.prepared[txid].writes[:SEARCHED_WRITES_MAX]:
                 item = item_from_wire(wire) if written == key else None
-                if item is not None and not item.ttl_ms and not item.expires_ms:
+                if item is not None and not item.ttl_ms and not item.expires_ms and not item.digest:
                     return Found(item.value, shard.revision + 1)
         return None
 
@@ -644,7 +648,18 @@ class Participants:
                 if held is not None or not is_as_read(version, found):
                     conflicts.append(key)
             conflicts += [key for key, _ in writes if locks.of_write(key, now, txid) is not None]
-        return sorted(set(conflicts))[:CONFLICT_KEYS_MAX]
+        return sorted(set(conflicts))[:CONFLICT_KEYS_MAX] or self._unexpected(view, parts)
+
+    def _unexpected(self, view: Overlay, parts: Parts) -> list[bytes]:
+        """Return the first key whose operations don't give the replies that the transaction expects, if any."""
+        budget: Budget | None = None
+        for number, _, writes in parts:
+            for key, wire in writes:
+                if has_operations(wire):
+                    budget, item = budget or Budget(), Item(wire[0], 0, 0, wire[1])
+                    if not self._collections.is_as_expected(view, self._shards.serving[number], key, item, budget):
+                        return [key]
+        return []
 
     def _end(self, view: Overlay, shard: Shard, txid: bytes, writes: list[list[Any]] | None) -> int:
         """Commit `writes` in the shard, or abort the transaction there if `writes` is None.
@@ -655,7 +670,7 @@ class Participants:
         locks, revision = shard.locks, 0
         self._releases += 1
         if writes is not None:
-            revision = self._keyspace.commit(view, shard, [(key, item_from_wire(wire)) for key, wire in writes])
+            revision = self._collections.commit(view, shard, writes)
         prepared = locks.unprepare(txid)
         if prepared is not None:
             view.delete(prepared_key(shard, txid))

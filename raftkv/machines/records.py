@@ -21,21 +21,31 @@ class Found:
 
     `trace` is set for an absent key. If a later read finds the key absent with the same trace, the key has been absent
     all the time. A different trace proves nothing.
+
+    `kind` is the value's type (`collections/operations.py`). The value of a collection is only of use to an `Editor`.
     """
 
-    __slots__ = ("expires_ms", "trace", "ttl_ms", "value", "version")
+    __slots__ = ("expires_ms", "kind", "trace", "ttl_ms", "value", "version")
 
-    def __init__(self, value: bytes | None, version: int, ttl_ms: int = 0, expires_ms: int = 0, trace: int = 0) -> None:
+    def __init__(
+        self, value: bytes | None, version: int, ttl_ms: int = 0, expires_ms: int = 0, trace: int = 0, kind: int = 0
+    ) -> None:
         self.value = value
         self.version = version
         self.ttl_ms = ttl_ms
         self.expires_ms = expires_ms
         self.trace = trace
+        self.kind = kind
 
     def to_wire(self) -> list[Any]:
-        """Return the array for a reply: [None, version, trace], [value, version], or that with the two times."""
+        """Return the array for a reply: [None, version, trace], [value, version], or that with the two times.
+
+        A collection has the two times, and then its type.
+        """
         if self.value is None:
             return [None, self.version, self.trace]
+        if self.kind:
+            return [self.value, self.version, self.ttl_ms, self.expires_ms, self.kind]
         if self.ttl_ms or self.expires_ms:
             return [self.value, self.version, self.ttl_ms, self.expires_ms]
         return [self.value, self.version]
@@ -47,10 +57,10 @@ class Found:
             return Found(None, array[1], 0, 0, array[-1])
         if len(array) == 2:
             return Found(array[0], array[1])
-        return Found(array[0], array[1], array[2], array[3])
+        return Found(array[0], array[1], array[2], array[3], 0, array[4] if len(array) > 4 else 0)
 
-    def _fields(self) -> tuple[bytes | None, int, int, int, int]:
-        return self.value, self.version, self.ttl_ms, self.expires_ms, self.trace
+    def _fields(self) -> tuple[bytes | None, int, int, int, int, int]:
+        return self.value, self.version, self.ttl_ms, self.expires_ms, self.trace, self.kind
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Found) and self._fields() == other._fields()
@@ -69,17 +79,21 @@ class Item:
 
     The value expires `ttl_ms` after the write, or when the shard's clock reaches `expires_ms`. At most one of the two
     is set; if both are 0, it doesn't expire.
+
+    With a `digest`, this is a change to a collection: `value` has the encoded operations, and `digest` is that of the
+    replies that the transaction expects.
     """
 
-    __slots__ = ("expires_ms", "ttl_ms", "value")
+    __slots__ = ("digest", "expires_ms", "ttl_ms", "value")
 
-    def __init__(self, value: bytes, ttl_ms: int = 0, expires_ms: int = 0) -> None:
+    def __init__(self, value: bytes, ttl_ms: int = 0, expires_ms: int = 0, digest: bytes = b"") -> None:
         self.value = value
+        self.digest = digest
         self.ttl_ms = ttl_ms
         self.expires_ms = expires_ms
 
-    def _fields(self) -> tuple[bytes, int, int]:
-        return self.value, self.ttl_ms, self.expires_ms
+    def _fields(self) -> tuple[bytes, int, int, bytes]:
+        return self.value, self.ttl_ms, self.expires_ms, self.digest
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Item) and self._fields() == other._fields()
@@ -92,9 +106,11 @@ class Item:
 
 
 def item_to_wire(item: Item | None) -> bytes | list[Any] | None:
-    """Return a write as commands and rows hold it: the value, [value, ttl_ms, expires_ms], or None for a deletion."""
+    """Return a write as commands and rows hold it: see `parts` in `commands.py`."""
     if item is None:
         return None
+    if item.digest:
+        return [item.value, item.digest]
     return [item.value, item.ttl_ms, item.expires_ms] if item.ttl_ms or item.expires_ms else item.value
 
 
@@ -102,7 +118,9 @@ def item_from_wire(wire: bytes | list[Any] | None) -> Item | None:
     """Parse a well-formed write; the inverse of `item_to_wire`."""
     if wire is None:
         return None
-    return Item(wire) if isinstance(wire, bytes) else Item(wire[0], wire[1], wire[2])
+    if isinstance(wire, bytes):
+        return Item(wire)
+    return Item(wire[0], 0, 0, wire[1]) if len(wire) == 2 else Item(wire[0], wire[1], wire[2])
 
 
 class Pair(NamedTuple):

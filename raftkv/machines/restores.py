@@ -170,7 +170,7 @@ class Refill:
             return [OK, self.closed_for]
         for _, shard in sorted(self._shards.here.items()):
             if is_complete:
-                self._keyspace.complete_restore(shard, revision_after(self._floor_ms))
+                self._keyspace.complete_restore(view, shard, revision_after(self._floor_ms))
                 shard.stamp_floor_ms = max(shard.stamp_floor_ms, self._floor_ms)
             else:
                 self._keyspace.cancel_restore(view, shard)

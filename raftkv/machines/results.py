@@ -25,6 +25,7 @@ UNAVAILABLE: Final = errors.Unavailable.code
 CAS_MISMATCH: Final = errors.CasMismatch.code
 VERSION_MISMATCH: Final = errors.VersionMismatch.code
 BAD_COUNTER: Final = errors.BadCounter.code
+WRONG_TYPE: Final = errors.WrongType.code
 NO_SUCH_GROUP: Final = errors.NoSuchGroup.code
 GROUP_EXISTS: Final = errors.GroupExists.code
 BAD_SHARD: Final = errors.BadShard.code
@@ -34,7 +35,7 @@ LIST_LOST: Final = errors.ListLost.code
 NOT_HOLDER: Final = errors.NotHolder.code
 DRAIN_OVER: Final = errors.DrainOver.code
 
-FINAL_CODES: Final = frozenset((OK, CAS_MISMATCH, VERSION_MISMATCH, BAD_COUNTER))
+FINAL_CODES: Final = frozenset((OK, CAS_MISMATCH, VERSION_MISMATCH, BAD_COUNTER, WRONG_TYPE))
 
 
 def bad_request(reason: str) -> Result:

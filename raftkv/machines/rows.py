@@ -32,12 +32,17 @@ migration copies all rows under the shard's prefix (`s`) except the change list 
         o TXID       outcome                               d LIST …     changed keys: index of the last change
         f COORDINATOR                                      as g r, for this shard
         e TIME KEY   empty: when to check whether KEY has expired
+        e TIME SUFFIX   \\x01: when to delete the reply or receipt whose key ends like this
+        x OWNER NUMBER  page of a collection               y OWNER      how far its pages are reaped, and its key
+        r CLIENT SEQ    large reply                        q RECEIPT    element of a blocking pop
+        t BUCKET        delete marks                       t            the version below which there are no marks
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from raftkv.machines.shard_states import ShardState
@@ -78,6 +83,11 @@ KIND_OUTCOME: Final = b"o"
 KIND_FENCE: Final = b"f"
 KIND_TOUCHED: Final = b"d"
 KIND_EXPIRY: Final = b"e"
+KIND_PAGE: Final = b"x"
+KIND_OWNER: Final = b"y"
+KIND_REPLY: Final = b"r"
+KIND_RECEIPT: Final = b"q"
+KIND_MARKS: Final = b"t"
 
 CONTROLLER_SHARD: Final = 0xFFFF
 """The shard number under which the controllers keep their sessions. Real shards have numbers below 16384."""
@@ -101,6 +111,9 @@ VALUE_HEADER_BYTES: Final = VALUE_HEADER.size
 VALUE_FLAG_EXPIRES: Final = 0x01
 """The flag of a value that expires. Its row has the time of expiry between version and value, in ms of the shard's
 clock, as a u64."""
+VALUE_TYPE_SHIFT: Final = 1
+"""The bits above that flag are the value's type: 0 for a string (`collections/operations.py`)."""
+_FLAGS_MAX: Final = 11
 _EXPIRING_HEADER = struct.Struct(">BQQ")
 
 
@@ -268,6 +281,11 @@ def split_expiry_key(row_key: bytes) -> tuple[int, bytes]:
     return int.from_bytes(row_key[at : at + _U64.size]), row_key[at + _U64.size :]
 
 
+def owner_id(key: bytes, generation: int) -> bytes:
+    """Return the 16 bytes under which a collection's pages are stored. They don't depend on the key's shard."""
+    return blake2b(key, digest_size=8).digest() + _U64.pack(generation)
+
+
 def import_key(shard: int) -> bytes:
     return meta_key(shard) + b"i"
 
@@ -362,11 +380,11 @@ def unpack_history(row: bytes) -> list[OwnerHistory]:
     return [OwnerHistory(*owners) for owners in _HISTORY.iter_unpack(row)]
 
 
-def pack_value(version: int, value: bytes, expires_ms: int = 0) -> bytes:
+def pack_value(version: int, value: bytes, expires_ms: int = 0, kind: int = 0) -> bytes:
     """Return the row that stores a value. `expires_ms` is when the value expires by the shard's clock, 0 for never."""
     if expires_ms:
-        return _EXPIRING_HEADER.pack(VALUE_FLAG_EXPIRES, version, expires_ms) + value
-    return VALUE_HEADER.pack(0, version) + value
+        return _EXPIRING_HEADER.pack(kind << VALUE_TYPE_SHIFT | VALUE_FLAG_EXPIRES, version, expires_ms) + value
+    return VALUE_HEADER.pack(kind << VALUE_TYPE_SHIFT, version) + value
 
 
 def unpack_value(row: bytes) -> tuple[bytes, int]:
@@ -374,13 +392,18 @@ def unpack_value(row: bytes) -> tuple[bytes, int]:
 
     Raise UnknownRowFormat if the row has flags that this release doesn't know.
     """
-    if row[0]:
-        if row[0] != VALUE_FLAG_EXPIRES:
-            raise UnknownRowFormat(f"value row with flags {row[0]:#04x}")
+    if row[0] > _FLAGS_MAX:
+        raise UnknownRowFormat(f"value row with flags {row[0]:#04x}")
+    if row[0] & VALUE_FLAG_EXPIRES:
         return row[_EXPIRING_HEADER.size :], int.from_bytes(row[1:VALUE_HEADER_BYTES])
     return row[VALUE_HEADER_BYTES:], int.from_bytes(row[1:VALUE_HEADER_BYTES])
 
 
 def expiry_of(row: bytes) -> int:
     """Return when the value in a row expires, in ms of the shard's clock; 0 for never."""
-    return int.from_bytes(row[VALUE_HEADER_BYTES : _EXPIRING_HEADER.size]) if row[0] else 0
+    return int.from_bytes(row[VALUE_HEADER_BYTES : _EXPIRING_HEADER.size]) if row[0] & VALUE_FLAG_EXPIRES else 0
+
+
+def kind_of(row: bytes) -> int:
+    """Return the type of the value in a row."""
+    return row[0] >> VALUE_TYPE_SHIFT

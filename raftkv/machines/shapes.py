@@ -21,9 +21,11 @@ from raftkv.machines.commands import (
     INCR,
     LOCATED,
     MAP_TIME,
+    OPERATE,
     PURGE,
     PUT,
     PUT_EXPIRING,
+    REAP,
     SERVE_AGAIN,
     SET,
     STOP_SERVING,
@@ -38,7 +40,7 @@ from raftkv.machines.results import TOO_LARGE, Result, bad_request
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import TXN_OPS, is_number, is_term, refuse_txn_shape
 from raftkv.machines.users import users_problem
-from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX
+from raftkv.protocol.limits import ID_BYTES, KEY_BYTES_MAX, NUMBER_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.losses import loss_problem
 
 _ITEMS: Final = {number: spec.items for number, spec in GROUP_COMMANDS.items() if "client_id" in spec.fields}
@@ -79,6 +81,10 @@ def refuse_shape(command: Command, shards: int, level: int) -> Result | None:
         return None if is_number(command[-1]) else bad_request("the version is not a number")
     if number == INCR:
         return None if is_step(command[-1]) else bad_request("the increment is not a 64-bit integer")
+    if number == OPERATE:
+        if type(command[-1]) is not bytes:
+            return bad_request("the operations are not bytes")
+        return [TOO_LARGE, "the command", TXN_BYTES_MAX] if len(command[-1]) > TXN_BYTES_MAX else None
     if number == EXPIRE_IF:
         _, _, _, _, _, _, _, if_version, ttl_ms = command
         return _refuse_version(if_version) or (
@@ -141,6 +147,9 @@ def _refuse_system(number: int, command: Command, shards: int, level: int) -> Re
         least = 0 if number == PURGE else 1
         good = all(type(field) is int and least <= field <= NUMBER_MAX for field in fields)
         return None if good else bad_request("an argument is not a number")
+    if number == REAP:
+        good = is_number(fields[0]) and type(fields[1]) is bytes and len(fields[1]) == ID_BYTES
+        return None if good else bad_request("malformed REAP: expected a shard and an owner ID")
     if number in (LOCATED, USERS):
         problem = located_problem(*fields) if number == LOCATED else users_problem(*fields)
         return None if problem is None else bad_request(problem)

@@ -22,6 +22,7 @@ from raftkv.machines.rows import (
     FLOOR_KEY,
     HISTORY_KEY,
     KIND_EXPIRY,
+    KIND_OWNER,
     KIND_SESSION,
     KIND_VALUE,
     META_END,
@@ -46,6 +47,7 @@ from raftkv.machines.rows import (
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardEvent, ShardState, next_state
 from raftkv.machines.txn_commands import ABSENT_MARK
+from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.losses import NO_LOSS, Loss
 
 if TYPE_CHECKING:
@@ -65,12 +67,14 @@ class Shard:
 
     `delete_traces` belongs to `Keyspace`, too: for each bucket of keys, the revision of its last delete or a later one.
     Only reads depend on it, so it isn't stored. None, as after a start or a move, means `last_delete_revision` for all.
+    `has_marks` says that the floor row of the delete marks is known to exist.
     """
 
     __slots__ = (
         "clock_ms",
         "delete_traces",
         "expiry_prefix",
+        "has_marks",
         "incarnation",
         "last_delete_revision",
         "locks",
@@ -101,6 +105,7 @@ class Shard:
         self.expiry_prefix = self.prefix + KIND_EXPIRY
         self.locks = ShardLocks(level)
         self.delete_traces: list[int] | None = None
+        self.has_marks = False
 
     def meta_row(self) -> bytes:
         return pack_meta(
@@ -135,7 +140,8 @@ class Shards:
     - `due` has (time by the shard's clock, key) for each shard that is served here and has keys that expire: the key to
       be looked at next.
     - `absent_mark` marks the versions of absent keys as soon as any key can expire in this group. Releases that don't
-      know the mark can't take part in the group any more by then.
+      know the mark can't take part in the group any more by then. From COLLECTIONS_LEVEL on they are always marked.
+    - `paged` has the shards that may have pages of collections. No command depends on it.
     """
 
     def __init__(self, gid: int) -> None:
@@ -144,6 +150,7 @@ class Shards:
         self.serving: dict[int, Shard] = {}
         self.due: dict[int, tuple[int, bytes]] = {}
         self.ours: set[int] = set()
+        self.paged: set[int] = set()
         self._past: dict[int, ShardMap] = {}
         self._left: dict[int, tuple[str, ...]] = {}
         """The addresses of groups that have left the map, as far as `addresses_of` has looked them up."""
@@ -161,7 +168,8 @@ class Shards:
         self.owners: list[OwnerHistory] = []
         self.floor_ms = 0
         self.time_ms = 0
-        self.absent_mark = 0
+        self.absent_mark = ABSENT_MARK if self.level >= COLLECTIONS_LEVEL else 0
+        self.paged.clear()
         self.here.clear()
         self.serving.clear()
         self.due.clear()
@@ -191,13 +199,16 @@ class Shards:
         self.floor_ms = 0 if floor is None else unpack_u64(floor)
         time = engine.get(TIME_KEY)
         self.time_ms = 0 if time is None else unpack_u64(time)
-        self.absent_mark = 0 if time is None else ABSENT_MARK
+        if time is not None:
+            self.absent_mark = ABSENT_MARK
         for key, meta_row in engine.scan(META_PREFIX, META_END):
             if len(key) == META_KEY_BYTES:
                 self._place(engine, Shard(shard_of_meta_key(key), unpack_meta(meta_row), self.level))
 
     def set_level(self, level: int) -> None:
         self.level = level
+        if level >= COLLECTIONS_LEVEL:
+            self.absent_mark = ABSENT_MARK
         for shard in self.here.values():
             shard.locks.raise_level(level)
 
@@ -409,4 +420,6 @@ class Shards:
             first = next(view.scan(shard.expiry_prefix, prefix_end(shard.expiry_prefix)), None)
             if first is not None:
                 self.due[shard.number] = split_expiry_key(first[0])
+            if next(view.scan(shard.prefix + KIND_OWNER, prefix_end(shard.prefix + KIND_OWNER)), None) is not None:
+                self.paged.add(shard.number)
         self.changes += 1

@@ -21,6 +21,7 @@ from raftkv.machines.commands import TXN_SWEEP as TXN_SWEEP
 from raftkv.machines.commands import TXN_VOTE as TXN_VOTE
 from raftkv.machines.results import TOO_LARGE, Result, bad_request
 from raftkv.machines.slots import shard_of
+from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import (
     GID_MAX,
     ID_BYTES,
@@ -118,11 +119,11 @@ def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
         if read is None or not all(is_number(version) for version in read.values()):
             return bad_request("the reads are not an array of [key, version] with distinct keys")
         written = _as_dict(writes)
-        if written is None or not all(_is_write(item) for item in written.values()):
+        if written is None or not all(_is_write(item, level) for item in written.values()):
             return bad_request("the writes are not an array of [key, value or nil] with distinct keys")
         for key, item in written.items():
             size_bytes = len(value_of(item) or b"")
-            if size_bytes > VALUE_BYTES_MAX:
+            if size_bytes > VALUE_BYTES_MAX and not has_operations(item):
                 return [TOO_LARGE, "the value", VALUE_BYTES_MAX]
             bytes_left -= len(key) + size_bytes
         keys = list(read | written)
@@ -193,7 +194,15 @@ def is_term(ttl_ms: Any, expires_ms: Any) -> bool:
     return good and 0 <= ttl_ms <= NUMBER_MAX and 0 <= expires_ms <= NUMBER_MAX and (ttl_ms == 0) != (expires_ms == 0)
 
 
-def _is_write(item: Any) -> bool:
+def has_operations(item: Any) -> bool:
+    """Whether a transaction's write is [operations, digest]. `value_of` then returns the operations."""
+    return type(item) is list and len(item) == 2
+
+
+def _is_write(item: Any, level: int) -> bool:
+    if has_operations(item):
+        good = type(item[0]) is bytes and type(item[1]) is bytes and len(item[1]) == ID_BYTES
+        return good and level >= COLLECTIONS_LEVEL
     if type(item) is list:
         return len(item) == 3 and type(item[0]) is bytes and is_term(*item[1:])
     return item is None or type(item) is bytes

@@ -191,13 +191,15 @@ class WatchReads:
                 continue
             pairs: list[list[Any]] = []
             more = False
-            for key, value, version in self._keyspace.stored(engine, shard, poll.filter.prefix, after_key):
+            for key, value, version, kind in self._keyspace.stored(engine, shard, poll.filter.prefix, after_key):
                 if not poll.filter.matches(key):
                     break
                 if pairs and (pairs_left <= 0 or batch.size_bytes > WATCH_REPLY_BYTES_MAX):
                     more = True
                     break
                 pairs.append([key, None if poll.filter.flags & KEYS_ONLY else value, version])
+                if kind:
+                    pairs[-1].append(kind)
                 pairs_left -= 1
                 batch.size_bytes += len(key) + len(value)
             batch.pages.append([number, pairs, more])

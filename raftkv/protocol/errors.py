@@ -35,6 +35,7 @@
     ├── CasMismatch               12   never      final: logged as this request's reply
     ├── VersionMismatch           13   never      final: logged as this request's reply
     ├── BadCounter                32   never      final: the value is not an integer, or the sum would overflow
+    ├── WrongType                 35   never      final: the key holds a collection, and the request needs a string
     ├── Denied                    34   never      the user lacks a permission
     ├── HandshakeRefused           –   never      the two sides are incompatible
     │   ├── WrongCluster          14
@@ -532,6 +533,20 @@ class BadCounter(RaftKVError):
         digits = self.current.removeprefix(b"-")
         is_too_large = digits.isdigit() and len(digits) >= len(str(1 << 63))
         return f"the value {shown} is not {'a 64-bit' if is_too_large else 'an'} integer; nothing was written"
+
+
+class WrongType(RaftKVError):
+    """The key holds a collection, and the request needs a string. `type_name` is what Redis' TYPE calls it."""
+
+    code: ClassVar[int] = 35
+    final = True
+
+    def __init__(self, type_name: str) -> None:
+        super().__init__(type_name)
+        self.type_name = type_name
+
+    def __str__(self) -> str:
+        return f"the key holds a {self.type_name}, not a string; use a Redis client for its elements"
 
 
 class Denied(RaftKVError):

@@ -64,6 +64,9 @@ USERS_LEVEL: Final = 2
 FENCES_LEVEL: Final = 2
 """From this level on versions keep rising after the last group has left, and so do the fencing tokens of locks."""
 
+COLLECTIONS_LEVEL: Final = 2
+"""From this level on a key may hold a hash, list, set, sorted set or stream, and deletes leave marks for WATCH."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

@@ -30,6 +30,11 @@ Bodies by verb (each decoder returns exactly this form, or raises Malformed):
     READ      [config_num, flags, QUEUE, shard, txid, keys]        → answers as to a GET, for some of the keys or all,
                                                                      once their advisory locks are granted; until then
                                                                      the txid of a lock holder, and the client retries
+    READ      [config_num, flags, QUERY, shard, key, operations]   → [version, replies], of which both lists are a bin:
+                                                                     `machines/collections/operations.py`
+    READ      [config_num, flags, NODES, shard, key, version, numbers]
+                                                                   → [page …] of a collection, for some numbers or all;
+                                                                     Conflict if the key is at another version
     READ      [config_num, flags, SHARDS, 0]                       → [config_num, [[shard, state, gid, since] …]]: the
                                                                      shards that the group holds
     CONFIG    [num (-1: latest), wait_after (-1: don't wait), wait_ms]
@@ -111,6 +116,8 @@ __all__ = [
     "PROTOCOL_VERSION",
     "RAFT_KINDS",
     "TELL_CONTENDED",
+    "TRACED",
+    "TYPED",
     "UNCONFIRMED",
     "CheckBody",
     "ConfigReply",
@@ -118,8 +125,10 @@ __all__ = [
     "GetBody",
     "GetsBody",
     "Hello",
+    "NodesBody",
     "OutcomeBody",
     "PagesBody",
+    "QueryBody",
     "QueueBody",
     "ReadOp",
     "ScanBody",
@@ -176,6 +185,11 @@ UNCONFIRMED = 4
 client has to validate it. Releases before 0.3.0 ignore this flag and the next."""
 TELL_CONTENDED = 8
 """The flag of a GET or GETS that accepts [true, possibly stale answer] for a key that transactions queue for."""
+TYPED = 32
+"""The flag of a GET, GETS or scan that accepts a collection, as [value, version, ttl_ms, expires_ms, type]. Without it
+a GET fails with WrongType, and a scan leaves collections out unless it is KEYS_ONLY."""
+TRACED = 64
+"""The flag of a GET whose third item for an absent key is to be a tight upper bound of the versions that it has had."""
 
 
 class Verb(IntEnum):
@@ -215,6 +229,9 @@ class ReadOp(IntEnum):
     """Which of several keys of one group exist. Groups at level 0 may not know this."""
     QUEUE = 9
     """Takes advisory locks on keys of one group, or releases them if there are no keys. Since release 0.3.0."""
+    QUERY = 10
+    NODES = 11
+    """Operations that read a collection, and pages of its trees. Since release 0.3.0."""
 
 
 # Hello ---------------------------------------------------------------------------------------------
@@ -495,7 +512,27 @@ class QueueBody(NamedTuple):
     keys: list[bytes]
 
 
-ReadBody = GetBody | GetsBody | ExistsBody | ScanBody | PagesBody | OutcomeBody | CheckBody | ShardsBody | QueueBody
+class QueryBody(NamedTuple):
+    config_num: int
+    flags: int
+    shard: int
+    key: bytes
+    operations: bytes
+
+
+class NodesBody(NamedTuple):
+    config_num: int
+    flags: int
+    shard: int
+    key: bytes
+    version: int
+    numbers: list[int]
+
+
+ReadBody = (
+    GetBody | GetsBody | ExistsBody | ScanBody | PagesBody | OutcomeBody | CheckBody | ShardsBody | QueueBody
+    | QueryBody | NodesBody
+)  # fmt: skip
 
 
 _KEYS_BODIES: dict[int, Callable[[int, int, int, list[bytes]], ReadBody]] = {
@@ -574,6 +611,13 @@ def decode_read_body(body: list[Any]) -> ReadBody:
         good = len(rest) == 2 and type(rest[0]) is bytes and len(rest[0]) == ID_BYTES and type(rest[1]) is list
         _require(good and len(rest[1]) <= ADVISORY_KEYS_MAX and all(map(_is_key, rest[1])), "READ: bad keys", rest)
         return QueueBody(config_num, flags, shard, rest[0], rest[1])
+    if op == ReadOp.QUERY:
+        _require(len(rest) == 2 and _is_key(rest[0]) and type(rest[1]) is bytes, "READ QUERY: bad arguments", rest)
+        return QueryBody(config_num, flags, shard, rest[0], rest[1])
+    if op == ReadOp.NODES:
+        good = len(rest) == 3 and _is_key(rest[0]) and type(rest[2]) is list and 0 < len(rest[2]) <= SCAN_PAIRS_MAX
+        _require(good and all(_in_range(n, 0, NUMBER_MAX) for n in [rest[1], *rest[2]]), "READ NODES: bad pages", rest)
+        return NodesBody(config_num, flags, shard, rest[0], rest[1], rest[2])
     if op == ReadOp.SHARDS:
         return ShardsBody(config_num, flags, shard)
     raise Malformed(f"READ: unknown operation {show_value(op)}")

@@ -5,6 +5,7 @@
                                              → [status, ticket, position, config_num, changes, left, arrived, pages],
                                                [GONE], or [RESET, reason]
     TURN   […, shard, wait_ms]               → [whether the key exists and never expires]
+    CHANGE […, shard, wait_ms, version]      → [version, type, length], all 0 if the wait has ended
 
 A *position* is a point in a group's history of changes, and is the same at all replicas (`machines/history.py`). START
 returns the current position and the shards that the group serves there. `shards` is a little-endian bitmap.
@@ -17,12 +18,13 @@ POLL returns the matching changes in `shards` from `position` on, and waits up t
     changes   [[position, shard, revision, kind, key, value or nil, ttl_ms] …]
     left      [[shard, config_num, gid] …]     shards that left for group `gid` after the last of `changes`
     arrived   [[shard, position] …]            where the history of an awaited shard begins
-    pages     [[shard, [[key, value, revision] …], more] …], as of the reply's position
+    pages     [[shard, [[key, value, revision] …], more] …], as of the reply's position; a collection also has its type
 
 A *ticket* identifies a read barrier that began after the poll which first returned that ticket. The client sends it
 back until a reply is CONFIRMED; 0 requests a new one.
 
 TURN waits in the queue for a lock's key, until the key is probably free. It is only a hint, and changes nothing.
+So is CHANGE, which waits until the key holds a collection at another version.
 
 This module must never do I/O.
 """
@@ -42,7 +44,8 @@ PUT: Final = 0
 TTL: Final = 1
 DELETE: Final = 2
 EXPIRE: Final = 3
-"""The kinds of changes."""
+COLLECTION: Final = 4
+"""The kinds of changes. The value of COLLECTION has a byte for the type, and one for each kind of operation."""
 
 CURRENT: Final = 0
 """A reply's status: it has all that the replica has applied, but the replica may be stale."""
@@ -62,6 +65,7 @@ class WatchOp(IntEnum):
     START = 1
     POLL = 2
     TURN = 3
+    CHANGE = 4
 
 
 @final

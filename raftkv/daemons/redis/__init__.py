@@ -8,9 +8,11 @@ A module imports only from those listed below it:
     worker/       the process that runs scripts
     admission     the checks that every command passes
     table         the command table
+    collection_table  its rows for collections
     permissions   compares a command with a user's permissions
     commands/     one function for each command
     gateway       state shared by the sessions of one node
+    blocking      blocking commands, and the clients that wait in them
     nodes         the other nodes' listeners, for CLUSTER and MOVED
     scripting/    the daemon's side of scripts
     session/      per-client state

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from raftkv.daemons.redis.pipeline import Pipeline
 from raftkv.daemons.redis.session.login import is_stranger
 from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.wire.errors import DISCONNECT
 from raftkv.daemons.redis.wire.parser import Parser, ProtocolError
 from raftkv.daemons.redis.wire.replies import error_line
 from raftkv.protocol.addresses import format_address
@@ -321,6 +322,7 @@ class RedisConnection(asyncio.Protocol):
         self._gateway.logins.disconnect(self.session.login)
         self._cancel_login_timer()
         self.session.timeout.end()
+        self.session.unblock(DISCONNECT)
         self.session.end_transaction()
         self.pipeline.queue.clear()
         self.pipeline.output.clear()

@@ -8,10 +8,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.access.node import node_key
 from raftkv.daemons.control import known_controllers
 from raftkv.daemons.group_calls import named_client
+from raftkv.daemons.redis.blocking import BlockingCommands
 from raftkv.daemons.redis.execution.census import Census
 from raftkv.daemons.redis.execution.command import Command, Kind
 from raftkv.daemons.redis.execution.databases import PREFIXES
@@ -32,7 +34,7 @@ from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import Refusal, shown
 from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.levels import DATABASES_PREFIX, GATEWAY_LEVEL
+from raftkv.protocol.levels import COLLECTIONS_LEVEL, DATABASES_PREFIX, GATEWAY_LEVEL
 from raftkv.protocol.limits import CONNECTIONS_MAX
 from raftkv.protocol.users import ADMIN
 
@@ -96,9 +98,17 @@ class Gateway:
         )
         self.pool = Pool(launch_worker, tasks)
         serves = (lambda key: local.shard_here(key) >= 0) if self.is_cluster else None
-        self.runner = Runner(self.pool, self.databases_obstacle, serves, partial(answer_worker, self))
+        self.runner = Runner(
+            self.pool,
+            self.databases_obstacle,
+            serves,
+            partial(answer_worker, self),
+            Collections(kv).pages,
+            lambda: self.has_collections,
+        )
         redirect = None if self.nodes is None else self.nodes.redirection
         self.executor = Executor(local, RemoteStore(kv, self.runner.run, tasks), redirect, rng)
+        self.blocking = BlockingCommands(self.executor, tasks, self.boot)
         self.scanner = Scanner(kv, public_rng, local.shards if self.is_cluster else None)
         self.census = Census(self.scanner, tasks)
         self.bus = Bus(
@@ -148,6 +158,10 @@ class Gateway:
     @property
     def is_upgraded(self) -> bool:
         return self._store.level.number >= GATEWAY_LEVEL
+
+    @property
+    def has_collections(self) -> bool:
+        return self._store.level.number >= COLLECTIONS_LEVEL
 
     def databases_obstacle(self) -> str | None:
         return "in cluster mode" if self.is_cluster else None if self.is_upgraded else _TOO_EARLY

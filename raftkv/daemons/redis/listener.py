@@ -93,6 +93,7 @@ class RedisListener:
         for session in list(self.gateway.sessions):
             session.close()
         self.gateway.notifications.stop()
+        await self.gateway.blocking.close()
         await self.gateway.executor.remote.close()
         await self.gateway.bus.end()
 

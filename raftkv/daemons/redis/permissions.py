@@ -64,6 +64,10 @@ def copy(command: Command) -> Needs:
     return list(zip((READ, WRITE), command.keys, strict=False))
 
 
+def store(command: Command) -> Needs:
+    return [(WRITE, command.keys[0]), *((READ, key) for key in command.keys[1:])]
+
+
 def script(command: Command) -> Needs:
     """Declared keys are read ahead. Each call of the script is checked when it is made."""
     return [(SCRIPT, b""), *((READ, key) for key in command.keys)]

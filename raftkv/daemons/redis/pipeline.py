@@ -12,6 +12,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from inspect import isawaitable
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, final
@@ -19,17 +20,17 @@ from typing import TYPE_CHECKING, Any, Final, final
 from raftkv.client.patience import with_patience
 from raftkv.daemons.redis.admission import admit
 from raftkv.daemons.redis.commands import pubsub, scripts, transactions
-from raftkv.daemons.redis.execution.command import COSTLY_MAX, Command, Kind
+from raftkv.daemons.redis.execution.command import COSTLY_MAX, Command, Kind, no_collections
 from raftkv.daemons.redis.execution.local import LOAD_STEP
 from raftkv.daemons.redis.execution.queues import SCRIPTS_MAX
 from raftkv.daemons.redis.execution.router import Route, Runs, discarded, route_of
 from raftkv.daemons.redis.permissions import Forbidden, is_within
 from raftkv.daemons.redis.session.login import NotReady, refuse
 from raftkv.daemons.redis.session.state import Session
-from raftkv.daemons.redis.wire.errors import DISCONNECT, refusal_of, resolve, without_txids
+from raftkv.daemons.redis.wire.errors import DISCONNECT, like_a_restart, refusal_of, resolve, without_txids
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK, OK_BYTES, Encoded, Refusal, encode
-from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.errors import RaftKVError, TooLarge
 from raftkv.protocol.users import ADMIN
 
 if TYPE_CHECKING:
@@ -77,6 +78,8 @@ class Pipeline:
         """In trial mode, the look-ahead has audited the requests before this position in the queue."""
         self._overdue = 0
         """The requests before this position have waited for HOLD_S."""
+        self._large_read: Command | None = None
+        """The command in flight, if a worker is to run it in case it reads too much for the event loop."""
 
     def discard(self) -> None:
         """Break the reference cycles of a lost connection. Collecting thousands at once would stall the event loop."""
@@ -96,14 +99,22 @@ class Pipeline:
             session.timeout.deadline_s = session.active_s + (
                 HALF_CLOSED_TIMEOUT_S if self.is_half_closed else TIMEOUT_S
             )
+            if command.spec.is_collection:
+                if not self._gateway.has_collections:
+                    raise no_collections(command.spec.name)
+                session.uses_collections = True
             if self._is_paused(command):
                 self.is_busy = True
                 self._pause.waiting[session.id] = self._resume
             elif session.multi.is_open and command.spec.name not in transactions.NEVER_QUEUED:
                 self._finish(None, [transactions.enqueue(self._gateway, session, command)])
+            elif command.spec.block is not None and self._block(command):
+                pass
             elif command.spec.is_plain:
                 route = route_of(self._executor, command)
                 self.is_busy = True
+                if command.spec.is_collection and route is not Route.OPERATE:
+                    self._large_read = command
                 self._runs.start(route, self._gather(command, route))
             else:
                 self._start_other(command)
@@ -116,6 +127,18 @@ class Pipeline:
                 self._gateway.tasks.start(self._hold(), "redis-hold")
             else:
                 self._finish(None, [transactions.note_refusal(session, request, refusal)])
+
+    def _block(self, command: Command) -> bool:
+        """Start a blocking command. Return False if these arguments don't make it one."""
+        assert command.spec.block is not None
+        session, blocking = self._session, command.spec.block(command.args)
+        if blocking is not None:
+            self._executor.check_slot(command.keys, command.follower_ok)
+            self.is_busy = session.is_blocked = True
+            session.unblocked_with = DISCONNECT if self.is_half_closed else None
+            serving = self._gateway.blocking.serve(session, command, blocking, partial(self._finish_one, None))
+            self._gateway.tasks.start(serving, "redis-blocking")
+        return blocking is not None
 
     def is_within_permissions(self) -> bool:
         """Whether the session's permissions cover what it has set up, and the commands that may be in flight."""
@@ -154,6 +177,7 @@ class Pipeline:
     def half_close(self) -> bool:
         """Note that the client sends no more. Return whether it still has replies to get."""
         self.is_half_closed = True
+        self._session.unblock(DISCONNECT)
         if self.is_busy:
             self._session.timeout.deadline_s -= TIMEOUT_S - HALF_CLOSED_TIMEOUT_S
         return bool(self.queue) and self._session.id not in self._pause.waiting
@@ -174,9 +198,7 @@ class Pipeline:
                 if route is None:
                     joins = command.spec is first.spec
                 else:
-                    joins = command.spec.is_plain and (
-                        route_of(self._executor, command) is route or route is Route.FORWARD
-                    )
+                    joins = self._joins(command, route, first)
             except Refusal:
                 break
             size_bytes += command.size_bytes
@@ -185,6 +207,16 @@ class Pipeline:
                 break
             run.append(command)
         return run
+
+    def _joins(self, command: Command, route: Route, first: Command) -> bool:
+        spec = command.spec
+        if spec.is_collection:
+            if spec.block is not None or not self._gateway.has_collections:
+                return False
+            if route is Route.OPERATE and self._gateway.is_cluster and command.keys != first.keys:
+                return False
+            self._session.uses_collections = True
+        return spec.is_plain and (route_of(self._executor, command) is route or route is Route.FORWARD)
 
     def _start_other(self, command: Command) -> None:
         gateway, session = self._gateway, self._session
@@ -223,6 +255,14 @@ class Pipeline:
 
     def _finish(self, _: None, results: list[Any]) -> None:
         """Answer the first requests of the queue with these replies or errors, and continue with the next."""
+        if self._large_read is not None:
+            command, self._large_read = self._large_read, None
+            if len(results) == 1 and isinstance(results[0], TooLarge) and self._session.client is not None:
+                try:
+                    self._await_all(scripts.start(self._gateway, self._session, [command]))
+                    return
+                except Refusal as moved:
+                    results = [moved.with_traceback(None)]
         self.is_busy = False
         if self._session.script_lacks:
             self._session.script_lacks.clear()
@@ -262,6 +302,8 @@ class Pipeline:
 
     def _answer(self, result: Any) -> None:
         session = self._session
+        if session.uses_collections and isinstance(result, RaftKVError):
+            result = like_a_restart(result)
         if result is DISCONNECT:
             session.close()
         if session.client is None:

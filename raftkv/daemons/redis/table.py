@@ -6,13 +6,12 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.daemons.access.operations import ANYONE
-from raftkv.daemons.redis import permissions
+from raftkv.daemons.redis import collection_table, permissions
 from raftkv.daemons.redis.commands import (
     clients,
     connection,
     dumps,
     expiry,
-    floats,
     keys,
     lcs,
     pubsub,
@@ -120,7 +119,7 @@ SPECS: Final = (
     Spec("decr", 2, Kind.UPDATE, _WRITE, strings.decr, _ONE, needs=WRITE),
     Spec("incrby", 3, Kind.UPDATE, _WRITE, strings.incrby, _ONE, needs=WRITE),
     Spec("decrby", 3, Kind.UPDATE, _WRITE, strings.decrby, _ONE, needs=WRITE),
-    Spec("incrbyfloat", 3, Kind.UPDATE, _WRITE, floats.incrbyfloat, _ONE, is_costly=True, needs=WRITE),
+    Spec("incrbyfloat", 3, Kind.UPDATE, _WRITE, strings.incrbyfloat, _ONE, is_costly=True, needs=WRITE),
     Spec("getrange", 4, Kind.READ, "readonly", ranges.getrange, _ONE, needs=READ),
     Spec("substr", 4, Kind.READ, "readonly", ranges.getrange, _ONE, needs=READ),
     Spec("setrange", 4, Kind.UPDATE, _MANY, ranges.setrange, _ONE, is_costly=True, needs=WRITE),
@@ -135,6 +134,7 @@ SPECS: Final = (
     Spec("copy", -3, Kind.TRANSACTION, _MANY, keys.copy, _TWO, find_keys=keys.source_and_target,
          needs=WRITE, find_needs=permissions.copy),
     Spec("move", 3, Kind.TRANSACTION, "write fast", keys.move, _ONE, find_keys=keys.source_and_target, needs=WRITE),
+    *collection_table.SPECS,
     Spec("lcs", -3, Kind.SLOW, "readonly", lcs.lcs, _TWO, needs=READ),
     Spec("dump", 2, Kind.SLOW, "readonly", dumps.dump, _ONE, needs=READ),
     Spec("restore", -4, Kind.SLOW, _MANY, dumps.restore, _ONE, needs=WRITE),

@@ -7,6 +7,7 @@ to them. Coordinators send prepare requests and decisions.
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -24,12 +25,15 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
 from raftkv.daemons.shardkv.moves import Moves
 from raftkv.daemons.shardkv.purges import Purges
+from raftkv.daemons.shardkv.reaper import reap_orphans
 from raftkv.daemons.shardkv.transactions import Transactions
 from raftkv.daemons.shardkv.watches import Watches
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines import moves as op
+from raftkv.machines.collections.operations import decode_operations
 from raftkv.machines.commands import CLEAR, DELETE_IF, GROUP_COMMANDS, RESTORE_CLOSE, RESTORE_FILL, STOP_SERVING
 from raftkv.machines.header import KEY, SHARD
+from raftkv.machines.keyspace import as_string
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command, decode_command
 from raftkv.machines.records import Found
@@ -38,19 +42,23 @@ from raftkv.machines.results import LOCKED, raise_if_refused
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import messages
-from raftkv.protocol.errors import BadRequest, Busy, Locked, RaftKVError, Unavailable, WrongGroup
+from raftkv.protocol.errors import BadRequest, Busy, Locked, RaftKVError, Unavailable, WrongGroup, WrongType, show
 from raftkv.protocol.limits import SCAN_BYTES_MAX
 from raftkv.protocol.messages import (
     FOLLOWER_OK,
     KEYS_ONLY,
     TELL_CONTENDED,
+    TRACED,
+    TYPED,
     UNCONFIRMED,
     CheckBody,
     ExistsBody,
     GetBody,
     GetsBody,
+    NodesBody,
     OutcomeBody,
     PagesBody,
+    QueryBody,
     QueueBody,
     ReadBody,
     ScanBody,
@@ -65,6 +73,8 @@ from raftkv.protocol.restores import CLOSED
 from raftkv.protocol.txn_messages import State, decode_txn_body
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.store import Store
+
+log = logging.getLogger(__name__)
 
 Reading = tuple[ClientConnection, int, ReadBody, float]
 """A READ that isn't answered yet: (client, request id, request, deadline).
@@ -81,6 +91,11 @@ The deadline is the same as in `Reading`.
 
 LOCKS_SHOWN_MAX = 100
 """How many holders of locks a status lists, and how many keys of each."""
+_REQUEUED = {
+    "disconnected": "requeued %d elements of key %s, because their clients had disconnected",
+    "unacknowledged": "requeued %d elements of key %s, because their delivery was not confirmed; they may run twice",
+    "dropped": "dropped %d undelivered elements of key %s, because the key now has another type",
+}
 
 
 class ShardKvRole:
@@ -111,6 +126,9 @@ class ShardKvRole:
         self._advisory = self._transactions.advisory
         self.commits = self._transactions.commits
         self._purges = Purges(self.machine)
+        self._reaping: asyncio.Task[None] | None = None
+        self.requeued: Counter[str] = Counter()
+        """How many elements of blocking pops this replica has put back as the leader, or has dropped, by cause."""
         machine.shards.history.bytes_max = options.watch_history_bytes
         self.watches = Watches(machine, self._waits, rng, self._elsewhere)
         self._lock_queues = self.watches.lock_queues
@@ -225,12 +243,24 @@ class ShardKvRole:
         self._moves.applied()
         self._transactions.applied()
         self._purges.applied()
+        if self.machine.shards.paged and self._reaping is None and self._following is not None:
+            self._reaping = self._tasks.start(reap_orphans(self.machine, self._ready()), "reaper")
+        if self.machine.receipts.requeued:
+            self._report_requeued()
+
+    def _report_requeued(self) -> None:
+        receipts = self.machine.receipts
+        requeued, receipts.requeued = Counter(receipts.requeued), []
+        for (key, is_overdue, is_dropped), count in requeued.items() if self._following is not None else ():
+            cause = "dropped" if is_dropped else "unacknowledged" if is_overdue else "disconnected"
+            self.requeued[cause] += count
+            log.log(logging.INFO if cause == "disconnected" else logging.WARNING, _REQUEUED[cause], count, show(key))
 
     def _stop_leading(self) -> None:
-        for task in (self._following, self._watching):
+        for task in (self._following, self._watching, self._reaping):
             if task is not None:
                 task.cancel()
-        self._following = self._watching = None
+        self._following = self._watching = self._reaping = None
         self._follower.stop()
         self._moves.stop()
         self._in_doubt.stop()
@@ -412,13 +442,18 @@ class ShardKvRole:
 
     def _get(self, shard: int, key: bytes, flags: int) -> tuple[Found, bool]:
         """Read a key for a GET. Also return whether to tell the client that transactions queue for the key."""
-        if flags & TELL_CONTENDED and key in self._advisory.queues:
-            return self.look_up(shard, key, True), True
-        found = self._transactions.decisions.handed_over(shard, key) if flags & UNCONFIRMED else None
-        return self.look_up(shard, key) if found is None else found, False
+        found: Found | None = None
+        is_contended = flags & TELL_CONTENDED != 0 and key in self._advisory.queues
+        if flags & TRACED:
+            found = self.machine.reads.traced(self._store.engine, shard, key)
+        elif flags & UNCONFIRMED and not is_contended:
+            found = self._transactions.decisions.handed_over(shard, key)
+        if found is None:
+            found = self.look_up(shard, key, is_contended)
+        return as_string(found) if found.kind and not flags & TYPED else found, is_contended
 
     def _get_all(self, keys: Sequence[bytes], flags: int) -> Iterator[tuple[Found, bool]]:
-        """Read the keys in order, up to one that is locked or not served here.
+        """Read the keys in order, up to one that is locked, is not served here, or has the wrong type.
 
         Raise WrongGroup if the first key isn't served here.
         """
@@ -426,7 +461,7 @@ class ShardKvRole:
         for number, key in enumerate(keys):
             try:
                 result = self._get(shard_of(key, shards), key, flags)
-            except Locked:
+            except (Locked, WrongType):
                 return
             except WrongGroup:
                 if number:
@@ -467,7 +502,7 @@ class ShardKvRole:
             elif type(request) is GetsBody:
                 answer = self._values_of(request.keys, request.flags)
             elif type(request) is ExistsBody:
-                answer = [each.value is not None for each, _ in self._get_all(request.keys, 0)]
+                answer = [each.value is not None for each, _ in self._get_all(request.keys, TYPED)]
             else:
                 answer = _LOOKUPS[type(request)](self.machine, self._store.engine, request)
         except Locked as refusal:
@@ -503,11 +538,14 @@ def _scan(machine: KvMachine, engine: StorageEngine, request: ScanBody) -> Any:
         request.max_pairs,
         request.max_bytes,
     )
-    return _as_asked(page, request.flags), more
+    return _as_asked(page, more, request.flags)
 
 
-def _as_asked(page: list[list[Any]], flags: int) -> list[list[Any]]:
-    return [[key, b"", *rest] for key, _, *rest in page] if flags & KEYS_ONLY else page
+def _as_asked(page: list[list[Any]], more: bool | bytes, flags: int) -> list[Any]:
+    if flags & KEYS_ONLY:
+        return [[[key, b"", *rest] for key, _, *rest in page], more]
+    strings = page if flags & TYPED else [pair for pair in page if len(pair) < 6]
+    return [strings, page[-1][0] if more is True and len(strings) < len(page) else more]
 
 
 def _pages(machine: KvMachine, engine: StorageEngine, request: PagesBody) -> Any:
@@ -526,7 +564,7 @@ def _pages(machine: KvMachine, engine: StorageEngine, request: PagesBody) -> Any
             )
         except (Locked, WrongGroup):
             continue
-        pages.append([shard, _as_asked(page, request.flags), more])
+        pages.append([shard, *_as_asked(page, more, request.flags)])
         bytes_left -= sum(len(key) + len(value) for key, value, *_ in page)
         if bytes_left <= 0 or type(more) is bytes:  # the scan has passed over many expired keys, which takes time too
             break
@@ -554,6 +592,17 @@ def _check(machine: KvMachine, engine: StorageEngine, request: CheckBody) -> Any
     return machine.reads.versions(engine, request.shard, request.keys)
 
 
+def _query(machine: KvMachine, engine: StorageEngine, request: QueryBody) -> Any:
+    if request.shard != shard_of(request.key, machine.shard_count or 1):
+        raise BadRequest("the key does not belong to this shard")
+    found, replies = machine.reads.query(engine, request.shard, request.key, decode_operations(request.operations))
+    return [found.version, msgpack.packb(replies)]
+
+
+def _nodes(machine: KvMachine, engine: StorageEngine, request: NodesBody) -> Any:
+    return machine.reads.pages(engine, request.shard, request.key, request.version, request.numbers)
+
+
 def _shards(machine: KvMachine, engine: StorageEngine, request: ShardsBody) -> Any:
     return [machine.config_num, machine.placement.held_shards()]
 
@@ -564,6 +613,8 @@ _LOOKUPS: dict[type, Callable[[KvMachine, StorageEngine, Any], Any]] = {
     OutcomeBody: _outcome,
     CheckBody: _check,
     ShardsBody: _shards,
+    QueryBody: _query,
+    NodesBody: _nodes,
 }
 
 _EXPORT_COMMANDS: dict[int, Callable[[ShardBody], list[Any]]] = {

@@ -19,14 +19,16 @@ from typing import Any, Final, final
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.shardkv.key_waits import KeyWaits
 from raftkv.daemons.shardkv.lock_queues import LockQueues
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.machines.history import LEFT, UNKNOWN, Record, position_after
 from raftkv.machines.kv import KvMachine
+from raftkv.machines.records import Found
 from raftkv.machines.shards import Shard
 from raftkv.machines.watch_reads import EXAMINED_MAX
 from raftkv.protocol.errors import Busy, Locked, Malformed, RaftKVError, ShuttingDown, Unavailable
-from raftkv.protocol.limits import SHARDS_MAX, WATCH_CONFIRM_S, WATCH_POLLS_MAX, WATCH_WAIT_MS_MAX
+from raftkv.protocol.limits import NUMBER_MAX, SHARDS_MAX, WATCH_CONFIRM_S, WATCH_POLLS_MAX, WATCH_WAIT_MS_MAX
 from raftkv.protocol.messages import FOLLOWER_OK
 from raftkv.protocol.watch_messages import (
     CONFIRMED,
@@ -85,6 +87,7 @@ class Watches:
         self._loop = asyncio.get_running_loop()
         self._replica: Replica | None = None
         self.lock_queues = LockQueues(self._is_held)
+        self._key_waits = KeyWaits(self._read)
         self._by_prefix: dict[bytes, dict[Poll, None]] = {}
         self._by_key: dict[bytes, dict[Poll, None]] = {}
         self._parked_count = 0
@@ -113,7 +116,7 @@ class Watches:
 
     def __len__(self) -> int:
         """The number of requests that wait."""
-        return self._parked_count + len(self._ready) + len(self.lock_queues)
+        return self._parked_count + len(self._ready) + len(self.lock_queues) + len(self._key_waits)
 
     def attach(self, replica: Replica) -> None:
         self._replica = replica
@@ -140,6 +143,11 @@ class Watches:
         elif op == WatchOp.TURN:
             key, shard = decode_filter(body, 5).prefix, number(body[3], SHARDS_MAX - 1)
             self._turn(client, request_id, shard, key, number(body[4], WATCH_WAIT_MS_MAX))
+        elif op == WatchOp.CHANGE:
+            key, shard = decode_filter(body, 6).prefix, number(body[3], SHARDS_MAX - 1)
+            deadline_s = self._loop.time() + number(body[4], WATCH_WAIT_MS_MAX) / 1000
+            self._key_waits.add(key, (client, request_id, shard, number(body[5], NUMBER_MAX), deadline_s))
+            self._start_ticking()
         else:
             raise Malformed("WATCH: unknown operation")
 
@@ -186,14 +194,18 @@ class Watches:
                 self._served = shards.changes, bitmap(sum([1 << shard for shard in shards.serving]))
             client.reply(request_id, [position_after(self.replica.applier.index), shards.config_num, self._served[1]])
 
-    def _turn(self, client: ClientConnection, request_id: int, shard: int, key: bytes, wait_ms: int) -> None:
+    def _read(self, shard: int, key: bytes) -> Found:
+        """Read a key at the leader, without a read barrier."""
         replica = self.replica
         if not replica.is_leader:
             raise replica.not_leader()
         replica.check_readable()
         if not self._machine.serves(shard):
             raise self._elsewhere(shard)
-        found = self._machine.keyspace.read(replica.store.engine, self._machine.shards.serving[shard], key)
+        return self._machine.keyspace.read(replica.store.engine, self._machine.shards.serving[shard], key)
+
+    def _turn(self, client: ClientConnection, request_id: int, shard: int, key: bytes, wait_ms: int) -> None:
+        found = self._read(shard, key)
         is_permanent = found.value is not None and not found.expires_ms
         if is_permanent or (found.value is None and key not in self.lock_queues.queues):
             client.reply(request_id, [is_permanent])
@@ -235,7 +247,7 @@ class Watches:
         self._end = position_after(self.replica.applier.index)
         if history.floor == UNKNOWN:
             history.floor = self._end
-        if not self._parked_count and not self.lock_queues.queues:
+        if not self._parked_count and not self.lock_queues.queues and not self._key_waits.by_key:
             return
         if position < history.floor:
             self._wake_all(position)
@@ -264,6 +276,7 @@ class Watches:
 
     def _refuse_all(self, error: RaftKVError, spared_flags: int) -> None:
         self.lock_queues.refuse_all(error)
+        self._key_waits.refuse_all(error)
         for poll in self._all_parked():
             if not poll.body.filter.flags & spared_flags:
                 self._unpark(poll)
@@ -278,6 +291,8 @@ class Watches:
         key: bytes = record[4]
         if self.lock_queues.queues and record[5] is None:
             self.lock_queues.released(key)
+        if key in self._key_waits.by_key:
+            self._key_waits.changed(key)
         if self._by_key:
             self._wake_each(self._by_key.get(key), record[0])
         for length in list(self._lengths) if len(self._lengths) <= len(key) else list(range(len(key) + 1)):
@@ -290,6 +305,7 @@ class Watches:
                 self._wake(poll, position)
 
     def _wake_all(self, position: int) -> None:
+        self._key_waits.all_changed()
         for poll in self._all_parked():
             self._wake(poll, position)
 
@@ -394,6 +410,7 @@ class Watches:
             self.replica.read(self._barrier_ended, None, follower_ok=True)
         self._end_waits()
         self.lock_queues.tick(self._loop.time())
+        self._key_waits.tick(self._loop.time())
         if len(self) or self._is_barrier_wanted:
             self._start_ticking()
 

@@ -8,7 +8,7 @@ import hiredis
 import pytest
 
 from raftkv.daemons.redis.execution.databases import PREFIXES
-from raftkv.daemons.redis.wire.errors import DISCONNECT, can_forward, refusal_of, reply_to_script, timed_out
+from raftkv.daemons.redis.wire.errors import DISCONNECT, can_forward, refusal_of, like_a_restart, timed_out
 from raftkv.daemons.redis.wire.replies import OK, Refusal, encode
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Busy, NotLeader, RaftKVError
@@ -64,9 +64,9 @@ def test_policy(error: RaftKVError, is_forwarded: bool, to_command: str, to_scri
     assert can_forward(error) is is_forwarded
     assert str(refusal_of(error)).startswith(f"{to_command} ") and str(error) in str(refusal_of(error))
     if to_script is DISCONNECT:
-        assert reply_to_script(error) is DISCONNECT
+        assert like_a_restart(error) is DISCONNECT
     else:
-        assert str(reply_to_script(error)).startswith(f"{to_script} ") and str(error) in str(reply_to_script(error))
+        assert str(like_a_restart(error)).startswith(f"{to_script} ") and str(error) in str(like_a_restart(error))
 
 
 @pytest.mark.parametrize("reply", [OK, None, 0, Refusal("ERR syntax error")], ids=repr)

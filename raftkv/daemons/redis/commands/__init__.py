@@ -1,6 +1,7 @@
 """Command handlers, one function for each command. `Kind` in `execution/command.py` defines a handler's arguments.
 
-strings       GET, SET, INCR; ranges, floats, lcs and dumps have the less common string commands
+strings       GET, SET, INCR; ranges, lcs and dumps have the less common string commands
+collections/  hashes, lists, sets, sorted sets and streams
 expiry        EXPIRE, TTL, and the expiry options
 keys          RENAME, COPY, MOVE, OBJECT
 scans         SCAN, KEYS, DBSIZE, RANDOMKEY, FLUSHDB

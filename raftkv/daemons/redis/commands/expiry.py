@@ -98,9 +98,9 @@ def getex(view: View, args: Request) -> Any:
         return None
     ttl_ms = options.ttl_ms("getex")
     if ttl_ms is not None:
-        view.expire(args[1], value, ttl_ms)
+        view.expire(args[1], ttl_ms)
     elif options.flags and view.expiry(args[1]) != NO_EXPIRY:
-        view.expire(args[1], value, None)
+        view.expire(args[1], None)
     return value
 
 
@@ -110,7 +110,7 @@ def ttl(view: View, args: Request) -> int:
 
 
 def pttl(view: View, args: Request) -> int:
-    if view.get(args[1]) is None:
+    if not view.has(args[1]):
         return -2
     left = view.left_ms(args[1])
     return -1 if left is None else left
@@ -127,10 +127,9 @@ def pexpiretime(view: View, args: Request) -> int:
 
 
 def persist(view: View, args: Request) -> int:
-    value = view.get(args[1])
-    if value is None or view.expiry(args[1]) == NO_EXPIRY:
+    if not view.has(args[1]) or view.expiry(args[1]) == NO_EXPIRY:
         return 0
-    view.expire(args[1], value, None)
+    view.expire(args[1], None)
     return 1
 
 
@@ -149,8 +148,7 @@ def expire(view: View, args: Request) -> int:
     if conditions >= {b"GT", b"LT"}:
         raise Refusal("ERR GT and LT options at the same time are not compatible")
     ttl_ms = left_ms(name, args[2], *_UNITS[_EXPIRE[name]])
-    value = view.get(args[1])
-    if value is None:
+    if not view.has(args[1]):
         return 0
     left = view.left_ms(args[1])  # None: the key doesn't expire, which counts as longer than any time
     if (
@@ -160,5 +158,5 @@ def expire(view: View, args: Request) -> int:
         or (b"LT" in conditions and left is not None and ttl_ms >= left)
     ):
         return 0
-    view.expire(args[1], value, ttl_ms)
+    view.expire(args[1], ttl_ms)
     return 1

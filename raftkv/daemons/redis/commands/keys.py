@@ -12,10 +12,13 @@ from raftkv.daemons.redis.execution.databases import moved_to, number_of
 from raftkv.daemons.redis.execution.view import View
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, Status
+from raftkv.machines.collections.operations import STRING, TYPE_NAMES
 
 _SAME = "ERR source and destination objects are the same"
 _EMBEDDED_BYTES_MAX = 44
 """Redis calls the encoding of a string "embstr" up to this length."""
+_ENCODINGS = {"hash": b"hashtable", "list": b"quicklist", "set": b"hashtable", "zset": b"skiplist", "stream": b"stream"}
+"""The names that Redis has for large collections."""
 
 
 def rename(view: View, args: Request) -> Status:
@@ -95,13 +98,16 @@ def _options(args: Request) -> tuple[int | None, bool]:
 
 
 def object_(view: View, args: Request) -> Any:
-    subcommand, value = args[1].lower(), view.get(args[2])
-    if value is None:
+    subcommand, kind = args[1].lower(), view.kind(args[2])
+    if not view.has(args[2]):
         return None
     if subcommand == b"refcount":
         return 1
     if subcommand != b"encoding":
         raise Refusal("ERR key access time and frequency are not tracked, because keys are never evicted")
+    if kind != STRING:
+        return _ENCODINGS[TYPE_NAMES[kind]]
+    value = view.get(args[2]) or b""
     if len(value) > _EMBEDDED_BYTES_MAX:
         return b"raw"
     return b"embstr" if parse_int(value) is None else b"int"

@@ -13,6 +13,8 @@ from raftkv.daemons.redis.commands.expiry import INT_MAX, INT_MIN, left_ms, opti
 from raftkv.daemons.redis.execution.view import NO_EXPIRY, View, Write, check_value
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import NOT_AN_INT, OK, SYNTAX, Refusal, Status
+from raftkv.machines import floats
+from raftkv.machines.collections.operations import STRING, TYPE_NAMES
 from raftkv.machines.records import Item
 from raftkv.protocol.limits import NUMBER_MAX
 
@@ -82,9 +84,9 @@ def set_(view: View, args: Request) -> Any:
     options, ttl_ms = set_options(args)
     key, value = args[1], args[2]
     check_value(value)
-    before = view.get(key) if options else None  # for a SET without options the key may not have been read
+    exists = bool(options) and view.has(key)  # for a SET without options the key may not have been read
     answer = view.send(key) if b"GET" in options else OK
-    if (b"NX" in options and before is not None) or (b"XX" in options and before is None):
+    if (b"NX" in options and exists) or (b"XX" in options and not exists):
         return answer if b"GET" in options else None
     if ttl_ms is not None:
         view.put_for(key, value, ttl_ms)
@@ -159,8 +161,20 @@ def decrby(view: View, args: Request) -> int:
     return _add(view, args[1], -delta)
 
 
+def incrbyfloat(view: View, args: Request) -> bytes:
+    value = view.get(args[1])
+    try:
+        total = floats.added(b"0" if value is None else value, args[2])
+    except ValueError:
+        raise Refusal("ERR value is not a valid float") from None
+    if total is None:
+        raise Refusal("ERR increment would produce NaN or Infinity")
+    view.put(args[1], total, view.expiry(args[1]))
+    return total
+
+
 def type_(view: View, args: Request) -> Status:
-    return Status(b"string" if view.has(args[1]) else b"none")
+    return Status(TYPE_NAMES[view.kind(args[1])].encode() if view.has(args[1]) else b"none")
 
 
 # ---- several keys
@@ -178,7 +192,7 @@ def delete(view: View, args: Request) -> int:
 
 
 def mget(view: View, args: Request) -> list[bytes | None]:
-    return [view.send(key) for key in args[1:]]
+    return [view.send(key) if view.kind(key) == STRING else None for key in args[1:]]
 
 
 def _pairs_of(args: Request) -> dict[bytes, bytes]:

@@ -24,6 +24,7 @@ from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.errors import resolve
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK, QUEUED, Refusal, Status, shown
+from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.holdings import NOTED_BYTES_MIN
 
 if TYPE_CHECKING:
@@ -137,7 +138,14 @@ def exec_(gateway: Gateway, session: Session, args: Request) -> Any:
     if sum(each.spec.is_costly for each in multi.queued) > COSTLY_MAX or any(map(_needs_worker, multi.queued)):
         _exec_in_worker(gateway, session, done)
         return reply
-    job = ExecJob(multi.queued, multi.watched, session.timeout, done)
+
+    def ran(_: None, result: Any) -> None:
+        if isinstance(result, TooLarge) and session.uses_collections and session.client is not None:
+            _exec_in_worker(gateway, session, done)  # which may read more
+        else:
+            done(None, result)
+
+    job = ExecJob(multi.queued, multi.watched, session.timeout, ran)
     if job.keys:
         job.is_local = not job.watched_absent() and gateway.executor.local.leads_all(job.keys)  # the SDK locks those
         gateway.executor.submit([job])

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum
-from typing import Any, Final, final
+from typing import Any, Final, NamedTuple, final
 
 from raftkv.daemons.redis.execution.databases import PREFIXES
+from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.execution.view import View, Write
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import Refusal
+from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.users import NODE
 
 COSTLY_MAX: Final = 32
@@ -44,6 +46,28 @@ class Kind(IntEnum):
     """Begins, prepares or ends a transaction. Its function is like that of NODE."""
 
 
+class Served(NamedTuple):
+    """The reply to a blocking command that has found what it waited for in `key`."""
+
+    key: bytes
+    reply: Any
+    has_receipt: bool = False
+
+
+class Blocking(NamedTuple):
+    """A command that waits for up to `timeout_s` until one of `keys` has an element of type `kind`.
+
+    `run(receipt, has_waited, view)` returns Served; None to wait; or the Blocking with which to continue.
+    `plan(receipt)` does the same for the first key alone, without a transaction.
+    """
+
+    keys: Request
+    kind: int
+    timeout_s: float
+    run: Callable[[bytes, bool, View], Any]
+    plan: Callable[[bytes], Plan] | None = None
+
+
 @final
 class Spec:
     """One Redis command. `arity` counts its name, too; -n means at least n. The flags are those of Redis.
@@ -52,6 +76,10 @@ class Spec:
     end. `find_keys(args)` replaces it for a command that may name another database. `blind(args)` returns the command's
     effect if these arguments make it a blind write of one key. A command `is_costly` if a few bytes of it may take
     milliseconds, or make a large value.
+
+    A command on one collection has `plan(args)` in place of `run`. Other commands on collections use only `View.apply`
+    and `View.delete`. `block(args)` says how a command waits, if it does; in a MULTI or script `run` is used instead.
+    `find_positions(args)` returns where the keys are, if that depends on the arguments.
 
     The command `needs` one permission: on each of its keys, or on the cluster. No user may run a row that names none.
     `find_needs(command)` replaces this rule. `subcommands` has the arity and permission of each subcommand but HELP.
@@ -72,7 +100,15 @@ class Spec:
         blind: Callable[[Request], Write | None] | None = None,
         subcommands: dict[str, tuple[int, int]] | None = None,
         is_costly: bool = False,
+        plan: Callable[[Request], Plan] | None = None,
+        block: Callable[[Request], Blocking | None] | None = None,
+        find_positions: Callable[[Request], slice] | None = None,
+        is_collection: bool = False,
     ) -> None:
+        self.plan = plan
+        self.block = block
+        self.find_positions = find_positions
+        self.is_collection = is_collection
         self.name = name
         self.arity = arity
         self.kind = kind
@@ -90,7 +126,7 @@ class Spec:
         self.uses_view = kind <= Kind.SLOW
         self.is_plain = kind <= Kind.TRANSACTION
         """Whether the command is about keys only, and runs in the daemon's event loop."""
-        self.has_one_key = self.is_plain and self.first == self.last and find_keys is None
+        self.has_one_key = self.is_plain and self.first == self.last and not find_keys and not find_positions
 
     def permission_of(self, args: Request) -> tuple[str, int]:
         """Return the name of the command or of its subcommand, which must exist, and the permission that it needs."""
@@ -109,6 +145,8 @@ class Spec:
         if self.kind is Kind.SCRIPT:
             count = parse_int(args[2]) or 0
             return slice(3, 3 + count if 0 < count <= len(args) - 3 else 3)
+        if self.find_positions is not None:
+            return self.find_positions(args)
         if not self.first or self.kind is Kind.NODE:
             return slice(0, 0)
         return slice(self.first, (self.last if self.last >= 0 else len(args) + self.last) + 1, self.step)
@@ -170,13 +208,29 @@ class Command:
     def run(self, view: View) -> Any:
         """Execute the command on a view of its keys. Return its reply, which may be a Refusal."""
         try:
-            return self.spec.run(view, self.args)
+            return self.execute(view)
         except Refusal as refusal:
             return refusal.with_traceback(None)
+
+    def execute(self, view: View) -> Any:
+        """Like `run`, but raise the Refusal."""
+        spec = self.spec
+        if spec.plan is not None:
+            plan = spec.plan(self.args)
+            return plan.reply_to(view.apply(self.keys[0], plan.operation))
+        if not spec.is_collection:
+            view.inspected += self.keys
+        return spec.run(view, self.args)
 
 
 def has_arity(args: Request, arity: int) -> bool:
     return len(args) == arity if arity > 0 else len(args) >= -arity
+
+
+def no_collections(name: str) -> Refusal:
+    return Refusal(
+        f"ERR {name.upper()} is not allowed below cluster version {COLLECTIONS_LEVEL}; see `raftkv-ctl Upgrade`"
+    )
 
 
 def wrong_arity(name: str) -> Refusal:

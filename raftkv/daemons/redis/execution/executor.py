@@ -17,6 +17,7 @@ from typing import Any, final
 
 from raftkv.daemons.redis.execution.jobs import NEVER, CommandJob, Job, WorkerJob
 from raftkv.daemons.redis.execution.local import LocalStore
+from raftkv.daemons.redis.execution.operations import OperationStore
 from raftkv.daemons.redis.execution.queues import Batch, KeyQueue, enqueue
 from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.wire.errors import can_forward, timed_out
@@ -29,6 +30,8 @@ RETRY_PAUSE_S = 0.004
 """The longest pause after a conflict. It is short because the whole queue waits meanwhile."""
 OPTIMISTIC_S = 0.5
 """For how long a job may lose conflicts before it takes locks. Those would outlive this daemon by seconds."""
+COLLECTION_CONFLICTS_MAX = 3
+"""The same for a job on collections. Their plain writes never wait for it, so a busy queue could starve it."""
 
 
 @final
@@ -45,6 +48,8 @@ class Executor:
         self.local = local
         self.remote = remote
         self.redirect = redirect
+        self._operations = OperationStore(local, remote)
+        local.resolve = remote.resolve
         self._rng = rng
         self._loop = asyncio.get_running_loop()
         self._queues: dict[Any, KeyQueue] = {}
@@ -74,7 +79,13 @@ class Executor:
     def _attempt(self, queue: KeyQueue, jobs: list[Job]) -> None:
         batch = Batch(queue, jobs, self._on_done)
         first = batch.first
-        if first.first_conflict_s < NEVER and self._loop.time() > first.first_conflict_s + OPTIMISTIC_S:
+        if first.is_operation:
+            self._operations.attempt(batch)
+            return
+        if first.first_conflict_s < NEVER and (
+            first.collection_conflicts >= COLLECTION_CONFLICTS_MAX
+            or self._loop.time() > first.first_conflict_s + OPTIMISTIC_S
+        ):
             batch.is_optimistic = first.is_local = False
         if first.is_local:
             self.local.attempt(batch)
@@ -87,6 +98,7 @@ class Executor:
             batch.results.clear()
             if batch.is_optimistic and isinstance(error, (Conflict, Aborted)):
                 batch.first.first_conflict_s = min(batch.first.first_conflict_s, self._loop.time())
+                batch.first.collection_conflicts += batch.uses_collections
                 pause_s = RETRY_PAUSE_S * self._rng.random()
             else:
                 self._handle(batch, error)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 from raftkv.client.patience import Patience
 from raftkv.daemons.redis.execution.command import Command
-from raftkv.daemons.redis.execution.view import State, View, state_of
+from raftkv.daemons.redis.execution.plans import Plan
+from raftkv.daemons.redis.execution.view import State, View, has_changed, state_of
 from raftkv.daemons.redis.wire.parser import Request
+from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.daemons.replica.waiting import Deliver
 from raftkv.machines.records import Found
 from raftkv.protocol.limits import KEY_BYTES_MAX
@@ -47,13 +50,16 @@ class Job:
         """Whether the next attempt is on the local store."""
         self.runs_alone = False
         self.first_conflict_s = NEVER
+        self.collection_conflicts = 0
+        """How many conflicts the job has lost in batches that used collections."""
+        self.is_operation = False
 
     def run(self, view: View) -> Any:
         """Execute the job. Each attempt calls this with a new view, so it must have no other effect."""
         raise NotImplementedError
 
     def watch_has_failed(self, found: dict[bytes, Found]) -> bool:
-        return bool(self.watched) and any(state_of(found[key]) != state for key, state in self.watched.items())
+        return bool(self.watched) and any(has_changed(state, found[key]) for key, state in self.watched.items())
 
     def watched_absent(self) -> Request:
         return [key for key, (exists, _) in self.watched.items() if not exists] if self.watched else _NONE
@@ -82,6 +88,43 @@ class CommandJob(Job):
         return self.command.run(view)
 
 
+class OperationJob(Job):
+    """A write to one collection, which the state machine executes. Such jobs form batches of their own."""
+
+    def __init__(self, key: bytes, plan: Plan, timeout: Patience, deliver: Deliver, token: Any) -> None:
+        super().__init__([key], True, timeout, deliver, token)
+        self.plan = plan
+        self.is_operation = True
+        self.queue_keys = self.keys
+        for field in plan.operation:
+            if type(field) is bytes:
+                self.weight += len(field) // 1_024
+        self.weight += len(plan.operation) // 8
+
+
+class FunctionJob(Job):
+    """One attempt of a blocking command."""
+
+    def __init__(
+        self,
+        keys: Request,
+        may_write: bool,
+        function: Callable[[View], Any],
+        timeout: Patience,
+        deliver: Deliver,
+        token: Any,
+    ) -> None:
+        super().__init__(keys, may_write, timeout, deliver, token)
+        self._function = function
+        self.queue_by_keys()
+
+    def run(self, view: View) -> Any:
+        try:
+            return self._function(view)
+        except Refusal as refusal:
+            return refusal.with_traceback(None)
+
+
 class PipelineJob(Job):
     """Pipelined commands that are forwarded as one transaction, which keeps their order.
 
@@ -102,7 +145,10 @@ class PipelineJob(Job):
                 break
             view.sent_bytes = 0
             replies.append(command.run(view))
-            size_bytes += view.sent_bytes + sum(view.written_bytes(key) for key in command.keys)
+            if command.spec.is_collection:
+                size_bytes += command.size_bytes
+            else:
+                size_bytes += view.sent_bytes + sum(view.written_bytes(key) for key in command.keys)
         return replies
 
 

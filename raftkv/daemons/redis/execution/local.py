@@ -9,17 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, final
 
 import msgpack
 
 from raftkv.client.patience import Waiting
+from raftkv.daemons.redis.execution.edits import FetchPage
 from raftkv.daemons.redis.execution.queues import Batch
-from raftkv.daemons.redis.execution.view import NOT_KEPT, REPLY_BYTES_MAX, View, Write, state_of
+from raftkv.daemons.redis.execution.view import NOT_KEPT, REPLY_BYTES_MAX, View, Write, has_changed, state_of
 from raftkv.daemons.redis.wire.errors import timed_out
 from raftkv.daemons.redis.wire.parser import Request
-from raftkv.machines.commands import APPEND_IF, DELETE, DELETE_IF, EXPIRE_IF, PUT, PUT_EXPIRING, SET
+from raftkv.machines.commands import APPEND_IF, DELETE, DELETE_IF, EXPIRE_IF, OPERATE, PUT, PUT_EXPIRING, SET
 from raftkv.machines.header import CLIENT_ID
 from raftkv.machines.records import Found, item_to_wire
 from raftkv.machines.results import OK, VERSION_MISMATCH
@@ -72,6 +74,9 @@ class LocalStore:
         self._client_id = rng.getrandbits(8 * ID_BYTES).to_bytes(ID_BYTES, "big")
         self._seq = 0
         self._on_committed = self._committed  # bound once, not for each batch
+        self.fetch_page: FetchPage = self._fetch_page
+        self.resolve: Callable[[Batch, list[Any], RaftKVError], None] | None = None
+        """Gets a batch on collections, and its TXN_COMMIT, after an error that leaves the outcome unknown."""
 
     # ---- what is served here
 
@@ -79,6 +84,10 @@ class LocalStore:
     def leads(self) -> bool:
         replica = self._role.replica
         return replica is not None and replica.is_leader
+
+    @property
+    def map_time_ms(self) -> int:
+        return self._role.map_time_ms
 
     def shard_here(self, key: bytes) -> int:
         """Return the key's shard if this group serves it, else -1. A key that is too long has -1, too."""
@@ -159,7 +168,12 @@ class LocalStore:
             self._run(batch, found, True)
 
     def _run(self, batch: Batch, found: dict[bytes, Found], is_current: bool) -> None:
-        if self.commit(batch.run(found, self._now_s()), self._on_committed, batch):
+        try:
+            view = batch.run(found, self._now_s(), self.fetch_page)
+        except RaftKVError as error:
+            batch.done(batch, error.with_traceback(None))
+            return
+        if self.commit(view, self._on_committed, batch):
             return
         if is_current:
             batch.done(batch, None)
@@ -197,6 +211,10 @@ class LocalStore:
         """Return the key's value in the applied state. Raise WrongGroup or Locked."""
         return self._machine.reads.value(self._store.engine, shard, key)
 
+    def _fetch_page(self, key: bytes, version: int, number: int, siblings: list[int]) -> bytes:
+        shard = shard_of(key, self._machine.shard_count)
+        return self._machine.reads.pages(self._store.engine, shard, key, version, [number])[0]
+
     def load(self, keys: Request) -> dict[bytes, Found]:
         """Read all keys from one applied state. Raise WrongGroup, Locked or TooMuchToLoad."""
         found: dict[bytes, Found] = {}
@@ -230,7 +248,7 @@ class LocalStore:
                 some: dict[bytes, Found] = {}
                 at = self._load_from(at, keys, LOAD_STEP, some)
                 for one in some.values():
-                    if one.value is not None:
+                    if one.value is not None and not one.kind:
                         kept_bytes += len(one.value)
                         if kept_bytes > REPLY_BYTES_MAX:
                             one.value = NOT_KEPT
@@ -240,7 +258,7 @@ class LocalStore:
             while at < len(keys):
                 some = {}
                 at = self._load_from(at, keys, LOAD_STEP, some)
-                if any(state_of(again) != state_of(found[key]) for key, again in some.items()):
+                if any(has_changed(state_of(found[key]), again) for key, again in some.items()):
                     break
                 await _pause(deadline)
             else:
@@ -263,7 +281,7 @@ class LocalStore:
         if not changes:
             return False
         parts: dict[int, list[Any]] = {}
-        for key, found in view.loaded.items():
+        for key, found in view.conditions.items():
             shard = shard_of(key, shards)
             parts.setdefault(shard, [shard, [], []])[1].append([key, found.version])
         for key, item in changes.items():
@@ -276,18 +294,22 @@ class LocalStore:
             deliver(token, refusal)
         else:
             self._role.flush_decisions()
-            self._submit(command, partial(self._count_commit, deliver), token)
+            self.submit(command, partial(self._commit_ended, command, deliver), token)
         return True
 
-    def _count_commit(self, deliver: Deliver, token: Any, result: Any) -> None:
+    def _commit_ended(self, command: list[Any], deliver: Deliver, token: Any, result: Any) -> None:
         self._role.count_commit(result)
-        deliver(token, result)
+        is_unknown = isinstance(result, RaftKVError) and not result.definite
+        if is_unknown and isinstance(token, Batch) and token.uses_collections and self.resolve is not None:
+            self.resolve(token, command, result)
+        else:
+            deliver(token, result)
 
     def write(self, shard: int, write: Write, deliver: Deliver, token: Any) -> None:
         """Submit the cheapest log command for `write` that the cluster version allows."""
         key, item, version, edit, too_new = write.key, write.item, write.if_version, write.edit, self._machine.above
         if item is not None and version is None and SET not in too_new:
-            self._submit([SET, shard, key, item.value, item.ttl_ms, item.expires_ms], deliver, token)
+            self.submit([SET, shard, key, item.value, item.ttl_ms, item.expires_ms], deliver, token)
             return
         fields: list[Any]
         if item is None:
@@ -299,9 +321,9 @@ class LocalStore:
         else:
             op, fields = PUT, [item.value, version]
         self._seq = seq = self._seq + 1
-        self._submit([op, shard, self._client_id, seq, seq, self._role.map_time_ms, key, *fields], deliver, token)
+        self.submit([op, shard, self._client_id, seq, seq, self._role.map_time_ms, key, *fields], deliver, token)
 
-    def _submit(self, command: list[Any], deliver: Deliver, token: Any) -> None:
+    def submit(self, command: list[Any], deliver: Deliver, token: Any) -> None:
         replica = self._role.replica
         if replica is None:
             deliver(token, NotLeader(None))
@@ -320,9 +342,9 @@ class LocalStore:
                 replica.writes.take_back(self._is_ours)
 
     def _is_ours(self, command: list[Any]) -> bool:
-        """Whether a Redis client may have sent this. Native commits look the same, but are safely retried."""
+        """Whether a Redis client may have sent this. Native ones look the same, but are safely retried."""
         op = command[0]
-        return op in (SET, TXN_COMMIT) or (op in _SESSION_COMMANDS and command[CLIENT_ID] == self._client_id)
+        return op in (SET, TXN_COMMIT, OPERATE) or (op in _SESSION_COMMANDS and command[CLIENT_ID] == self._client_id)
 
 
 def error_in(result: Any) -> RaftKVError | None:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final, final
 
 from raftkv.client.patience import JointPatience, Waiting
+from raftkv.daemons.redis.execution.edits import FetchPage
 from raftkv.daemons.redis.execution.jobs import Job, WorkerJob
 from raftkv.daemons.redis.execution.view import View
 from raftkv.daemons.redis.wire.errors import timed_out
@@ -77,7 +78,11 @@ class KeyQueue:
             else:
                 deadline_s: float = job.timeout.deadline_s
                 earliest_s, latest_s = min(earliest_s, deadline_s), max(latest_s, deadline_s)
-                if job.runs_alone or latest_s > earliest_s + DEADLINE_SPREAD_S:
+                if (
+                    job.runs_alone
+                    or job.is_operation != first.is_operation
+                    or latest_s > earliest_s + DEADLINE_SPREAD_S
+                ):
                     break
                 taken.append(job)
                 weight += job.weight
@@ -120,7 +125,7 @@ class Batch:
     The store calls `done(batch, error)`. If that is None, `results` are final, and the jobs without one run again.
     """
 
-    __slots__ = ("done", "first", "is_optimistic", "jobs", "queue", "results", "timeout")
+    __slots__ = ("done", "first", "is_optimistic", "jobs", "queue", "results", "timeout", "uses_collections")
 
     def __init__(self, queue: KeyQueue, jobs: list[Job], done: Callable[[Batch, Exception | None], None]) -> None:
         self.queue = queue
@@ -131,14 +136,18 @@ class Batch:
         self.results: dict[Job, Any] = {}
         self.is_optimistic = True
         """Whether the executor retries a conflict. If not, the SDK does: it queues for the keys, and may lock them."""
+        self.uses_collections = False
 
-    def run(self, found: dict[bytes, Found], now_s: float) -> View:
+    def run(self, found: dict[bytes, Found], now_s: float, fetch_page: FetchPage | None = None) -> View:
         """Run the jobs in order on one view of the loaded keys, and return that view."""
-        view = View(found)
+        view = View(found, fetch_page)
         for job in self.jobs:
             view.sent_bytes = 0
+            if job.watched:
+                view.inspected += job.watched
             if job.may_write and now_s >= job.timeout.deadline_s:
                 self.results[job] = timed_out()
             else:
                 self.results[job] = NO_ARRAY if job.watch_has_failed(found) else job.run(view)
+        self.uses_collections = view.write_budget is not None
         return view

@@ -11,21 +11,36 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, final
 
+from raftkv.client.collections import Collections
+from raftkv.client.commit import Commit
 from raftkv.client.kv import RaftKV, Value
 from raftkv.client.patience import Waiting, with_patience
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.transactions import Transaction
+from raftkv.client.values import Collection
+from raftkv.daemons.redis.execution.edits import PageCache, PagesMissing
 from raftkv.daemons.redis.execution.jobs import WatchJob, WorkerJob
+from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.view import View, Write
 from raftkv.daemons.redis.wire.errors import timed_out
 from raftkv.daemons.redis.wire.parser import Request
-from raftkv.daemons.redis.wire.replies import OK, Refusal
+from raftkv.daemons.redis.wire.replies import OK, WRONG_TYPE, Refusal
 from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.records import Found, Item
-from raftkv.protocol.errors import BadRequest, Busy, Conflict, RaftKVError, ShuttingDown, TooLarge, VersionMismatch
+from raftkv.machines.records import Found, Item, item_to_wire
+from raftkv.protocol.errors import (
+    Aborted,
+    BadRequest,
+    Busy,
+    Conflict,
+    RaftKVError,
+    ShuttingDown,
+    TooLarge,
+    VersionMismatch,
+)
 from raftkv.protocol.limits import TXN_KEYS_MAX
+from raftkv.protocol.messages import TYPED
 
 IN_FLIGHT_MAX = 16_384
 """How many requests of all Redis clients may be in flight through the SDK. Further ones are refused."""
@@ -43,10 +58,12 @@ RunInWorker = Callable[[Batch, dict[bytes, Found], Load], Awaitable[View]]
 
 @final
 class RemoteStore:
-    """Reads and writes keys through `kv`."""
+    """Reads and writes keys through `kv`, whose reads it makes accept collections."""
 
     def __init__(self, kv: RaftKV, run_in_worker: RunInWorker, tasks: Tasks) -> None:
         self._kv = kv
+        kv._flags |= TYPED
+        self.collections = Collections(kv)
         self._run_in_worker = run_in_worker
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
@@ -61,6 +78,17 @@ class RemoteStore:
     def attempt(self, batch: Batch) -> None:
         """Load, run and commit a batch."""
         self.start(self._transact(batch), batch.timeout, batch.done, batch)
+
+    def resolve(self, batch: Batch, command: list[Any], unknown: RaftKVError) -> None:
+        """End a batch whose TXN_COMMIT has an unknown outcome at this replica, by resending it."""
+
+        def ended(_: None, error: Exception | None) -> None:
+            batch.done(batch, error if error is None or isinstance(error, (Conflict, Aborted)) else unknown)
+
+        async def resend() -> None:
+            await Commit(self._kv._cluster, command[1], command[2], self._kv._cluster.timeout_s).run(was_sent=True)
+
+        self.start(resend(), batch.timeout, ended, None)
 
     def start(self, work: Coroutine[Any, Any, Any], timeout: Waiting, deliver: Deliver, token: Any) -> None:
         """Run `work` as a task. `deliver` gets what it returns, or the Refusal or RaftKVError that it raises."""
@@ -90,7 +118,14 @@ class RemoteStore:
 
     async def value(self, key: bytes) -> bytes | None:
         found = await self._kv.get(key)
+        if isinstance(found, Collection):
+            raise Refusal(WRONG_TYPE)
         return None if found is None else found.value
+
+    async def query(self, key: bytes, plan: Plan) -> Any:
+        """Have the key's group execute a command that reads one collection."""
+        _, (reply,) = await self.collections.query(key, [plan.operation])
+        return plan.reply_to(reply)
 
     async def write(self, write: Write) -> Any:
         """Write one key with the cheapest request that its group knows. Return the reply of a SET or DEL."""
@@ -120,7 +155,7 @@ class RemoteStore:
             return
         if batch.is_optimistic and len(job.keys) == 1 and not job.watched_absent():
             key = job.keys[0]
-            view = batch.run({key: _found(await self._kv.get(key))} if job.reads else {}, self._loop.time())
+            view = await self._run_with_pages(batch, {key: _found(await self._kv.get(key))} if job.reads else {})
             if not view.written or not view.changes or await self._commit_alone(view):
                 return
         batch.is_optimistic = False
@@ -147,12 +182,27 @@ class RemoteStore:
                 txn.forget(txn.keys)
                 return
         else:
-            view = batch.run(found, self._loop.time())
+            view = await self._run_with_pages(batch, found)
+            if view.collections:
+                txn.forget(view.loaded.keys() - view.conditions.keys())
         for key, item in view.changes.items():
             if item is None:
                 await txn.delete(key)
+            elif item.digest:
+                txn._write(key, item_to_wire(item))
             else:
                 await txn.put(key, item.value, ttl_s=_ttl_s(item), expires_ms=item.expires_ms or None)
+
+    async def _run_with_pages(self, batch: Batch, found: dict[bytes, Found]) -> View:
+        """Run the batch, and restart it whenever it has needed further pages of a collection."""
+        cache = PageCache()
+        while cache.size_bytes <= LOADED_BYTES_MAX:
+            try:
+                return batch.run(found, self._loop.time(), cache.get)
+            except PagesMissing as missing:
+                batch.uses_collections = True
+                cache.add(missing.key, await self.collections.pages(missing.key, missing.version, missing.numbers))
+        raise TooLarge("the pages that the command reads", LOADED_BYTES_MAX)
 
     async def _commit_alone(self, view: View) -> bool:
         """Commit the view with a single write, which leaves no transaction record. Return False if there is none."""
@@ -170,12 +220,11 @@ class RemoteStore:
         return True
 
     async def _load_states(self, keys: Request) -> dict[bytes, Found]:
-        """Load what `state_of` needs. Unlike other reads, this tells whether an absent key has existed meanwhile."""
-        states = await gather_ordered([self._kv.trace(key) for key in keys], READS_AT_ONCE)
-        return {
-            key: Found(b"" if exists else None, number, trace=number)
-            for key, (exists, number) in zip(keys, states, strict=True)
-        }
+        """Load what `has_changed` needs. Unlike other reads, this tells whether an absent key has existed meanwhile."""
+        found = await gather_ordered([self.collections.traced(key) for key in keys], READS_AT_ONCE)
+        for one in found:
+            one.value = one.value and b""
+        return dict(zip(keys, found, strict=True))
 
 
 async def _load(txn: Transaction, keys: Request, prefetch: Request) -> dict[bytes, Found]:
@@ -204,9 +253,8 @@ async def _load(txn: Transaction, keys: Request, prefetch: Request) -> dict[byte
 def _found(value: Value | None) -> Found:
     if value is None:
         return Found(None, 0)
-    if value.ttl_s is None:
-        return Found(value.value, value.version)
-    return Found(value.value, value.version, round(value.ttl_s * 1000), value.expires_ms or 0)
+    kind = value.kind if isinstance(value, Collection) else 0
+    return Found(value.value, value.version, round((value.ttl_s or 0) * 1000), value.expires_ms or 0, 0, kind)
 
 
 def _ttl_s(item: Item) -> float | None:

@@ -14,14 +14,17 @@ from typing import Any, Final, final
 from raftkv.client.patience import Patience
 from raftkv.daemons.redis.execution.command import Command, Kind
 from raftkv.daemons.redis.execution.executor import Executor
-from raftkv.daemons.redis.execution.jobs import CommandJob, PipelineJob
+from raftkv.daemons.redis.execution.jobs import CommandJob, Job, OperationJob, PipelineJob
 from raftkv.daemons.redis.execution.local import LOAD_BYTES, LOAD_STEP, TooMuchToLoad, error_in
 from raftkv.daemons.redis.execution.view import View, check_value
 from raftkv.daemons.redis.wire.errors import can_forward, refusal_of
-from raftkv.daemons.redis.wire.replies import OK, Refusal
+from raftkv.daemons.redis.wire.replies import OK, WRONG_TYPE, Refusal
 from raftkv.daemons.replica.waiting import Deliver
-from raftkv.protocol.errors import Busy, RaftKVError, TooLarge
+from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, TooLarge, WrongType
 from raftkv.protocol.limits import TXN_KEYS_MAX, WRITE_HIGH_WATER_BYTES
+
+BULK_COMMANDS_MIN: Final = 16
+"""A pipeline with so many writes to different collections is one transaction. Fewer run one after the other."""
 
 _NO_REPLIES: Final[list[Any]] = []
 
@@ -41,6 +44,8 @@ class Route(IntEnum):
     """Through the SDK, with any plain commands: as one transaction."""
     REMOTE = 5
     """Through the SDK, alone."""
+    OPERATE = 6
+    """In the state machine, with other writes to the same collection."""
 
 
 def route_of(executor: Executor, command: Command) -> Route:
@@ -56,8 +61,12 @@ def route_of(executor: Executor, command: Command) -> Route:
         if command.shard < 0:
             break
     is_here, leads, is_cluster = command.shard >= 0, local.leads, executor.redirect is not None
+    if not keys:  # its arguments are malformed, and running it says how
+        return Route.REMOTE
     if is_cluster and not (is_here and leads and len(keys) == 1):
         executor.check_slot(keys, command.follower_ok)
+    if kind is Kind.UPDATE and command.spec.plan is not None:
+        return Route.OPERATE
     if is_here and kind is Kind.READ and (leads or command.follower_ok or not is_cluster):
         return Route.LOCAL if is_large_read else Route.READ
     if not (is_here and leads):
@@ -105,6 +114,8 @@ class Runs:
             self._local.when_readable(self._on_readable, None)
         elif route is Route.FORWARD or route is Route.REMOTE:
             self._forward(commands)
+        elif route is Route.OPERATE:
+            self._operate(commands)
         else:
             self._expect(len(commands))
             for position, command in enumerate(commands):
@@ -148,6 +159,9 @@ class Runs:
                 if not replies:
                     self.start(Route.LOCAL, self._commands[:1])
                     return
+            except (TooLarge, BadRequest) as refusal:
+                if not replies:
+                    replies.append(refusal.with_traceback(None))
             except RaftKVError:
                 pass  # the first unanswered command is locked, or has moved
         if replies:
@@ -164,14 +178,21 @@ class Runs:
         loaded_bytes = reply_bytes = 0
         for command in self._commands:
             if command.spec.is_get:
-                value = local.value(command.shard, command.keys[0])
+                try:
+                    value = local.value(command.shard, command.keys[0])
+                except WrongType:
+                    replies.append(Refusal(WRONG_TYPE))
+                    continue
                 replies.append(value)
                 reply_bytes += 0 if value is None else len(value)
             else:
-                view = View(local.load(command.keys))
+                view = View(local.load(command.keys), local.fetch_page)
                 replies.append(command.run(view))
                 loaded_bytes += local.loaded_bytes
                 reply_bytes += view.sent_bytes
+                if view.read_budget is not None:
+                    loaded_bytes += view.read_budget.work_bytes
+                    reply_bytes += view.read_budget.sent_bytes
             if reply_bytes > WRITE_HIGH_WATER_BYTES or loaded_bytes > LOAD_BYTES:
                 break
 
@@ -213,6 +234,30 @@ class Runs:
                 positions.append(position)
         return positions
 
+    # ---- writes to collections
+
+    def _operate(self, commands: list[Command]) -> None:
+        key, count = commands[0].keys[0], 1
+        while count < len(commands) and commands[count].keys[0] == key:
+            count += 1
+        if count < BULK_COMMANDS_MIN <= len(commands) and self._executor.redirect is None:
+            self._forward(commands)
+            return
+        self._expect(count)
+        jobs: list[Job] = []
+        for position in range(count):
+            command = commands[position]
+            assert command.spec.plan is not None
+            try:
+                job = OperationJob(key, command.spec.plan(command.args), self._timeout, self._on_result, position)
+            except Refusal as refusal:
+                self._result(position, refusal.with_traceback(None))
+            else:
+                job.identity = command.identity
+                jobs.append(job)
+        if jobs:
+            self._executor.submit(jobs)
+
     # ---- through the SDK
 
     def _forward(self, commands: list[Command]) -> None:
@@ -223,18 +268,25 @@ class Runs:
             self._forward_one(0)
 
     def _forwarded(self, _: None, result: Any) -> None:
+        if isinstance(result, TooLarge):
+            self._commands = self._commands[: len(self._commands) // 2]
+            self._forward(self._commands)
+            return
         self._finish(result if isinstance(result, list) else [result] * len(self._commands))
 
     def _forward_one(self, position: int) -> None:
         command, executor = self._commands[position], self._executor
         try:
             executor.check_slot(command.keys, command.follower_ok)
-        except Refusal as moved:
-            asyncio.get_running_loop().call_soon(self._on_result, position, moved.with_traceback(None))
+            plan = None if command.spec.plan is None else command.spec.plan(command.args)
+        except Refusal as refusal:
+            asyncio.get_running_loop().call_soon(self._on_result, position, refusal.with_traceback(None))
             return
         remote, write = executor.remote, command.take_write()
         if write is not None:
             remote.start(remote.write(write), self._timeout, self._on_result, position)
+        elif plan is not None and not command.spec.may_write:
+            remote.start(remote.query(command.keys[0], plan), self._timeout, self._on_result, position)
         elif command.spec.is_get:
             remote.start(remote.value(command.keys[0]), self._timeout, self._on_result, position)
         else:

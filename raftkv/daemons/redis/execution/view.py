@@ -1,16 +1,27 @@
 """`View`: a consistent snapshot of a command's keys, and the writes that the command buffers on top of it.
 
 A command on keys reads and writes only its view. A store then commits `changes`, provided that no loaded key has been
-written in the meantime.
+written in the meantime. A collection that was only written, and not inspected, is the exception: it may have been
+written, as long as its operations still give the same replies (`machines/collection_writes.py`).
 """
 
 from __future__ import annotations
 
-from typing import Final, final
+from functools import partial
+from typing import Any, Final, final
 
 from raftkv.daemons.redis.execution.databases import split
-from raftkv.daemons.redis.wire.replies import Refusal
+from raftkv.daemons.redis.execution.edits import CollectionEdit, FetchPage
+from raftkv.daemons.redis.execution.plans import refusal_for
+from raftkv.daemons.redis.wire.replies import WRONG_TYPE, Refusal
+from raftkv.machines.collections import operations as op
+from raftkv.machines.collections.copying import Chunks, operations_adding
+from raftkv.machines.collections.editor import ABSENT, DAMAGED, Editor
+from raftkv.machines.collections.operations import OPERATIONS, STRING, Operation
+from raftkv.machines.collections.pages import Budget
 from raftkv.machines.records import Found, Item
+from raftkv.machines.txn_commands import ABSENT_MARK
+from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 TOO_LONG = f"ERR string exceeds maximum allowed size ({VALUE_BYTES_MAX} bytes)"
@@ -33,7 +44,11 @@ Edit = bytes | int
 """A change to an existing value: a suffix to append, or its new TTL in ms (0: it doesn't expire)."""
 
 State = tuple[bool, int]
-"""Whether a key exists, and a number. If both are unchanged, the key has not been written: WATCH relies on that."""
+"""Whether a key exists, and its version. For an absent key that is a revision which none of its versions exceeds."""
+
+COPIED_AT_ONCE: Final = 1_000
+_EDITED: Final = Item(b"")
+"""Stands in `written` for a collection, whose changes are in `collections`."""
 
 
 @final
@@ -55,35 +70,100 @@ class Write:
 
 @final
 class View:
-    """The `loaded` keys, and what has been `written` over them. None stands for a deletion."""
+    """The `loaded` keys, and what has been `written` over them. None stands for a deletion.
 
-    __slots__ = ("edits", "loaded", "sent_bytes", "written")
+    `fetch_page` reads the pages of collections. Whatever it raises ends the run, and so does TooLarge from a budget.
+    """
 
-    def __init__(self, loaded: dict[bytes, Found]) -> None:
+    __slots__ = (
+        "collections", "edits", "fetch_page", "inspected", "loaded", "read_budget", "sent_bytes", "write_budget",
+        "written",
+    )  # fmt: skip
+
+    def __init__(self, loaded: dict[bytes, Found], fetch_page: FetchPage | None = None) -> None:
         self.loaded = loaded
+        self.fetch_page = fetch_page
+        self.collections: dict[bytes, CollectionEdit] = {}
+        self.inspected: list[bytes] = []
+        """The keys on which a reply may depend other than through writing operations."""
+        self.read_budget: Budget | None = None
+        self.write_budget: Budget | None = None
         self.written: dict[bytes, Item | None] = {}
         self.edits: dict[bytes, Edit] = {}
         self.sent_bytes = 0
         """The bytes of values in the reply so far."""
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value, or None if the key is absent. Raise Refusal if the value is NOT_KEPT."""
+        """Return the value, or None if the key is absent. Raise Refusal if it is a collection, or is NOT_KEPT."""
         if key in self.written:
             item = self.written[key]
-            return None if item is None else item.value
-        value = self.loaded[key].value
-        if value is NOT_KEPT:
+            if item is _EDITED and self.has(key):
+                raise Refusal(WRONG_TYPE)
+            return None if item is None or item is _EDITED else item.value
+        found = self.loaded[key]
+        if found.kind:
+            raise Refusal(WRONG_TYPE)
+        if found.value is NOT_KEPT:
             raise reply_too_large()
-        return value
+        return found.value
 
     def has(self, key: bytes) -> bool:
-        return self.written[key] is not None if key in self.written else self.loaded[key].value is not None
+        return self.kind(key) != ABSENT
+
+    def kind(self, key: bytes) -> int:
+        """Return the key's type, or ABSENT."""
+        if key in self.written:
+            item = self.written[key]
+            return self.collections[key].editor.kind if item is _EDITED else ABSENT if item is None else STRING
+        found = self.loaded[key]
+        return ABSENT if found.value is None else found.kind
+
+    def apply(self, key: bytes, operation: Operation) -> Any:
+        """Apply a well-formed operation to the key's collection, and return its reply. Raise Refusal."""
+        writes = OPERATIONS[operation[0]].writes
+        if self.read_budget is None or self.write_budget is None:
+            self.read_budget, self.write_budget = Budget(), Budget()
+        try:
+            edit = self.collections.get(key) or self._open(key)
+            reply = edit.editor.apply(operation, self.write_budget if writes else self.read_budget)
+        except DAMAGED:
+            raise BadRequest("the collection is damaged; delete the key, or restore it") from None
+        if not writes or type(reply) is str:
+            self.inspected.append(key)
+            if type(reply) is str:
+                raise refusal_for(reply)
+        else:
+            edit.operations.append(operation)
+            edit.replies.append(reply)
+            if edit.editor.changed_by:
+                self.written[key] = _EDITED
+        return reply
+
+    def _open(self, key: bytes) -> CollectionEdit:
+        kind = self.kind(key)
+        if kind == STRING:
+            self.inspected.append(key)
+            raise Refusal(WRONG_TYPE)
+        found = Found(None, 0) if kind == ABSENT else self.loaded[key]
+        assert self.fetch_page is not None
+        editor = Editor(kind, found.value or b"", partial(self.fetch_page, key, found.version))
+        edit = self.collections[key] = CollectionEdit(editor)
+        if key in self.written:  # it was deleted
+            self.inspected.append(key)
+            editor.is_replaced = True
+            edit.operations.append([op.DELETE])
+            edit.replies.append(0)
+        return edit
 
     def expiry(self, key: bytes) -> Expiry:
         """When the current value expires. Passed to `put`, it gives the next value the same expiry."""
         if key in self.written:
             item = self.written[key]
-            return NO_EXPIRY if item is None else (item.ttl_ms, item.expires_ms)
+            if item is not _EDITED:
+                return NO_EXPIRY if item is None else (item.ttl_ms, item.expires_ms)
+            editor = self.collections[key].editor
+            if editor.ttl_ms is not None or editor.is_replaced:
+                return editor.ttl_ms or 0, 0
         return 0, self.loaded[key].expires_ms
 
     def left_ms(self, key: bytes) -> int | None:
@@ -95,6 +175,8 @@ class View:
         self.written[key] = Item(value, expiry[0], expiry[1])
         if self.edits:
             self.edits.pop(key, None)
+        if self.collections:
+            self.collections.pop(key, None)
 
     def put_for(self, key: bytes, value: bytes, ttl_ms: int) -> None:
         """Write a value that expires after `ttl_ms`. If that isn't positive, delete the key."""
@@ -114,8 +196,15 @@ class View:
             self.edits[key] = earlier + suffix
         return len(value)
 
-    def expire(self, key: bytes, value: bytes, ttl_ms: int | None) -> None:
-        """Set the TTL of `value`, the key's current value, as `put_for` does. None removes the expiry."""
+    def expire(self, key: bytes, ttl_ms: int | None) -> None:
+        """Set the TTL of a key that exists, as `put_for` does. None removes the expiry."""
+        if self.kind(key) != STRING:
+            if ttl_ms is None or ttl_ms > 0:
+                self.apply(key, [op.EXPIRE, ttl_ms or 0])
+            else:
+                self.delete(key)
+            return
+        value = self.get(key) or b""
         is_as_read = key not in self.written or isinstance(self.edits.get(key), int)
         if ttl_ms is None:
             self.put(key, value)
@@ -126,13 +215,22 @@ class View:
 
     def copy(self, source: bytes, target: bytes) -> None:
         """Copy `source`, which must exist, with its TTL. Its expiry time is only valid on its own shard's clock."""
-        value = self.get(source)
-        assert value is not None
-        self.put(target, value, (self.left_ms(source) or 0, 0))
+        kind, left_ms = self.kind(source), self.left_ms(source)
+        if kind == STRING:
+            self.put(target, self.get(source) or b"", (left_ms or 0, 0))
+            return
+        self.delete(target)
+        chunks = Chunks(kind)
+        while not chunks.is_done:
+            for operation in operations_adding(kind, chunks.take(self.apply(source, chunks.next_read(COPIED_AT_ONCE)))):
+                self.apply(target, operation)
+        if left_ms is not None:
+            self.expire(target, left_ms)
 
     def delete(self, key: bytes) -> None:
         self.written[key] = None
         self.edits.pop(key, None)
+        self.collections.pop(key, None)
 
     def send(self, key: bytes) -> bytes | None:
         """Return the value like `get`, and count it with `count_sent`."""
@@ -149,14 +247,25 @@ class View:
 
     def written_bytes(self, key: bytes) -> int:
         item = self.written.get(key)
+        if item is _EDITED:
+            fields = [field for operation in self.collections[key].operations for field in operation]
+            return sum([len(field) + 2 if type(field) is bytes else 2 for field in fields])
         return 0 if item is None else len(item.value)
+
+    @property
+    def conditions(self) -> dict[bytes, Found]:
+        """The loaded keys whose versions must be unchanged at the commit."""
+        if not self.collections:
+            return self.loaded
+        checked_by_replies = {key for key, item in self.written.items() if item is _EDITED} - set(self.inspected)
+        return {key: found for key, found in self.loaded.items() if key not in checked_by_replies}
 
     @property
     def changes(self) -> dict[bytes, Item | None]:
         """What has to be committed: `written`, without deletions of keys that were absent."""
         loaded = self.loaded
         return {
-            key: item
+            key: self.collections[key].to_item() if item is _EDITED else item
             for key, item in self.written.items()
             if item is not None or key not in loaded or loaded[key].value is not None
         }
@@ -166,6 +275,8 @@ class View:
         if len(self.written) != 1 or len(self.loaded) > 1:
             return None
         for key, item in self.written.items():
+            if item is not None and (item is _EDITED or item.digest):
+                return None
             if not self.loaded:
                 return Write(key, item)
             found = self.loaded.get(key)
@@ -181,7 +292,14 @@ def reply_too_large() -> Refusal:
 
 
 def state_of(found: Found) -> State:
-    return (False, found.trace) if found.value is None else (True, found.version)
+    return found.value is not None, found.version % ABSENT_MARK
+
+
+def has_changed(state: State, found: Found) -> bool:
+    """Whether a key may have been written since it had this state. `Reads.traced` makes that exact for absent keys."""
+    if found.value is None:
+        return state[0] or found.trace % ABSENT_MARK > state[1]
+    return state != state_of(found)
 
 
 def check_key(key: bytes) -> None:

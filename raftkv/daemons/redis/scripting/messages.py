@@ -1,7 +1,7 @@
 """The protocol between a daemon and its worker. Each message is a length-prefixed pickle.
 
 The daemon sends an `Assignment`. The worker may send any number of notifications (`Began`, `Logged`) and blocking
-requests (`Read`, `Claim`, `Ask`, `Lacks`). Its last message is `Done` or `Failed`.
+requests (`Read`, `ReadPages`, `Claim`, `Ask`, `Lacks`). Its last message is `Done` or `Failed`.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ class Assignment(NamedTuple):
     found: dict[bytes, Found]
     databases_obstacle: str | None
     is_cluster: bool
+    has_collections: bool = True
 
 
 class Began(NamedTuple):
@@ -70,6 +71,14 @@ class Read(NamedTuple):
     """Asks for more keys. The answer has them as `Assignment.found` does, or is None if the run is abandoned."""
 
     keys: Request
+
+
+class ReadPages(NamedTuple):
+    """Asks for pages of a collection. The answer has some by number, or is None if the run is abandoned."""
+
+    key: bytes
+    version: int
+    numbers: list[int]
 
 
 class Claim(NamedTuple):

@@ -16,11 +16,22 @@ from raftkv.daemons.redis.execution.jobs import WorkerJob
 from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.remote import Load
 from raftkv.daemons.redis.execution.view import View
-from raftkv.daemons.redis.scripting.messages import Ask, Assignment, Began, Claim, Done, Failed, Lacks, Logged, Read
+from raftkv.daemons.redis.scripting.messages import (
+    Ask,
+    Assignment,
+    Began,
+    Claim,
+    Done,
+    Failed,
+    Lacks,
+    Logged,
+    Read,
+    ReadPages,
+)
 from raftkv.daemons.redis.scripting.pool import Pool, Worker
 from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.machines.records import Found
-from raftkv.protocol.errors import Busy
+from raftkv.protocol.errors import Busy, RaftKVError
 
 log = logging.getLogger(__name__)
 
@@ -45,9 +56,14 @@ class Run:
     read_bytes: int = 0
     is_killed: bool = False
     stalled_at: Read | None = None
+    error: RaftKVError | None = None
+    """Why pages could not be read. The run was abandoned, which keeps the worker usable."""
 
     def count_read(self, found: dict[bytes, Found]) -> None:
-        self.read_bytes += sum(len(one.value or b"") for one in found.values())
+        self.count_bytes(sum(len(one.value or b"") for one in found.values()))
+
+    def count_bytes(self, size_bytes: int) -> None:
+        self.read_bytes += size_bytes
         if self.read_bytes > READ_BYTES_MAX:
             raise Refusal(f"ERR the script reads more than {READ_BYTES_MAX} bytes; nothing was written")
 
@@ -65,7 +81,11 @@ class Runner:
         databases_obstacle: Callable[[], str | None],
         serves: Callable[[bytes], bool] | None,
         answer: Callable[[WorkerJob, Ask | Lacks], Awaitable[Any]],
+        read_pages: Callable[[bytes, int, list[int]], Awaitable[dict[int, bytes]]],
+        has_collections: Callable[[], bool],
     ) -> None:
+        self._read_pages = read_pages
+        self._has_collections = has_collections
         self._pool = pool
         self._databases_obstacle = databases_obstacle
         self._serves = serves
@@ -94,7 +114,10 @@ class Runner:
             jobs = [job for job in jobs if began_s < job.timeout.deadline_s]
             if not jobs:
                 return View({})
-            last, end = await self._run_once(jobs, found, load)
+            try:
+                last, end = await self._run_once(jobs, found, load)
+            finally:
+                batch.uses_collections = any(one.kind for one in found.values())
         if isinstance(end, Failed):
             text = f"Script killed, and nothing was written: {end.reason}"
             # A transient failure reveals nothing that was read, and there may be no time left to validate the reads.
@@ -129,7 +152,11 @@ class Runner:
         try:
             run.count_read(found)
             programs = [job.payload for job in jobs]
-            worker.send(Assignment(programs, found, self._databases_obstacle(), self._serves is not None))
+            worker.send(
+                Assignment(
+                    programs, found, self._databases_obstacle(), self._serves is not None, self._has_collections()
+                )
+            )
             async with asyncio.timeout_at(deadlines_s[0]) as timeout:
                 while not isinstance(message := await worker.receive(), (Done, Failed)):
                     if isinstance(message, Began):
@@ -147,9 +174,11 @@ class Runner:
             if isinstance(end, Failed):
                 worker.kill()
             self._pool.give_back(worker)
+        if run.error is not None:
+            raise run.error
         return run.job, Failed("a client sent SCRIPT KILL") if run.is_killed else run.stalled_at or end
 
-    async def _serve(self, run: Run, message: Logged | Read | Claim, load: Load) -> None:
+    async def _serve(self, run: Run, message: Logged | Read | ReadPages | Claim, load: Load) -> None:
         match message:
             case Logged(level, text):
                 log.log(_LOG_LEVELS[level], "a Redis script logged %r", text.decode(errors="replace"))
@@ -164,5 +193,14 @@ class Runner:
                 run.found |= more
                 run.count_read(more)
                 run.worker.send(more)
+            case ReadPages(key, version, numbers):
+                try:
+                    pages = await self._read_pages(key, version, numbers)
+                except RaftKVError as error:
+                    run.error = error.with_traceback(None)
+                    run.worker.send(None)
+                    return
+                run.count_bytes(sum(map(len, pages.values())))
+                run.worker.send(pages)
             case Claim(keys):
                 run.worker.send(self._serves is None or all(map(self._serves, keys)))

@@ -68,6 +68,14 @@ class Session:
         """The deadline of the commands in flight. After it they are neither sent nor retried."""
         self.opened_s = self.active_s = 0.0
         self.last_command = "NULL"
+        self.uses_collections = False
+        """Whether the client has sent a command on a collection. Failures then look `like_a_restart`."""
+        self.is_blocked = False
+        self.unblocked_with: Any = None
+        """The reply that ends the blocking command in progress, unless an attempt in flight succeeds."""
+        self.wake: Callable[[], None] | None = None
+        self.popped_key: bytes | None = None
+        """Where the last blocking pop has found an element without waiting. The next one probably will, too."""
         self.is_script = False
         self.is_read_only_script = False
         self.script_time: list[bytes] = []
@@ -88,6 +96,12 @@ class Session:
     def close(self) -> None:
         if self.client is not None:
             self.client.close()
+
+    def unblock(self, reply: Any) -> None:
+        if self.is_blocked:
+            self.unblocked_with = reply
+            if self.wake is not None:
+                self.wake()
 
     def end_transaction(self) -> None:
         """Drop the queued commands and the watched keys."""

@@ -6,7 +6,7 @@ import re
 from inspect import isawaitable
 from typing import Any, Final
 
-from raftkv.daemons.redis.wire.replies import Refusal
+from raftkv.daemons.redis.wire.replies import WRONG_TYPE, Refusal
 from raftkv.protocol import errors
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import DATABASES_PREFIX
@@ -23,6 +23,12 @@ def can_forward(result: Any) -> bool:
     return isinstance(result, RaftKVError) and result.definite and not isinstance(result, errors.Busy | errors.TooLarge)
 
 
+def is_transient(result: Any) -> bool:
+    """Whether `result` is an error that had no effect, and that is due to the state of the cluster."""
+    is_final = isinstance(result, errors.TooLarge | errors.WrongType | errors.BadRequest | errors.Denied)
+    return isinstance(result, RaftKVError) and result.definite and not is_final
+
+
 def timed_out() -> RaftKVError:
     """Return the error for a command that missed its deadline before it was sent to a log. It is never sent."""
     return errors.Timeout("the command timed out in the queue and was not executed")
@@ -30,6 +36,8 @@ def timed_out() -> RaftKVError:
 
 def refusal_of(error: RaftKVError) -> Refusal:
     """Return the error reply with the closest Redis error code, so that clients handle it as they would with Redis."""
+    if isinstance(error, errors.WrongType):
+        return Refusal(WRONG_TYPE)
     text = _DATABASE_PREFIX.sub("", str(error))
     if not error.definite:
         return Refusal(
@@ -49,15 +57,15 @@ def without_txids(refusal: Refusal) -> Refusal:
     return Refusal(_TXID.sub(r"\1 (ID hidden)", str(refusal)))
 
 
-def reply_to_script(error: RaftKVError) -> Any:
-    """Return what the client of a script is told instead of `refusal_of(error)`.
+def like_a_restart(error: RaftKVError) -> Any:
+    """Return what the client of a script or of a collection is told instead of `refusal_of(error)`.
 
-    Programs take any error for the script's own: django-redis then increments by GET and SET, and loses counts. So the
-    cluster's failures look like those of a Redis that is loading, or has gone away.
+    Programs take any error for the script's own: django-redis then increments by GET and SET, and loses counts. The
+    workers of job queues exit. So the cluster's failures look like those of a Redis that is loading, or has gone away.
     """
     if not error.definite:
         return DISCONNECT
-    if isinstance(error, errors.TooLarge):
+    if not is_transient(error):
         return refusal_of(error)
     return Refusal(f"LOADING nothing was applied; try again ({refusal_of(error)})")
 

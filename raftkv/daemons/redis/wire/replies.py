@@ -2,7 +2,7 @@
 
 A reply is a Python value: bytes (a bulk string), Status (a simple string), int, None (nil), a list, NO_ARRAY (the nil
 of EXEC), a Refusal, or Encoded (pre-encoded bytes). A dict is a map, and a Push is an out-of-band message;
-in RESP2 both are flat arrays.
+in RESP2 both are flat arrays. A float is a double, which is a bulk string in RESP2.
 """
 
 from __future__ import annotations
@@ -25,12 +25,24 @@ class Push(list[Any]):
     """What a subscriber is told: a message, or a change of its subscriptions."""
 
 
+class Members(list[Any]):
+    """A set; in RESP2 an array."""
+
+
+class Pairs(list[Any]):
+    """A flat list of pairs. In RESP3 each pair is an array of its own."""
+
+
+class NamedArrays(list[Any]):
+    """A list of [name, array]. In RESP3 it is a map."""
+
+
 class Refusal(Exception):
     """An error reply; its text begins with the error's code in capitals."""
 
 
 NO_ARRAY: Final = object()
-"""The reply of an EXEC that did nothing, because a watched key has changed."""
+"""The reply of an EXEC that did nothing, because a watched key has changed; and of a wait that has timed out."""
 
 OK: Final = Status(b"OK")
 PONG: Final = Status(b"PONG")
@@ -38,6 +50,7 @@ QUEUED: Final = Status(b"QUEUED")
 
 SYNTAX: Final = "ERR syntax error"
 NOT_AN_INT: Final = "ERR value is not an integer or out of range"
+WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 
 SHOWN_BYTES: Final = 128
 """How many bytes of a client's argument an error shows."""
@@ -64,8 +77,16 @@ def _encode(value: Any, resp3: bool, put: Any) -> None:
         put(b"+%b\r\n" % bytes(value))
     elif type(value) is Encoded:
         put(bytes(value))
+    elif type(value) is float:
+        text = format_double(value)
+        put(b",%b\r\n" % text if resp3 else b"$%d\r\n%b\r\n" % (len(text), text))
+    elif resp3 and type(value) is Pairs:
+        _encode([value[at : at + 2] for at in range(0, len(value), 2)], resp3, put)
+    elif resp3 and type(value) is NamedArrays:
+        _encode(dict(value), resp3, put)
     elif isinstance(value, (list, tuple)):
-        put((b">%d\r\n" if resp3 and type(value) is Push else b"*%d\r\n") % len(value))
+        mark = b">" if type(value) is Push else b"~" if type(value) is Members else b"*"
+        put(b"%b%d\r\n" % (mark if resp3 else b"*", len(value)))
         for item in value:
             _encode(item, resp3, put)
     elif type(value) is dict:
@@ -79,6 +100,10 @@ def _encode(value: Any, resp3: bool, put: Any) -> None:
         put(b"_\r\n" if resp3 else b"*-1\r\n")
     else:
         raise TypeError(f"{value!r} is not a valid reply")
+
+
+def format_double(number: float) -> bytes:
+    return format(number, ".17g").encode()
 
 
 def error_line(text: str) -> bytes:

@@ -12,15 +12,28 @@ from typing import Any
 from raftkv.daemons.redis.admission import admit
 from raftkv.daemons.redis.commands.pubsub import PUBLISHING
 from raftkv.daemons.redis.execution import databases
-from raftkv.daemons.redis.execution.command import Command, Kind
+from raftkv.daemons.redis.execution.command import Command, Kind, no_collections
+from raftkv.daemons.redis.execution.edits import PageCache, PagesMissing
 from raftkv.daemons.redis.execution.view import REPLY_BYTES_MAX, View, reply_too_large
 from raftkv.daemons.redis.permissions import Forbidden
-from raftkv.daemons.redis.scripting.messages import Ask, Assignment, Claim, Done, Effect, Lacks, Program, Read, Step
+from raftkv.daemons.redis.scripting.messages import (
+    Ask,
+    Assignment,
+    Claim,
+    Done,
+    Effect,
+    Lacks,
+    Program,
+    Read,
+    ReadPages,
+    Step,
+)
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.globs import Glob, scan_options
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import Encoded, Refusal, encode
 from raftkv.daemons.redis.worker.lua.interpreter import Interpreter
+from raftkv.machines.collections.pages import WORK_BYTES_MAX, Budget
 from raftkv.machines.records import Found
 from raftkv.machines.slots import slot_of
 from raftkv.protocol.limits import TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
@@ -28,6 +41,8 @@ from raftkv.protocol.users import NOTHING, Permissions
 
 MESSAGE_COST_BYTES = 2_048
 """What a message counts for besides its bytes: the daemon publishes all of them in one event-loop iteration."""
+READ_SCALE = 8
+"""How many times more of collections a job may read here than in the daemon's event loop."""
 LISTED_AHEAD = 32
 """A script that reads one of the keys that it has listed is likely to read the next ones, so this many are fetched."""
 
@@ -72,7 +87,9 @@ class Execution:
         self._interpreter = interpreter
         self._ask = ask
         self._read_set = ReadSet(batch.found, ask)
-        self._view = View(self._read_set)
+        self._view = View(self._read_set, self._fetch_page)
+        self._view.write_budget = self._write_budget = Budget()
+        self._pages = PageCache()
         self._effects: list[list[Effect]] = []
         self._published_bytes = 0
         self._receivers: dict[tuple[str, bytes], int] = {}
@@ -84,6 +101,7 @@ class Execution:
 
     def run(self, job: Program) -> None:
         effects = []
+        self._view.read_budget = Budget(READ_SCALE)
         end_bytes = self.reply_bytes + REPLY_BYTES_MAX
         for step in job.steps:
             self._publishes = []
@@ -99,10 +117,25 @@ class Execution:
         """Return how much of a transaction's room the jobs have taken so far, where 1 is all of it."""
         written = self._view.written
         size_bytes = self._published_bytes + sum(len(key) + self._view.written_bytes(key) for key in written)
-        return max(size_bytes / TXN_BYTES_MAX, len(written) / TXN_KEYS_MAX, len(self._read_set) / TXN_KEYS_MAX)
+        return max(
+            size_bytes / TXN_BYTES_MAX,
+            len(written) / TXN_KEYS_MAX,
+            len(self._read_set) / TXN_KEYS_MAX,
+            self._write_budget.work_bytes / WORK_BYTES_MAX,
+        )
 
     def done(self) -> Done:
-        return Done(self._effects, list(self._read_set), self._view.changes, self._view.edits)
+        return Done(self._effects, list(self._view.conditions), self._view.changes, self._view.edits)
+
+    def _fetch_page(self, key: bytes, version: int, number: int, siblings: list[int]) -> bytes:
+        try:
+            return self._pages.get(key, version, number, siblings)
+        except PagesMissing as missing:
+            pages: dict[int, bytes] | None = self._ask(ReadPages(key, version, missing.numbers))
+        if pages is None:
+            raise Abandoned
+        self._pages.add(key, pages)
+        return pages[number]
 
     def _reply_to(self, step: Step, job: Program) -> bytes:
         resp3 = job.resp3
@@ -150,10 +183,12 @@ class Execution:
             if not self._ask(Claim(keys)):
                 raise Refusal("ERR Script attempted to access a non local key in a cluster node")
             self._slots.update(map(slot_of, keys))
+        if spec.is_collection and not self._batch.has_collections:
+            raise no_collections(spec.name)
         if len(keys) > 1:
             self._read_set.fetch([key for key in command.reads if key not in self._view.written])
         self._view.sent_bytes = 0
-        return spec.run(self._view, args)
+        return command.execute(self._view)
 
     def _publish(self, name: str, args: Request) -> Any:
         """Keep a message for after the commit, and return how many receivers it would have now."""
@@ -174,6 +209,7 @@ class Execution:
         reply = self._of_daemon(args)
         view = self._view
         written = {key: bare for key in view.written if (bare := self._name_of(key)) is not None}
+        view.inspected += written
         exists = {bare: view.has(key) for key, bare in written.items()}
         if name == "keys":
             self._read_set.note_listed([databases.PREFIXES[self._session.database] + each for each in reply])

@@ -31,6 +31,7 @@ from raftkv.daemons.redis.scripting.messages import (
 )
 from raftkv.daemons.redis.worker.jobs import Abandoned, Execution
 from raftkv.daemons.redis.worker.lua.interpreter import Interpreter, OutOfMemory
+from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import TXN_BYTES_MAX, TXN_KEYS_MAX
 
 PROCESS_BYTES_MAX = 4 * MEMORY_BYTES_MAX
@@ -64,6 +65,8 @@ class Worker:
                 end = Done([], [], {}, {})
             except (OutOfMemory, MemoryError):
                 end = Failed(f"it needs more than {MEMORY_BYTES_MAX} bytes of memory")
+            except RaftKVError as error:
+                end = Failed(str(error))
             except Exception as error:
                 end = Failed(f"it failed with {error!r}; this is a bug in raftkv")
             signal.setitimer(signal.ITIMER_PROF, 0)

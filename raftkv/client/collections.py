@@ -1,0 +1,168 @@
+"""Requests on collections, for the Redis gateway and the command line. This is not part of the public API.
+
+`machines/collections/operations.py` describes the operations and their replies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgpack
+
+from raftkv.client.cluster import bad_reply
+from raftkv.client.values import Collection, Value, decode_value
+from raftkv.machines.collections.copying import Chunks
+from raftkv.machines.collections.operations import Operation, encode_operations
+from raftkv.machines.commands import OPERATE
+from raftkv.machines.header import KEY, SEQ, SHARD
+from raftkv.machines.records import Found
+from raftkv.protocol.errors import Conflict, TooLarge
+from raftkv.protocol.limits import TXN_BYTES_MAX
+from raftkv.protocol.messages import TRACED, TYPED, UNCONFIRMED, ReadOp, Verb
+from raftkv.protocol.watch_messages import WatchOp
+
+if TYPE_CHECKING:
+    from raftkv.client.kv import RaftKV
+
+CHUNK_ELEMENTS = 1_000
+WAIT_SLACK_S = 0.5
+"""A server ends waits periodically, so one may last this much longer."""
+
+
+class Change(NamedTuple):
+    """A key holds a collection of type `kind` with `length` elements. All are 0 if a wait has ended without one."""
+
+    version: int
+    kind: int
+    length: int
+
+
+class Collections:
+    """Reads and writes collections with the connections and sessions of `kv`."""
+
+    def __init__(self, kv: RaftKV) -> None:
+        self._kv = kv
+        self._cluster = kv._cluster
+
+    # ---- reads
+
+    async def get(self, key: bytes) -> Value | None:
+        """Like `RaftKV.get`, but return a `Collection` instead of raising WrongType."""
+        found: Value | None = (await self._read("get", key, ReadOp.GET, [], decode_value, TYPED))[0]
+        return found
+
+    async def traced(self, key: bytes) -> Found:
+        """Read a key as `Reads.traced` does. Releases before 0.3.0 send a higher bound."""
+        found: Found = await self._read("get", key, ReadOp.GET, [], _found, TYPED | TRACED)
+        return found
+
+    async def query(self, key: bytes, operations: list[Operation]) -> tuple[int, list[Any]]:
+        """Apply operations that only read, atomically. Return the key's version, and their replies."""
+        version, replies = await self._read("read", key, ReadOp.QUERY, [encode_operations(operations)], _answer)
+        return version, decode_replies(replies, len(operations))
+
+    async def pages(self, key: bytes, version: int, numbers: list[int]) -> dict[int, bytes]:
+        """Return the first of these pages, and maybe more. Raise Conflict unless the key is still at `version`."""
+        pages = await self._read("read", key, ReadOp.NODES, [version, numbers], _pages, UNCONFIRMED)
+        return dict(zip(numbers, pages, strict=False))
+
+    async def chunks(self, key: bytes, found: Collection) -> AsyncGenerator[list[Any], None]:
+        """Yield the elements as `Chunks` describes. Raise Conflict if the key has changed since it was `found`."""
+        chunks, count = Chunks(found.kind), CHUNK_ELEMENTS
+        while not chunks.is_done:
+            try:
+                version, (reply,) = await self.query(key, [chunks.next_read(count)])
+            except TooLarge:
+                if count == 1:
+                    raise
+                count = max(1, count // 8)
+                continue
+            if version != found.version:
+                raise Conflict([key])
+            if chunk := chunks.take(reply):
+                yield chunk
+
+    async def wait(self, key: bytes, version: int, wait_s: float) -> Change:
+        """Wait for about `wait_s` until the key holds a collection at another version. The result is only a hint."""
+        cluster = self._cluster
+        call = cluster.call("wait", key, timeout_s=cluster.timeout_s + wait_s)
+        call.wait_s = wait_s + WAIT_SLACK_S
+        shard = await self._kv._shard_of(call, key)
+        body = [WatchOp.CHANGE, 0, key, shard, int(wait_s * 1000), version]
+        change: Change = await cluster.caller.ask(
+            call, lambda call: cluster.router.route(call, shard), Verb.WATCH, body, _change
+        )
+        return change
+
+    async def _read(self, name: str, key: bytes, op: int, args: list[Any], decode: Any, flags: int = 0) -> Any:
+        call = self._cluster.call(name, key)
+        return await self._kv._read(call, await self._kv._shard_of(call, key), op, [key, *args], decode, flags)
+
+    # ---- writes
+
+    async def operate(self, key: bytes, operations: list[Operation]) -> list[Any]:
+        """Apply the operations atomically and exactly once, and return their replies."""
+        replies = await self._kv._write("write", OPERATE, key, [encoded_within_limit(operations)], bytes)
+        return decode_replies(replies, len(operations))
+
+    def begin(self, shard: int, key: bytes, encoded: bytes, map_time_ms: int) -> list[Any] | None:
+        """Return an OPERATE for a caller that submits it to a log itself; None if the session is full.
+
+        `end` must follow, after a `retry` if the outcome is unknown.
+        """
+        sessions = self._cluster.sessions
+        session = sessions.of_shard(shard)
+        seq = session.try_begin()
+        if seq is None:
+            return None
+        return [OPERATE, shard, sessions.client_id, seq, session.first_unacked, map_time_ms, key, encoded]
+
+    async def retry(self, command: list[Any]) -> bytes:
+        """Resend a command of `begin` that may have been applied, and return its packed replies."""
+        call = self._cluster.call("write", command[KEY], is_write=True)
+        call.unknown = True
+        return await self._cluster._send(call, command[SHARD], command, bytes)
+
+    def end(self, command: list[Any]) -> None:
+        self._cluster.sessions.of_shard(command[SHARD]).end(command[SEQ])
+
+
+def encoded_within_limit(operations: list[Operation]) -> bytes:
+    encoded = encode_operations(operations)
+    if len(encoded) > TXN_BYTES_MAX:
+        raise TooLarge("the command", TXN_BYTES_MAX)
+    return encoded
+
+
+def decode_replies(packed: bytes, count: int) -> list[Any]:
+    try:
+        replies = msgpack.unpackb(packed)
+    except (ValueError, TypeError, msgpack.UnpackException):
+        replies = None
+    if type(replies) is not list or len(replies) != count:
+        raise bad_reply("an operation on a collection")
+    return replies
+
+
+def _found(body: Any) -> Found:
+    decode_value(body)
+    return Found.from_wire(body)
+
+
+def _answer(body: Any) -> Any:
+    if type(body) is not list or [type(item) for item in body] != [int, bytes]:
+        raise bad_reply("a read of a collection")
+    return body
+
+
+def _pages(body: Any) -> Any:
+    if type(body) is not list or {type(page) for page in body} != {bytes}:
+        raise bad_reply("a read of a collection")
+    return body
+
+
+def _change(body: Any) -> Change:
+    if type(body) is not list or [type(item) for item in body] != [int, int, int]:
+        raise bad_reply("a wait")
+    return Change(*body)

@@ -1,0 +1,114 @@
+"""Rows that are kept for a short time after an operation: receipts of blocking pops, and large replies.
+
+A *receipt* holds an element that was popped for a client. The gateway acknowledges it once it has written the reply,
+or has it requeued if the client has gone. If the gateway dies, it is unknown whether the client got the element. The
+element is then requeued after RECEIPT_MS, so a job may run twice, but is never lost.
+
+Both kinds of rows are scheduled in the expiry index. They therefore use the shard's clock, and move with the shard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgpack
+
+from raftkv.machines.collections.operations import Operation
+from raftkv.machines.collections.pages import Budget
+from raftkv.machines.expiry import HELD_MS
+from raftkv.machines.rows import KIND_RECEIPT, KIND_REPLY, prefix_end
+from raftkv.protocol import errors
+
+if TYPE_CHECKING:
+    from raftkv.machines.collection_rows import CollectionRows, Draft
+    from raftkv.machines.keyspace import Keyspace
+    from raftkv.machines.shards import Shard, Shards
+    from raftkv.storage.engine import Overlay, StorageEngine
+
+# These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
+RECEIPT_MS: Final = 10_000
+REPLY_MS: Final = 60_000
+"""For how long a retry finds a reply that is too large for its session. A gateway retries for a few seconds."""
+REPORTED_MAX: Final = 10_000
+"""How many requeued elements are remembered until the daemon takes them."""
+
+
+class Requeued(NamedTuple):
+    """An element of `key` was put back, because it `is_overdue` or its client had gone.
+
+    It `is_dropped` instead if the key now has another type.
+    """
+
+    key: bytes
+    is_overdue: bool
+    is_dropped: bool
+
+
+class Receipts:
+    """The receipts and reply rows of one group. The daemon takes `requeued` for its log and its metrics."""
+
+    def __init__(self, shards: Shards, keyspace: Keyspace, collections: CollectionRows) -> None:
+        self._shards = shards
+        self._keyspace = keyspace
+        self._collections = collections
+        self.requeued: list[Requeued] = []
+        keyspace.on_rows_due = self._rows_due
+
+    def issue(self, view: Overlay, shard: Shard, draft: Draft) -> None:
+        """Store the receipts of a draft that is being saved."""
+        for receipt, undo in draft.editor.receipts.items():
+            self._keep(view, shard, KIND_RECEIPT + receipt, msgpack.packb([draft.key, undo]), RECEIPT_MS)
+
+    def keep_reply(self, view: Overlay, shard: Shard, request: bytes, reply: bytes) -> None:
+        self._keep(view, shard, KIND_REPLY + request, reply, REPLY_MS)
+
+    def reply(self, view: Overlay, shard: Shard, request: bytes) -> bytes | None:
+        return view.get(shard.prefix + KIND_REPLY + request)
+
+    def settle(self, view: Overlay, shard: Shard, key: bytes, receipt: bytes, requeues: bool) -> bool:
+        """Delete a receipt of `key`, which must not be locked, and maybe requeue its element. False if it is gone."""
+        row = view.get(shard.prefix + KIND_RECEIPT + receipt)
+        its_key, undo = (None, []) if row is None else msgpack.unpackb(row)
+        if its_key != key:
+            return False
+        view.delete(shard.prefix + KIND_RECEIPT + receipt)
+        if requeues:
+            self.requeue(view, shard, key, undo, False)
+        return True
+
+    def pending(self, rows: Overlay | StorageEngine, shard: Shard) -> Iterator[tuple[bytes, Operation]]:
+        """Yield the key of each receipt, and the operation that puts its element back."""
+        for _, row in rows.scan(shard.prefix + KIND_RECEIPT, prefix_end(shard.prefix + KIND_RECEIPT)):
+            key, undo = msgpack.unpackb(row)
+            yield key, undo
+
+    def requeue(self, view: Overlay, shard: Shard, key: bytes, undo: Operation, is_overdue: bool) -> None:
+        try:
+            draft = self._collections.run(view, shard, key, self._keyspace.live(view, shard, key), [undo], Budget(4))
+        except errors.RaftKVError:
+            is_dropped = True
+        else:
+            is_dropped = type(draft.replies[0]) is str
+            if draft.editor.changed_by:
+                self._keyspace.next_revision(shard)
+                self._collections.save(view, shard, draft)
+        if len(self.requeued) < REPORTED_MAX:
+            self.requeued.append(Requeued(key, is_overdue, is_dropped))
+
+    def _keep(self, view: Overlay, shard: Shard, suffix: bytes, row: bytes, lifetime_ms: int) -> None:
+        view.put(shard.prefix + suffix, row)
+        self._keyspace.expiry.schedule_row(view, shard, self._shards.clock_ms(shard) + lifetime_ms, suffix)
+
+    def _rows_due(self, view: Overlay, shard: Shard, suffixes: list[bytes]) -> None:
+        """The latest receipt is requeued first, so that the elements return to the head of a list in their order."""
+        for suffix in reversed(suffixes):
+            row = view.get(shard.prefix + suffix)
+            if row is not None and suffix.startswith(KIND_RECEIPT):
+                key, undo = msgpack.unpackb(row)
+                if shard.locks.of_write(key, self._shards.map_time_ms) is not None:
+                    self._keyspace.expiry.schedule_row(view, shard, self._shards.clock_ms(shard) + HELD_MS, suffix)
+                    continue
+                self.requeue(view, shard, key, undo, True)
+            if row is not None:
+                view.delete(shard.prefix + suffix)
