@@ -10,6 +10,7 @@ import pytest
 
 from raftkv.machines import commands as op
 from raftkv.machines.clearing import FEW_KEYS_MAX
+from raftkv.machines.collections.operations import SET, SET_ADD, encode_operations
 from raftkv.machines.history import (
     ARRIVED,
     CHUNK_RECORDS_MAX,
@@ -29,7 +30,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import make_txid
 from raftkv.protocol.levels import FENCES_LEVEL, PRESENT
-from raftkv.protocol.watch_messages import DELETE, EXPIRE, PUT, TTL
+from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, PUT, TTL
 from tests.machines.support import ADDRESSES, Client, Replica, config_command, one_group
 
 GROUPS = dict.fromkeys((1, 2), tuple(ADDRESSES))
@@ -111,6 +112,11 @@ def test_each_write_records_its_result_once() -> None:
         (write(op.DELETE, b"a"), []),
         (write(op.PUT_EXPIRING, b"a", b"", None, 70, 0), [(8, PUT, b"a", b"", 70)]),
         (write(op.DELETE, b"a"), [(9, DELETE, b"a", None, 0)]),
+        (
+            write(op.OPERATE, b"a", encode_operations([[SET_ADD, b"m"]])),
+            [(10, COLLECTION, b"a", bytes((SET, SET_ADD)), 0)],
+        ),
+        (write(op.OPERATE, b"a", encode_operations([[SET_ADD, b"m"]])), []),
     ):
         assert group.recorded(command, command) == expected, command
         assert group.recorded(command) == [], "a retry"

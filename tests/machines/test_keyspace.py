@@ -17,6 +17,7 @@ import pytest
 import raftkv
 from raftkv.machines import clearing
 from raftkv.machines import commands as op
+from raftkv.machines.collections.operations import LIST_PUSH, encode_operations
 from raftkv.machines.keyspace import Keyspace
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.kv_writes import Writes
@@ -115,6 +116,7 @@ def value_row_writers(patch: pytest.MonkeyPatch) -> set[str]:
         client.command(op.DELETE, b"a"),
         client.command(op.PUT_EXPIRING, b"b", b"v", None, 50, 0),
         [op.SET, 0, b"c", b"v", 0, 0],
+        client.command(op.OPERATE, b"list", encode_operations([[LIST_PUSH, 0, b"v"]])),
     )
     run(client.command(op.DELETE_IF, b"c", replica.machine.reads.get(replica.engine, 0, b"c").version))
     one, two, three = (make_txid(10, bytes([number]) * 8) for number in range(3))
@@ -140,7 +142,18 @@ interpreted = pytest.mark.skipif(not inspect.isfunction(Keyspace.put), reason="c
 
 @interpreted
 def test_only_the_keyspace_writes_value_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    changes = ("put", "set_ttl", "delete", "commit", "purge", "clear", "fill", "cancel_restore")
+    changes = (
+        "put",
+        "set_ttl",
+        "put_collection",
+        "remove",
+        "delete",
+        "commit",
+        "purge",
+        "clear",
+        "fill",
+        "cancel_restore",
+    )
     assert value_row_writers(monkeypatch) == {f"keyspace.{change}" for change in changes} | WHOLE_SHARDS
 
 

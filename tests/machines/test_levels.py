@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
+import pkgutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -35,6 +36,8 @@ COMMANDS = """\
 1 GROUP 9 DELETE_IF … key if_version
 1 GROUP 10 CLEAR … prefix spared
 2 GROUP 11 INCR … key by
+2 GROUP 12 OPERATE … key operations
+2 GROUP 62 REAP shard owner
 0 GROUP 32 CONFIG encoded_map
 0 GROUP 33 MAP_TIME map_time_ms
 0 GROUP 34 IMPORT_START shard config_num attempt source_gid list_id
@@ -137,11 +140,7 @@ def test_the_same_commands_leave_the_same_rows(level: int) -> None:
 
 def value_of(constant: str) -> Any:
     """`machines.locks.LOCK_MS`, or `raft.entry.EntryKind.TICK`."""
-    parts = constant.split(".")
-    value: Any = importlib.import_module(f"raftkv.{parts[0]}.{parts[1]}")
-    for part in parts[2:]:
-        value = getattr(value, part)
-    return value
+    return pkgutil.resolve_name(f"raftkv.{constant}")
 
 
 @pytest.mark.parametrize("since", [*FORMATS, *LIMITS], ids=lambda since: since.constant)
@@ -153,7 +152,7 @@ def test_formats_and_limits_are_what_they_were(since: Since) -> None:
 
 def limits_in_use() -> Iterator[str]:
     """Numbers that machines take from protocol.limits, or define as a bound or a time."""
-    for path in sorted(MACHINES.glob("*.py")):
+    for path in sorted(MACHINES.rglob("*.py")):
         for node in ast.parse(path.read_text(encoding="utf-8")).body:
             if isinstance(node, ast.ImportFrom) and node.module == "raftkv.protocol.limits":
                 yield from (f"protocol.limits.{alias.name}" for alias in node.names)
@@ -161,7 +160,7 @@ def limits_in_use() -> Iterator[str]:
             if isinstance(node, ast.Assign):
                 (target,) = node.targets  # type: ignore[assignment]
             if isinstance(target, ast.Name) and target.id.endswith(("_MAX", "_MIN", "_MS")):
-                yield f"machines.{path.stem}.{target.id}"
+                yield ".".join(["machines", *path.relative_to(MACHINES).with_suffix("").parts, target.id])
 
 
 def test_no_limit_is_without_a_level() -> None:

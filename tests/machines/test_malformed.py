@@ -19,6 +19,7 @@ from raftkv.machines.kv import APPEND, CAS, CONFIG, DELETE, MAP_TIME, PUT, PUT_E
 from raftkv.machines.machine import decode_command
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import (
+    ABSENT_MARK,
     TXN_ABORT,
     TXN_BEAT,
     TXN_COMMIT,
@@ -86,7 +87,7 @@ def good_txn_commands() -> list[list[Any]]:
 
 def good_vote_commands() -> list[list[Any]]:
     return [
-        [TXN_VOTE, TXID, 1, 3, [K_SHARD, (K_SHARD + 1) % 10], [[K_SHARD, [[b"k", 0]], [[b"k", b"v"]]]]],
+        [TXN_VOTE, TXID, 1, 3, [K_SHARD, (K_SHARD + 1) % 10], [[K_SHARD, [[b"k", ABSENT_MARK]], [[b"k", b"v"]]]]],
         [TXN_PROBE, TXID, 1, 4, [K_SHARD]],
         [TXN_ABORT, TXID, [K_SHARD]],
         [TXN_SWEEP, 77, [K_SHARD]],

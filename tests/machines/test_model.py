@@ -11,6 +11,7 @@ from raftkv.machines.commands import INCR
 from raftkv.machines.kv import APPEND, APPEND_IF, CAS, DELETE, EXPIRE_IF, PUT, KvMachine
 from raftkv.machines.sessions import Session
 from raftkv.machines.slots import shard_of
+from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.levels import PRESENT
 from tests.machines.support import Client, Replica, kv_replica, read_key
 
@@ -51,7 +52,7 @@ class Model:
     def apply(self, shard: int, op: int, key: bytes, *args: Any) -> list[Any]:
         value, version = self.values.get(key, (None, 0))
         if op == DELETE and value is None:
-            return [0, False, self.last_deletes[shard]]
+            return [0, False, self.last_deletes[shard] | ABSENT_MARK]
         if op in (PUT, APPEND_IF) and args[1] is not None and args[1] != version:
             return [13, version]
         if op == EXPIRE_IF and (value is None or args[0] not in (None, version)):
@@ -76,7 +77,7 @@ class Model:
         return [0, revision]
 
     def get(self, key: bytes) -> tuple[bytes | None, int]:
-        return self.values.get(key, (None, self.last_deletes[shard_of(key, SHARDS)]))
+        return self.values.get(key, (None, self.last_deletes[shard_of(key, SHARDS)] | ABSENT_MARK))
 
 
 def random_command(rng: random.Random, client: Client, known: tuple[bytes | None, int], key: bytes) -> list[Any]:

@@ -45,5 +45,5 @@ def test_records_are_values() -> None:
     records = [record for record, _ in [*FOUND, *ITEMS]]
     for record in records:
         assert records.count(pickle.loads(pickle.dumps(record))) == 1
-    assert repr(Found(b"v", 3)) == "Found(b'v', 3, 0, 0, 0)"
+    assert repr(Found(b"v", 3)) == "Found(b'v', 3, 0, 0, 0, 0)"
     assert repr(Item(b"v", 40)) == "Item(b'v', 40, 0)"

@@ -143,7 +143,7 @@ def test_rows_of_a_newer_version_are_not_guessed_at() -> None:
         with pytest.raises(UnknownRowFormat):
             unpack_meta(row)
     with pytest.raises(UnknownRowFormat):
-        unpack_value(b"\x02" + bytes(16) + b"value")
+        unpack_value(b"\x0c" + bytes(16) + b"value")
     with pytest.raises(UnknownRowFormat):
         Session.decode(b"\x01" + bytes(16))
     with pytest.raises(UnknownRowFormat):

@@ -13,6 +13,7 @@ from raftkv.machines.participants import COMMITTED, FORGOTTEN, NO, NOT_HERE, OUT
 from raftkv.machines.results import ABORTED, BAD_REQUEST, CONFLICT, EXPIRED, OK, WRONG_GROUP
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.txn_commands import (
+    ABSENT_MARK,
     TXN_ABORT,
     TXN_COMMIT,
     TXN_DECIDE,
@@ -31,7 +32,7 @@ Group = Replica[KvMachine]
 
 ELSEWHERE = min(set(range(SHARDS)) - {S1, S2})
 VOTERS = [S1, S2, ELSEWHERE]
-FIRST, SECOND = part(ONE, b"a", 0), part(TWO, b"b")
+FIRST, SECOND = part(ONE, b"a", ABSENT_MARK), part(TWO, b"b")
 LATER_MS = NOW_MS + 2 * OUTCOME_LIFETIME_MS
 
 
@@ -129,7 +130,7 @@ def test_a_prepare_from_before_the_upgrade_is_no_vote(group: Group) -> None:
 def test_a_probe_withdraws_its_leaders_vote_and_forbids_missing_ones(group: Group) -> None:
     group.run_one(vote(FIRST))
     assert states(group, probe(*VOTERS)) == [NO, NO, NOT_HERE]
-    assert value(group, ONE) == (None, 0)
+    assert value(group, ONE) == (None, ABSENT_MARK)
     assert [result[0] for result in group.run(vote(FIRST), vote(SECOND))] == [ABORTED] * 2
 
 
@@ -163,7 +164,7 @@ def test_only_txn_abort_aborts_a_sealed_vote(group: Group) -> None:
     assert states(group, probe(S1, term=2)) == [VOTED]
     assert states(group, [TXN_DECIDE, A, False, [S1, S2]]) == [VOTED, NO]
     assert states(group, [TXN_ABORT, A, VOTERS]) == [NO, NO, NOT_HERE]
-    assert value(group, ONE) == (None, 0)
+    assert value(group, ONE) == (None, ABSENT_MARK)
 
 
 # ---- old transactions

@@ -9,6 +9,8 @@
     advisory_locks  FIFO queues for transactions that retry after a conflict
     watches         parks watchers' polls until a change matches, and confirms their progress
     lock_queues     wakes one waiter of a named lock per release
+    key_waits       wakes the gateways whose clients are blocked on a key
+    reaper          frees the pages of deleted collections
     purges          removes expired keys on time
 
 The corresponding state machine logic is in `machines/`.

@@ -12,6 +12,7 @@ from raftkv.daemons.access.freshness import warn_if_exposed
 from raftkv.daemons.access.logins import STALE_FORWARDER
 from raftkv.daemons.options import DaemonOptions
 from raftkv.machines.commands import AUTH, PUT, SECRET, TXN_LOCK
+from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.credentials import ClusterKey, Password, hash_secret
 from raftkv.protocol.errors import BadRequest, Denied, Locked, NotAuthenticated, Unavailable, Unconfirmed
 from raftkv.protocol.levels import USERS_LEVEL
@@ -20,7 +21,7 @@ from raftkv.protocol.users import Mode, UsersOp
 from tests.daemons.access.rig import KEY, OTHER_KEY, SecureRig, daemon_of, read, relayed, txn
 
 GET = read(ReadOp.GET, b"k", flags=FOLLOWER_OK)
-ABSENT = [None, 0, 0]
+ABSENT = [None, ABSENT_MARK, 0]
 
 
 # ---- modes

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -40,8 +41,10 @@ class Gateway:
     async def _start(self) -> None:
         tasks = Tasks(lambda name, error: pytest.fail(repr(error)))
         unused: Any = None  # no job is local, and no script asks the daemon
-        runner = Runner(Pool(launch_worker, tasks), lambda: None, None, unused)
-        self._executor = Executor(unused, RemoteStore(self.clerk.kv, runner.run, tasks), None, self.clerk.rng)
+        runner = Runner(Pool(launch_worker, tasks), lambda: None, None, unused, unused, lambda: True)
+        self._executor = Executor(
+            cast(Any, SimpleNamespace()), RemoteStore(self.clerk.kv, runner.run, tasks), None, self.clerk.rng
+        )
 
     def watch(self, *keys: bytes) -> dict[bytes, State]:
         return cast(

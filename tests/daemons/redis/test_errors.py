@@ -8,7 +8,7 @@ import hiredis
 import pytest
 
 from raftkv.daemons.redis.execution.databases import PREFIXES
-from raftkv.daemons.redis.wire.errors import DISCONNECT, can_forward, refusal_of, like_a_restart, timed_out
+from raftkv.daemons.redis.wire.errors import DISCONNECT, can_forward, like_a_restart, refusal_of, timed_out
 from raftkv.daemons.redis.wire.replies import OK, Refusal, encode
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Busy, NotLeader, RaftKVError

@@ -29,7 +29,7 @@ def test_replies(value: Any, resp2: bytes, resp3: bytes) -> None:
 
 def test_what_is_no_reply_is_a_bug() -> None:
     with pytest.raises(TypeError):
-        encode(1.5, False)
+        encode("text", False)
 
 
 def test_status_is_no_bulk_string() -> None:

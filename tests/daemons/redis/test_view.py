@@ -12,7 +12,7 @@ from raftkv.machines.records import Found
 
 
 def test_a_view_sees_its_own_writes() -> None:
-    view = View({b"a": Found(b"1", 7), b"b": Found(None, 0, trace=3)})
+    view = View({b"a": Found(b"1", 7), b"b": Found(None, 3, trace=2)})
     assert (view.get(b"a"), *map(state_of, view.loaded.values())) == (b"1", (True, 7), (False, 3))
     view.put(b"b", b"x")
     view.delete(b"a")
