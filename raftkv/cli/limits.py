@@ -134,6 +134,15 @@ _REDIS = (
         "total size of the values that a command reads when its keys span nodes; EXISTS and DEL also read values",
         "the command would read more than",
     ),
+    Limit("protocol.limits.VALUE_BYTES_MAX", "size of an element of a collection", "the element", 2),
+    Limit(
+        "machines.collections.pages.WORK_BYTES_MAX",
+        "work of a command or transaction on collections: each page that it uses counts at least 4 KiB, and each "
+        "element 256 bytes; reads may do eight times as much",
+        "the work on collections",
+        2,
+    ),
+    Limit("machines.collections.pages.SENT_BYTES_MAX", "elements that a write removes and returns", "the reply", 2),
     Limit("daemons.redis.wire.globs.PATTERN_BYTES_MAX", "size of a glob pattern", "the pattern is longer than"),
     Limit(
         "daemons.redis.wire.globs.WILD_BYTES_MAX",

@@ -44,6 +44,11 @@ SCRIPTS = {
         r"^(?:memory of the leader: ([\d]+) MB at the start, ([\d]+) at most|([\d,]+) requests of the client)",
         2,
     ),
+    "redis_collections": (
+        ["--rounds", "1", "--requests", "640", "--elements", "3000", "--only", "rates"],
+        r"^\S.* +([\d,]+)/s  ([\d.]+) × SET",
+        6,
+    ),
     "failover": (["--times", "1"], r"^SIG(?:KILL|TERM): median ([\d.]+) s", 2),
     "recovery": (["--megabytes", "1"], r"^1 MB (?:salvage|restore): ([\d.]+) s, .* peak (\d+) MB", 2),
     "resharding": (
