@@ -84,7 +84,7 @@ class CollectionRows:
         """Store a draft that has changes, at the shard's current revision."""
         editor, key = draft.editor, draft.key
         if editor.kind == ABSENT:
-            self._keyspace.remove(view, shard, key)
+            self._keyspace.remove(view, shard, key, bytes([STRING, *editor.changed_by]))
             return
         if editor.has_pages:
             if not editor.generation:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
 from raftkv.machines.clearing import few_rows, ranges_to_clear
+from raftkv.machines.collections.events import event_of
 from raftkv.machines.collections.operations import EXPIRE as EXPIRE_COLLECTION
 from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.machines.delete_marks import forget_marks, last_deleted_version, mark_deleted
@@ -222,7 +223,8 @@ class Keyspace:
         assert found.value is not None
         self.next_revision(shard)
         if found.kind:
-            self.put_collection(view, shard, key, bytes((found.kind, EXPIRE_COLLECTION)), found.value, ttl_ms, 0)
+            summary = bytes((found.kind, event_of([EXPIRE_COLLECTION, ttl_ms])))
+            self.put_collection(view, shard, key, summary, found.value, ttl_ms, 0)
         else:
             self._store(view, shard, TTL, key, found.value, ttl_ms, 0)
         return shard.revision
@@ -230,15 +232,15 @@ class Keyspace:
     def put_collection(
         self, view: Overlay, shard: Shard, key: bytes, summary: bytes, value: bytes, ttl_ms: int, expires_ms: int
     ) -> None:
-        """Store a collection at the shard's current revision. `summary` is its type, and the operations applied."""
+        """Store a collection at the shard's current revision. `summary` is its type, followed by its events."""
         self._history.add(shard.number, shard.revision, COLLECTION, key, summary, ttl_ms)
         self._write_row(view, shard, key, summary[0], value, ttl_ms, expires_ms)
 
-    def remove(self, view: Overlay, shard: Shard, key: bytes) -> None:
-        """Delete a key at the shard's current revision, if it has a row."""
+    def remove(self, view: Overlay, shard: Shard, key: bytes, summary: bytes | None = None) -> None:
+        """Delete a key at the shard's current revision, if it has a row. Operations that empty it give a `summary`."""
         row = view.get(shard.value_prefix + key)
         if row is not None:
-            self._remove(view, shard, DELETE, key, row)
+            self._remove(view, shard, DELETE, key, row, summary)
 
     def purge_now(self, view: Overlay, shard: Shard, key: bytes) -> None:
         """Purge the key if it has expired. No prepared transaction may hold it."""
@@ -350,9 +352,11 @@ class Keyspace:
             self.expiry.schedule(view, shard, expires_ms, key)
         view.put(row_key, pack_value(shard.revision, value, expires_ms, kind))
 
-    def _remove(self, view: Overlay, shard: Shard, kind: int, key: bytes, row: bytes) -> None:
+    def _remove(
+        self, view: Overlay, shard: Shard, kind: int, key: bytes, row: bytes, summary: bytes | None = None
+    ) -> None:
         """Delete a value row at the shard's current revision."""
-        self._history.add(shard.number, shard.revision, kind, key, None, 0)
+        self._history.add(shard.number, shard.revision, kind, key, summary, 0)
         view.delete(shard.value_prefix + key)
         if self._shards.level >= COLLECTIONS_LEVEL:
             mark_deleted(view, shard, self._shards.count, key, int.from_bytes(row[1:VALUE_HEADER_BYTES]))

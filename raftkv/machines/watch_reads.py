@@ -12,7 +12,7 @@ from raftkv.machines.history import ARRIVED, CLEARED, DISCARDED, LEFT, RESTORED,
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.limits import WATCH_REPLY_BYTES_MAX
 from raftkv.protocol.messages import KEYS_ONLY
-from raftkv.protocol.watch_messages import CURRENT, GONE, PARTIAL, RESET, PollBody
+from raftkv.protocol.watch_messages import CURRENT, GONE, PARTIAL, PUT, RESET, TTL, PollBody
 
 if TYPE_CHECKING:
     from raftkv.machines.keyspace import Keyspace
@@ -154,7 +154,7 @@ class WatchReads:
             batch.end_with(PARTIAL)
             return
         value = record[5]
-        if poll.filter.flags & KEYS_ONLY:
+        if poll.filter.flags & KEYS_ONLY and (record[3] == PUT or record[3] == TTL):
             value = None
         elif type(value) is int:
             value = self._history.large_value(record[0])

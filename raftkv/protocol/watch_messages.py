@@ -4,7 +4,7 @@
     POLL   […, wait_ms, ticket, position, config_num, shards, offsets, awaited, unlisted]
                                              → [status, ticket, position, config_num, changes, left, arrived, pages],
                                                [GONE], or [RESET, reason]
-    TURN   […, shard, wait_ms]               → [whether the key exists and never expires]
+    TURN   […, shard, wait_ms]               → [whether the key never expires, or holds a collection]
     CHANGE […, shard, wait_ms, version]      → [version, type, length], all 0 if the wait has ended
 
 A *position* is a point in a group's history of changes, and is the same at all replicas (`machines/history.py`). START
@@ -45,7 +45,9 @@ TTL: Final = 1
 DELETE: Final = 2
 EXPIRE: Final = 3
 COLLECTION: Final = 4
-"""The kinds of changes. The value of COLLECTION has a byte for the type, and one for each kind of operation."""
+"""The kinds of changes. In place of a value, COLLECTION has a *summary*, even with KEYS_ONLY: a byte for the type, then
+one for each event (`machines/collections/events.py`). So does the DELETE of a collection that was emptied, with type 0.
+"""
 
 CURRENT: Final = 0
 """A reply's status: it has all that the replica has applied, but the replica may be stale."""

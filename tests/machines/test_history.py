@@ -10,6 +10,7 @@ import pytest
 
 from raftkv.machines import commands as op
 from raftkv.machines.clearing import FEW_KEYS_MAX
+from raftkv.machines.collections.events import EVENTS
 from raftkv.machines.collections.operations import SET, SET_ADD, encode_operations
 from raftkv.machines.history import (
     ARRIVED,
@@ -114,7 +115,7 @@ def test_each_write_records_its_result_once() -> None:
         (write(op.DELETE, b"a"), [(9, DELETE, b"a", None, 0)]),
         (
             write(op.OPERATE, b"a", encode_operations([[SET_ADD, b"m"]])),
-            [(10, COLLECTION, b"a", bytes((SET, SET_ADD)), 0)],
+            [(10, COLLECTION, b"a", bytes((SET, EVENTS.index("sadd"))), 0)],
         ),
         (write(op.OPERATE, b"a", encode_operations([[SET_ADD, b"m"]])), []),
     ):

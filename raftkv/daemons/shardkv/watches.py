@@ -32,6 +32,8 @@ from raftkv.protocol.limits import NUMBER_MAX, SHARDS_MAX, WATCH_CONFIRM_S, WATC
 from raftkv.protocol.messages import FOLLOWER_OK
 from raftkv.protocol.watch_messages import (
     CONFIRMED,
+    DELETE,
+    EXPIRE,
     GONE,
     RESET,
     Filter,
@@ -206,9 +208,9 @@ class Watches:
 
     def _turn(self, client: ClientConnection, request_id: int, shard: int, key: bytes, wait_ms: int) -> None:
         found = self._read(shard, key)
-        is_permanent = found.value is not None and not found.expires_ms
-        if is_permanent or (found.value is None and key not in self.lock_queues.queues):
-            client.reply(request_id, [is_permanent])
+        is_no_lock = found.value is not None and (not found.expires_ms or found.kind != 0)
+        if is_no_lock or (found.value is None and key not in self.lock_queues.queues):
+            client.reply(request_id, [is_no_lock])
         else:
             self.lock_queues.add(client, request_id, shard, key, self._loop.time() + wait_ms / 1000)
             self._start_ticking()
@@ -289,7 +291,7 @@ class Watches:
             self._wake_all(record[0])
             return
         key: bytes = record[4]
-        if self.lock_queues.queues and record[5] is None:
+        if self.lock_queues.queues and (record[3] == DELETE or record[3] == EXPIRE):
             self.lock_queues.released(key)
         if key in self._key_waits.by_key:
             self._key_waits.changed(key)

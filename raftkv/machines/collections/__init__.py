@@ -1,6 +1,7 @@
 """Hashes, lists, sets, sorted sets and streams: their data structures, and the operations on them.
 
     editor        applies operations to the collection of one key, and returns the rows that have changed
+    events        names what an operation has changed, for watches and keyspace notifications
     copying       converts a collection into the operations that rebuild it
     streams, sorted_sets, lists
                   one type each, with its operations

@@ -12,6 +12,7 @@ from typing import Any, Final, final
 import msgpack
 
 from raftkv.machines.collections import operations as op
+from raftkv.machines.collections.events import DELETED, TRIMMED, event_of
 from raftkv.machines.collections.lists import apply_to_list
 from raftkv.machines.collections.operations import OPERATIONS, Operation
 from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Budget, Fetch, Pages, empty_node, node_from_wire
@@ -40,7 +41,7 @@ class Editor:
         self.kind = kind
         self.generation = generation_of(value) if kind > op.STRING else 0
         self.changed_by: list[int] = []
-        """The numbers of the operations that have changed the key, each once."""
+        """The events of the operations that have changed the key, in order (`events.py`)."""
         self.is_replaced = False
         """Whether the stored value was deleted. Its pages and its expiry no longer apply."""
         self.ttl_ms: int | None = None
@@ -73,6 +74,7 @@ class Editor:
             return op.WRONG_TYPE
         pages = self._pages
         pages.budget, pages.changes = budget, 0
+        length = self._tree.count
         if kind == op.LIST:
             reply = apply_to_list(self._tree, pages, operation)
         elif kind == op.SORTED_SET:
@@ -82,17 +84,19 @@ class Editor:
         else:
             reply = apply_to_table(self._table, pages, operation)
         if pages.changes:
-            self._changed(number, kind if self.count or kind == op.STREAM else ABSENT)
+            self._changed(operation, kind if self.count or kind == op.STREAM else ABSENT)
             if number == op.LIST_TAKE:
                 self.receipts[operation[2]] = [op.LIST_PUSH, operation[1] & op.LEFT, reply[0]]
             elif number == op.SORTED_TAKE:
                 self.receipts[operation[2]] = [op.SORTED_ADD, op.ONLY_NEW, reply[1], reply[0]]
+            elif number == op.STREAM_ADD and self._tree.count <= length:
+                self.changed_by.append(TRIMMED)
         return reply
 
     def _apply_to_any(self, number: int, operation: Operation) -> Any:
         if number == op.DELETE:
             if self.kind != ABSENT:
-                self._changed(number, ABSENT)
+                self._changed(operation, ABSENT)
             return 0
         if number != op.LENGTH and number != op.EXPIRE:
             raise BadRequest("a receipt can't be settled in a transaction")
@@ -103,15 +107,16 @@ class Editor:
         if number == op.LENGTH:
             return self.count
         self.ttl_ms = min(operation[1], NUMBER_MAX)
-        self._changed(number, self.kind)
+        self._changed(operation, self.kind)
         return 1
 
-    def _changed(self, number: int, kind: int) -> None:
+    def _changed(self, operation: Operation, kind: int) -> None:
         self.kind = kind
+        if operation[0] != op.DELETE:
+            self.changed_by.append(event_of(operation))
         if kind == ABSENT:
             self.is_replaced, self.ttl_ms, self.generation = True, None, 0
-        if number not in self.changed_by:
-            self.changed_by.append(number)
+            self.changed_by.append(DELETED)
 
     # ---- the result, if the key is a collection
 
