@@ -31,7 +31,7 @@ def follow(kv: raftkv.SyncRaftKV, prefix: str, file: Path) -> None:
                 case raftkv.Changes(changes):
                     for change in changes:
                         name = change.key.decode(errors="replace").removeprefix(prefix)
-                        if change.value is None:  # deleted or expired
+                        if change.value is None:  # deleted, expired, or a collection
                             settings.pop(name, None)
                         else:
                             settings[name] = change.value.decode(errors="replace")

@@ -320,6 +320,8 @@ def _event_object(event: WatchEvent) -> Mapping[str, Any]:
         "revision": event.revision,
         "shard": event.shard,
         "ttl_s": event.ttl_s,
+        "type": event.type,
+        "operations": list(event.operations) or None,
         "reason": event.reason,
         "token": event.token(),
     }
@@ -328,14 +330,17 @@ def _event_object(event: WatchEvent) -> Mapping[str, Any]:
 
 def _event_line(event: WatchEvent) -> list[bytes]:
     fields = (escape_exactly(field) for field in (event.key, event.value) if field is not None)
-    return [b"\t".join([event.kind.encode(), *fields])]
+    collection = [] if event.type is None else [b"", event.type.encode(), ",".join(event.operations).encode()]
+    return [b"\t".join([event.kind.encode(), *fields, *collection])]
 
 
 def _event_row(event: WatchEvent) -> list[str]:
     if event.key is None:
         return [f"{event.kind:<6}  {one_line(event.reason or '')}".rstrip()]
     expiry = f"  (TTL {event.ttl_s:.12g} s)" if event.ttl_s else "  (no TTL)" if event.kind == "ttl" else ""
-    return [f"{event.kind:<6}  {_pair_row(event.key, event.value or b'')}{expiry}"]
+    summary = ": ".join(filter(None, (event.type, ", ".join(event.operations))))
+    shown = f"({summary})".encode() if summary else event.value or b""
+    return [f"{event.kind:<6}  {_pair_row(event.key, shown)}{expiry}"]
 
 
 EVENTS = Forms(plain=_event_line, json=_event_object, table=_event_row)

@@ -134,6 +134,8 @@ class WatchEvent:
     shard: int | None = None
     ttl_s: float | None = None
     reason: str | None = None
+    type: str | None = None
+    operations: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,6 +50,7 @@ WATCH = Command(
     "changes were missed: discard what you know. The current pairs follow it, and `synced` ends each listing.\n"
     "With COMMAND, runs that for each event in turn instead, with RAFTKV_EVENT, RAFTKV_KEY and RAFTKV_REVISION in its\n"
     "environment and the value on its standard input. If it fails, the watch stops with exit code 1.\n"
+    "A collection has no value here, but its type and operations; COMMAND gets RAFTKV_TYPE and RAFTKV_OPERATIONS.\n"
     "Exits with 3 if the cluster doesn't confirm within --timeout that the watch is up to date.",
     ("Watch user:", "Watch --key config --initial -o json", "Watch jobs/ --state jobs.token -- ./handle-job"),
     forms=EVENTS,

@@ -19,7 +19,7 @@ from raftkv.cli.interrupts import TERMINATED
 from raftkv.cli.printers import note
 from raftkv.cli.results import Emit, WatchEvent
 from raftkv.cli.words import show_word
-from raftkv.client.watch.events import Changes, Event, Reset, Synced
+from raftkv.client.watch.events import Change, Changes, Event, Reset, Synced
 from raftkv.protocol.errors import BadRequest, RaftKVError
 
 if TYPE_CHECKING:
@@ -137,15 +137,20 @@ async def _next_event(watch: Watch, emit: Emit) -> Event:
 
 def _events_of(batch: Event, *, with_progress: bool) -> list[WatchEvent]:
     if isinstance(batch, Changes):
-        return [
-            WatchEvent(one.kind, partial(batch.token_at, index), one.key, one.value, one.revision, one.shard, one.ttl_s)
-            for index, one in enumerate(batch)
-        ]
+        return [_event_of(change, partial(batch.token_at, index)) for index, change in enumerate(batch)]
     if isinstance(batch, Reset):
         return [WatchEvent("reset", lambda: batch.token, reason=batch.reason)]
     if isinstance(batch, Synced):
         return [WatchEvent("synced", lambda: batch.token)]
     return [WatchEvent("progress", lambda: batch.token)] if with_progress else []
+
+
+def _event_of(change: Change, token: Callable[[], str]) -> WatchEvent:
+    """Each operation is named once: a batch may have thousands, which wouldn't fit into a command's environment."""
+    kind, key, value, revision, shard, ttl_s, type_name, operations = change
+    return WatchEvent(
+        kind, token, key, value, revision, shard, ttl_s, None, type_name, tuple(dict.fromkeys(operations))
+    )
 
 
 @contextmanager

@@ -29,6 +29,8 @@ async def run_program(program: Sequence[bytes], event: WatchEvent) -> None:
         b"RAFTKV_EVENT": event.kind.encode(),
         b"RAFTKV_KEY": as_typed(b" " + (event.key or b""))[2:-1].encode(),  # what would stand between double quotes
         b"RAFTKV_REVISION": b"" if event.revision is None else b"%d" % event.revision,
+        b"RAFTKV_TYPE": (event.type or "").encode(),
+        b"RAFTKV_OPERATIONS": ",".join(event.operations).encode(),
     }
     # With stdin=PIPE, asyncio would also wait for background processes that have inherited the pipe.
     reading, writing = os.pipe()

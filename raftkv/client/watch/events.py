@@ -14,6 +14,9 @@ class Change(NamedTuple):
     "ttl" changes only the expiry, and "expire" reports that an expired key was removed. `value` is the resulting value;
     None after a removal and in a watch of keys only. `revision` is the key's new version, and rises within `shard`.
     `ttl_s` is the time to live that this change has set, if any.
+
+    If the key now holds a collection, `type` is "hash", "list", "set", "zset" or "stream", and `value` is None.
+    `operations` has the names of Redis' keyspace events for the writes to a collection at this revision, in order.
     """
 
     kind: Literal["put", "ttl", "delete", "expire"]
@@ -22,6 +25,8 @@ class Change(NamedTuple):
     revision: int
     shard: int
     ttl_s: float | None = None
+    type: str | None = None
+    operations: tuple[str, ...] = ()
 
 
 class Event:

@@ -18,9 +18,11 @@ from raftkv.client.replicas import Replicas
 from raftkv.client.retry import Call
 from raftkv.client.watch.cursors import Cursor
 from raftkv.client.watch.events import Change
+from raftkv.machines.collections.events import EVENTS
+from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, Unavailable
 from raftkv.protocol.messages import FOLLOWER_OK, Verb
-from raftkv.protocol.watch_messages import DELETE, EXPIRE, GONE, PUT, RESET, TTL, WatchOp
+from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, GONE, PUT, RESET, TTL, WatchOp
 
 T = TypeVar("T")
 
@@ -191,13 +193,40 @@ def _reply(body: Any) -> Reply:
         for record in records:
             at, shard, revision, kind, key, value, ttl_ms = record[:7]
             is_valid = is_valid and type(key) is bytes
-            changes.append(tuple.__new__(Change, (_KINDS[kind], key, value, revision, shard, ttl_ms / 1000 or None)))
+            ttl_s = ttl_ms / 1000 or None
+            if kind == COLLECTION or (kind == DELETE and value is not None):
+                changes.append(_summarised(key, value, revision, shard, ttl_s))
+            else:
+                changes.append(tuple.__new__(Change, (_KINDS[kind], key, value, revision, shard, ttl_s, None, ())))
             positions.append(at)
         if is_valid and (not (left or arrived or pages) or _are_valid(left, arrived, pages)):
             return Reply(status, ticket, position, config_num, changes, positions, left, arrived, pages)
     except (TypeError, ValueError, LookupError):
         pass
     raise bad_reply("a watch")
+
+
+def listed(shard: int, pair: list[Any]) -> Change:
+    """Convert a pair of a reply's page."""
+    key, value, revision, *rest = pair
+    if rest and type(rest[0]) is int and rest[0] > 0:
+        return Change("put", key, None, revision, shard, None, _name(TYPE_NAMES, rest[0]))
+    return Change("put", key, value, revision, shard)
+
+
+def _summarised(key: bytes, summary: bytes, revision: int, shard: int, ttl_s: float | None) -> Change:
+    operations = tuple([_name(EVENTS, number) for number in summary[1:]])
+    if not summary[0]:
+        return Change("delete", key, None, revision, shard, None, None, operations)
+    is_ttl = {"expire", "persist"}.issuperset(operations)
+    return Change(
+        "ttl" if is_ttl else "put", key, None, revision, shard, ttl_s, _name(TYPE_NAMES, summary[0]), operations
+    )
+
+
+def _name(names: Sequence[str], number: int) -> str:
+    """A later release may have more types and events."""
+    return names[number] if number < len(names) else "unknown"
 
 
 def _are_valid(left: Any, arrived: Any, pages: Any) -> bool:

@@ -23,8 +23,8 @@ from raftkv.client.patience import with_patience
 from raftkv.client.scan import has_tag
 from raftkv.client.values import as_key
 from raftkv.client.watch.cursors import Cursor, Cursors, Scope, covers_once, decode_token
-from raftkv.client.watch.events import Change, Changes, Event, Progress, Reset, Synced
-from raftkv.client.watch.polls import Polls, Reply
+from raftkv.client.watch.events import Changes, Event, Progress, Reset, Synced
+from raftkv.client.watch.polls import Polls, Reply, listed
 from raftkv.client.watch.sharing import Poller
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable, WrongCluster, WrongPeer
@@ -360,7 +360,7 @@ class Watch:
     def _take_listing(self, gid: int, reply: Reply) -> None:
         changes = [change for change in reply.changes if self._is_listed(change.shard, change.key)]
         for shard, pairs, more in reply.pages:
-            changes += [Change("put", key, value, revision, shard) for key, value, revision, *_ in pairs]
+            changes += [listed(shard, pair) for pair in pairs]
             if more:
                 self._unlisted[shard] = pairs[-1][0]
             else:

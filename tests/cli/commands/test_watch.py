@@ -6,7 +6,9 @@ import re
 
 import pytest
 
+from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
+from raftkv.machines.collections import operations as op
 from tests.cli.commands.secured import CONTROLLERS, WITH_KEY, Simulated, command
 
 pytestmark = pytest.mark.long
@@ -162,3 +164,37 @@ def test_wrong_arguments(cluster):
         ran = watch(cluster, arguments, seconds=1)
         assert ran.code == code
         assert problem in ran.err
+
+
+def test_collections_have_a_type_and_operations_in_each_output_format(cluster, tmp_path):
+    async def write(kv):
+        operate = Collections(kv).operate
+        await operate(b"{a}q", [[op.LIST_PUSH, 0, b"x"], [op.LIST_PUSH, 0, b"y"], [op.LIST_POP, 0, 1]])
+        await kv.expire("{a}q", 600)
+        await operate(b"{a}q", [[op.LIST_POP, op.LEFT, 1]])
+        await operate(b"{a}s", [[op.SET_ADD, b"x"]])
+
+    watch(cluster, f"{{a}} --state {tmp_path}/state", seconds=1)
+    start = (tmp_path / "state").read_text().strip()
+    expected = [
+        {"event": "put", "key": "{a}q", "type": "list", "operations": ["rpush", "rpop"]},
+        {"event": "ttl", "key": "{a}q", "type": "list", "operations": ["expire"], "ttl_s": 600},
+        {"event": "delete", "key": "{a}q", "operations": ["lpop", "del"]},
+        {"event": "put", "key": "{a}s", "type": "set", "operations": ["sadd"]},
+    ]
+    for arguments, meanwhile in (("", write), (f"--keys --state {tmp_path}/state", None)):
+        ran = watch(cluster, f"{{a}} -o json {arguments}", meanwhile)
+        assert without(objects(ran), "token", "shard", "revision") == expected
+    assert watch(cluster, f"{{a}} --after {start}").out.splitlines() == [
+        "put\t{a}q\t\tlist\trpush,rpop",
+        "ttl\t{a}q\t\tlist\texpire",
+        "delete\t{a}q",
+        "put\t{a}s\t\tset\tsadd",
+    ]
+    assert watch(cluster, f"{{a}} --after {start} -o table").out.splitlines() == [
+        "put     {a}q                      (list: rpush, rpop)",
+        "ttl     {a}q                      (list: expire)  (TTL 600 s)",
+        "delete  {a}q                      (lpop, del)",
+        "put     {a}s                      (set: sadd)",
+    ]
+    assert watch(cluster, "{a} --initial").out.splitlines() == ["put\t{a}s\t\tset\t", "synced"]

@@ -32,6 +32,13 @@ def test_the_event_is_in_the_environment_and_the_value_on_standard_input(capfdbi
     assert capfdbinary.readouterr().out == b"synced|||"
 
 
+def test_a_collection_has_a_type_and_operations_instead_of_a_value(capfdbinary, monkeypatch):
+    monkeypatch.setenv("RAFTKV_TYPE", "inherited")
+    for event in (WatchEvent("put", str, b"k", type="list", operations=("rpush", "lpop")), put(value=b"v")):
+        asyncio.run(running('printf "%s|%s|" "$RAFTKV_TYPE" "$RAFTKV_OPERATIONS"; cat', event))
+    assert capfdbinary.readouterr().out == b"list|rpush,lpop|" + b"||v"
+
+
 def test_any_key_can_be_passed_back_in_a_script(capfdbinary):
     key = bytes(range(256)) + b"\x001\\x41"
     asyncio.run(running('printf \'get "%s"\\n\' "$RAFTKV_KEY"', put(key)))
