@@ -7,8 +7,10 @@ from contextlib import aclosing
 
 import pytest
 
+from raftkv.client.collections import Collections
 from raftkv.client.recipes.kept_key import LOST_AT, UNDO_S
 from raftkv.client.recipes.lock import INSPECT_AFTER_S
+from raftkv.machines.collections import operations as op
 from raftkv.protocol.errors import BadRequest, LockLost, LockTimeout, OutcomeUnknown, Unavailable
 from tests.acceptance.kv_rig import Rig
 from tests.client.lock_rig import TTL_S, Holder, replicated, rig, spy  # noqa: F401
@@ -90,6 +92,45 @@ def test_an_ordinary_key_is_not_a_lock(rig, wait_s, ttl_s, why):
     with pytest.raises(BadRequest, match=f"is not a lock: {why}"):
         rig.finish(rig.contender(wait_s=wait_s).task, 0.1 if ttl_s is None else INSPECT_AFTER_S + 2)
     assert rig.value(rig.name) == b"data"
+
+
+def make_list(rig, ttl_ms):
+    operations = [[op.DELETE], [op.LIST_PUSH, 0, b"job"], [op.EXPIRE, ttl_ms]]
+    rig.other.do(Collections(rig.other.kv).operate(rig.name, operations))
+
+
+def elements(rig):
+    return rig.other.do(Collections(rig.other.kv).query(rig.name, [[op.LIST_RANGE, 0, -1]]))[1][0]
+
+
+@pytest.mark.parametrize("ttl_ms", [0, 100_000])
+def test_a_collection_is_no_lock_election_or_kept_key(rig, ttl_ms):
+    make_list(rig, ttl_ms)
+    clerk = rig.clerk()
+    kv, name = clerk.kv, rig.name
+    for held in (kv.lock(name), kv.lock(name, wait_s=0), kv.campaign(name, "me"), kv.keep(name, "me")):
+        with pytest.raises(BadRequest, match="holds a list; use another name"):
+            rig.finish(Holder(clerk, held).task, 0.1)
+
+    async def observe():
+        async with aclosing(kv.observe(name)) as leaders:
+            return await anext(leaders)
+
+    with pytest.raises(BadRequest, match="is not an election; it holds a list"):
+        clerk.do(observe())
+    assert elements(rig) == [b"job"]
+
+
+@pytest.mark.parametrize("held_s", [0, 1])
+def test_a_lock_that_a_collection_replaces_is_lost(rig, held_s):
+    holder, waiter = rig.holder(), rig.waiter()
+    rig.sleep(held_s)
+    make_list(rig, 0)
+    with pytest.raises(LockLost, match="overwrote it"):
+        holder.release()
+    with pytest.raises(BadRequest, match="holds a list"):
+        rig.finish(waiter.task, 1)
+    assert elements(rig) == [b"job"]
 
 
 def test_a_waiter_outlasts_an_outage_but_a_first_attempt_does_not(rig):

@@ -29,6 +29,7 @@ from raftkv.protocol.errors import (
     RaftKVError,
     Unavailable,
     VersionMismatch,
+    WrongType,
     show,
 )
 
@@ -163,8 +164,18 @@ class KeptKey:
                 ) from None
 
     async def _acquire(self) -> None:
+        await self._read()  # the put would delete a collection with all its elements
         while not await self._put(None):
             pass
+
+    async def _read(self) -> Value | None:
+        """Raise BadRequest if the key holds a collection."""
+        try:
+            return await self._store.get(self.key)
+        except WrongType as error:
+            raise BadRequest(
+                f"key {show(self.key)} holds a {error.type_name}; use another name, or delete it"
+            ) from None
 
     async def _put(self, if_version: int | None) -> bool:
         """Write the key. Return whether it is held."""
@@ -228,7 +239,10 @@ class KeptKey:
 
     async def _is_ours(self) -> bool:
         """Read the key, and adopt its version if it is still this holder's: a renewal may have applied unnoticed."""
-        found = await self._store.get(self.key)
+        try:
+            found = await self._store.get(self.key)
+        except WrongType:
+            return False
         if found is None or found.value != self._value:
             return False
         if found.version > self._version and not (self._is_unsure or self._has_unique_value):

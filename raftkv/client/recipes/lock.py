@@ -85,7 +85,7 @@ class Lock(KeptKey):
 
     async def _inspect(self) -> None:
         """Raise BadRequest if the name is taken by an ordinary key."""
-        found = await self._store.get(self.key)
+        found = await self._read()
         if found is not None and (found.ttl_s is None or decode_holder(found.value) is None):
             why = "it has no TTL" if found.ttl_s is None else "its value was not written by a lock holder"
             raise BadRequest(f"key {show(self.key)} is not a lock: {why}; use another name, or delete the key")
@@ -98,13 +98,13 @@ class Lock(KeptKey):
         shard = shard_of(self.key, (await cluster.router.shard_map(call)).shards)
         body = [WatchOp.TURN, 0, self.key, shard, max(0, int(wait_s * 1000))]
         try:
-            is_permanent = await cluster.caller.ask(
+            is_no_lock = await cluster.caller.ask(
                 call, lambda call: cluster.router.route(call, shard), Verb.WATCH, body, _flag
             )
         except BadRequest:  # a release before 0.3.0
             await asyncio.sleep(RETRY_S)
             return
-        if is_permanent:
+        if is_no_lock:
             await self._inspect()
 
 

@@ -47,6 +47,9 @@ class Leaders:
         self._reported: list[Leader | None] = []
 
     def take(self, event: Event) -> list[Leader | None]:
+        for change in event.changes if isinstance(event, Changes) else ():
+            if change.type is not None:
+                raise BadRequest(f"key {show(self._key)} is not an election; it holds a {change.type}")
         news: list[Leader | None] = []
         for value in self._state.take(event):
             leader = None if value is None else self._leader(value)
