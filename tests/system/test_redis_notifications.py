@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -20,6 +21,18 @@ LIKE_REDIS = """
     persist k; getex k ex 100; getex k persist; getex k; setex k 100 4; getset k 5; setnx k 6; getdel k; del k;
     set k 7 nx px 100000; expire k -1; set k 8; unlink k; mset k 9; multi; set k 10 ex 100; exec; multi; expire k 50;
     exec; eval redis.call('expire',KEYS[1],60) 1 k; eval redis.call('del',KEYS[1]) 1 k; set k 11 px 1
+"""
+COLLECTIONS_LIKE_REDIS = """
+    rpush k a b c; lpush k d e f; rpushx k g; lpushx k h; lpop k; rpop k 2; blpop k 0; brpop k 0; lset k 0 x;
+    linsert k before x y; linsert k after absent y; lrem k 0 y; lrem k 0 absent; expire k 100; persist k; ltrim k 0 0;
+    multi; rpush k a; rpush k b; lpop k; expire k 100; exec; lpop k 5; lpushx k a; rpush k a; ltrim k 1 0;
+    eval redis.call('lpush',KEYS[1],1);redis.call('lpush',KEYS[1],2) 1 k; set k 1; del k;
+    hset k a 1; hmset k b 2; hsetnx k a 2; hsetnx k c 3; hincrby k a 1; hincrbyfloat k b 0.5; hdel k absent; hdel k a;
+    hdel k b c; sadd k a b c; sadd k a; srem k a; spop k; spop k; sadd k a; unlink k;
+    zadd k 0 a 0 b 1 c 2 d 3 e 4 f 5 g 6 h 7 i; zadd k 1 c; zincrby k 1 i; zadd k incr 1 i; zrem k h; zpopmax k;
+    bzpopmax k 0; zremrangebyscore k 4 4; zremrangebyrank k 2 -1; zremrangebylex k [a [a; zadd k 1 c; zpopmin k;
+    bzpopmin k 0; xadd k 1 a 1; xadd k 2 a 1; xadd k maxlen 2 3 a 1; xadd k maxlen 9 4 a 1; xdel k 4; xtrim k maxlen 1;
+    xsetid k 9; del k; sadd k a; pexpire k 200
 """
 
 
@@ -41,7 +54,7 @@ def heard(resp: Resp, count: int) -> list[str]:
 
 def run(port: int, commands: str) -> None:
     with Resp(port) as resp:
-        for command in commands.split(";"):
+        for command in re.split(r";\s", commands):
             assert not isinstance(resp.ask(*command.split()), Exception), command
 
 
@@ -54,9 +67,9 @@ def test_flags_and_events_are_those_of_redis(shared_cluster: Cluster, tmp_path: 
                 for flags in ("KEA", "Ex", "Egx", "dtexzhsl$g", "Anm", "mEKKn", "dnexzhsl$gmEK", "a", "K E", "é", "")
             ]
 
-    def events(writer: int, port: int, database: int) -> list[str]:
+    def events(writer: int, port: int, database: int, commands: str = LIKE_REDIS) -> list[str]:
         with subscribed(port, "__key*", "KEA") as resp:
-            run(writer, f"select {database}; {LIKE_REDIS}")
+            run(writer, f"select {database}; {commands}")
             found = heard(resp, 1)
             while found[-1] != f"__keyevent@{database}__:expired k":
                 found += heard(resp, 1)
@@ -67,6 +80,8 @@ def test_flags_and_events_are_those_of_redis(shared_cluster: Cluster, tmp_path: 
         assert settings(one) == settings(real)
         for writer, port, database in ((one, two, 0), (two, shared_cluster.follower(1).redis_port, 0), (one, one, 9)):
             assert events(writer, port, database) == events(real, real, database)
+        for writer in (one, two):
+            assert events(writer, one, 0, COLLECTIONS_LIKE_REDIS) == events(real, real, 0, COLLECTIONS_LIKE_REDIS)
 
 
 @pytest.mark.cluster
@@ -83,7 +98,10 @@ def test_events_that_differ_from_redis(shared_cluster: Cluster) -> None:
         expect("incr {t}a", "a set, a expire, a set")
         expect("rename {t}a {t}b", "a del, b set, b expire")
         expect("multi; set {t}a 1; incr {t}a; persist {t}b; set {t}c 1; del {t}c; exec", "a set, b set")
-        expect("flushdb", "a del, b del")
+        expect("rpush {t}l a b; ltrim {t}l 0 -1; lmove {t}l {t}m left right", "l rpush, l lpop, m rpush")
+        expect("rename {t}m {t}l", "m del, l del, l rpush")
+        expect("sadd {t}s a; sunionstore {t}u {t}s; del {t}s {t}u {t}l", "s sadd, u sadd, s del, u del, l del")
+        expect("multi; rpush {t}l a; lpop {t}l; exec; flushdb", "a del, b del")
         run(port, "mset " + " ".join(f"{{big}}{number} 1" for number in range(1_001)) + "; flushdb")
         assert resp.rest() == b""
 

@@ -119,6 +119,21 @@ def test_flags_select_events(flags: str, expected: list[str]) -> None:
     script()
 
 
+@pytest.mark.parametrize(
+    ("flag", "expected"),
+    [("l", "rpush rpush lpop"), ("h", "hset"), ("s", "sadd"), ("z", "zpopmin"), ("t", "xadd"), ("g", "del"), ("$", "")],
+)
+def test_flags_select_the_events_of_collections(flag: str, expected: str) -> None:
+    @with_flags(f"K{flag}")
+    async def script(node: Node) -> None:
+        client = await node.subscriber("psubscribe *")
+        operations = ("rpush", "rpush", "lpop", "del", "hset", "sadd", "zpopmin", "xadd", "unknown")
+        await node.commit(Change("put", b"k", None, 1, 0, None, "stream", operations))
+        assert heard(client) == [f"__keyspace@0__:k {each}" for each in expected.split()]
+
+    script()
+
+
 @with_flags("KEA")
 async def test_both_channels_in_both_protocols_and_no_reserved_keys(node: Node) -> None:
     old = await node.subscriber("psubscribe __key*")
@@ -144,7 +159,7 @@ async def test_one_watch_runs_only_while_a_subscription_could_match(node: Node) 
     await node.subscriber("subscribe news __keyspace@0__:k", "psubscribe news.*", f"ssubscribe {SETS}")
     assert node.watches == []
     clients = [await node.subscriber(each) for each in (f"subscribe {SETS}", "psubscribe __key*")]
-    for flags, watches in (("", 0), ("EA", 1), ("A", 0), ("El", 0), ("Ex", 1), ("Eg", 1)):
+    for flags, watches in (("", 0), ("EA", 1), ("A", 0), ("Ee", 0), ("El", 1), ("Ex", 1), ("Eg", 1)):
         await node.configure(flags)
         assert len(node.watches) == watches, flags
     for client in clients:

@@ -20,6 +20,7 @@ from raftkv.daemons.options import DaemonOptions, normalised_event_flags
 from raftkv.daemons.redis.execution.databases import split
 from raftkv.daemons.redis.pubsub.subscriptions import Recipient, Subscriber, Subscriptions, Topic
 from raftkv.daemons.redis.wire.globs import literal_prefix
+from raftkv.machines.collections.events import EVENTS
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import DATABASES_PREFIX
 from raftkv.protocol.users import READ
@@ -31,7 +32,8 @@ if TYPE_CHECKING:
 
 KEYSPACE: Final = b"__keyspace@"
 KEYEVENT: Final = b"__keyevent@"
-CLASSES: Final = {b"set": "$", b"del": "g", b"expire": "g", b"persist": "g", b"expired": "x"}
+_BY_INITIAL: Final = {"h": "h", "s": "s", "l": "l", "r": "l", "z": "z", "x": "t"}
+CLASSES: Final = {"set": "$", "expired": "x"} | {event: _BY_INITIAL.get(event[0], "g") for event in EVENTS}
 """The events, each with the flag that enables it."""
 SLICE_BYTES: Final = 64 * 1024
 MESSAGE_COST_BYTES: Final = 128
@@ -57,7 +59,7 @@ class Notifications:
     def configure(self, flags: str) -> None:
         """Set the flags, and start or stop the watch for the existing subscribers."""
         self.flags = flags
-        self._events = [event for event, flag in CLASSES.items() if flag in flags or "A" in flags]
+        self._events = {event for event, flag in CLASSES.items() if flag in flags or "A" in flags}
         self._heads = tuple(head for flag, head in (("K", KEYSPACE), ("E", KEYEVENT)) if flag in flags and self._events)
         if any(self._subscribers()):
             self._start()
@@ -135,32 +137,35 @@ class Notifications:
             return
         size_bytes = 0
         for change in changes:
-            size_bytes += (1 + self._deliver(change)) * (len(change.key) + MESSAGE_COST_BYTES)
-            if size_bytes > SLICE_BYTES:
-                size_bytes = 0
-                await asyncio.sleep(0)
+            for event in _events_of(change):
+                messages = self._deliver(change.key, event.encode()) if event in self._events else 0
+                size_bytes += (1 + messages) * (len(change.key) + MESSAGE_COST_BYTES)
+                if size_bytes > SLICE_BYTES:
+                    size_bytes = 0
+                    await asyncio.sleep(0)
 
-    def _deliver(self, change: Change) -> int:
-        """Send the notifications of one change, and return the number of messages."""
-        database, key = split(change.key)
+    def _deliver(self, stored_key: bytes, event: bytes) -> int:
+        """Send the notifications of one event, and return the number of messages."""
+        database, key = split(stored_key)
         if not database and key.startswith(DATABASES_PREFIX):  # reserved, and in no database
             return 0
-        deliver = partial(self._subscriptions.deliver, Topic.CHANNEL, is_allowed=partial(self._may_read, change.key))
+        deliver = partial(self._subscriptions.deliver, Topic.CHANNEL, is_allowed=partial(self._may_read, stored_key))
         messages = 0
-        for event in _events_of(change):
-            for head in self._heads if event in self._events else ():
-                subject, message = (key, event) if head == KEYSPACE else (event, key)
-                messages += deliver(b"%b%d__:%b" % (head, database, subject), message)
+        for head in self._heads:
+            subject, message = (key, event) if head == KEYSPACE else (event, key)
+            messages += deliver(b"%b%d__:%b" % (head, database, subject), message)
         return messages
 
     def _may_read(self, key: bytes, session: Recipient) -> bool:
         return session.login.permissions.allows(READ, key) or not self._logins.is_enforced(session.login)
 
 
-def _events_of(change: Change) -> tuple[bytes, ...]:
+def _events_of(change: Change) -> tuple[str, ...]:
     """A write that keeps the key's expiry, such as INCR, has no `ttl_s`."""
+    if change.operations:
+        return change.operations
     if change.kind == "put":
-        return (b"set",) if change.ttl_s is None else (b"set", b"expire")
+        return ("set",) if change.ttl_s is None else ("set", "expire")
     if change.kind == "ttl":
-        return (b"persist",) if change.ttl_s is None else (b"expire",)
-    return (b"del",) if change.kind == "delete" else (b"expired",)
+        return ("persist",) if change.ttl_s is None else ("expire",)
+    return ("del",) if change.kind == "delete" else ("expired",)
