@@ -74,6 +74,22 @@ groups:
           summary: "shard migration to group {{ $labels.gid }} is stuck"
           action: "Run raftkv-ctl status to see what the migration is waiting for"
 
+      - alert: RaftKVJobsRequeued
+        expr: sum by (gid) (increase(raftkv_requeued_elements_total{cause="unacknowledged"}[15m])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "group {{ $labels.gid }} has requeued jobs that may have been delivered, so they may run twice"
+          action: "Search the group's logs for 'requeued' to see the keys"
+
+      - alert: RaftKVJobsDropped
+        expr: sum by (gid) (increase(raftkv_dropped_elements_total[15m])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "group {{ $labels.gid }} has dropped jobs that it could not requeue"
+          action: "Search the group's logs for 'dropped' to see the keys, and find the client that overwrote them"
+
       - alert: RaftKVBackupTooOld
         # Ignore controllers that are not ready: a partitioned or lagging controller reports a stale age.
         expr: max(raftkv_backup_age_seconds unless on (instance) raftkv_ready == 0) > 26 * 3600

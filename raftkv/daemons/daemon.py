@@ -680,6 +680,11 @@ class Daemon:
         """The number of open connections that clients and other replicas have made."""
         return 0 if self._server is None else len(self._server.connections)
 
+    @property
+    def blocked_clients(self) -> int:
+        """The number of Redis clients that wait in a blocking command."""
+        return 0 if self._redis is None else sum(session.is_blocked for session in self._redis.gateway.sessions)
+
     def _transfer(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         target = decode_transfer_body(body)
         if self.replica is None:

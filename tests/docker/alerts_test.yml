@@ -233,3 +233,27 @@ tests:
               summary: "a:9000 has dropped audit records"
               action: "Check the disk or the reader of the --audit-log file"
       - {eval_time: 35m, alertname: RaftKVAuditRecordsLost}
+
+  - interval: 1m
+    name: jobs requeued after a crash or a disconnect, and a dropped job
+    input_series:
+      - {series: 'raftkv_requeued_elements_total{gid="1", cause="unacknowledged"}', values: 0x10 2x30}
+      - {series: 'raftkv_requeued_elements_total{gid="2", cause="disconnected"}', values: 0+1x40}
+      - {series: 'raftkv_dropped_elements_total{gid="2"}', values: 0x10 1x30}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: RaftKVJobsRequeued
+        exp_alerts:
+          - exp_labels: {severity: warning, gid: "1"}
+            exp_annotations:
+              summary: "group 1 has requeued jobs that may have been delivered, so they may run twice"
+              action: "Search the group's logs for 'requeued' to see the keys"
+      - eval_time: 15m
+        alertname: RaftKVJobsDropped
+        exp_alerts:
+          - exp_labels: {severity: warning, gid: "2"}
+            exp_annotations:
+              summary: "group 2 has dropped jobs that it could not requeue"
+              action: "Search the group's logs for 'dropped' to see the keys, and find the client that overwrote them"
+      - {eval_time: 35m, alertname: RaftKVJobsRequeued}
+      - {eval_time: 35m, alertname: RaftKVJobsDropped}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 import subprocess
@@ -9,16 +10,21 @@ import sys
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from raftkv.client.collections import Collections
+from raftkv.client.kv import RaftKV
 from raftkv.daemons.metrics.table import HISTOGRAM, METRICS, PROCESS_METRICS
+from raftkv.machines.collections import operations as op
 from tests.cli.clusters import run
 from tests.nobody import NOBODY
 from tests.ports import free_port
 from tests.system.cluster import Cluster, Process, running
+from tests.system.resp import Resp, packed
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
@@ -30,9 +36,8 @@ Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """One controller, a group of three and one of one, one coordinator; each serves metrics and logs JSON."""
     options = ("--log-format", "json")
-    cluster = Cluster(
-        tmp_path_factory.mktemp("metrics"), controllers=1, coordinators=1, options=options, stable_leaders=True
-    )
+    folder = tmp_path_factory.mktemp("metrics")
+    cluster = Cluster(folder, controllers=1, coordinators=1, options=options, stable_leaders=True, redis="plain")
     cluster.add_group(2, 1, options)
     for process in cluster.processes:
         process.arguments += ["--metrics-listen", f"127.0.0.1:{free_port()}"]
@@ -130,6 +135,26 @@ def test_counters_go_up_with_what_clients_do(cluster: Cluster) -> None:
     }
     assert total(cluster.controllers, "raftkv_controller_config_num") == 1
     assert total([leader], "raftkv_connections") >= 2
+
+
+def test_blocked_clients_and_requeued_elements(cluster: Cluster) -> None:
+    key, group, node = cluster.key_of(1, "jobs"), cluster.groups[1], cluster.follower(1)
+    with Resp(node.redis_port) as resp:
+        resp.send(packed("BLPOP", key, 0))
+        wait_until(lambda: total([node], "raftkv_redis_blocked_clients") == 1)
+    wait_until(lambda: total(group, "raftkv_redis_blocked_clients") == 0)
+
+    async def requeue() -> None:
+        async with RaftKV(cluster.controller_addresses, timeout_s=HANG_S) as kv:
+            operate = partial(Collections(kv).operate, key)
+            takes = [[op.LIST_TAKE, 0, bytes([number]) * 16] for number in range(3)]
+            await operate([[op.LIST_PUSH, 0, b"a", b"b", b"c"], *takes, *[[op.REQUEUE, each[2]] for each in takes[:2]]])
+            await operate([[op.DELETE], [op.SET_ADD, b"a"], [op.REQUEUE, takes[2][2]]])
+
+    asyncio.run(requeue())
+    wait_until(lambda: total(group, "raftkv_dropped_elements_total") == 1)
+    causes = ("disconnected", "unacknowledged")
+    assert [total(group, "raftkv_requeued_elements_total", cause=cause) for cause in causes] == [2, 0]
 
 
 def test_a_move_is_measured_where_the_shard_arrives(cluster: Cluster) -> None:

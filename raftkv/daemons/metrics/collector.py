@@ -218,7 +218,9 @@ class DaemonCollector(Collector):
                 "raftkv_controller_shards": {(str(gid),): owners.count(gid) for gid in groups},
                 "raftkv_sessions": machine.sessions_in_memory,
             }
-        return _shardkv(role) if isinstance(role, ShardKvRole) else _coordinator(role)
+        if isinstance(role, ShardKvRole):
+            return _shardkv(role) | {"raftkv_redis_blocked_clients": self._daemon.blocked_clients}
+        return _coordinator(role)
 
 
 def _shardkv(role: ShardKvRole) -> dict[str, Any]:
@@ -247,6 +249,10 @@ def _shardkv(role: ShardKvRole) -> dict[str, Any]:
         "raftkv_watchers": len(role.watches),
         "raftkv_watch_changes_total": role.watches.changes_sent,
         "raftkv_watch_gaps_total": role.watches.positions_gone,
+        "raftkv_requeued_elements_total": {
+            (cause,): role.requeued[cause] for cause in ("disconnected", "unacknowledged")
+        },
+        "raftkv_dropped_elements_total": role.requeued["dropped"],
     }
 
 

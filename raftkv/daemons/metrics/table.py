@@ -136,11 +136,29 @@ METRICS = (
     ),
     Metric("raftkv_locks_held", GAUGE, "Keys explicitly locked by transactions.", roles=("shardkv",)),
     Metric("raftkv_lock_waiters", GAUGE, "Requests waiting for a lock.", roles=("shardkv",)),
-    Metric("raftkv_watchers", GAUGE, "Waiting polls of watchers, and waiters for named locks.", roles=("shardkv",)),
+    Metric(
+        "raftkv_watchers", GAUGE, "Waiting polls of watchers, of waiters for named locks, and of blocking commands.",
+        roles=("shardkv",),
+    ),
     Metric("raftkv_watch_changes_total", COUNTER, "Changes sent to watchers.", roles=("shardkv",)),
     Metric(
         "raftkv_watch_gaps_total", COUNTER,
         "Polls whose position this replica couldn't continue from. If it keeps rising, raise --watch-history-bytes.",
+        roles=("shardkv",),
+    ),
+    Metric(
+        "raftkv_redis_blocked_clients", GAUGE, "Redis clients of this node in a blocking command, such as BLPOP.",
+        roles=("shardkv",),
+    ),
+    Metric(
+        "raftkv_requeued_elements_total", COUNTER,
+        "Elements of blocking pops put back while this replica led; cause is disconnected (the client had gone) or "
+        "unacknowledged (the delivery was not confirmed, so the job may run twice).",
+        ("cause",), ("shardkv",),
+    ),
+    Metric(
+        "raftkv_dropped_elements_total", COUNTER,
+        "Elements of blocking pops that could not be put back, because their key had changed its type.",
         roles=("shardkv",),
     ),
 )  # fmt: skip
