@@ -61,7 +61,7 @@ def _sections(gateway: Gateway, sees_counts: bool) -> dict[str, dict[str, Any]]:
         "Clients": {
             "connected_clients": len(gateway.sessions),
             "maxclients": gateway.connections_max,
-            "blocked_clients": len(gateway.pause.waiting),
+            "blocked_clients": len(gateway.pause.waiting) + sum(each.is_blocked for each in gateway.sessions),
         },
         "Memory": {
             "used_memory": memory_bytes,
