@@ -56,9 +56,9 @@ class Receipts:
         keyspace.on_rows_due = self._rows_due
 
     def issue(self, view: Overlay, shard: Shard, draft: Draft) -> None:
-        """Store the receipts of a draft that is being saved."""
+        """Store the receipts of a draft that is being saved. They are per key, like permissions: IDs can be guessed."""
         for receipt, undo in draft.editor.receipts.items():
-            self._keep(view, shard, KIND_RECEIPT + receipt, msgpack.packb([draft.key, undo]), RECEIPT_MS)
+            self._keep(view, shard, KIND_RECEIPT + receipt + draft.key, msgpack.packb([draft.key, undo]), RECEIPT_MS)
 
     def keep_reply(self, view: Overlay, shard: Shard, request: bytes, reply: bytes) -> None:
         self._keep(view, shard, KIND_REPLY + request, reply, REPLY_MS)
@@ -68,13 +68,13 @@ class Receipts:
 
     def settle(self, view: Overlay, shard: Shard, key: bytes, receipt: bytes, requeues: bool) -> bool:
         """Delete a receipt of `key`, which must not be locked, and maybe requeue its element. False if it is gone."""
-        row = view.get(shard.prefix + KIND_RECEIPT + receipt)
-        its_key, undo = (None, []) if row is None else msgpack.unpackb(row)
-        if its_key != key:
+        row_key = shard.prefix + KIND_RECEIPT + receipt + key
+        row = view.get(row_key)
+        if row is None:
             return False
-        view.delete(shard.prefix + KIND_RECEIPT + receipt)
+        view.delete(row_key)
         if requeues:
-            self.requeue(view, shard, key, undo, False)
+            self.requeue(view, shard, key, msgpack.unpackb(row)[1], False)
         return True
 
     def pending(self, rows: Overlay | StorageEngine, shard: Shard) -> Iterator[tuple[bytes, Operation]]:

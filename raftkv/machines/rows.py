@@ -34,7 +34,7 @@ migration copies all rows under the shard's prefix (`s`) except the change list 
         e TIME KEY   empty: when to check whether KEY has expired
         e TIME SUFFIX   \\x01: when to delete the reply or receipt whose key ends like this
         x OWNER NUMBER  page of a collection               y OWNER      how far its pages are reaped, and its key
-        r CLIENT SEQ    large reply                        q RECEIPT    element of a blocking pop
+        r CLIENT SEQ    large reply                        q ID KEY     element of a blocking pop
         t BUCKET        delete marks                       t            the version below which there are no marks
 """
 
