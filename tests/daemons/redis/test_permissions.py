@@ -11,9 +11,12 @@ from raftkv.daemons.redis.wire.globs import Glob, literal_prefix
 from raftkv.protocol.errors import Conflict, Locked
 from raftkv.protocol.users import ADMIN, CHANNEL, MONITOR, NODE, READ, SCRIPT, WRITE, Mode
 from tests.daemons.redis.auth_rig import NO_CHANNEL, NO_KEY, AuthRig, with_users
+from tests.daemons.redis.collection_matrix import COLLECTION_MATRIX
 from tests.daemons.redis.matrix import BEFORE_LOGIN, MATRIX
 
 APP = {b"a/": WRITE | CHANNEL, b"": SCRIPT}
+ROWS = MATRIX | COLLECTION_MATRIX
+"""The rig can't execute commands on collections: tests/system/test_collection_permissions.py runs the allowed ones."""
 
 
 def lua(*calls: str) -> list[str]:
@@ -27,7 +30,7 @@ def is_refusal(reply: object) -> bool:
 
 
 def test_every_command_has_a_permission_and_a_case() -> None:
-    requests = [request for row in MATRIX.values() for request in row.requests]
+    requests = [request for row in ROWS.values() for request in row.requests]
     tested = BEFORE_LOGIN | {"|".join(request[:size]) for request in requests for size in (1, 2)}
     for spec in SPECS:
         forms = [[spec.name, name] for name in spec.subcommands or ()]
@@ -35,7 +38,7 @@ def test_every_command_has_a_permission_and_a_case() -> None:
             name, permission = spec.permission_of([word.encode() for word in form])
             assert permission != NODE, f"{name} has no permission"
             assert name in tested, f"{name} is not in matrix.py"
-            has_subjects = spec.find_needs is not None or spec.key_positions([b""] * 4) != slice(0, 0)
+            has_subjects = spec.find_needs or spec.find_positions or spec.key_positions([b""] * 4) != slice(0, 0)
             assert has_subjects or permission not in (READ, WRITE, CHANNEL), f"{name} checks no key or channel"
 
 
@@ -50,9 +53,9 @@ def test_a_command_is_allowed_with_its_permission(name: str) -> None:
     with_users(script, app=MATRIX[name].enough)
 
 
-@pytest.mark.parametrize("name", MATRIX)
+@pytest.mark.parametrize("name", ROWS)
 def test_a_command_without_its_permission_reaches_nothing(name: str) -> None:
-    row = MATRIX[name]
+    row = ROWS[name]
 
     async def script(rig: AuthRig) -> None:
         for request in row.requests:
@@ -69,9 +72,9 @@ def test_a_command_without_its_permission_reaches_nothing(name: str) -> None:
     with_users(script, app=row.too_little or {})
 
 
-@pytest.mark.parametrize("name", [name for name, row in MATRIX.items() if (row.too_little or {}).get(b"", 0) & SCRIPT])
+@pytest.mark.parametrize("name", [name for name, row in ROWS.items() if (row.too_little or {}).get(b"", 0) & SCRIPT])
 def test_each_call_of_a_script_is_checked(name: str) -> None:
-    row = MATRIX[name]
+    row = ROWS[name]
 
     async def script(rig: AuthRig) -> None:
         for request in row.requests:
