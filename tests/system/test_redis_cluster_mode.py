@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import hiredis
@@ -15,8 +16,9 @@ import redis
 
 from raftkv.client.controllers import Controllers
 from raftkv.machines.slots import SLOTS, shard_of, slot_of
+from tests.daemons.redis.collection_matrix import COLLECTION_MATRIX
 from tests.system.cluster import Cluster, Process, running
-from tests.system.resp import Resp
+from tests.system.resp import Resp, packed
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
@@ -214,6 +216,94 @@ def move(cluster: Cluster, shards: list[int], gid: int) -> None:
             return
         assert time.monotonic() < deadline_s, (served, others)
         time.sleep(0.05)
+
+
+def test_moved_and_crossslot_for_collections(cluster: Cluster) -> None:
+    key = cluster.key_of(2, "moved-collection").decode()
+    other = next(k for n in range(1000) if slot_of(k := cluster.key_of(2, str(n))) != slot_of(key.encode())).decode()
+    moved = f"MOVED {slot_of(key.encode())} 127.0.0.1:{cluster.leader(2).redis_port}"
+
+    def check(resp: Resp, commands: list[list[str]], second: str, error: str) -> None:
+        """Each command is refused alone, in a pipeline and in MULTI."""
+        commands = [[{"a/k": key, "a/j": second}.get(word, word) for word in each] for each in commands]
+        assert [str(resp.ask(*each)) for each in commands] == [error] * len(commands)
+        for before, after in (([], []), ([["MULTI"]], [["EXEC"]])):
+            resp.send(b"".join(packed(*each) for each in [*before, *commands, *after]))
+            assert not before or resp.reply() == b"OK"
+            assert [str(resp.reply()) for _ in commands] == [error] * len(commands)
+            assert not after or str(resp.reply()).startswith("EXECABORT")
+
+    reads, writes = (COLLECTION_MATRIX[f"{what}-collection"].requests for what in ("read", "write"))
+    for node in (cluster.leader(1), cluster.follower(2)):
+        with Resp(node.redis_port) as resp:
+            check(resp, reads + writes, key, moved)
+    with Resp(cluster.follower(2).redis_port) as resp:
+        assert resp.ask("READONLY") == b"OK"
+        check(resp, writes, key, moved)
+        replies = [resp.ask(*[key if word in ("a/k", "a/j") else word for word in each]) for each in reads]
+        assert not [reply for reply in replies if isinstance(reply, Exception)]
+    with Resp(cluster.leader(2).redis_port) as resp:
+        crossed = "CROSSSLOT Keys in request don't hash to the same slot"
+        check(resp, [each for each in reads + writes if "a/j" in each], other, crossed)
+        resp.send(packed("RPUSH", key, "a") + packed("RPUSH", cluster.key_of(1), "b") + packed("LPOP", key))
+        assert (resp.reply(), str(resp.reply())[:5], resp.reply()) == (1, "MOVED", b"a")
+
+
+@contextmanager
+def blocked(node: Process, key: bytes) -> Iterator[list[Resp]]:
+    """Yield clients that wait for keys with the hash tag `key`."""
+    commands = (
+        "blpop @a 0",
+        "brpop @x @b 0",
+        "blmove @c @y left left 0",
+        "bzpopmin @d 0",
+        "xread block 0 streams @e 0",
+    )
+    tag = "{" + key.decode() + "}"
+    with ExitStack() as stack:
+        waiters = [stack.enter_context(Resp(node.redis_port)) for _ in commands]
+        for waiter, command in zip(waiters, commands, strict=True):
+            waiter.send(packed(*command.replace("@", tag).split()))
+        with Resp(node.redis_port) as resp:
+            wait_until(lambda: b"blocked_clients:5" in resp.ask("INFO", "clients"))
+        yield waiters
+
+
+def serve(node: Process, key: bytes, waiters: list[Resp]) -> None:
+    a, b, c, d, e, y = (b"{%b}%b" % (key, name) for name in (b"a", b"b", b"c", b"d", b"e", b"y"))
+    with Resp(node.redis_port) as resp:
+        assert [resp.ask("RPUSH", name, "job") for name in (a, b, c)] == [1, 1, 1]
+        assert (resp.ask("ZADD", d, 1, "job"), resp.ask("XADD", e, "1-1", "f", "job")) == (1, b"1-1")
+        entries = [[e, [[b"1-1", [b"f", b"job"]]]]]
+        assert [each.reply() for each in waiters] == [[a, b"job"], [b, b"job"], b"job", [d, b"job", b"1"], entries]
+        assert (resp.ask("EXISTS", a, b, c, d), resp.ask("LPOP", y), resp.ask("DEL", e)) == (0, b"job", 1)
+        for waiter in waiters:
+            wait_until(lambda waiter=waiter: str(waiter.ask("LLEN", a)).endswith(f":{node.redis_port}"))
+
+
+def test_a_blocked_client_is_served_after_its_shard_has_moved(cluster: Cluster) -> None:
+    key = cluster.key_of(1, "blocked")
+    with cluster.admin() as admin:
+        shard = shard_of(key, admin.query().shards)
+    with blocked(cluster.leader(1), key) as waiters:
+        move(cluster, [shard], 2)
+        serve(cluster.leader(2), key, waiters)
+    move(cluster, [shard], 1)
+
+
+def test_a_blocked_client_is_served_after_its_node_has_stopped_leading(cluster: Cluster) -> None:
+    key, old = cluster.key_of(1, "blocked"), cluster.leader(1)
+
+    async def transfer() -> None:
+        async with Controllers(cluster.controller_addresses, timeout_s=HANG_S) as admin:
+            await admin.transfer(old.address)
+
+    with blocked(old, key) as waiters:
+        asyncio.run(transfer())
+        wait_until(lambda: cluster.leader(1) is not old)
+        serve(cluster.leader(1), key, waiters)
+    for node in nodes_of(cluster):
+        wait_until_known(node)
 
 
 def test_a_scan_goes_through_shards_that_come_and_go(cluster: Cluster) -> None:
