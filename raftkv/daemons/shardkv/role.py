@@ -545,7 +545,8 @@ def _as_asked(page: list[list[Any]], more: bool | bytes, flags: int) -> list[Any
     if flags & KEYS_ONLY:
         return [[[key, b"", *rest] for key, _, *rest in page], more]
     strings = page if flags & TYPED else [pair for pair in page if len(pair) < 6]
-    return [strings, page[-1][0] if more is True and len(strings) < len(page) else more]
+    # True means to resume after the last pair that is sent. Clients reject a key that isn't above that pair's.
+    return [strings, page[-1][0] if more is True and strings[-1:] != page[-1:] else more]
 
 
 def _pages(machine: KvMachine, engine: StorageEngine, request: PagesBody) -> Any:
