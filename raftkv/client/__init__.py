@@ -29,6 +29,7 @@ Single requests:
 
 Multiple keys:
 
+    collections        internal requests on hashes, lists, sets, sorted sets and streams
     scan               fetches and merges the pages of all shards
     batches            groups writes by shard
 

@@ -11,21 +11,28 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgpack
 
 from raftkv.client.cluster import bad_reply
-from raftkv.client.values import Collection, Value, decode_value
+from raftkv.client.values import Collection, Value, decode_value, expiring
+from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import Chunks
+from raftkv.machines.collections.editor import digest_of
 from raftkv.machines.collections.operations import Operation, encode_operations
 from raftkv.machines.commands import OPERATE
 from raftkv.machines.header import KEY, SEQ, SHARD
 from raftkv.machines.records import Found
 from raftkv.protocol.errors import Conflict, TooLarge
+from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import TXN_BYTES_MAX
 from raftkv.protocol.messages import TRACED, TYPED, UNCONFIRMED, ReadOp, Verb
 from raftkv.protocol.watch_messages import WatchOp
 
 if TYPE_CHECKING:
     from raftkv.client.kv import RaftKV
+    from raftkv.client.scan import Pair
+    from raftkv.client.transactions import Transaction
 
 CHUNK_ELEMENTS = 1_000
+AT_ONCE_ELEMENTS = 100_000
+"""About the most that one read may return."""
 WAIT_SLACK_S = 0.5
 """A server ends waits periodically, so one may last this much longer."""
 
@@ -38,6 +45,18 @@ class Change(NamedTuple):
     length: int
 
 
+class Contents(NamedTuple):
+    """One version of a collection. Its `chunks` raise Conflict if it changes before all of them are read.
+
+    They are as `Chunks` describes, except that the last ID of a stream is in `last_id`.
+    """
+
+    found: Collection
+    length: int
+    last_id: bytes | None
+    chunks: AsyncGenerator[list[Any], None]
+
+
 class Collections:
     """Reads and writes collections with the connections and sessions of `kv`."""
 
@@ -47,8 +66,30 @@ class Collections:
 
     # ---- reads
 
-    async def get(self, key: bytes) -> Value | None:
-        """Like `RaftKV.get`, but return a `Collection` instead of raising WrongType."""
+    async def are_supported(self) -> bool:
+        """Whether the cluster version allows collections."""
+        await self._kv.shard_count()
+        if self._cluster.router.level < COLLECTIONS_LEVEL:  # it may have been upgraded since
+            await self._cluster.router.renew_map_time(self._cluster.call("cluster version"))
+        return self._cluster.router.level >= COLLECTIONS_LEVEL
+
+    def scan(
+        self,
+        prefix: bytes,
+        *,
+        after: bytes | None = None,
+        limit: int | None = None,
+        start: bytes | None = None,
+        end: bytes | None = None,
+        keys_only: bool = False,
+    ) -> AsyncGenerator[list[Pair], None]:
+        """Like `RaftKV.scan`, but in batches, and with collections. They count towards `limit` with `keys_only`."""
+        return self._kv._scanner(prefix, keys_only, is_typed=True).batches(after, limit, start, end)
+
+    async def get(self, key: bytes, txn: Transaction | None = None) -> Value | None:
+        """Like `RaftKV.get` or `txn.get`, but return a `Collection` instead of raising WrongType."""
+        if txn is not None:
+            return await txn._get(key)
         found: Value | None = (await self._read("get", key, ReadOp.GET, [], decode_value, TYPED))[0]
         return found
 
@@ -71,17 +112,55 @@ class Collections:
         """Yield the elements as `Chunks` describes. Raise Conflict if the key has changed since it was `found`."""
         chunks, count = Chunks(found.kind), CHUNK_ELEMENTS
         while not chunks.is_done:
-            try:
-                version, (reply,) = await self.query(key, [chunks.next_read(count)])
-            except TooLarge:
-                if count == 1:
-                    raise
-                count = max(1, count // 8)
-                continue
+            version, (reply,), count = await self._next_chunk(key, chunks, count, [])
             if version != found.version:
                 raise Conflict([key])
             if chunk := chunks.take(reply):
                 yield chunk
+
+    async def contents(self, key: bytes, found: Collection, count: int = CHUNK_ELEMENTS) -> Contents | None:
+        """Read the current version of a collection that was `found` earlier; None if the key is gone.
+
+        The first `count` elements are read atomically with the length, if they fit into one reply. So no concurrent
+        write disturbs the reader of a small collection. Raise Conflict if the key has another type by now.
+        """
+        kind, chunks = found.kind, Chunks(found.kind)
+        others = [[op.LENGTH, kind], [op.STREAM_LAST_ID]]
+        version, (reply, length, last_id), count = await self._next_chunk(key, chunks, count, others)
+        last_id = last_id if kind == op.STREAM else None
+        if length == op.WRONG_TYPE:
+            raise Conflict([key])
+        if not length and last_id is None:
+            return None
+        latest = found if version == found.version else await self.get(key)  # its expiry may have changed, too
+        latest = latest if isinstance(latest, Collection) and latest.kind == kind else found
+        current = Collection(b"", version)
+        current.kind, current.ttl_s, current.expires_ms = kind, latest.ttl_s, latest.expires_ms
+
+        async def all_chunks(reply: Any, count: int) -> AsyncGenerator[list[Any], None]:
+            left = length * (2 if kind in (op.HASH, op.SORTED_SET) else 1)
+            while True:
+                yield (chunk := chunks.take(reply))
+                left -= len(chunk)
+                if left <= 0 or chunks.is_done:
+                    return
+                now, (reply,), count = await self._next_chunk(key, chunks, count, [])
+                if now != version:
+                    raise Conflict([key])
+
+        return Contents(current, length, last_id, all_chunks(reply, min(count, CHUNK_ELEMENTS)))
+
+    async def _next_chunk(
+        self, key: bytes, chunks: Chunks, count: int, others: list[Operation]
+    ) -> tuple[int, list[Any], int]:
+        """Query the next chunk and `others`. Also return `count`, which is reduced until the reply fits."""
+        while True:
+            try:
+                return *await self.query(key, [chunks.next_read(count), *others]), count
+            except TooLarge:
+                if count == 1:
+                    raise
+                count = max(1, count // 8)
 
     async def wait(self, key: bytes, version: int, wait_s: float) -> Change:
         """Wait for about `wait_s` until the key holds a collection at another version. The result is only a hint."""
@@ -95,9 +174,9 @@ class Collections:
         )
         return change
 
-    async def _read(self, name: str, key: bytes, op: int, args: list[Any], decode: Any, flags: int = 0) -> Any:
+    async def _read(self, name: str, key: bytes, read: int, args: list[Any], decode: Any, flags: int = 0) -> Any:
         call = self._cluster.call(name, key)
-        return await self._kv._read(call, await self._kv._shard_of(call, key), op, [key, *args], decode, flags)
+        return await self._kv._read(call, await self._kv._shard_of(call, key), read, [key, *args], decode, flags)
 
     # ---- writes
 
@@ -105,6 +184,12 @@ class Collections:
         """Apply the operations atomically and exactly once, and return their replies."""
         replies = await self._kv._write("write", OPERATE, key, [encoded_within_limit(operations)], bytes)
         return decode_replies(replies, len(operations))
+
+    def expire(self, txn: Transaction, key: bytes, found: Collection, ttl_s: float | None) -> None:
+        """Set or remove, at the commit of `txn`, the TTL of a collection that it has `found`."""
+        ttl_ms = 0 if ttl_s is None else int(expiring(b"", ttl_s, None)[1])
+        txn._write(key, [encode_operations([[op.EXPIRE, ttl_ms]]), digest_of([1])])
+        found.ttl_s, found.expires_ms = ttl_s, None  # for later reads of `txn`, which keeps this object
 
     def begin(self, shard: int, key: bytes, encoded: bytes, map_time_ms: int) -> list[Any] | None:
         """Return an OPERATE for a caller that submits it to a log itself; None if the session is full.

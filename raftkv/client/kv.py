@@ -10,7 +10,7 @@ write is applied exactly once, however often it is retried. `raftkv.protocol.err
 
     Timeout          the deadline passed, and the request was not executed
     OutcomeUnknown   a write may have been applied, or may be applied later; read before retrying
-    CasMismatch, VersionMismatch, TooLarge
+    CasMismatch, VersionMismatch, TooLarge, WrongType
 
 After a fork (gunicorn --preload, Celery, multiprocessing), the child's copy is a new client with its own connections.
 """
@@ -30,7 +30,7 @@ from raftkv.client import writes
 from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks
 from raftkv.client.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.retry import Call
-from raftkv.client.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Pair, Scanner
+from raftkv.client.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Pair, Scanner, strings_in
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import (
     ExpiringValue,
@@ -49,7 +49,7 @@ from raftkv.machines.commands import APPEND, APPEND_IF, CAS, CLEAR, DELETE, PUT,
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.credentials import ClusterKey, credentials_of
-from raftkv.protocol.errors import Aborted, BadRequest, Conflict, VersionMismatch
+from raftkv.protocol.errors import Aborted, BadRequest, Conflict, VersionMismatch, WrongType
 from raftkv.protocol.levels import INCR_LEVEL
 from raftkv.protocol.messages import FOLLOWER_OK, TYPED, ReadOp, Verb
 
@@ -111,10 +111,17 @@ class RaftKV:
     # ---- one key
 
     async def get(self, key: bytes | str) -> Value | None:
-        """Return the key's value and version, or None if it doesn't exist. The read is atomic and linearizable."""
+        """Return the key's value and version, or None if it doesn't exist. The read is atomic and linearizable.
+
+        Raise WrongType if a Redis client has stored a collection under the key. So do `append`, `incr` and `cas`.
+        """
         key = as_key(key)
         call = self._cluster.call("get", key)
-        found, _ = await self._read(call, await self._shard_of(call, key), ReadOp.GET, [key], decode_value)
+        try:
+            found, _ = await self._read(call, await self._shard_of(call, key), ReadOp.GET, [key], decode_value)
+        except WrongType as error:
+            error.key = key
+            raise
         value: Value | None = found
         return value
 
@@ -196,7 +203,8 @@ class RaftKV:
         """Return a dict of the keys that exist and their values, in the order of `keys`.
 
         The dict's keys are bytes, but lookups also accept str. One request reads hundreds of keys. This is not atomic:
-        each key is read linearizably, but a transaction may commit between two reads.
+        each key is read linearizably, but a transaction may commit between two reads. Raise WrongType if one of the
+        keys holds a collection.
         """
         wanted = as_keys(keys)
         found = await self._read_many("get", ReadOp.GETS, wanted, _values, self.get)
@@ -242,7 +250,7 @@ class RaftKV:
         async def body(txn: Transaction) -> None:
             await txn.read_ahead(key for key, _ in expected)
             for key, version in expected:
-                found = await txn.get(key)
+                found = await txn._get(key)
                 if (actual := 0 if found is None else found.version) != version:
                     raise VersionMismatch(actual, key)
             for key, value in changes:
@@ -260,22 +268,27 @@ class RaftKV:
         limit: int | None = None,
         start: bytes | str | None = None,
         end: bytes | str | None = None,
+        skipped: Callable[[bytes], object] | None = None,
     ) -> AsyncGenerator[tuple[bytes, Value], None]:
         """Yield (key, value) for up to `limit` keys that begin with `prefix`, in byte order.
 
         `start` is an inclusive lower bound, `after` an exclusive one, and `end` an exclusive upper bound. Pages are
         fetched lazily, and the client may make other requests during the scan. This is not atomic: each page is a
         consistent snapshot of its shard, but the scan as a whole is not.
+
+        Keys that hold collections are left out, and don't count towards `limit`. `skipped` is called with each of them.
         """
-        async with contextlib.aclosing(self._scanner(prefix).batches(after, limit, start, end)) as batches:
+        scanner = self._scanner(prefix, is_typed=skipped is not None)
+        async with contextlib.aclosing(scanner.batches(after, limit, start, end)) as batches:
             async for batch in batches:
-                for pair in batch:
+                for pair in strings_in(batch, skipped):
                     yield pair
 
     async def count(self, prefix: bytes | str = b"", *, progress: Callable[[int], object] | None = None) -> int:
         """Return the number of keys that begin with `prefix`. This scans the keys without values, and is not atomic.
 
-        `progress` is called periodically with the count so far. It must not use the client.
+        A collection counts as one key. `progress` is called periodically with the count so far. It must not use the
+        client.
         """
 
         async def tally(pairs: list[Pair]) -> int:
@@ -391,7 +404,7 @@ class RaftKV:
         """Return one page of a shard's key-value pairs, and the key after which to resume (None at the end).
 
         Any page may be empty. This method is for callers that keep their own cursor. With `keys_only`, values may be
-        returned empty.
+        returned empty, and the keys of collections are included.
         """
         page = await self._scanner(prefix, keys_only).page(shard, after, limit, PAGE_BYTES_MAX)
         return page.pairs, page.last_key
@@ -518,8 +531,8 @@ class RaftKV:
             any_replica=self._any_replica,
         )
 
-    def _scanner(self, prefix: bytes | str, keys_only: bool = False) -> Scanner:
-        return Scanner(self._cluster, self._read, prefix, keys_only=keys_only)
+    def _scanner(self, prefix: bytes | str, keys_only: bool = False, is_typed: bool = False) -> Scanner:
+        return Scanner(self._cluster, self._read, prefix, keys_only=keys_only, is_typed=is_typed)
 
     async def _read_many(
         self,

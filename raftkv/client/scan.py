@@ -8,18 +8,18 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_left
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
 from typing import Any, NamedTuple
 
 from raftkv.client.cluster import Cluster, ReadAt, bad_reply
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.values import Value, as_key, decode_value
+from raftkv.client.values import Collection, Value, as_key, decode_value
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.limits import KEY_BYTES_MAX, PAGES_SHARDS_MAX
-from raftkv.protocol.messages import KEYS_ONLY, ReadOp
+from raftkv.protocol.messages import KEYS_ONLY, TYPED, ReadOp
 
 Pair = tuple[bytes, Value]
 
@@ -37,7 +37,8 @@ FIRST_PAGES_AT_ONCE = 16
 class Page(NamedTuple):
     """Some pairs of a shard, keys ascending. There may be more after `last_key`, which is None at the end.
 
-    A page may be empty although more pairs follow: for one page a server passes over a limited number of expired keys.
+    A page may be empty although more pairs follow: for one page a server passes over a limited number of expired keys,
+    and of collections that weren't asked for.
     """
 
     pairs: list[Pair]
@@ -67,10 +68,12 @@ async def merged(
     limit: int | None = None,
     after: bytes | None = None,
     fetch_first: FetchFirst | None = None,
+    counts_collections: bool = True,
 ) -> AsyncGenerator[list[Pair], None]:
     """Yield the shards' pairs in key order: at most `limit`, after the key `after`. No key is in two shards.
 
     They come in batches. A batch ends before each fetch, so an error never drops pairs that could be yielded.
+    Without `counts_collections`, only strings count towards `limit`.
     """
     if limit == 0 or not shards:
         return
@@ -79,11 +82,12 @@ async def merged(
 
     async def next_page(shard: int, last_key: bytes | None) -> Page:
         """Return the next page that has any pairs, or the last one."""
+        wanted = pairs_max
         while True:
-            page = await fetch(shard, last_key, pairs_max, bytes_max)
+            page = await fetch(shard, last_key, wanted, bytes_max)
             if page.pairs or page.last_key is None:
                 return page
-            last_key = page.last_key
+            last_key, wanted = page.last_key, PAGE_PAIRS_MAX  # or a small limit would cost a request per collection
 
     known = {} if fetch_first is None else await fetch_first(after, pairs_max)
 
@@ -102,7 +106,10 @@ async def merged(
     while heap:
         _, shard, cursor = heap[0]
         batch.append(cursor.pairs[cursor.position])
-        left -= 1
+        if counts_collections or type(batch[-1][1]) is not Collection:
+            left -= 1
+        else:
+            pairs_max = PAGE_PAIRS_MAX
         if left == 0:
             break
         cursor.position += 1
@@ -119,15 +126,29 @@ async def merged(
         yield batch
 
 
-class Scanner:
-    """Fetches the pages of the keys that begin with `prefix`. With `keys_only` their values may be empty."""
+def strings_in(batch: list[Pair], skipped: Callable[[bytes], object] | None) -> Iterator[Pair]:
+    """Yield the pairs that aren't collections, and pass the keys of the others to `skipped`."""
+    for pair in batch:
+        if skipped is not None and type(pair[1]) is Collection:
+            skipped(pair[0])
+        else:
+            yield pair
 
-    def __init__(self, cluster: Cluster, read: ReadAt, prefix: bytes | str, *, keys_only: bool = False) -> None:
+
+class Scanner:
+    """Fetches the pages of the keys that begin with `prefix`. With `keys_only` their values may be empty.
+
+    Collections are included with `keys_only` or `is_typed`. With the latter they don't count towards a limit.
+    """
+
+    def __init__(
+        self, cluster: Cluster, read: ReadAt, prefix: bytes | str, *, keys_only: bool = False, is_typed: bool = False
+    ) -> None:
         self._cluster = cluster
         self._read = read
         self._prefix = as_key(prefix)
         self._named = self._prefix or None
-        self._flags = KEYS_ONLY if keys_only else 0
+        self._flags = KEYS_ONLY if keys_only else TYPED if is_typed else 0
 
     async def batches(
         self, after: bytes | str | None, limit: int | None, start: bytes | str | None, end: bytes | str | None
@@ -149,7 +170,7 @@ class Scanner:
         async def first_pages(last: bytes | None, pairs_max: int) -> dict[int, Page]:
             return await self.first_pages(shards, last, pairs_max) if len(shards) > 1 else {}
 
-        async with aclosing(merged(self.page, shards, limit, after, first_pages)) as batches:
+        async with aclosing(merged(self.page, shards, limit, after, first_pages, self._flags != TYPED)) as batches:
             async for batch in batches:
                 if end is not None and batch[-1][0] >= end:
                     yield batch[: bisect_left(batch, (end,))]

@@ -21,6 +21,7 @@ from raftkv.client.controllers import Controllers, Status
 from raftkv.client.kv import RaftKV, Value
 from raftkv.client.members import MemberChange
 from raftkv.client.runner import Runner
+from raftkv.client.scan import strings_in
 from raftkv.client.shortcut import Shortcut
 from raftkv.client.values import Values, as_key, as_keys, expiring
 from raftkv.protocol.errors import Interrupted, RaftKVError
@@ -80,7 +81,10 @@ class SyncRaftKV:
         self._shortcut = Shortcut(self._kv, self._runner)
 
     def get(self, key: bytes | str) -> Value | None:
-        """Return the key's value and version, or None if it doesn't exist. The read is atomic and linearizable."""
+        """Return the key's value and version, or None if it doesn't exist. The read is atomic and linearizable.
+
+        Raise WrongType if a Redis client has stored a collection under the key. So do `append`, `incr` and `cas`.
+        """
         return self._shortcut.get(as_key(key))
 
     def put(
@@ -139,7 +143,8 @@ class SyncRaftKV:
         """Return a dict of the keys that exist and their values, in the order of `keys`.
 
         The dict's keys are bytes, but lookups also accept str. One request reads hundreds of keys. This is not atomic:
-        each key is read linearizably, but a transaction may commit between two reads.
+        each key is read linearizably, but a transaction may commit between two reads. Raise WrongType if one of the
+        keys holds a collection.
         """
         return self._runner.run(self._kv.get_many(as_keys(keys)))  # an iterator runs here: it may use the client
 
@@ -185,21 +190,24 @@ class SyncRaftKV:
         limit: int | None = None,
         start: bytes | str | None = None,
         end: bytes | str | None = None,
+        skipped: Callable[[bytes], object] | None = None,
     ) -> Generator[tuple[bytes, Value], None, None]:
         """Yield (key, value) for up to `limit` keys that begin with `prefix`, in byte order.
 
         `start` is an inclusive lower bound, `after` an exclusive one, and `end` an exclusive upper bound. Pages are
         fetched lazily, and the client may make other requests during the scan. This is not atomic: each page is a
         consistent snapshot of its shard, but the scan as a whole is not.
+
+        Keys that hold collections are left out, and don't count towards `limit`. `skipped` is called with each of them.
         """
-        batches = self._kv._scanner(prefix).batches(after, limit, start, end)
+        batches = self._kv._scanner(prefix, is_typed=skipped is not None).batches(after, limit, start, end)
 
         async def following() -> list[tuple[bytes, Value]] | None:
             return await anext(batches, None)
 
         try:
             while (batch := self._runner.run(following())) is not None:
-                yield from batch
+                yield from strings_in(batch, skipped)
         finally:
             if not self._runner.closed and not self._runner.is_inside:  # else the loop finalizes the generator
                 self._runner.run(batches.aclose())
@@ -207,7 +215,8 @@ class SyncRaftKV:
     def count(self, prefix: bytes | str = b"", *, progress: Callable[[int], object] | None = None) -> int:
         """Return the number of keys that begin with `prefix`. This scans the keys without values, and is not atomic.
 
-        `progress` is called periodically with the count so far. It must not use the client.
+        A collection counts as one key. `progress` is called periodically with the count so far. It must not use the
+        client.
         """
         return self._runner.run(self._kv.count(prefix, progress=progress))
 

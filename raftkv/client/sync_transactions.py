@@ -53,7 +53,8 @@ class SyncTransaction:
     def get(self, key: bytes | str, *, for_update: bool = False) -> Value | None:
         """Return the key's value: the transaction's own write (with version 0), or else the value it first read.
 
-        With `for_update`, lock the key first. Raise Conflict if the key has changed since it was read or locked.
+        With `for_update`, lock the key first. Raise Conflict if the key has changed since it was read or locked, and
+        WrongType if it holds a collection.
         """
         found = self._runner.run(self._txn.get(key, for_update=for_update))
         if for_update:

@@ -30,6 +30,7 @@ from raftkv.client.locking import Locks
 from raftkv.client.retry import Call
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import (
+    Collection,
     ExpiringValue,
     Value,
     as_key,
@@ -43,7 +44,7 @@ from raftkv.client.values import (
 from raftkv.machines.counters import incremented
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import is_as_read, make_txid, value_of
+from raftkv.machines.txn_commands import has_operations, is_as_read, make_txid, value_of
 from raftkv.protocol.errors import (
     Aborted,
     BadRequest,
@@ -59,9 +60,10 @@ from raftkv.protocol.errors import (
     TooLarge,
     TooOld,
     Unavailable,
+    WrongType,
 )
 from raftkv.protocol.limits import ID_BYTES, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
-from raftkv.protocol.messages import TELL_CONTENDED, UNCONFIRMED, ReadOp
+from raftkv.protocol.messages import TELL_CONTENDED, TYPED, UNCONFIRMED, ReadOp
 
 if TYPE_CHECKING:
     from raftkv.client.recipes.kept_key import KeptKey
@@ -185,16 +187,22 @@ class Transaction:
     async def get(self, key: bytes | str, *, for_update: bool = False) -> Value | None:
         """Return the key's value: the transaction's own write (with version 0), or else the value it first read.
 
-        With `for_update`, lock the key first. Raise Conflict if the key has changed since it was read or locked.
+        With `for_update`, lock the key first. Raise Conflict if the key has changed since it was read or locked, and
+        WrongType if it holds a collection.
         """
         key = as_key(key)
-        self._check_open()
         if for_update:
             await self.lock(key)
-        if key in self._writes:
-            written = self._writes[key]
+        found = await self._get(key)
+        if type(found) is Collection:
+            raise WrongType(found.type_name, key)
+        return found
+
+    async def _get(self, key: bytes) -> Value | None:
+        """Read a key of any type. A collection joins the read set, so a WrongType is validated like any other read."""
+        self._check_open()
+        if key in self._writes and not has_operations(written := self._writes[key]):
             if isinstance(written, list):
-                assert len(written) == 3, "only the Redis gateway writes operations, and it does so last"
                 value, ttl_ms, expires_ms = written
                 if ttl_ms:
                     return ExpiringValue(value, 0, ttl_ms / 1000)
@@ -224,8 +232,9 @@ class Transaction:
 
         async def ask(some: list[bytes]) -> list[tuple[bytes, Value | None, int]]:
             call, shard = self._call("get", some[0]), shard_of(some[0], self._shards)
+            flags = self._flags & TELL_CONTENDED | TYPED
             try:
-                found = await self._read_at(call, shard, ReadOp.GETS, [some], _array, self._flags & TELL_CONTENDED)
+                found = await self._read_at(call, shard, ReadOp.GETS, [some], _array, flags)
             except BadRequest:  # release 0.1.0 doesn't know this request
                 return []
             return [(key, *self._decode(key, one)) for key, one in zip(some, found, strict=False)]
@@ -485,8 +494,8 @@ class Transaction:
             self._check_room(key not in self._writes, len(key))
         found = self._granted(key)
         if found is None:
-            call, shard = self._call("get", key), shard_of(key, self._shards)
-            found = await self._read_at(call, shard, ReadOp.GET, [key], partial(self._decode, key), self._flags)
+            call, shard, flags = self._call("get", key), shard_of(key, self._shards), self._flags | TYPED
+            found = await self._read_at(call, shard, ReadOp.GET, [key], partial(self._decode, key), flags)
             self._check_open()  # it may have ended meanwhile
         if self._flags & UNCONFIRMED:
             self._is_confirmed = False

@@ -59,6 +59,13 @@ class Collection(Value):
     expires_ms: int | None = None
     kind = 0
 
+    @property
+    def type_name(self) -> str:
+        """What Redis' TYPE calls it."""
+        from raftkv.machines.collections.operations import TYPE_NAMES
+
+        return TYPE_NAMES[self.kind]
+
 
 class Values(dict[bytes, Value]):
     """The result of `get_many`: a dict with bytes keys, in which `[]`, `in`, `get` and `pop` also accept str."""

@@ -536,17 +536,22 @@ class BadCounter(RaftKVError):
 
 
 class WrongType(RaftKVError):
-    """The key holds a collection, and the request needs a string. `type_name` is what Redis' TYPE calls it."""
+    """The key holds a collection, and the request needs a string. `type_name` is what Redis' TYPE calls it.
+
+    The SDK sets `key` for reads, where one call may have several keys.
+    """
 
     code: ClassVar[int] = 35
     final = True
 
-    def __init__(self, type_name: str) -> None:
+    def __init__(self, type_name: str, key: bytes | None = None) -> None:
         super().__init__(type_name)
         self.type_name = type_name
+        self.key = key
 
     def __str__(self) -> str:
-        return f"the key holds a {self.type_name}, not a string; use a Redis client for its elements"
+        key = "the key" if self.key is None else f"key {show(self.key)}"
+        return f"{key} holds a {self.type_name}, not a string; use a Redis client for its elements"
 
 
 class Denied(RaftKVError):

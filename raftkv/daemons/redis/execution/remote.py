@@ -236,7 +236,7 @@ async def _load(txn: Transaction, keys: Request, prefetch: Request) -> dict[byte
 
     async def load_one(key: bytes) -> None:
         nonlocal loaded_bytes
-        found[key] = one = _found(await txn.get(key))
+        found[key] = one = _found(await txn._get(key))
         loaded_bytes += len(one.value or b"")
         if loaded_bytes > LOADED_BYTES_MAX:
             raise Refusal(f"ERR the command would read more than {LOADED_BYTES_MAX} bytes from several nodes")
