@@ -99,9 +99,11 @@ def test_nested_clusters_in_a_coroutine_are_independent():
 def test_a_reset_empties_all_redis_databases():
     with cluster(redis=True) as running, redis.Redis.from_url(f"redis://{running.redis}/3") as client:
         client.set("k", "v")
+        client.rpush("jobs", "a")
         assert client.eval("return redis.call('get', KEYS[1])", 1, "k") == b"v"
         assert running.reset()
         assert client.get("k") is None
+        assert client.dbsize() == 0
 
 
 @pytest.mark.cluster

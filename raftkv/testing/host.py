@@ -22,6 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
+from raftkv.client.collections import Collections
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.daemons import garbage
@@ -158,7 +159,8 @@ class Host:
         with suppress(TimeoutError, RaftKVError):
             async with asyncio.timeout(LOCKS_WAIT_S):
                 await _until(lambda: not any(daemon.status().get("locks") for daemon in self._daemons))
-            keys = [key async for key, _ in kv.scan(limit=RESET_KEYS_MAX + 1)]
+            batches = Collections(kv).scan(b"", limit=RESET_KEYS_MAX + 1, keys_only=True)
+            keys = [key async for batch in batches for key, _ in batch]
             if len(keys) <= RESET_KEYS_MAX:
                 await asyncio.gather(*map(kv.delete, keys))
                 return True
