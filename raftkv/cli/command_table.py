@@ -140,6 +140,7 @@ _ELSEWHERE = {
     "ls": "Scan --keys PREFIX",
     "list": "Scan --keys PREFIX",
     "mget": "Get KEY KEY",
+    **dict.fromkeys(("type", "hgetall", "lrange", "smembers", "zrange", "xrange"), "Show KEY"),
     "dbsize": "Count",
     "decr": "Incr KEY -1",
     "incrby": "Incr KEY N",

@@ -46,7 +46,7 @@ EXIT_CODE_HELP = {
         "outcome unknown, or request expired after an hour: the write may have been applied; "
         "or it was applied, but its result could not be printed"
     ),
-    ExitCode.CONFLICT: "transaction aborted by a conflict: safe to retry",
+    ExitCode.CONFLICT: "transaction aborted by a conflict, or a collection changed while it was read: safe to retry",
     ExitCode.LOCK_LOST: "the lock, leadership or kept key was lost (Lock, Elect, Keep)",
     ExitCode.REFUSED_FOR_GOOD: "a daemon was permanently rejected, for example by its group; a restart will not help",
     ExitCode.CANNOT_EXECUTE: "the command after -- can't be executed",
@@ -112,6 +112,8 @@ def describe(error: BaseException, *, controllers: tuple[str, ...] = (), command
 
     if not isinstance(error, errors.RaftKVError):
         return f"{type(error).__name__}: {text}"
+    if isinstance(error, errors.WrongType):
+        return f"{text.rpartition('; ')[0]}; `Show KEY` prints a key of any type, and a Redis client can change it"
     details = error.details
     if isinstance(error, errors.Unavailable) and _is_told(details, command):
         text = one_line(details.problem)

@@ -18,6 +18,7 @@ from raftkv.cli.results import (
     ClusterReleases,
     Configuration,
     Done,
+    Element,
     Existence,
     Found,
     HeldLocks,
@@ -25,6 +26,7 @@ from raftkv.cli.results import (
     Missing,
     MoveHealth,
     ReplicaHealth,
+    Summary,
     Transactions,
     WatchEvent,
     count,
@@ -310,6 +312,66 @@ def _ok_object(result: Done | Missing) -> Mapping[str, Any]:
 
 OK_OR_MISSING = Forms(plain=lambda result: [] if isinstance(result, Missing) else ["OK"], json=_ok_object)
 """How Expire and Persist print that it is done. For a missing key they print nothing."""
+
+
+def json_score(score: float) -> float | str:
+    """Return a score as a JSON value. JSON has no infinite numbers, so they are the strings "inf" and "-inf"."""
+    return score if math.isfinite(score) else str(score)
+
+
+def _member_json(member: Any) -> Any:
+    if isinstance(member, list):
+        return [_member_json(item) for item in member]
+    if isinstance(member, bytes):
+        return json_bytes(member)
+    return json_score(member) if isinstance(member, float) else member
+
+
+def _contents_object(part: Summary | Element | Missing) -> Mapping[str, Any]:
+    if isinstance(part, Missing):
+        return {"key": json_bytes(part.key), "type": None}
+    if isinstance(part, Summary):
+        key = json_bytes(part.key)
+        return {"key": key, "type": part.type_name, "length": part.length, "ttl_s": part.ttl_s, "version": part.version}
+    return {name: _member_json(member) for name, member in part.items()}
+
+
+def _columns(element: Element) -> list[bytes]:
+    columns: list[bytes] = []
+    for member in element.values():
+        if isinstance(member, list):
+            columns += [item for pair in member for item in pair]
+        else:
+            columns.append(member if isinstance(member, bytes) else str(member).removesuffix(".0").encode())
+    return columns
+
+
+def _contents_line(part: Summary | Element | Missing) -> Shown:
+    if isinstance(part, Missing):
+        return []
+    if isinstance(part, Summary):
+        return [f"{part.type_name}\t{part.length}\t{_lifetime_line(Lifetime(part.key, part.ttl_s))[0]}"]
+    return [b"\t".join(map(escape_exactly, _columns(part)))]
+
+
+def _contents_rows(part: Summary | Element | Missing) -> Shown:
+    if isinstance(part, Missing):
+        return []
+    if isinstance(part, Summary):
+        length = count(part.length, "byte" if part.type_name == "string" else "element")
+        return [f"{part.type_name}, {length}, {'no TTL' if part.ttl_s is None else f'TTL {math.ceil(part.ttl_s)} s'}"]
+    first, *rest = _columns(part)
+    if "fields" in part:
+        return [first.decode(), *(_pair_row(b"  " + field, value) for field, value in part["fields"])]
+    if "index" in part:
+        return [f"{first.decode():>4}  {_cell(rest[0], LINE_END)}"]
+    if rest:
+        return [_pair_row(first, rest[0])]
+    return _value_lines(first) if "value" in part else [_cell(first, LINE_END)]
+
+
+CONTENTS = Forms(plain=_contents_line, json=_contents_object, table=_contents_rows)
+"""How Show prints the summary of a key, and then each element."""
 
 
 def _event_object(event: WatchEvent) -> Mapping[str, Any]:

@@ -106,9 +106,24 @@ class Pairs(Outcome):
 
 @dataclass(frozen=True, slots=True)
 class Lines(Outcome):
-    """What Export returns: lines for a file, as they arrive."""
+    """What Export and Show return, as it arrives: lines for a file, or a `Summary` and each `Element`."""
 
-    lines: AsyncIterator[bytes]
+    lines: AsyncIterator[Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """What Show prints first. `length` is the number of elements, or of a string's bytes."""
+
+    key: bytes
+    type_name: str
+    length: int
+    ttl_s: float | None
+    version: int
+
+
+Element = Mapping[str, Any]
+"""An element that Show prints. Its members depend on the type: index, field, value, member, score, id, fields."""
 
 
 Emit = Callable[[Sequence[Any]], Awaitable[None]]

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     import ssl
 
     from raftkv.backup.requests import BackupClient
+    from raftkv.client.collections import Collections
     from raftkv.client.losses import Forecast
     from raftkv.client.members import MemberChange
     from raftkv.client.recipes.kept_key import KeptKey
@@ -98,6 +99,7 @@ class KvClient(Protocol):
         limit: int | None = None,
         start: bytes | None = None,
         end: bytes | None = None,
+        skipped: Callable[[bytes], object] | None = None,
     ) -> AsyncIterator[tuple[bytes, Any]]: ...
     async def incr(self, key: bytes, by: int = 1) -> int: ...
     async def count(self, prefix: bytes = b"", *, progress: Callable[[int], object] | None = None) -> int: ...
@@ -144,6 +146,7 @@ class Connector(Protocol):
     """Makes the clients with which a session talks to the servers. Tests use one of their own."""
 
     def kv(self, controllers: Sequence[str], timeout_s: float) -> KvClient: ...
+    def collections(self, kv: Any) -> Collections: ...
     def controllers(self, controllers: Sequence[str], timeout_s: float) -> ControllersClient: ...
     def backups(self, controllers: Sequence[str], timeout_s: float) -> BackupClient: ...
     def replace_secret(self, user: str, secret: str) -> bool: ...
@@ -161,6 +164,12 @@ class SdkConnector:
         from raftkv.client.kv import RaftKV
 
         return RaftKV(controllers, timeout_s=timeout_s, **self._arguments)
+
+    def collections(self, kv: Any) -> Collections:
+        """Return a client for keys of any type, which shares the connections of `kv`."""
+        from raftkv.client.collections import Collections
+
+        return Collections(kv)
 
     def controllers(self, controllers: Sequence[str], timeout_s: float) -> ControllersClient:
         """Return a client of the controllers."""
@@ -238,6 +247,15 @@ class Session:
         if timeout_s not in self._kv:
             self._kv[timeout_s] = self._connector.kv(self._addresses(), timeout_s)
         return self._kv[timeout_s]
+
+    def collections(self, options: Mapping[str, Any]) -> Collections:
+        """Return the client for keys of any type that belongs to `kv(options)`."""
+        return self._connector.collections(self.kv(options))
+
+    async def look_up(self, options: Mapping[str, Any], key: bytes, txn: Any = None) -> VersionedValue | None:
+        """Read a key of any type, in the transaction `txn` or else in the open one, if any."""
+        txn = txn or self.open_transaction(options)
+        return await self.collections(options).get(key, txn)
 
     def controllers(self, options: Mapping[str, Any]) -> ControllersClient:
         """Return the client of the controllers for a call with these `options`.

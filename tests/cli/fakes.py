@@ -116,7 +116,7 @@ class FakeKv:
         return self._store(key, new)
 
     async def scan(
-        self, prefix=b"", *, after=None, limit=None, start=None, end=None
+        self, prefix=b"", *, after=None, limit=None, start=None, end=None, skipped=None
     ) -> AsyncIterator[tuple[bytes, Any]]:
         await self._enter("scan", prefix)
         keys = sorted(key for key in self.data if key.startswith(prefix) and (after is None or key > after))
@@ -170,6 +170,23 @@ class FakeKv:
 
     async def close(self) -> None:
         self.closed = True
+
+
+class FakeCollections:
+    """The typed reads of a store that has only strings."""
+
+    def __init__(self, kv: FakeKv) -> None:
+        self._kv = kv
+
+    async def are_supported(self) -> bool:
+        return False
+
+    async def get(self, key: bytes, txn: FakeTransaction | None = None) -> FakeValue | None:
+        return await (txn or self._kv).get(key)
+
+    async def scan(self, prefix: bytes, *, keys_only: bool = False, **bounds: Any) -> AsyncIterator[list[Any]]:
+        async for pair in self._kv.scan(prefix, **bounds):
+            yield [pair]
 
 
 class FakeTransaction:
@@ -334,6 +351,9 @@ class Fakes:
     def kv(self, controllers: Sequence[str], timeout_s: float) -> FakeKv:
         self.timeouts_s.append(timeout_s)
         return self.kv_client
+
+    def collections(self, kv: FakeKv) -> FakeCollections:
+        return FakeCollections(kv)
 
     def controllers(self, controllers: Sequence[str], timeout_s: float) -> FakeControllers:
         self.timeouts_s.append(timeout_s)

@@ -20,6 +20,7 @@ from raftkv.cli.oneshot import complaint
 from raftkv.cli.programs import command_table
 from raftkv.cli.session import Session, Settings
 from raftkv.cli.words import split_words
+from raftkv.client.collections import Collections
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.machines.shard_map import ShardMap
@@ -62,6 +63,9 @@ class Connector:
 
     def kv(self, controllers: Sequence[str], timeout_s: float) -> RaftKV:
         return RaftKV(controllers, timeout_s=timeout_s, rng=random.Random(1))
+
+    def collections(self, kv: RaftKV) -> Collections:
+        return Collections(kv)
 
     def controllers(self, controllers: Sequence[str], timeout_s: float) -> Controllers:
         return Controllers(controllers, timeout_s=timeout_s, rng=random.Random(1))

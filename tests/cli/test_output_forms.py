@@ -41,6 +41,7 @@ KV_LINES = (
     "append greeting !", "delete greeting", "delete nope", "cas greeting hello bye", "cas greeting no bye",
     "scan", "scan b", "scan nope", "scan --limit 1 -o json",
     "export", "export nope", "export --format tsv", "export --format jsonl", "export -o json",
+    "show greeting", "show binary", "show nope",
     "import pairs", "import no-such-file",
     "begin", "commit", "abort", "lock greeting new",
     f"txn status {'0' * 31}1", f"txn resolve {'0' * 31}1", "txn status x",

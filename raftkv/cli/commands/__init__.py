@@ -1,13 +1,14 @@
 """The commands of `raftkv-kv` and `raftkv-ctl`: their handlers and their command table entries.
 
     kv                 Get, Put, Delete and the other commands on individual keys
+    showing            Show, which prints a key of any type
     ranges             Scan, Count, Delete --prefix
     watch              Watch; watch_events implements it, with watch_program (COMMAND) and watch_state (--state)
     expiry             Ttl, Expire, Persist
     transaction        Begin, Commit, Abort, Txn
     locks              Lock, Elect and Keep; holding implements them
     importing          Import; exporting has Export, and progress the progress bar
-    bulk_writes        Import's key and line counts, on top of the SDK's `BatchWriter`
+    bulk_writes        Import's key and line counts, on top of the SDK's `BatchWriter`; rebuilds collections
     ctl                Join, Leave, Move, Query and the other administrative commands
     arrival            waits for shard migrations to finish
     join_check         validates the addresses of a Join before it is sent

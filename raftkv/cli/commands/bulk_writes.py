@@ -3,21 +3,31 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
+from itertools import chain
+from typing import TYPE_CHECKING, Any
 
-from raftkv.cli.files.records import Record
+from raftkv.cli.files.records import Part, Record
 from raftkv.client.batches import BatchWriter
+from raftkv.client.tasks import gather_ordered
+from raftkv.machines.collections import operations as op
+from raftkv.machines.collections.copying import operations_adding
+from raftkv.protocol.errors import BadRequest, TooLarge
+from raftkv.protocol.limits import NUMBER_MAX
 
 if TYPE_CHECKING:
     from raftkv.cli.session import KvClient, TransactionClient
+    from raftkv.client.collections import Collections
+
+COLLECTIONS_AT_ONCE = 32
 
 
 class BulkWrites(BatchWriter[Record]):
     """Stores records. So far there were `new` keys, and `replaced` values. The first `lines` lines are skipped."""
 
-    def __init__(self, client: KvClient, shards: int, lines: int) -> None:
+    def __init__(self, client: KvClient, collections: Collections, shards: int, lines: int) -> None:
         super().__init__(self._store_records, shards)
         self.new = self.replaced = 0
+        self.collections = collections
         self._client = client
         self._skipped = lines
         self._refused: dict[int, int] = {}
@@ -34,20 +44,61 @@ class BulkWrites(BatchWriter[Record]):
         return self._refused.get(self.first_record.line, self.first_record.line)
 
     async def _store_records(self, records: list[Record]) -> None:
-        keys = {record.key for record in records}
-        there = await self._client.existing(keys)
+        begun = [record.key for record in records if not record.is_continuation]
+        there = await self._client.existing(set(begun))
+        strings = [record for record in records if record.part is None]
+        parts: dict[bytes, list[Record]] = {}
+        for record in records:
+            if record.part is None:
+                parts.pop(record.key, None)  # the string comes later in the file, but is stored first
+            else:
+                parts.setdefault(record.key, []).append(record)
 
         async def put_all(txn: TransactionClient) -> None:
-            for record in records:
+            for record in strings:
                 assert record.value is not None
-                ttl_s = None if record.expires_ms is None else max(0.001, record.expires_ms / 1000 - time.time())
                 try:
-                    await txn.put(record.key, record.value, ttl_s=ttl_s)
+                    await txn.put(record.key, record.value, ttl_s=_ttl_s(record))
                 except Exception:
                     self._refused[records[0].line] = record.line
                     raise
 
-        await self._client.run_transaction(put_all)
-        new = len(keys - there)
+        async def build(of_one_key: list[Record]) -> None:
+            for record in of_one_key:
+                assert record.part is not None
+                try:
+                    await self._store_part(record, record.part)
+                except Exception:
+                    self._refused[records[0].line] = record.line
+                    raise
+
+        if strings:
+            await self._client.run_transaction(put_all)
+        await gather_ordered((build(of_one_key) for of_one_key in parts.values()), COLLECTIONS_AT_ONCE)
+        new = len(set(begun) - there)
         self.new += new
-        self.replaced += len(records) - new
+        self.replaced += len(begun) - new
+
+    async def _store_part(self, record: Record, part: Part) -> None:
+        """Add the elements. The first part atomically replaces the key, so a repeated import duplicates nothing."""
+        chunk: list[Any] = part.elements if part.kind == op.STREAM else list(chain.from_iterable(part.elements))
+        if part.last_id is not None and part.end == part.length:
+            chunk = [*chunk, [part.last_id, None]]
+        operations = ([] if part.offset else [[op.DELETE]]) + operations_adding(part.kind, chunk)
+        if (ttl_s := _ttl_s(record)) is not None:  # with every part: the key may have expired since the last one
+            operations.append([op.EXPIRE, min(round(ttl_s * 1000), NUMBER_MAX)])
+        try:
+            replies = await self.collections.operate(record.key, operations)
+        except TooLarge:
+            half = len(part.elements) // 2
+            if not half:
+                raise
+            await self._store_part(record, part._replace(elements=part.elements[:half]))
+            await self._store_part(record, part._replace(offset=part.offset + half, elements=part.elements[half:]))
+            return
+        if any(type(reply) is str for reply in replies):
+            raise BadRequest("another client has written the key during its import")
+
+
+def _ttl_s(record: Record) -> float | None:
+    return None if record.expires_ms is None else max(0.001, record.expires_ms / 1000 - time.time())

@@ -36,8 +36,7 @@ async def in_one_transaction(
 async def ttl(session: Session, call: Call) -> Result:
     """Return how long a key still lives."""
     (key,) = call.words
-    txn = session.open_transaction(call.options)
-    found = await (session.kv(call.options) if txn is None else txn).get(key)
+    found = await session.look_up(call.options, key)
     return Missing(key) if found is None else Lifetime(key, found.ttl_s)
 
 
@@ -57,6 +56,7 @@ async def persist(session: Session, call: Call) -> Result:
 
 
 async def _expire(session: Session, call: Call, key: bytes, ttl_s: float | None) -> Result:
+    from raftkv.client.values import Collection
     from raftkv.protocol.errors import BadRequest, VersionMismatch
 
     if session.open_transaction(call.options) is None:
@@ -67,11 +67,14 @@ async def _expire(session: Session, call: Call, key: bytes, ttl_s: float | None)
         except BadRequest:
             pass  # a group below level 1 doesn't have this command: there the value is written again
 
-    async def write_again(txn: TransactionClient) -> Result:
-        found = await txn.get(key)
+    async def write_again(txn: Any) -> Result:
+        found = await session.look_up(call.options, key, txn)
         if found is None:
             return Missing(key)
-        await txn.put(key, found.value, ttl_s=ttl_s)
+        if isinstance(found, Collection):
+            session.collections(call.options).expire(txn, key, found, ttl_s)
+        else:
+            await txn.put(key, found.value, ttl_s=ttl_s)
         return Done()
 
     return await in_one_transaction(session, call, write_again)

@@ -2,7 +2,8 @@
 
 Nothing is stored until the start of the file has been parsed successfully. An import stops at the first line that can't
 be read or written, and reports how many leading lines are stored. The user can resume after those lines, or start over,
-since each line just stores its value again. Every skipped record is reported with its line number.
+since each line just stores its value again; the lines of a collection count as stored only together. Every skipped
+record is reported with its line number.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from raftkv.cli.commands.bulk_writes import BulkWrites
 from raftkv.cli.commands.progress import Show, progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.files.encodings import check_encoding
+from raftkv.cli.files.json_collections import summary_of
 from raftkv.cli.files.pair_file import PairFile
 from raftkv.cli.files.recognition import FORMATS, Stated
 from raftkv.cli.files.records import Misread, Record, Unreadable
@@ -40,6 +42,11 @@ STDIN = 0
 PATH_MAX = 4096
 PAUSE_S = 0.01
 """If nothing more of the file has arrived by then, what has arrived is stored meanwhile."""
+NEEDS_UPGRADE = "collections need cluster version (level) 2: run `raftkv-ctl Upgrade` first"
+
+
+class Unsupported(Unreadable):
+    """A line has a collection, which the cluster version doesn't allow."""
 
 
 class Import:
@@ -57,11 +64,13 @@ class Import:
         """Store the pairs of the file, which is open.
 
         Raises Unreadable for a line that is no pair, the SDK's error for the first line that can't be written, OSError
-        if the file can't be read, and UsageError if the file ends before the line of --from-line.
+        if the file can't be read, UsageError if the file ends before the line of --from-line, and Unsupported.
         """
         try:
             while (records := await self._more()) is not None:
                 for record in filter(self.remarks.admit, records):
+                    if record.part is not None and not await self.writes.collections.are_supported():
+                        raise Unsupported(NEEDS_UPGRADE, record.line)
                     self.has_begun = True
                     await self.writes.add(record, record.key, record.size_bytes)
                 self.writes.settle()
@@ -108,7 +117,7 @@ async def import_file(session: Session, call: Call) -> Result:
     from_line = call.options.get("from_line", 1)
     async with _opened(session, call) as (file, remarks):
         with progress(str(call), file.size_bytes, counted=False) as show:
-            writes = BulkWrites(client, await client.shard_count(), from_line - 1)
+            writes = BulkWrites(client, session.collections(call.options), await client.shard_count(), from_line - 1)
             run = Import(file, writes, remarks, from_line, show)
             try:
                 await run.run()
@@ -131,9 +140,9 @@ async def _first_pairs(session: Session, call: Call) -> AsyncIterator[tuple[byte
             while (records := await file.more()) is not None:
                 for record in filter(remarks.admit, records):
                     assert record.value is not None
-                    number += 1
-                    if number <= SHOWN_PAIRS:
-                        yield record.key, record.value
+                    number += not record.is_continuation
+                    if number <= SHOWN_PAIRS and not record.is_continuation:
+                        yield record.key, record.value if record.part is None else summary_of(record.part).encode()
         except (Unreadable, OSError) as error:
             raise _unreadable(call, error, f"there are {count(number, 'pair')} before it") from None
     note(f"{session.settings.program}: {call}: {count(number, 'pair')}; nothing was stored")
@@ -214,7 +223,7 @@ def _unreadable(call: Call, error: Unreadable | OSError, rest: str) -> LocalFail
     if isinstance(error, OSError):
         return LocalFailure(f"{call}: can't read the file: {error.strerror}; {rest}")
     where = f"{call}: line {error.line}" if error.line else str(call)
-    return LocalFailure(f"{where}: {error}; {rest}", ExitCode.USAGE)
+    return LocalFailure(f"{where}: {error}; {rest}", ExitCode.REFUSED if type(error) is Unsupported else ExitCode.USAGE)
 
 
 def _go_on(run: Import) -> str:
@@ -302,7 +311,7 @@ IMPORT = Command(
     "JSON lines, and a JSON object or array, optionally compressed with gzip or zstd. Import reports the detected\n"
     "format, refuses an ambiguous file, and reports each skipped record with its line number. Existing keys are\n"
     "overwritten, in file order. If Import stops early, it prints how to resume. Importing a line again is safe\n"
-    "unless another client has written that key since.",
+    "unless another client has written that key since. Collections need cluster version (level) 2.",
     ("Import pairs.tsv", "Import users.csv --key id --value email", "Import dump.jsonl.gz --dry-run", "Import -"),
     writes=True,
     in_transaction=InTransaction.REFUSED,

@@ -12,6 +12,7 @@ from raftkv.cli.commands.exporting import EXPORT
 from raftkv.cli.commands.importing import IMPORT
 from raftkv.cli.commands.locks import LOCK_COMMANDS
 from raftkv.cli.commands.ranges import PREFIX_OPTIONS, RANGE_COMMANDS, delete_prefix
+from raftkv.cli.commands.showing import SHOW
 from raftkv.cli.commands.transaction import TRANSACTION_COMMANDS
 from raftkv.cli.commands.watch import WATCH
 from raftkv.cli.exit_codes import UsageError
@@ -42,7 +43,7 @@ async def put(session: Session, call: Call) -> Result:
     if keeps_ttl and if_version is None:
 
         async def replace(txn: TransactionClient) -> Result:
-            await txn.put(key, value, **expiry_of(await txn.get(key)))
+            await txn.put(key, value, **expiry_of(await session.look_up(call.options, key, txn)))
             return Done()
 
         return await in_one_transaction(session, call, replace)
@@ -51,7 +52,7 @@ async def put(session: Session, call: Call) -> Result:
         return Done()
     client = session.kv(call.options)
     if keeps_ttl:  # what is found counts only if it has the expected version, and that the server checks
-        expiry = expiry_of(await client.get(key))
+        expiry = expiry_of(await session.look_up(call.options, key))
         return Done({"version": await client.put(key, value, if_version=if_version, **expiry)})
     return Done({"version": await client.put(key, value, if_version=if_version, ttl_s=ttl_s)})
 
@@ -88,13 +89,12 @@ def _parts(keys: Sequence[bytes]) -> list[Sequence[bytes]]:
 
 async def exists(session: Session, call: Call) -> Result:
     """Return how many of the keys exist."""
-    found = 0
-    if len(call.words) == 1:
-        found = int(isinstance(await _value(session, call, call.words[0]), Found))
-    else:
-        async for value in _values(session, call):
-            found += isinstance(value, Found)
-    return Existence(found, len(call.words))
+    from raftkv.client.tasks import gather_ordered
+
+    async def is_there(key: bytes) -> bool:
+        return await session.look_up(call.options, key) is not None
+
+    return Existence(sum(await gather_ordered((is_there(key) for key in call.words), KEYS_AT_ONCE)), len(call.words))
 
 
 async def append(session: Session, call: Call) -> Result:
@@ -210,7 +210,7 @@ COMMANDS = (
         (Option(("--for-update",), "in a transaction: lock the key first, as Lock does", variable=False),),
         "For a missing key, prints nothing and exits with code 4. `-o json` also shows the version (0 if the open\n"
         "transaction wrote the value). With several keys, prints one KEY<TAB>VALUE line per existing key, as Scan\n"
-        "does. Outside a transaction, reading several keys is not atomic.",
+        "does. Outside a transaction, reading several keys is not atomic. For a collection, use Show.",
         ("Get greeting", "Get greeting -o json", "Get user:1 user:2", "Get account --for-update"),
         pipelines=True,
         forms=VALUE,
@@ -218,6 +218,7 @@ COMMANDS = (
         in_transaction=InTransaction.PART,
         topic="Keys",
     ),
+    SHOW,
     Command(
         "Exists",
         "print how many of the KEYs exist",

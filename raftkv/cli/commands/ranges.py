@@ -6,7 +6,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.command_table import (
     Argument,
@@ -37,22 +37,32 @@ async def scan(session: Session, call: Call) -> Result:
     """Return the keys that begin with PREFIX, and their values, in key order."""
     prefix = call.words[0] if call.words else b""
     option = call.options.get
-    pairs = session.kv(call.options).scan(prefix, limit=option("limit"), start=option("from"), end=option("to"))
-    if "from" not in call.options and "to" not in call.options:  # either may be why nothing is found
-        pairs = _hinting(session, prefix, pairs)
+    bounds: dict[str, Any] = {"limit": option("limit"), "start": option("from"), "end": option("to")}
+    skipped = 0
+
+    def skip(key: bytes) -> None:
+        nonlocal skipped
+        skipped += 1
+
+    async def noting(pairs: AsyncIterator[Pair]) -> AsyncIterator[Pair]:
+        is_empty = True
+        async for pair in pairs:
+            is_empty = False
+            yield pair
+        if skipped:
+            advice = "`Scan --keys` lists keys of all types, and `Show KEY` prints one"
+            note(f"{session.settings.program}: {call}: skipped {count(skipped, 'collection')}; {advice}")
+        elif is_empty and "from" not in call.options and "to" not in call.options:  # either may be why
+            hint_at_glob(session, prefix)
+
+    if option("keys"):
+        batches = session.collections(call.options).scan(prefix, keys_only=True, **bounds)
+        pairs = noting(pair async for batch in batches for pair in batch)
+    else:
+        pairs = noting(session.kv(call.options).scan(prefix, skipped=skip, **bounds))
     if call.options.get("format"):
         return Lines(_as_text(pairs, only_keys=call.options.get("keys", False)))
     return Pairs((key, found.value) async for key, found in pairs)
-
-
-async def _hinting(session: Session, prefix: bytes, pairs: AsyncIterator[Pair]) -> AsyncIterator[Pair]:
-    """Yield `pairs`, and call `hint_at_glob` if there are none."""
-    is_empty = True
-    async for pair in pairs:
-        is_empty = False
-        yield pair
-    if is_empty:
-        hint_at_glob(session, prefix)
 
 
 def hint_at_glob(session: Session, prefix: bytes, *, suggest: bool = True) -> None:
@@ -186,12 +196,13 @@ RANGE_COMMANDS = (
                 choices=("text",),
                 forms=LINES,
             ),
-            Option(("--keys",), "print only the keys", variable=False, forms=KEYS),
+            Option(("--keys",), "print only the keys, including those of collections", variable=False, forms=KEYS),
             Option(("--from",), "start of the key range (inclusive)", parse_bytes, "KEY", variable=False),
             Option(("--to",), "end of the key range (exclusive)", parse_bytes, "KEY", variable=False),
         ),
         "Streams one KEY<TAB>VALUE line per key, in key order across all shards. Bytes outside printable ASCII are\n"
-        "escaped as \\xHH; `--format text` and `-o json` are lossless.\n"
+        "escaped as \\xHH; `--format text` and `-o json` are lossless. Collections are skipped, and counted on\n"
+        "standard error.\n"
         "Each shard is read linearizably, but the scan is not a consistent snapshot.",
         ("Scan user: --limit 10", "Scan --keys --from user:100 --to user:200", "Scan -o json"),
         forms=PAIRS,
@@ -203,7 +214,7 @@ RANGE_COMMANDS = (
         "print how many keys begin with PREFIX",
         count_keys,
         (_PREFIX,),
-        details="Scans the keys without their values. The count is not atomic.",
+        details="Scans the keys without their values. A collection is one key. The count is not atomic.",
         examples=("Count", "Count user:"),
         forms=one_line_of("{count}"),
         in_transaction=InTransaction.REFUSED,

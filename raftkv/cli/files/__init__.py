@@ -1,17 +1,18 @@
 """File formats for key-value pairs, which Import reads and Export writes.
 
-    records        `Record`, a parsed key-value pair, and `Unreadable`, a parse error
-    remarks        reports skipped records
-    dialects       RaftKV's line formats: `tsv`, `text`, and the output of Scan
-    json_pairs     JSON Lines, an array of objects, or a single object
-    stores         etcd and Consul exports
-    tables         CSV and other delimited formats: separators, quotes, headers, columns
-    recognition    format detection
-    escapes        detects whether backslashes in a tab-separated file are escapes
-    compression    gzip and zstd
-    encodings      transcoding to UTF-8
-    content        the decompressed and decoded text of a file or pipe
-    pair_file      the file reader that combines these modules
+    records           `Record`, a parsed key-value pair, and `Unreadable`, a parse error
+    remarks           reports skipped records
+    dialects          RaftKV's line formats: `tsv`, `text`, and the output of Scan
+    json_pairs        JSON Lines, an array of objects, or a single object
+    json_collections  the JSON lines of hashes, lists, sets, sorted sets and streams
+    stores            etcd and Consul exports
+    tables            CSV and other delimited formats: separators, quotes, headers, columns
+    recognition       format detection
+    escapes           detects whether backslashes in a tab-separated file are escapes
+    compression       gzip and zstd
+    encodings         transcoding to UTF-8
+    content           the decompressed and decoded text of a file or pipe
+    pair_file         the file reader that combines these modules
 
 Every input record is either stored or reported as skipped with its line number; otherwise the file is rejected.
 Only `content` and `pair_file` do I/O, and no module here contacts a server.

@@ -1,7 +1,8 @@
 """Key-value pairs in JSON: a sequence of objects, an array of objects, or one object with a member for each key.
 
 Export and `-o json` write JSON Lines: `{"key": …, "value": …}`. UTF-8 data is a string, and other data is
-`{"b64": "…"}`. `expires_unix_ms` is the expiry time. Other members are ignored.
+`{"b64": "…"}`. `expires_unix_ms` is the expiry time. Other members are ignored. `json_collections` describes the
+lines of collections.
 
 Numbers, booleans, arrays and objects in other programs' files are stored as their JSON source text. Null means that
 there is no value. `stores` decodes the exports of other key-value stores.
@@ -18,13 +19,12 @@ from collections.abc import Callable, Generator, Iterator
 from enum import Enum
 from typing import Any
 
-from raftkv.cli.files.records import NO_VALUE, Record, Unreadable
+from raftkv.cli.files.json_collections import Continuity, is_collection, part_in
+from raftkv.cli.files.records import EXPIRES, NO_VALUE, Part, Record, Unreadable
 from raftkv.cli.files.stores import STORES
 from raftkv.cli.forms import json_bytes
 from raftkv.cli.lines import LINE_BYTES_MAX
 from raftkv.cli.words import show_word
-
-EXPIRES = "expires_unix_ms"
 
 
 class Shape(Enum):
@@ -98,6 +98,7 @@ class JsonRecords:
         self._at = 0
         self._passed = 0  # characters before the present text
         self._is_last = False
+        self._continuity = Continuity()
         self._steps = self._document(shape)
 
     def feed(self, text: bytes) -> Iterator[Record]:
@@ -118,7 +119,8 @@ class JsonRecords:
                 if record is None:
                     return
                 if record.line >= self._from_line:
-                    yield record
+                    yield self._continuity.check(record)
+            self._continuity.end(self.line)
         except Unreadable as error:
             error.line = error.line or self.line
             raise
@@ -167,10 +169,16 @@ class JsonRecords:
         line = self.line
         found, text = yield from self._value()
         try:
-            key, value, expires_ms, remark = self._pair_in(found, text)
+            if self._names == ("key", "value") and self._store is None and is_collection(found):
+                key = _bytes_of(found["key"], dict(_members(text))["key"], '"key"', is_key=True)
+                assert key is not None
+                record = self._record(line, key, b"", len(text), _expiry_in(found, text), part=part_in(found))
+            else:
+                key, value, expires_ms, remark = self._pair_in(found, text)
+                record = self._record(line, key, value, len(text), expires_ms, remark)
         except Unreadable as error:
             raise Unreadable(str(error), line) from None
-        yield self._record(line, key, value, len(text), expires_ms, remark)
+        yield record
 
     def _member(self) -> Iterator[Record | None]:
         """Read a member that is one pair."""
@@ -278,27 +286,38 @@ class JsonRecords:
             value = _bytes_of(value, texts[value_name], f'"{value_name}"')
         else:
             key, value = _encoded(key, f'"{key_name}"'), _encoded(value, f'"{value_name}"')
-        if EXPIRES not in found:
-            return key, value, None, ""
-        expires = dict(_members(text))[EXPIRES]
-        if not expires.isdecimal() or len(expires) > 18:
-            raise Unreadable(f'"{EXPIRES}" is not a time in milliseconds: {expires[:40]}')
-        return key, value, int(expires), ""
+        return key, value, _expiry_in(found, text), ""
 
     def _record(
-        self, line: int, key: bytes, value: bytes | None, size: int, expires_ms: int | None = None, remark: str = ""
+        self,
+        line: int,
+        key: bytes,
+        value: bytes | None,
+        size: int,
+        expires_ms: int | None = None,
+        remark: str = "",
+        part: Part | None = None,
     ) -> Record:
         ends = _LINE_ENDS.match(self._text, self._at)
         is_over = ends is not None and (self._is_last or ends[0].endswith("\n"))
         lines_read = self.line if is_over else line - 1
         remark = remark or (NO_VALUE if value is None else "")
-        return Record(key, value, line, lines_read, size, self._passed + self._at, expires_ms, remark)
+        return Record(key, value, line, lines_read, size, self._passed + self._at, expires_ms, remark, part)
 
     def _error(self, why: str) -> Unreadable:
         near = self._text[self._at : self._at + 40].partition("\n")[0]
         if near.startswith(("#", "//")):
             return Unreadable(f"JSON has no comments: remove {near!r}", self.line)
         return Unreadable(f"invalid JSON: {why}" + (f" at {near!r}" if near else ""), self.line)
+
+
+def _expiry_in(found: dict[str, Any], text: str) -> int | None:
+    if EXPIRES not in found:
+        return None
+    expires = dict(_members(text))[EXPIRES]
+    if not expires.isdecimal() or len(expires) > 18:
+        raise Unreadable(f'"{EXPIRES}" is not a time in milliseconds: {expires[:40]}')
+    return int(expires)
 
 
 def _members(text: str) -> Iterator[tuple[str, str]]:

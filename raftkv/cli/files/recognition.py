@@ -11,10 +11,11 @@ from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from raftkv.cli.files.dialects import DECODERS, LineRecords, begins_text, has_expiry
 from raftkv.cli.files.escapes import Escapes
+from raftkv.cli.files.json_collections import is_collection
 from raftkv.cli.files.json_pairs import JsonRecords, Shape, first_objects
 from raftkv.cli.files.records import Misread, RecordReader, Unreadable, excerpt
 from raftkv.cli.files.stores import STORES, store_of
@@ -82,7 +83,11 @@ def is_recognisable(text: bytes, stated: Stated) -> bool:
     if stated.form or stated.is_table or not _begins_json(text):
         return True
     objects, _ = first_objects(text.decode("utf-8", "replace"), 2)
-    return len(objects) == 2 or any({"key", "value"} <= found.keys() for found in objects)
+    return len(objects) == 2 or any(map(_is_record, objects))
+
+
+def _is_record(found: dict[str, Any]) -> bool:
+    return {"key", "value"} <= found.keys() or is_collection(found)
 
 
 def needs_more_rows(part: FirstPart, stated: Stated, from_line: int = 1) -> bool:
@@ -325,7 +330,7 @@ def _json_reader(part: FirstPart, stated: Stated, from_line: int) -> tuple[JsonR
         shape = Shape.OBJECTS if part.is_whole or "\n{" in text else Shape.MEMBERS
     else:
         is_one = len(objects) == 1 and not rest and part.is_whole
-        shape = Shape.MEMBERS if is_one and not {"key", "value"} <= objects[0].keys() else Shape.OBJECTS
+        shape = Shape.MEMBERS if is_one and not _is_record(objects[0]) else Shape.OBJECTS
     reader = JsonRecords(shape, stated.key or "key", stated.value or "value", from_line, store)
     if store:
         plain = "jsonl" if shape is Shape.OBJECTS else "json"

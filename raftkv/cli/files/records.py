@@ -3,11 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from raftkv.cli.forms import printable
 
+EXPIRES = "expires_unix_ms"
 NO_VALUE = "skipped: the value is null"
+
+
+class Part(NamedTuple):
+    """The elements from `offset` on of a collection that has `length` of them. `kind` is its type.
+
+    Each element is a flat list, or for a stream an entry, as in the chunks of `machines/collections/copying.py`.
+    """
+
+    kind: int
+    length: int
+    offset: int
+    elements: list[list[Any]]
+    last_id: bytes | None = None
+
+    @property
+    def end(self) -> int:
+        return self.offset + len(self.elements)
 
 
 class Record(NamedTuple):
@@ -16,6 +34,7 @@ class Record(NamedTuple):
     The record begins on `line`, and with it everything is read that stands on the lines up to `lines_read`. `end` is
     about how many bytes of text have been read by then. `expires_ms` is when the pair expires, in Unix time, or None.
     A `remark` is reported to the user with the line number. If `value` is None nothing is stored, and it says why.
+    The record of a collection has a `part`, and an empty `value`.
     """
 
     key: bytes
@@ -26,6 +45,12 @@ class Record(NamedTuple):
     end: int
     expires_ms: int | None = None
     remark: str = ""
+    part: Part | None = None
+
+    @property
+    def is_continuation(self) -> bool:
+        """Whether it adds to the collection of the previous record, instead of replacing its key."""
+        return self.part is not None and self.part.offset > 0
 
 
 class Unreadable(Exception):

@@ -24,7 +24,7 @@ class Remarks:
     def admit(self, record: Record) -> bool:
         """Note a record's remark, and return whether the record is to be stored."""
         if record.value is not None and record.expires_ms is not None and record.expires_ms <= time.time() * 1000:
-            self.expired += 1
+            self.expired += not record.is_continuation
             self._add("skipped: the key has expired", record.line)
             return False
         if record.remark:

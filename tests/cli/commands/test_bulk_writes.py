@@ -9,7 +9,7 @@ import pytest
 from raftkv.cli.commands.bulk_writes import BulkWrites
 from raftkv.cli.files.records import Record
 from raftkv.client import batches
-from tests.cli.fakes import FakeKv
+from tests.cli.fakes import FakeCollections, FakeKv
 
 
 def record(number: int, size_bytes: int = 10) -> Record:
@@ -26,7 +26,7 @@ def test_it_waits_while_too_much_is_under_way(name: str, size_bytes: int, monkey
 
     async def run() -> None:
         client = FakeKv(gates={b"k0": asyncio.Event()})
-        writes = BulkWrites(client, 4, 0)
+        writes = BulkWrites(client, FakeCollections(client), 4, 0)
         taken = 0
 
         async def add_all() -> None:
@@ -53,7 +53,7 @@ def test_new_keys_and_replaced_values() -> None:
     async def run() -> None:
         client = FakeKv()
         await client.put(b"k1", b"old")
-        writes = BulkWrites(client, 4, 0)
+        writes = BulkWrites(client, FakeCollections(client), 4, 0)
         for number in (0, 1, 2, 2):
             await add(writes, record(number))
         await writes.finish()
