@@ -6,6 +6,7 @@ Talking to the cluster:
     instant     takes a consistent snapshot: a write barrier on all groups, and a checkpoint of each
     fetching    downloads the checkpoint files
     restoring   a full restore into an empty cluster, or a partial one into a live cluster
+    rebuilding  restores collections into a live cluster
     outcomes    asks a live cluster how the transactions ended that a backup leaves undecided
     throttle    the rate limiter for backups and restores
 
@@ -16,6 +17,7 @@ Files:
     directory   incremental backups in a directory, which share unchanged files
     stream      one backup as a tar stream
     contents    reads every key once from the checkpoints, keeping transactions atomic
+    at_rest     reads one shard, with its committed transactions applied and its receipts requeued
     scratch     temporary directories that do not outlive the process
     errors      the exceptions
 

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from raftkv.backup.at_rest import Saved, SavedCollection, ShardAtRest
 from raftkv.backup.manifest import Manifest
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.locks import Prepared, outcome_key, unpack_outcome
-from raftkv.machines.records import Pair
+from raftkv.machines.receipts import Requeued
+from raftkv.machines.records import Root
 from raftkv.machines.shards import Shard
 from raftkv.protocol.users import User
 from raftkv.storage.engine import StorageEngine
@@ -55,19 +57,24 @@ class Contents:
 
     def pairs(
         self, prefix: bytes = b"", start: tuple[int, bytes] = (0, b""), shards: Collection[int] | None = None
-    ) -> Iterator[tuple[int, Pair]]:
-        """Yield the pairs whose keys begin with `prefix`, of all or some `shards`. Raise StorageError.
+    ) -> Iterator[tuple[int, Saved]]:
+        """Yield the strings and collections whose keys begin with `prefix`, of all or some `shards`.
 
-        They come with their shard, in the order of (shard, key), from `start` on.
+        They come with their shard, in the order of (shard, key), from `start` on. Raise StorageError.
         """
         for shard, gid in enumerate(self.manifest.places):
             if gid and shard >= start[0] and (shards is None or shard in shards):
-                machine, engine = self._machines[gid]
+                at_rest = self._at_rest(shard)
                 _, first_key = max((shard, prefix), start)
-                for pair in machine.reads.pairs_at_rest(engine, shard, self._is_committed, first_key):
+                for pair in at_rest.pairs(first_key):
                     if prefix and not pair.key.startswith(prefix):
                         break
-                    yield shard, pair
+                    yield shard, SavedCollection(pair.key, pair, at_rest) if isinstance(pair, Root) else pair
+
+    def requeued(self, prefix: bytes = b"", shards: Collection[int] | None = None) -> list[Requeued]:
+        """Return what `pairs` does with the elements of unacknowledged blocking pops."""
+        selected = [number for number in self.shards if shards is None or number in shards]
+        return [each for number in selected for each in self._at_rest(number).requeued if each.key.startswith(prefix)]
 
     def prepared(self) -> Iterator[tuple[int, bytes, Prepared]]:
         """Yield (shard, txid, vote) for each transaction that a shard has prepared."""
@@ -93,6 +100,11 @@ class Contents:
         if prepared.shards:  # a fence also leaves tombstones in shards that have no vote
             return None if outcomes.keys().isdisjoint(prepared.shards) else False
         return False if state == TxnState.ABORTED or outcomes else None
+
+    def _at_rest(self, number: int) -> ShardAtRest:
+        votes = sorted(self.shards[number][0].locks.prepared.items())
+        commits = [prepared.writes for txid, prepared in votes if self._is_committed(txid, prepared)]
+        return ShardAtRest(*self._machines[self.manifest.places[number]], number, commits)
 
     def _is_committed(self, txid: bytes, prepared: Prepared) -> bool:
         return txid in self.committed_later or bool(self.decision(txid, prepared))

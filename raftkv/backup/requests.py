@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftkv.client.calls import Route
 from raftkv.client.cluster import bad_reply, result_of
@@ -20,6 +20,7 @@ from raftkv.machines.commands import (
     RESTORE_END,
     RESTORE_FILL,
     RESTORE_MARK,
+    RESTORE_PIECES,
 )
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
@@ -32,6 +33,16 @@ from raftkv.protocol.users import User
 
 NUMBER_STEP_MAX = 1 << 24
 USERS_AT_ONCE = 64
+
+
+class Piece(NamedTuple):
+    """A collection's `Root`, and some of its pages with their numbers."""
+
+    key: bytes
+    value: bytes
+    left_ms: int
+    kind: int
+    pages: list[tuple[int, bytes]]
 
 
 class BackupClient(Controllers):
@@ -97,6 +108,10 @@ class BackupClient(Controllers):
     def fill_group(self, shard_map: ShardMap, gid: int, number: int, pairs: list[Pair]) -> Coroutine[Any, Any, int]:
         """Store pairs in a group. They are encoded at once, so that the caller can free them before it waits."""
         return self._log_at(shard_map, gid, encode_body([RESTORE_FILL, number, pairs]), int)
+
+    def fill_pieces(self, shard_map: ShardMap, gid: int, number: int, pieces: list[Piece]) -> Coroutine[Any, Any, int]:
+        """Like `fill_group`, for collections."""
+        return self._log_at(shard_map, gid, encode_body([RESTORE_PIECES, number, pieces]), int)
 
     async def _log_at(self, shard_map: ShardMap, gid: int, command: bytes, result_type: type[int]) -> int:
         """Have a group carry out a command that may be repeated, so that no outcome is ever unknown."""

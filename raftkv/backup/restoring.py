@@ -14,18 +14,23 @@ from typing import NamedTuple
 
 import msgpack
 
+from raftkv.backup.at_rest import Saved, SavedCollection
 from raftkv.backup.errors import BackupError
 from raftkv.backup.instant import check_level
 from raftkv.backup.manifest import Manifest
-from raftkv.backup.requests import BackupClient
+from raftkv.backup.rebuilding import Rebuilder
+from raftkv.backup.requests import BackupClient, Piece
 from raftkv.backup.throttle import Throttle
 from raftkv.client.kv import RaftKV
+from raftkv.client.members import look
 from raftkv.client.tasks import gather_ordered
+from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import Unavailable, VersionMismatch
+from raftkv.protocol.errors import Unavailable, VersionMismatch, show_value
+from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.restores import Restore
 
 GAP_MS = 1 << 30
@@ -47,11 +52,20 @@ NOT_EMPTY = (
 
 
 class Mark(NamedTuple):
-    """How far a restore is: the first `pairs` are stored, which are all before `key` in `shard` of the backup."""
+    """How far a restore is: the first `pairs` are stored, which are all before `key` in `shard` of the backup.
+
+    If `key` holds a collection, its pages below number `page` are stored too.
+    """
 
     shard: int = 0
     key: bytes = b""
     pairs: int = 0
+    page: int = 0
+
+    def encode(self) -> bytes:
+        """Release 0.2.0 can resume a restore without collections, and expects three items."""
+        encoded: bytes = msgpack.packb(self if self.page else self[:3])
+        return encoded
 
 
 def floor_of(manifest: Manifest, now_ms: int) -> int:
@@ -92,13 +106,13 @@ class Restoring:
             raise BackupError(NOT_EMPTY)
         return cls(client, shard_map, restore)
 
-    async def fill(self, pairs: Iterable[tuple[int, Pair]], throttle: Throttle, show: Callable[[Mark], None]) -> None:
+    async def fill(self, pairs: Iterable[tuple[int, Saved]], throttle: Throttle, show: Callable[[Mark], None]) -> None:
         """Store the backup's `pairs`, which are those from `mark` on, each with its shard in the backup."""
         loop = asyncio.get_running_loop()
         under_way: deque[asyncio.Task[Mark]] = deque()
         marked_s = loop.time()
         try:
-            for batch, size_bytes, mark in _batches(pairs, self.mark.pairs, throttle.step_bytes(BATCH_BYTES)):
+            for batch, size_bytes, mark in _batches(pairs, self.mark, throttle.step_bytes(BATCH_BYTES)):
                 await throttle.wait(size_bytes)
                 under_way.append(loop.create_task(self._store(batch, size_bytes, mark, len(under_way) + 1)))
                 await asyncio.sleep(0)
@@ -106,7 +120,7 @@ class Restoring:
                     self.mark = await under_way.popleft()
                     show(self.mark)
                 if loop.time() - marked_s >= MARK_S:
-                    await self._client.mark_restore(self._restore.number, msgpack.packb(self.mark))
+                    await self._client.mark_restore(self._restore.number, self.mark.encode())
                     marked_s = loop.time()
             while under_way:
                 self.mark = await under_way.popleft()
@@ -121,15 +135,20 @@ class Restoring:
         if not await self._client.end_restore(self._restore.number, is_complete=True):
             raise BackupError("another client has cancelled the restore")
 
-    async def _store(self, batch: list[Pair], size_bytes: int, mark: Mark, in_flight: int) -> Mark:
+    async def _store(self, batch: list[Pair | Piece], size_bytes: int, mark: Mark, in_flight: int) -> Mark:
         loop = asyncio.get_running_loop()
         owners = self._map.owners
         shards = len(owners)
         of_group: defaultdict[int, list[Pair]] = defaultdict(list)
+        pieces: defaultdict[int, list[Piece]] = defaultdict(list)
         for pair in batch:
-            of_group[owners[shard_of(pair.key, shards)]].append(pair)
+            if isinstance(pair, Pair):
+                of_group[owners[shard_of(pair.key, shards)]].append(pair)
+            else:
+                pieces[owners[shard_of(pair.key, shards)]].append(pair)
         fills = [self._client.fill_group(self._map, gid, self._restore.number, some) for gid, some in of_group.items()]
-        del batch, of_group  # or the garbage collector would traverse the pairs of all batches in flight
+        fills += [self._client.fill_pieces(self._map, gid, self._restore.number, some) for gid, some in pieces.items()]
+        del batch, of_group, pieces  # or the garbage collector would traverse the pairs of all batches in flight
         sent_s = loop.time()
         await gather_ordered(fills, len(fills))
         batches_per_s = in_flight / max(loop.time() - sent_s, 0.001)
@@ -159,32 +178,66 @@ class Gauge:
 
 
 def _batches(
-    pairs: Iterable[tuple[int, Pair]], before: int, batch_bytes: int
-) -> Iterator[tuple[list[Pair], int, Mark]]:
-    """Yield the pairs in batches, each with its size and with the mark behind it. `before` pairs are stored already."""
-    batch: list[Pair] = []
-    size_bytes = 0
+    pairs: Iterable[tuple[int, Saved]], begun: Mark, batch_bytes: int
+) -> Iterator[tuple[list[Pair | Piece], int, Mark]]:
+    """Yield the pairs from `begun` on in batches, each with its size and with the mark behind it.
+
+    A page counts as a pair towards the length of a batch, which may end within a collection.
+    """
+    batch: list[Pair | Piece] = []
+    size_bytes = pages = 0
+    before = begun.pairs
     for shard, pair in pairs:
-        batch.append(pair)
         size_bytes += len(pair.key) + len(pair.value)
-        if len(batch) >= BATCH_PAIRS or size_bytes >= batch_bytes:
-            before += len(batch)
+        if isinstance(pair, Pair):
+            batch.append(pair)
+        else:
+            batch.append(piece := Piece(*pair.root, []))
+            for number, page in pair.pages(begun.page if pair.key == begun.key else 0):
+                if piece.pages and (len(batch) + pages >= BATCH_PAIRS or size_bytes >= batch_bytes):
+                    yield batch, size_bytes, Mark(shard, pair.key, before, number)
+                    piece = Piece(*pair.root, [])
+                    batch, size_bytes, pages = [piece], len(pair.key) + len(pair.value), 0
+                piece.pages.append((number, page))
+                size_bytes += len(page)
+                pages += 1
+        before += 1
+        if len(batch) + pages >= BATCH_PAIRS or size_bytes >= batch_bytes:
             yield batch, size_bytes, Mark(shard, pair.key + b"\0", before)
-            batch, size_bytes = [], 0
+            batch, size_bytes, pages = [], 0, 0
     if batch:
-        yield batch, size_bytes, Mark(shard, pair.key + b"\0", before + len(batch))
+        yield batch, size_bytes, Mark(shard, pair.key + b"\0", before)
 
 
 async def check_target(client: BackupClient, kv: RaftKV) -> None:
     """Refuse a cluster that is in use, by reads alone: to begin a restore would close its empty groups for a moment."""
     standing = await client.standing()
     check_level(standing)
-    if (
-        not standing.restore.is_on
-        and ShardMap.decode(standing.encoded_map).groups
-        and [_ async for _ in kv.scan(limit=1)]
-    ):
-        raise BackupError(NOT_EMPTY)
+    if not standing.restore.is_on and ShardMap.decode(standing.encoded_map).groups:
+        first = kv._scanner(b"", keys_only=True).batches(None, 1, None, None)  # `scan` skips collections
+        if [pair async for batch in first for pair in batch]:
+            raise BackupError(NOT_EMPTY)
+
+
+async def level_of(client: BackupClient) -> int:
+    """Return the lowest cluster version among the controllers and the groups whose leaders respond."""
+    standing = await client.standing()
+    groups = ShardMap.decode(standing.encoded_map).groups.values()
+    views = await gather_ordered([look(client, addresses) for addresses in groups], len(groups))
+    return min([standing.level.number, *(int(view.leader.get("level", 0)) for view in views if view.leader)])
+
+
+async def refuse_collections(pairs: Iterable[tuple[int, Saved]], level: int) -> None:
+    """Raise BackupError if there is a collection among `pairs`, which a cluster at `level` can't hold."""
+    for count, (_, pair) in enumerate(pairs, 1):
+        if isinstance(pair, SavedCollection):
+            raise BackupError(
+                f"key {show_value(pair.key)} is a {TYPE_NAMES[pair.root.kind]}, which requires cluster version "
+                f"{COLLECTIONS_LEVEL}, but the cluster or one of its groups has version {level}, and nothing was "
+                "changed: run `raftkv-ctl Upgrade` once all daemons run a release that supports it"
+            )
+        if count % BATCH_PAIRS == 0:
+            await asyncio.sleep(0)
 
 
 async def cancel(client: BackupClient) -> None:
@@ -206,18 +259,33 @@ async def wait_until_open(client: BackupClient) -> None:
 
 
 async def bring_back(
-    kv: RaftKV, pairs: Iterator[Pair], throttle: Throttle, done: Callable[[bool], None], *, overwrite: bool
+    kv: RaftKV,
+    pairs: Iterator[Saved],
+    throttle: Throttle,
+    done: Callable[[bool], None],
+    incomplete: set[bytes],
+    *,
+    overwrite: bool,
 ) -> None:
-    """Store pairs by ordinary writes. `done` is told for each whether it was stored, or its key was there and stays."""
+    """Store pairs by ordinary writes. `done` is told for each whether it was stored, or its key was there and stays.
+
+    `incomplete` has the collections that may lack elements, also after an exception. After a return these are the ones
+    that a client has changed while they were incomplete; `done` isn't told of them.
+    """
+    rebuilder = Rebuilder(kv, throttle, incomplete, overwrite=overwrite)
+
+    async def put(key: bytes, value: bytes, left_ms: int) -> bool:
+        await throttle.wait(len(key) + len(value))
+        try:
+            await kv.put(key, value, if_version=None if overwrite else 0, ttl_s=left_ms / 1000 or None)
+        except VersionMismatch:
+            return False
+        return True
 
     async def put_some() -> None:
-        for key, value, left_ms in pairs:
-            await throttle.wait(len(key) + len(value))
-            try:
-                await kv.put(key, value, if_version=None if overwrite else 0, ttl_s=left_ms / 1000 or None)
-            except VersionMismatch:
-                done(False)
-            else:
-                done(True)
+        for pair in pairs:
+            is_stored = await (put(*pair) if isinstance(pair, Pair) else rebuilder.rebuild(pair))
+            if is_stored is not None:
+                done(is_stored)
 
     await gather_ordered([put_some() for _ in range(PUTS_AT_ONCE)], PUTS_AT_ONCE)

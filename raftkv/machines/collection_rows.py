@@ -8,13 +8,14 @@ deleted with REAP. They are deleted row by row, because the change list of a mig
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, final
 
 from raftkv.machines.collections.editor import ABSENT, DAMAGED, Editor, generation_of
 from raftkv.machines.collections.operations import OPERATIONS, STRING, Operation
 from raftkv.machines.collections.pages import WORK_BYTES_MAX, Budget
-from raftkv.machines.records import Found
+from raftkv.machines.records import Found, Root
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import KIND_OWNER, KIND_PAGE, owner_id, pack_u64, prefix_end
 from raftkv.protocol import errors
@@ -104,7 +105,7 @@ class CollectionRows:
     # ---- reads
 
     def query(
-        self, engine: StorageEngine, shard: Shard, key: bytes, found: Found, operations: list[Operation]
+        self, engine: Overlay | StorageEngine, shard: Shard, key: bytes, found: Found, operations: list[Operation]
     ) -> list[Any]:
         """Return the replies to operations that only read. Raise TooLarge or BadRequest."""
         if any(OPERATIONS[operation[0]].writes for operation in operations):
@@ -161,6 +162,29 @@ class CollectionRows:
         key = row[_CURSOR:]
         found = self._keyspace.unpurged(rows, shard, key)
         return found.value is None or found.kind == STRING or owner_id(key, generation_of(found.value)) != owner
+
+
+def stored_pages(rows: Overlay | StorageEngine, shard: Shard, root: Root, start: int) -> Iterator[tuple[int, bytes]]:
+    """Yield (number, page) of a collection in a backup, ascending from number `start`."""
+    prefix = shard.prefix + KIND_PAGE + owner_id(root.key, generation_of(root.value))
+    for row_key, page in rows.scan(prefix + pack_u64(start), prefix_end(prefix)):
+        yield int.from_bytes(row_key[len(prefix) :]), page
+
+
+def fill_pages(view: Overlay, shard: Shard, key: bytes, value: bytes, pages: list[Any]) -> None:
+    """Store each [number, page] of the restored collection `value`. Its generation is below all new revisions."""
+    if generation_of(value):
+        owner = owner_id(key, generation_of(value))
+        view.put(shard.prefix + KIND_OWNER + owner, bytes(_CURSOR) + key)
+        for number, page in pages:
+            view.put(shard.prefix + KIND_PAGE + owner + pack_u64(number), page)
+
+
+def drop_pages(view: Overlay, shard: Shard) -> None:
+    """Delete all pages of a shard that is closed for a restore, and so has no change list."""
+    if next(view.scan(shard.prefix + KIND_OWNER, prefix_end(shard.prefix + KIND_OWNER)), None) is not None:
+        for kind in (KIND_PAGE, KIND_OWNER):
+            view.delete_range(shard.prefix + kind, prefix_end(shard.prefix + kind))
 
 
 def _fetch(rows: Overlay | StorageEngine, shard: Shard, key: bytes, value: bytes, number: int, _: list[int]) -> bytes:

@@ -33,6 +33,7 @@ The following fields need explanation. `_ms` stands for milliseconds, and a gid 
     drain              the number of a drain (`drains.py`)
     gids, shards, kept the fields of a loss record (`protocol/losses.py`)
     restore            the number of a restore; `protocol/restores.py` explains backup_id, floor_ms and mark
+    pieces             an array of [key, value, ttl_ms or 0, type, [[number, page], …]]: collections with some pages
 
     role               a group's role: "shardkv" or "coordinator"
     stores             a group's initial members: an array of [replica ID, store ID], ascending
@@ -105,6 +106,7 @@ TXN_ABORT: Final = 59  # abort a transaction of which some shard has a tombstone
 TXN_SWEEP: Final = 60  # take a safe point, drop old outcomes, and report how far the safe point may advance
 USERS: Final = 61  # update the copy of the user table
 REAP: Final = 62  # delete pages of a collection that no longer exists
+RESTORE_PIECES: Final = 63  # store collections of the backup, or some of their pages
 
 # Controllers
 INIT: Final = 64  # found the cluster
@@ -265,6 +267,7 @@ GROUP_COMMANDS: Final[CommandTable] = table_of(
         CommandSpec(TXN_ABORT, "TXN_ABORT", ("txid", "shards"), _COORDINATOR, 2),
         CommandSpec(TXN_SWEEP, "TXN_SWEEP", ("safe_ms", "shards"), _COORDINATOR, 2),
         CommandSpec(REAP, "REAP", ("shard", "owner"), _LEADER, 2),
+        CommandSpec(RESTORE_PIECES, "RESTORE_PIECES", ("restore", "pieces"), _CLIENT, 2),
         _USERS,
     )
 )

@@ -26,7 +26,7 @@ from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.machines.delete_marks import forget_marks, last_deleted_version, mark_deleted
 from raftkv.machines.expiry import HELD_MS, ExpiryIndex
 from raftkv.machines.history import CLEARED, LARGE_BYTES_MIN, RESTORED
-from raftkv.machines.records import Found, Item, Pair
+from raftkv.machines.records import Found, Item, Pair, Root
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import (
     VALUE_HEADER,
@@ -138,14 +138,18 @@ class Keyspace:
             pairs_left -= 1
         return page, False
 
-    def pairs(self, engine: StorageEngine, shard: Shard, start: bytes, clock_ms: int) -> Iterator[Pair]:
+    def pairs(self, rows: Overlay | StorageEngine, shard: Shard, start: bytes, clock_ms: int) -> Iterator[Pair | Root]:
         """Yield the pairs from key `start` on that haven't expired at `clock_ms`, ascending. Locks are ignored."""
         base = shard.value_prefix
-        for row_key, row in engine.scan(base + start, prefix_end(base)):
+        for row_key, row in rows.scan(base + start, prefix_end(base)):
             if not row[0]:
                 yield Pair(row_key[len(base) :], row[VALUE_HEADER_BYTES:], 0)  # `unpack_value`, inlined
             elif not 0 < (expires_ms := expiry_of(row)) <= clock_ms:
-                yield Pair(row_key[len(base) :], unpack_value(row)[0], expires_ms and expires_ms - clock_ms)
+                key, value, left_ms = row_key[len(base) :], unpack_value(row)[0], expires_ms and expires_ms - clock_ms
+                if kind_of(row):
+                    yield Root(key, value, left_ms, kind_of(row))
+                else:
+                    yield Pair(key, value, left_ms)
 
     def stored(
         self, engine: StorageEngine, shard: Shard, prefix: bytes, after_key: bytes | None
@@ -367,17 +371,23 @@ class Keyspace:
     # ---- changes of a shard that isn't served; `Shards.change` writes its meta row and loads its expiry index later
 
     def fill(self, view: Overlay, shards: list[Shard], pairs: list[Any], version: int) -> None:
-        """Store each [key, value, ttl_ms] of a backup in its shard, which is closed, and whose clock has stopped."""
+        """Store each [key, value, ttl_ms] of a backup in its shard, which is closed, and whose clock has stopped.
+
+        A collection has its type as a fourth item.
+        """
         header = pack_value(version, b"", 0)
         for position, shard in enumerate(shards):
             pair: list[Any] = pairs[position]
             key: bytes = pair[0]
             value: bytes = pair[1]
             ttl_ms: int = pair[2]
+            kind: int = pair[3] if len(pair) > 3 else 0
             if ttl_ms:
                 expires_ms = min(shard.clock_ms + ttl_ms, NUMBER_MAX)
-                view.put(shard.value_prefix + key, pack_value(version, value, expires_ms))
+                view.put(shard.value_prefix + key, pack_value(version, value, expires_ms, kind))
                 view.put(expiry_key(shard.expiry_prefix, expires_ms, key), b"")
+            elif kind:
+                view.put(shard.value_prefix + key, pack_value(version, value, 0, kind))
             else:
                 view.put(shard.value_prefix + key, header + value)
 

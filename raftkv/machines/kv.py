@@ -100,6 +100,7 @@ class KvMachine(SessionedMachine):
             op.SERVE_AGAIN: self.drain.lift,
             op.RESTORE_CLOSE: self._close_for_restore,
             op.RESTORE_FILL: self.refill.fill,
+            op.RESTORE_PIECES: self.refill.fill_pieces,
             op.RESTORE_OPEN: self.refill.open,
             op.PURGE: self.keyspace.purge,
             op.REAP: self.collections.reap,

@@ -1,4 +1,4 @@
-"""Client reads of a group's applied state, and backup reads of a copy of that state. This module must never write.
+"""Client reads of a group's applied state. This module must never write.
 
 `engine` must hold the latest applied state. A client read raises WrongGroup unless this group serves the shard, and
 Locked if its result depends on the outcome of a prepared transaction.
@@ -6,19 +6,16 @@ Locked if its result depends on the outcome of a prepared transaction.
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from raftkv.machines.collections.operations import Operation
-from raftkv.machines.records import Found, Item, Pair, item_from_wire
-from raftkv.machines.shard_states import ShardState
+from raftkv.machines.records import Found
 from raftkv.protocol import errors
 
 if TYPE_CHECKING:
     from raftkv.machines.collection_rows import CollectionRows
     from raftkv.machines.keyspace import Keyspace
-    from raftkv.machines.locks import Prepared
     from raftkv.machines.placement import Placement
     from raftkv.machines.shards import Shard, Shards
     from raftkv.storage.engine import StorageEngine
@@ -87,31 +84,3 @@ class Reads:
             if is_in_range and key.startswith(prefix):
                 raise errors.Locked(txid)
         return page, more
-
-    def pairs_at_rest(
-        self, engine: StorageEngine, number: int, is_committed: Callable[[bytes, Prepared], bool], start: bytes
-    ) -> Iterator[Pair]:
-        """Return the pairs of a shard in a backup's copy, ascending, from key `start` on. The shard may be frozen.
-
-        `is_committed(txid, prepared)` gives the outcome of each transaction that is prepared there.
-        """
-        shard = self._shards.here[number]
-        clock_ms = shard.clock_ms if shard.state == ShardState.EXPORTING else self._shards.clock_ms(shard)
-        decided: dict[bytes, Item | None] = {}
-        for txid, prepared in shard.locks.prepared.items():
-            if is_committed(txid, prepared):
-                decided |= ((key, item_from_wire(wire)) for key, wire in prepared.writes if key >= start)
-        written = [
-            Pair(key, item.value, item.expires_ms - clock_ms if item.expires_ms else item.ttl_ms)
-            for key, item in decided.items()
-            if item is not None and not 0 < item.expires_ms <= clock_ms
-        ]
-        stored = self._keyspace.pairs(engine, shard, start, clock_ms)
-        return iter(heapq.merge(_without(stored, decided), sorted(written))) if decided else stored
-
-
-def _without(pairs: Iterator[Pair], keys: dict[bytes, Item | None]) -> Iterator[Pair]:
-    """Filter lazily: mypyc would turn a generator expression into a list of the whole shard."""
-    for pair in pairs:
-        if pair.key not in keys:
-            yield pair

@@ -9,7 +9,6 @@ Both kinds of rows are scheduled in the expiry index. They therefore use the sha
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgpack
@@ -17,7 +16,7 @@ import msgpack
 from raftkv.machines.collections.operations import Operation
 from raftkv.machines.collections.pages import Budget
 from raftkv.machines.expiry import HELD_MS
-from raftkv.machines.rows import KIND_RECEIPT, KIND_REPLY, prefix_end
+from raftkv.machines.rows import KIND_RECEIPT, KIND_REPLY, expiry_key, prefix_end, split_expiry_key
 from raftkv.protocol import errors
 
 if TYPE_CHECKING:
@@ -77,11 +76,23 @@ class Receipts:
             self.requeue(view, shard, key, msgpack.unpackb(row)[1], False)
         return True
 
-    def pending(self, rows: Overlay | StorageEngine, shard: Shard) -> Iterator[tuple[bytes, Operation]]:
-        """Yield the key of each receipt, and the operation that puts its element back."""
-        for _, row in rows.scan(shard.prefix + KIND_RECEIPT, prefix_end(shard.prefix + KIND_RECEIPT)):
-            key, undo = msgpack.unpackb(row)
-            yield key, undo
+    def pending(self, rows: Overlay | StorageEngine, shard: Shard, clock_ms: int) -> list[tuple[bytes, Operation]]:
+        """Return the key of each receipt and the operation that puts its element back, in the order of `_rows_due`."""
+        prefix = shard.prefix + KIND_RECEIPT
+        found = {row_key[len(shard.prefix) :]: row for row_key, row in rows.scan(prefix, prefix_end(prefix))}
+        if not found:
+            return []
+        due_ms = dict.fromkeys(found, 0)
+        end = expiry_key(shard.expiry_prefix, clock_ms + RECEIPT_MS + 1, b"")
+        for index_key, row in rows.scan(shard.expiry_prefix, end):
+            at_ms, suffix = split_expiry_key(index_key)
+            if row and suffix in found:
+                due_ms[suffix] = at_ms
+        pending: list[tuple[bytes, Operation]] = []
+        for _, suffix in sorted([(at_ms, suffix) for suffix, at_ms in due_ms.items()], reverse=True):
+            key, undo = msgpack.unpackb(found[suffix])
+            pending.append((key, undo))
+        return pending
 
     def requeue(self, view: Overlay, shard: Shard, key: bytes, undo: Operation, is_overdue: bool) -> None:
         try:

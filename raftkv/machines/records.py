@@ -129,3 +129,12 @@ class Pair(NamedTuple):
     key: bytes
     value: bytes
     left_ms: int
+
+
+class Root(NamedTuple):
+    """Like `Pair`, for a collection of type `kind`. Its pages, if it has any, are not part of `value`."""
+
+    key: bytes
+    value: bytes
+    left_ms: int
+    kind: int

@@ -3,7 +3,8 @@
 1. RESTORE_BEGIN, at the controllers, starts a restore. The shard map can't change while the restore is in progress.
 2. RESTORE_CLOSE, at each group, closes the group's shards if they are empty. The shards' clocks stop.
 3. RESTORE_FILL stores key-value pairs in the shards. It is idempotent, because all keys get the same version.
-   RESTORE_MARK records the progress at the controllers.
+   RESTORE_PIECES does the same for collections, whose pages it stores unchanged. RESTORE_MARK records the progress at
+   the controllers.
 4. RESTORE_END, at the controllers, is the single entry that decides whether the restore is complete or cancelled.
 5. Each leader learns the decision and logs RESTORE_OPEN. The shards are served again, either restored or empty.
 
@@ -17,6 +18,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
+from raftkv.machines.collection_rows import drop_pages, fill_pages
+from raftkv.machines.collections.operations import HASH, STREAM
 from raftkv.machines.commands import (
     BACKED_UP,
     RESTORE_BEGIN,
@@ -25,6 +28,7 @@ from raftkv.machines.commands import (
     RESTORE_FILL,
     RESTORE_MARK,
     RESTORE_OPEN,
+    RESTORE_PIECES,
 )
 from raftkv.machines.drains import holds_data
 from raftkv.machines.losses import revision_after
@@ -45,8 +49,9 @@ FLOOR_MS_MAX: Final = 1 << 48
 """The latest map time at which a restored cluster may open. Its versions stay below the bits that mark versions."""
 MARK_BYTES_MAX: Final = 16_384
 BACKUP_OPS: Final = frozenset(
-    (RESTORE_CLOSE, RESTORE_FILL, RESTORE_OPEN, RESTORE_BEGIN, RESTORE_MARK, RESTORE_END, BACKED_UP)
+    (RESTORE_CLOSE, RESTORE_FILL, RESTORE_PIECES, RESTORE_OPEN, RESTORE_BEGIN, RESTORE_MARK, RESTORE_END, BACKED_UP)
 )
+_GENERATION_BYTES: Final = 8
 _OVER: Final = "the restore has been completed or cancelled by another client"
 
 
@@ -148,6 +153,7 @@ class Refill:
         if any(holds_data(view, shard) for shard in shards.here.values()):
             return [OK, False]
         for shard in list(shards.here.values()):
+            drop_pages(view, shard)  # orphans, which may have the owner ID of a restored collection
             shards.change(view, shard, ShardEvent.CLOSED)
         self.closed_for, self._floor_ms = restore, floor_ms
         self._keep(view)
@@ -164,6 +170,14 @@ class Refill:
         self._keyspace.fill(view, [here[number] for number in numbers], pairs, revision_after(self._floor_ms))
         return [OK, len(pairs)]
 
+    def fill_pieces(self, view: Overlay, restore: int, pieces: list[Any]) -> Result:
+        """Like `fill`, for collections. A large one comes in several pieces, in any order."""
+        result = self.fill(view, restore, pieces)
+        if result[0] == OK:
+            for key, value, _, _, pages in pieces:
+                fill_pages(view, self._shards.here[shard_of(key, self._shards.count)], key, value, pages)
+        return result
+
     def open(self, view: Overlay, restore: int, is_complete: bool) -> Result:
         """Serve the shards again: with what was stored if the restore is complete, and else empty."""
         if restore != self.closed_for:
@@ -174,6 +188,7 @@ class Refill:
                 shard.stamp_floor_ms = max(shard.stamp_floor_ms, self._floor_ms)
             else:
                 self._keyspace.cancel_restore(view, shard)
+                drop_pages(view, shard)
             self._shards.change(view, shard, ShardEvent.OPENED)
         self.closed_for, self._over = 0, restore
         self._keep(view)
@@ -194,6 +209,8 @@ def refuse_backup_fields(op: int, fields: list[Any]) -> Result | None:
         good = _is_within(fields[1], 1, NUMBER_MAX) and _is_within(last, 1, FLOOR_MS_MAX)
     elif op == RESTORE_FILL:
         good = type(last) is list and all(_is_pair(pair) for pair in last)
+    elif op == RESTORE_PIECES:
+        good = type(last) is list and all(_is_piece(piece) for piece in last)
     elif op == RESTORE_MARK:
         good = type(last) is bytes and len(last) <= MARK_BYTES_MAX
     else:
@@ -209,6 +226,19 @@ def _is_pair(pair: Any) -> bool:
     if type(key) is not bytes or type(value) is not bytes:
         return False
     return len(key) <= KEY_BYTES_MAX and len(value) <= VALUE_BYTES_MAX and _is_within(left_ms, 0, NUMBER_MAX)
+
+
+def _is_piece(piece: Any) -> bool:
+    if type(piece) is not list or len(piece) != 5:
+        return False
+    key, value, left_ms, kind, pages = piece
+    if not _is_pair([key, value, left_ms]) or not _is_within(kind, HASH, STREAM) or type(pages) is not list:
+        return False
+    return len(value) > _GENERATION_BYTES and all(_is_page(page) for page in pages)
+
+
+def _is_page(page: Any) -> bool:
+    return type(page) is list and len(page) == 2 and _is_within(page[0], 1, NUMBER_MAX) and type(page[1]) is bytes
 
 
 def _is_within(number: Any, least: int, most: int) -> bool:

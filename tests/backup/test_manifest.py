@@ -5,9 +5,14 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from raftkv import __version__
+from raftkv.backup import manifest as manifest_module
 from raftkv.backup.directory import Directory
+from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import GroupFiles, Manifest, Salvaged, decode_manifest
+from raftkv.protocol.levels import COLLECTIONS_LEVEL, PRESENT, Release
 from raftkv.storage.checkpoint import Part
 from tests.backup.test_files import Files, add, names
 
@@ -32,6 +37,12 @@ def test_a_salvaged_manifest_has_a_format_that_they_refuse() -> None:
     for manifest in (SALVAGED, SALVAGED._replace(salvage=Salvaged((), (), ()))):
         decoded = decode_manifest(manifest.encode(), "file")
         assert (json.loads(manifest.encode())["format"], decoded, decoded.id) == (2, manifest, manifest.id)
+
+
+def test_a_release_without_collections_refuses_a_backup_that_may_have_some(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(manifest_module, "PRESENT", Release("0.2.0", PRESENT.first[:COLLECTIONS_LEVEL]))
+    with pytest.raises(BackupError, match="use that release or a later one"):
+        decode_manifest(ORDINARY._replace(level=COLLECTIONS_LEVEL).encode(), "file")
 
 
 def test_salvages_with_other_contents_have_other_ids() -> None:

@@ -69,6 +69,7 @@ map_time_ms clock_ms
 2 GROUP 59 TXN_ABORT txid shards
 2 GROUP 60 TXN_SWEEP safe_ms shards
 2 GROUP 61 USERS since num mode revoked_num rows names
+2 GROUP 63 RESTORE_PIECES restore pieces
 0 CONTROLLER 64 INIT cluster_id shards
 0 CONTROLLER 65 JOIN … groups
 0 CONTROLLER 66 LEAVE … gids

@@ -14,6 +14,7 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
+from raftkv.backup.at_rest import SavedCollection
 from raftkv.backup.contents import Contents
 from raftkv.backup.directory import Advance, Directory
 from raftkv.backup.errors import BackupError, RestoreInProgress
@@ -113,12 +114,17 @@ def _fields(instant: Instant, fetcher: Fetcher) -> dict[str, object]:
 
 
 async def tally(contents: Contents, prefix: bytes = b"", shards: Collection[int] | None = None) -> tuple[int, int, int]:
-    """Read the pairs of a backup. Return how many there are, how many of them expire, and their bytes."""
+    """Read the keys of a backup, with all pages. Return how many there are, how many expire, and their bytes."""
     keys = expiring = size_bytes = 0
     with progress("Checking", len(contents.manifest.places), counted=False) as show:
         for keys, (shard, pair) in enumerate(contents.pairs(prefix, shards=shards), 1):
             expiring += bool(pair.left_ms)
             size_bytes += len(pair.key) + len(pair.value)
+            if isinstance(pair, SavedCollection):
+                for pages, (_, page) in enumerate(pair.pages(), 1):
+                    size_bytes += len(page)
+                    if pages % SHOWN_EVERY == 0:
+                        await asyncio.sleep(0)
             if keys % SHOWN_EVERY == 0:
                 show(shard, count(keys, "key"))
                 await asyncio.sleep(0)

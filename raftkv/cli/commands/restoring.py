@@ -15,7 +15,18 @@ from raftkv.backup.directory import Directory, read_manifest
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import Manifest
 from raftkv.backup.outcomes import ask_outcomes
-from raftkv.backup.restoring import Gauge, Mark, Restoring, bring_back, cancel, check_target, floor_of, wait_until_open
+from raftkv.backup.restoring import (
+    Gauge,
+    Mark,
+    Restoring,
+    bring_back,
+    cancel,
+    check_target,
+    floor_of,
+    level_of,
+    refuse_collections,
+    wait_until_open,
+)
 from raftkv.backup.scratch import scratch_directory
 from raftkv.backup.stream import StreamReader, open_stream
 from raftkv.backup.throttle import Throttle
@@ -30,12 +41,15 @@ from raftkv.cli.words import show_word
 from raftkv.client.kv import RaftKV
 from raftkv.client.users import check_level
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated
+from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.users import Mode
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
 BAR_STEPS = 1_000
+KEYS_SHOWN = 20
+SOME_SO_FAR = "some keys may have been restored; it is safe to run the command again"
 CLOSED = "the cluster stays closed: run the same command to resume, or `raftkv-ctl Restore --cancel` to reopen it empty"
 OPENING = "the restore has ended, and each group reopens once the controllers notify it"
 USERS_SO_FAR = "some users may have been restored; it is safe to run the command again"
@@ -164,6 +178,9 @@ async def _whole(session: Session, call: Call, source: _Source, stand: Stand) ->
         await check_target(client, _kv(session, call))
         # A damaged directory changes nothing. A stream may take hours, in which nobody should begin to use the cluster.
         verified = await source.open() if source.stream is None else None
+        if manifest.level >= COLLECTIONS_LEVEL and (level := await level_of(client)) < COLLECTIONS_LEVEL:
+            verified = verified or await source.open()
+            await refuse_collections(verified.pairs(), level)
         try:
             stand(CLOSED)
             restoring = await Restoring.begin(client, manifest.id, floor_of(manifest, int(time.time() * 1000)))
@@ -177,8 +194,9 @@ async def _whole(session: Session, call: Call, source: _Source, stand: Stand) ->
                 f"{session.settings.program}: {call}: the backup has {count(len(contents.users), 'user')}, which only "
                 "--users restores; to add them afterwards, run the command with --only-users"
             )
-        shard, key, before = restoring.mark
-        if before:
+        _note_requeued(session, call, contents)
+        shard, key, before, page = restoring.mark
+        if before or page:
             note(f"{session.settings.program}: {call}: resuming after {count(before, 'key')}")
         throttle = Throttle(call.options.get("rate", 0))
         try:
@@ -203,6 +221,24 @@ async def _whole(session: Session, call: Call, source: _Source, stand: Stand) ->
     keys = restoring.mark.pairs
     summary = f"{count(keys, 'key')}{added and f' and {added}'} as of {manifest.made}"
     return Done({"summary": summary, "made": manifest.made, "keys": keys, **users})
+
+
+def _note_requeued(session: Session, call: Call, contents: Contents) -> None:
+    requeued = contents.requeued(call.options.get("only", b""), call.options.get("shards"))
+    for is_dropped, fate in (
+        (False, "put back, so that jobs may run twice"),
+        (True, "left out, because the key has another type"),
+    ):
+        if keys := [each.key for each in requeued if each.is_dropped == is_dropped]:
+            note(
+                f"{session.settings.program}: {call}: {count(len(keys), 'element')} of unacknowledged blocking pops "
+                f"{fate}: {_listed(set(keys))}"
+            )
+
+
+def _listed(keys: set[bytes]) -> str:
+    more = f" and {len(keys) - KEYS_SHOWN} more" if len(keys) > KEYS_SHOWN else ""
+    return " ".join(map(show_word, sorted(keys)[:KEYS_SHOWN])) + more
 
 
 async def _check_may_add_users(session: Session, call: Call) -> None:
@@ -234,10 +270,16 @@ async def _some_keys(session: Session, call: Call, contents: Contents, stand: St
     shards: frozenset[int] | None = call.options.get("shards")
     if shards is not None:
         await _ask_outcomes(session, call, contents, shards)
+    async with session.own_backup_client(call.options) as client:
+        level = (await client.standing()).level.number
+    if level < COLLECTIONS_LEVEL <= contents.manifest.level:
+        await refuse_collections(contents.pairs(only, shards=shards), level)
+    _note_requeued(session, call, contents)
     into: bytes = call.options.get("into", only)
     pairs = (pair._replace(key=into + pair.key[len(only) :]) for _, pair in contents.pairs(only, shards=shards))
     stored: Counter[bool] = Counter()
-    stand("some keys may have been restored; it is safe to run the command again")
+    incomplete: set[bytes] = set()
+    stand(SOME_SO_FAR)
     with progress("Restore", None, counted=False) as show:
 
         def done(is_stored: bool) -> None:
@@ -245,8 +287,21 @@ async def _some_keys(session: Session, call: Call, contents: Contents, stand: St
             show(stored.total(), count(stored.total(), "key"))
 
         throttle = Throttle(call.options.get("rate", 0))
-        await bring_back(_kv(session, call), pairs, throttle, done, overwrite="overwrite" in call.options)
+        try:
+            await bring_back(
+                _kv(session, call), pairs, throttle, done, incomplete, overwrite="overwrite" in call.options
+            )
+        finally:
+            if incomplete:
+                stand(f"these collections may be incomplete: {_listed(incomplete)}; run the command again")
     made = contents.manifest.made
+    if incomplete:
+        stand("")
+        raise BackupError(
+            f"{count(stored[True], 'key')} restored, but these collections are incomplete, because other clients "
+            f"changed them before their restore had finished: {_listed(incomplete)}; stop those clients, delete the "
+            "collections, and run the command again"
+        )
     if not stored and "only" in call.options:
         raise LocalFailure(f"{call}: no key in the backup of {made} begins with {show_word(only)}", ExitCode.NOT_FOUND)
     kept = f"; {count(stored[False], 'key')} left as found, which --overwrite replaces" if stored[False] else ""

@@ -31,7 +31,15 @@ from raftkv.daemons.shardkv.watches import Watches
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines import moves as op
 from raftkv.machines.collections.operations import decode_operations
-from raftkv.machines.commands import CLEAR, DELETE_IF, GROUP_COMMANDS, RESTORE_CLOSE, RESTORE_FILL, STOP_SERVING
+from raftkv.machines.commands import (
+    CLEAR,
+    DELETE_IF,
+    GROUP_COMMANDS,
+    RESTORE_CLOSE,
+    RESTORE_FILL,
+    RESTORE_PIECES,
+    STOP_SERVING,
+)
 from raftkv.machines.header import KEY, SHARD
 from raftkv.machines.keyspace import as_string
 from raftkv.machines.kv import KvMachine
@@ -396,7 +404,7 @@ class ShardKvRole:
         raw = decode_control_body(body)
         command = decode_command(raw)
         number = command[0] if command and type(command[0]) is int else 0
-        if number not in (RESTORE_CLOSE, RESTORE_FILL) or len(command) != GROUP_COMMANDS[number].items:
+        if number not in (RESTORE_CLOSE, RESTORE_FILL, RESTORE_PIECES) or len(command) != GROUP_COMMANDS[number].items:
             raise BadRequest("not a restore command")
         raise_if_refused(refuse_backup_fields(number, command[1:]))
         self._ready().submit(raw, command, client.deliver, request_id)

@@ -1,0 +1,162 @@
+"""`restore --only` rebuilds collections in a simulated cluster, and never hides one that is incomplete."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from raftkv.backup import rebuilding
+from raftkv.backup.at_rest import SavedCollection
+from raftkv.backup.rebuilding import MARKER, marker_of
+from raftkv.backup.restoring import bring_back
+from raftkv.backup.throttle import Throttle
+from raftkv.client.collections import Collections
+from raftkv.client.kv import RaftKV
+from raftkv.machines.collections import operations as op
+from raftkv.machines.slots import shard_of
+from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from tests.acceptance.kv_rig import Rig
+from tests.backup.sources import READ_ALL, Source, filling
+
+KEY = b"copy"
+Scenario = Callable[[RaftKV], Awaitable[None]]
+
+
+class Meddling(Throttle):
+    """Calls `action` before the third transaction."""
+
+    def __init__(self, action: Callable[[], Awaitable[Any]]) -> None:
+        super().__init__()
+        self._action, self._steps = action, 0
+
+    async def wait(self, size_bytes: int) -> None:
+        self._steps += 1
+        if self._steps == 3:
+            await self._action()
+
+
+@pytest.fixture(autouse=True)
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rebuilding, "STEP_BYTES", 1_500)
+
+
+def simulate(scenario: Scenario) -> None:
+    with Rig(1, 0, groups=2) as rig:
+        clerk = rig.clerk()
+        task = clerk.spawn(scenario(clerk.kv))
+        rig.finish_all([task], 60)
+        assert task.error is None
+
+
+def backed_up(kind: int, *operations: op.Operation) -> tuple[SavedCollection, list[Any]]:
+    """Return a collection that is to be restored as KEY, and its elements."""
+    source = Source()
+    source.operate(b"original", *operations)
+    return source.saved(b"original")._replace(key=KEY), source.operate(b"original", *READ_ALL[kind])
+
+
+async def restore(
+    kv: RaftKV, saved: SavedCollection, throttle: Throttle | None = None, *, overwrite: bool = False
+) -> str:
+    done: list[bool] = []
+    incomplete: set[bytes] = set()
+    try:
+        await bring_back(kv, iter([saved]), throttle or Throttle(), done.append, incomplete, overwrite=overwrite)
+    except InterruptedError:
+        assert (done, incomplete) == ([], {KEY})
+        return "interrupted"
+    return {((True,), ()): "stored", ((False,), ()): "kept", ((), (KEY,)): "incomplete"}[tuple(done), tuple(incomplete)]
+
+
+async def elements(kv: RaftKV, kind: int = op.LIST) -> list[Any]:
+    return (await Collections(kv).query(KEY, READ_ALL[kind]))[1]
+
+
+async def interrupt() -> None:
+    raise InterruptedError
+
+
+@pytest.mark.parametrize("count", [3, 40])
+@pytest.mark.parametrize("kind", READ_ALL)
+def test_an_existing_key_is_replaced_only_on_request(kind: int, count: int) -> None:
+    saved, expected = backed_up(kind, *filling(kind, count), [op.EXPIRE, 500_000])
+
+    async def scenario(kv: RaftKV) -> None:
+        await kv.put(KEY, b"string")
+        assert await restore(kv, saved) == "kept"
+        await kv.delete(KEY)
+        for overwrite, result in ((False, "stored"), (False, "kept"), (True, "stored")):
+            assert await restore(kv, saved, overwrite=overwrite) == result
+            assert (await elements(kv, kind), await kv.count()) == (expected, 1)
+        assert 400_000 < (await Collections(kv).traced(KEY)).ttl_ms <= 500_000
+
+    simulate(scenario)
+
+
+def test_an_empty_stream_keeps_its_last_id() -> None:
+    saved, expected = backed_up(op.STREAM, *filling(op.STREAM, 0))
+
+    async def scenario(kv: RaftKV) -> None:
+        assert (await restore(kv, saved), await elements(kv, op.STREAM)) == ("stored", expected)
+
+    simulate(scenario)
+
+
+def test_elements_that_exceed_a_reply_together_are_read_in_smaller_chunks() -> None:
+    source, jobs = Source(), [bytes([number]) * VALUE_BYTES_MAX for number in range(9)]
+    for job in jobs:
+        source.operate(KEY, [op.LIST_PUSH, 0, job])
+    chunks = list(source.saved(KEY).chunks())
+    assert [job for chunk in chunks for job in chunk] == jobs and max(map(len, chunks)) < len(jobs)
+
+
+@pytest.mark.parametrize("overwrite", [False, True])
+def test_a_repeated_restore_completes_a_list_without_duplicates(overwrite: bool) -> None:
+    saved, expected = backed_up(op.LIST, *filling(op.LIST, 40))
+
+    async def scenario(kv: RaftKV) -> None:
+        assert await restore(kv, saved, Meddling(interrupt), overwrite=overwrite) == "interrupted"
+        assert [key.startswith(KEY + MARKER) async for key, _ in kv.scan()] == [True]
+        assert await restore(kv, saved) == "stored"
+        assert (await elements(kv), await kv.count()) == (expected, 1)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_write_to_an_incomplete_collection_is_kept_and_reported(is_interrupted: bool) -> None:
+    saved, expected = backed_up(op.LIST, *filling(op.LIST, 40))
+
+    async def scenario(kv: RaftKV) -> None:
+        async def push() -> None:
+            await Collections(kv).operate(KEY, [[op.LIST_PUSH, 0, b"acknowledged"]])
+            if is_interrupted:
+                await interrupt()
+
+        assert await restore(kv, saved, Meddling(push)) == ("interrupted" if is_interrupted else "incomplete")
+        assert await restore(kv, saved) == "incomplete"
+        assert (await elements(kv))[0][-1] == b"acknowledged"
+        await kv.delete(KEY)
+        assert (await restore(kv, saved), await elements(kv), await kv.count()) == ("stored", expected, 1)
+
+    simulate(scenario)
+
+
+def test_the_later_of_two_concurrent_restores_takes_over() -> None:
+    saved, expected = backed_up(op.LIST, *filling(op.LIST, 40))
+
+    async def scenario(kv: RaftKV) -> None:
+        assert await restore(kv, saved, Meddling(lambda: restore(kv, saved, Meddling(interrupt)))) == "incomplete"
+        assert (await restore(kv, saved), await elements(kv)) == ("stored", expected)
+
+    simulate(scenario)
+
+
+def test_each_key_has_its_own_marker_in_its_shard() -> None:
+    long = bytes(KEY_BYTES_MAX - 3)
+    keys = [b"", b"a", b"{tag}a", b"{", b"{}", long + b"{a}", long + b"{b}", long + b"abc"]
+    markers = [marker_of(key, 64) for key in keys]
+    assert [shard_of(marker, 64) for marker in markers] == [shard_of(key, 64) for key in keys]
+    assert len(set(markers)) == len(keys) and max(map(len, markers)) <= KEY_BYTES_MAX

@@ -1,0 +1,106 @@
+"""Collections that a Redis client has written survive `backup`, `salvage` and `restore` on real daemons."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cli.clusters import run
+from tests.compatibility.old_release import old_command, old_environment
+from tests.salvage.on_disk import salvage
+from tests.system.cluster import Cluster, running
+from tests.system.resp import Resp
+from tests.system.test_backups import begin, ctl, interrupt, stored
+from tests.waiting import wait_until
+
+SIZES = {"small": 3, "paged": 200}
+READS: dict[str, tuple[Any, ...]] = {
+    "hash": ("HGETALL",),
+    "list": ("LRANGE", 0, -1),
+    "set": ("SMEMBERS",),
+    "zset": ("ZRANGE", 0, -1, "WITHSCORES"),
+    "stream": ("XRANGE", "-", "+"),
+}
+JOBS = [b"%04d" % number * 250 for number in range(1_600)]
+"""`restore --only` needs four transactions for these."""
+KEYS = 2 * len(READS) + 2
+
+
+def redis(cluster: Cluster) -> Resp:
+    return Resp(cluster.groups[1][0].redis_port)
+
+
+def collections(cluster: Cluster, prefix: str = "c:") -> dict[str, Any]:
+    with redis(cluster) as client:
+        found = {"jobs": client.ask("LRANGE", f"{prefix}jobs", 0, -1)}
+        for kind, (command, *arguments) in READS.items():
+            for size in SIZES:
+                key = f"{prefix}{kind}:{size}"
+                found[f"{kind}:{size}"] = client.ask(command, key, *arguments), client.ask("TTL", key) > 3_000
+        return found
+
+
+def small_cluster(folder: Path, groups: int, shards: int) -> Cluster:
+    return Cluster(folder, groups=groups, replicas=1, controllers=1, shards=shards, redis="plain")
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]]:
+    """A folder with `data` and `backup` of a cluster that has stopped, and its collections."""
+    folder = tmp_path_factory.mktemp("source")
+    with running(small_cluster(folder / "data", 1, 10)) as cluster, redis(cluster) as client:
+        for size, count in SIZES.items():
+            names = [b"%03d" % number * 10 for number in range(count)]
+            assert client.ask("HSET", f"c:hash:{size}", *(item for name in names for item in (name, name[:3]))) == count
+            assert client.ask("LPUSH", f"c:list:{size}", *names) == client.ask("SADD", f"c:set:{size}", *names) == count
+            assert (
+                client.ask("ZADD", f"c:zset:{size}", *(item for name in names for item in (name[2:3], name))) == count
+            )
+            for name in names[:50]:
+                client.ask("XADD", f"c:stream:{size}", "*", "field", name)
+        assert client.ask("RPUSH", "c:jobs", *JOBS) == len(JOBS)
+        assert client.ask("EXPIRE", "c:hash:small", 3_600) == client.ask("EXPIRE", "c:zset:paged", 3_600) == 1
+        client.ask("SET", "string", "value")
+        expected = collections(cluster)
+        assert expected["jobs"] == JOBS
+        assert json.loads(ctl(cluster, "backup", folder / "backup", "-o", "json").out)["keys"] == KEYS
+    return folder, expected
+
+
+def test_collections_come_back_in_a_cluster_of_another_shape(made: tuple[Path, dict[str, Any]], tmp_path: Path) -> None:
+    folder, expected = made
+    checked = json.loads(run("raftkv-ctl", "restore", str(folder / "backup"), "--check", "-o", "json").out)
+    assert (checked["keys"], checked["expiring"]) == (KEYS, 2) and checked["bytes"] > len(b"".join(JOBS))
+    assert salvage(folder / "data", to=tmp_path / "salvaged")["keys"] == KEYS
+    with running(small_cluster(tmp_path / "target", 2, 7)) as target:
+        assert ctl(target, "restore", folder / "backup").out.startswith(b"OK %d keys" % KEYS)
+        assert (collections(target), stored(target)) == (expected, {b"string": b"value"})
+
+        slow = begin(target, "restore", folder / "backup", "--only", "c:jobs", "--into", "old:jobs", "--rate", "256k")
+        wait_until(lambda: stored(target, b"old:"))
+        assert "these collections may be incomplete: old:jobs; run the command again" in interrupt(slow)
+        words = ("restore", tmp_path / "salvaged", "--only", "c:", "--into", "old:")
+        assert ctl(target, *words).out.startswith(b"OK %d keys" % (KEYS - 1))
+        assert b"; %d keys left as found" % (KEYS - 1) in ctl(target, *words).out
+        assert (collections(target, "old:"), stored(target, b"old:")) == (expected, {})
+
+        with target.client() as kv:
+            kv.delete("string")
+        assert "the cluster is not empty" in ctl(target, "restore", folder / "backup").err
+
+
+@pytest.mark.release
+def test_release_0_2_0_gets_no_collections(made: tuple[Path, dict[str, Any]], tmp_path: Path) -> None:
+    old, backup = old_environment("0.2.0"), made[0] / "backup"
+    command = old_command("ctl", "restore", str(backup), "--check")
+    ran = subprocess.run(command, env=old, capture_output=True, check=False)
+    assert ran.returncode == 1 and b"can't read it: use that release or a later one" in ran.stderr
+    with running(Cluster(tmp_path, replicas=1, controllers=1), environment=old) as target:
+        for refused in (ctl(target, "restore", backup), ctl(target, "restore", backup, "--only", "")):
+            assert refused.code == 1 and "requires cluster version 2" in refused.err and "nothing was" in refused.err
+        assert stored(target) == {}
+        assert ctl(target, "restore", backup, "--only", "string").code == 0
