@@ -7,11 +7,14 @@ from typing import Any
 import pytest
 
 from raftkv.machines import commands as op
+from raftkv.machines.collections.editor import digest_of
+from raftkv.machines.collections.operations import LIST_PUSH, encode_operations
 from raftkv.machines.participants import OUTCOME_LIFETIME_MS
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txn_commands import ABSENT_MARK, make_txid
 from raftkv.salvage import findings as findings_module
 from raftkv.salvage.findings import Findings
 from raftkv.salvage.transactions import Transaction, Verdict
+from tests.machines.support import Client
 from tests.salvage.directories import LOST_MS, A, B, Log, config, controllers, join, lossy, pairs, salvage
 
 TXID = make_txid(1_000, bytes(8))
@@ -146,6 +149,31 @@ def test_shards_that_are_not_selected_prove_nothing(steps: str, verdict: str | N
 @pytest.mark.parametrize("listed", [0, 2, 3])
 def test_transactions_beyond_the_limit_are_counted(listed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(findings_module, "LISTED_MAX", listed)
-    reads = [[op.TXN_VOTE, make_txid(ms, bytes(8)), 1, 1, [0, 1], [[0, [[A, 0]], []]]] for ms in range(3)]
+    reads = [[op.TXN_VOTE, make_txid(ms, bytes(8)), 1, 1, [0, 1], [[0, [[A, ABSENT_MARK]], []]]] for ms in range(3)]
     findings = salvage(group(0, 2, "").then(*reads), shards=[0])
     assert (len(findings.transactions), findings.unlisted, findings.is_complete) == (listed, 3 - listed, False)
+
+
+@pytest.mark.parametrize("compacted", [False, True])
+@pytest.mark.parametrize(
+    ("other", "stale", "verdict", "pushes"),
+    [
+        ("yes", False, "committed", 1),
+        ("yes commit", True, "committed", 1),
+        ("abort", False, "aborted", 0),
+        ("", True, "in doubt", 0),
+    ],
+)
+def test_prepared_operations_follow_the_verdict(
+    other: str, stale: bool, verdict: str, pushes: int, compacted: bool
+) -> None:
+    jobs = [bytes([number]) * 600 for number in range(5)]
+    filled = Client(1, shards=2, stamp_ms=LOST_MS).command(op.OPERATE, A, encode_operations([[LIST_PUSH, 0, *jobs]]))
+    write = [encode_operations([[LIST_PUSH, 0, b"new"]]), digest_of([6])]
+    one = group(0, 2, "").then(filled, [op.TXN_VOTE, TXID, 1, 1, [0, 1], [[0, [], [[A, write]]]]])
+    two = group(1, 2, other)
+    findings = salvage(one, *[two] * (not stale), stale=[two] * stale, compacted=compacted)
+    assert [(each.verdict, A in each.keys) for each in findings.transactions] == [(verdict, True)]
+    assert findings.keys == [1, pushes]
+    _, saved = next(findings.contents.pairs())
+    assert [job for chunk in saved.chunks() for job in chunk] == jobs + [b"new"] * pushes
