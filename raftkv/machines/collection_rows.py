@@ -4,6 +4,7 @@ A collection gets a *generation* with its first page: the shard's revision at th
 *owner ID*, which is a digest of the key followed by the generation. A command that deletes or overwrites the key only
 changes the value row, whatever the collection's size. Its pages are orphans from then on, and the leader has them
 deleted with REAP. They are deleted row by row, because the change list of a migration can't record range deletes.
+A collection whose last element is removed leaves no orphans: a busy queue would outpace REAP.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, final
 
 from raftkv.machines.collections.editor import ABSENT, DAMAGED, Editor, generation_of
 from raftkv.machines.collections.operations import OPERATIONS, STRING, Operation
-from raftkv.machines.collections.pages import WORK_BYTES_MAX, Budget
+from raftkv.machines.collections.pages import PAGE_WORK_BYTES, WORK_BYTES_MAX, Budget
 from raftkv.machines.records import Found, Root
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import KIND_OWNER, KIND_PAGE, owner_id, pack_u64, prefix_end
@@ -81,11 +82,26 @@ class CollectionRows:
             raise errors.BadRequest("the collection is damaged; delete the key, or restore it") from None
         return draft
 
+    def draft(
+        self, view: Overlay, shard: Shard, key: bytes, found: Found, operations: list[Operation], budget: Budget
+    ) -> Draft:
+        """Like `run`, as part of the present entry's work."""
+        spent_bytes = budget.work_bytes
+        try:
+            return self.run(view, shard, key, found, operations, budget)
+        finally:
+            self.entry_work_bytes += PAGE_WORK_BYTES + budget.work_bytes - spent_bytes
+
     def save(self, view: Overlay, shard: Shard, draft: Draft) -> None:
         """Store a draft that has changes, at the shard's current revision."""
         editor, key = draft.editor, draft.key
+        if editor.emptied is not None:
+            owner = owner_id(key, editor.emptied[0])
+            view.delete(shard.prefix + KIND_OWNER + owner)
+            for number in editor.emptied[1]:
+                view.delete(shard.prefix + KIND_PAGE + owner + pack_u64(number))
         if editor.kind == ABSENT:
-            self._keyspace.remove(view, shard, key, bytes([STRING, *editor.changed_by]))
+            self._keyspace.remove_collection(view, shard, key, bytes([STRING, *editor.changed_by]))
             return
         if editor.has_pages:
             if not editor.generation:

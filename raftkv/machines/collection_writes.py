@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from raftkv.machines.collections.editor import digest_of
-from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE, decode_operations
-from raftkv.machines.collections.pages import Budget
+from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE, Operation, decode_operations
+from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Budget
 from raftkv.machines.header import CLIENT_ID, SEQ
 from raftkv.machines.machine import Command
 from raftkv.machines.records import Item, item_from_wire
@@ -50,16 +50,14 @@ class CollectionWrites:
         _, _, _, _, _, _, key, encoded = command
         budget = Budget()
         try:
-            operations = decode_operations(encoded)
+            operations = self._decode(encoded)
             settled = [each for each in operations if each[0] == ACKNOWLEDGE or each[0] == REQUEUE]
             if settled:
                 operations = [each for each in operations if each[0] != ACKNOWLEDGE and each[0] != REQUEUE]
-                budget.spend(len(encoded))
-            draft = self._collections.run(view, shard, key, self._keyspace.live(view, shard, key), operations, budget)
+                self._collections.entry_work_bytes += ELEMENT_WORK_BYTES * len(settled)
+            draft = self._collections.draft(view, shard, key, self._keyspace.live(view, shard, key), operations, budget)
         except errors.RaftKVError as error:
             return [OK, None, error.to_result()]  # recorded, so that a delayed duplicate can't succeed later
-        finally:
-            self._collections.entry_work_bytes += budget.work_bytes
         if draft.editor.changed_by:
             self._keyspace.next_revision(shard)
             self._save(view, shard, draft)
@@ -89,13 +87,10 @@ class CollectionWrites:
         if self._collections.is_entry_full:
             return False
         self._keyspace.purge_now(view, shard, key)  # the commit can't tell whether the key had expired at the vote
-        spent_bytes = budget.work_bytes
         try:
             return digest_of(self._draft(view, shard, key, item, budget).replies) == item.digest
         except errors.RaftKVError:
             return False
-        finally:
-            self._collections.entry_work_bytes += budget.work_bytes - spent_bytes
 
     def commit(self, view: Overlay, shard: Shard, writes: list[list[Any]]) -> int:
         """Apply a transaction's writes of all kinds at one revision, and return it; the current one without changes."""
@@ -118,7 +113,14 @@ class CollectionWrites:
 
     def _draft(self, view: Overlay, shard: Shard, key: bytes, item: Item, budget: Budget) -> Draft:
         found = self._keyspace.unpurged(view, shard, key)
-        return self._collections.run(view, shard, key, found, decode_operations(item.value), budget)
+        return self._collections.draft(view, shard, key, found, self._decode(item.value), budget)
+
+    def _decode(self, encoded: bytes) -> list[Operation]:
+        try:
+            return decode_operations(encoded)
+        except errors.RaftKVError:
+            self._collections.entry_work_bytes += ELEMENT_WORK_BYTES * len(encoded)  # at most that was validated
+            raise
 
     def _save(self, view: Overlay, shard: Shard, draft: Draft) -> None:
         self._collections.save(view, shard, draft)

@@ -60,7 +60,7 @@ def last_deleted_version(engine: StorageEngine, shard: Shard, shards: int, key: 
     row_key, tag = _locate(shard, shards, key)
     row = engine.get(row_key) or bytes(_FLOOR)
     at = _find(row, tag)
-    return unpack_u64(max(floor, row[:_FLOOR], row[at + _TAG : at + _MARK] if at else b""))
+    return unpack_u64(max(floor, row[at + _TAG : at + _MARK] if at else row[:_FLOOR]))
 
 
 def _locate(shard: Shard, shards: int, key: bytes) -> tuple[bytes, bytes]:

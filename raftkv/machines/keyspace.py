@@ -240,10 +240,18 @@ class Keyspace:
         self._history.add(shard.number, shard.revision, COLLECTION, key, summary, ttl_ms)
         self._write_row(view, shard, key, summary[0], value, ttl_ms, expires_ms)
 
-    def remove(self, view: Overlay, shard: Shard, key: bytes, summary: bytes | None = None) -> None:
-        """Delete a key at the shard's current revision, if it has a row. Operations that empty it give a `summary`."""
+    def remove(self, view: Overlay, shard: Shard, key: bytes) -> None:
+        """Delete a key at the shard's current revision, if it has a row."""
         row = view.get(shard.value_prefix + key)
         if row is not None:
+            self._remove(view, shard, DELETE, key, row)
+
+    def remove_collection(self, view: Overlay, shard: Shard, key: bytes, summary: bytes) -> None:
+        """Like `remove`. Without a row, the same batch has created the key, which a WATCH must notice too."""
+        row = view.get(shard.value_prefix + key)
+        if row is None:
+            self._trace_delete(view, shard, key, shard.revision)
+        else:
             self._remove(view, shard, DELETE, key, row, summary)
 
     def purge_now(self, view: Overlay, shard: Shard, key: bytes) -> None:
@@ -362,8 +370,13 @@ class Keyspace:
         """Delete a value row at the shard's current revision."""
         self._history.add(shard.number, shard.revision, kind, key, summary, 0)
         view.delete(shard.value_prefix + key)
+        self._trace_delete(view, shard, key, int.from_bytes(row[1:VALUE_HEADER_BYTES]))
+
+    def _trace_delete(self, view: Overlay, shard: Shard, key: bytes, version: int) -> None:
         if self._shards.level >= COLLECTIONS_LEVEL:
-            mark_deleted(view, shard, self._shards.count, key, int.from_bytes(row[1:VALUE_HEADER_BYTES]))
+            mark_deleted(view, shard, self._shards.count, key, version)
+        elif shard.delete_traces is None:  # the shard may have come from a group that was upgraded earlier
+            forget_marks(view, shard)
         if shard.delete_traces is None:
             shard.delete_traces = [shard.last_delete_revision] * TRACE_BUCKETS
         shard.delete_traces[crc32(key) % TRACE_BUCKETS] = shard.last_delete_revision = shard.revision

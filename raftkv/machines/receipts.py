@@ -71,6 +71,9 @@ class Receipts:
         row = view.get(row_key)
         if row is None:
             return False
+        if requeues and self._collections.is_entry_full:  # the next PURGE does it
+            self._keyspace.expiry.schedule_row(view, shard, self._shards.clock_ms(shard), KIND_RECEIPT + receipt + key)
+            return True
         view.delete(row_key)
         if requeues:
             self.requeue(view, shard, key, msgpack.unpackb(row)[1], False)
@@ -95,8 +98,9 @@ class Receipts:
         return pending
 
     def requeue(self, view: Overlay, shard: Shard, key: bytes, undo: Operation, is_overdue: bool) -> None:
+        self._collections.entry_work_bytes += len(undo[-1])
         try:
-            draft = self._collections.run(view, shard, key, self._keyspace.live(view, shard, key), [undo], Budget(4))
+            draft = self._collections.draft(view, shard, key, self._keyspace.live(view, shard, key), [undo], Budget(4))
         except errors.RaftKVError:
             is_dropped = True
         else:
@@ -114,12 +118,20 @@ class Receipts:
     def _rows_due(self, view: Overlay, shard: Shard, suffixes: list[bytes]) -> None:
         """The latest receipt is requeued first, so that the elements return to the head of a list in their order."""
         for suffix in reversed(suffixes):
-            row = view.get(shard.prefix + suffix)
-            if row is not None and suffix.startswith(KIND_RECEIPT):
-                key, undo = msgpack.unpackb(row)
-                if shard.locks.of_write(key, self._shards.map_time_ms) is not None:
-                    self._keyspace.expiry.schedule_row(view, shard, self._shards.clock_ms(shard) + HELD_MS, suffix)
-                    continue
-                self.requeue(view, shard, key, undo, True)
-            if row is not None:
+            if not suffix.startswith(KIND_RECEIPT):
                 view.delete(shard.prefix + suffix)
+            elif not self._requeue_overdue(view, shard, suffix):
+                self._keyspace.expiry.schedule_row(view, shard, self._shards.clock_ms(shard) + HELD_MS, suffix)
+
+    def _requeue_overdue(self, view: Overlay, shard: Shard, suffix: bytes) -> bool:
+        """Return False if that has to wait."""
+        if self._collections.is_entry_full:
+            return False
+        row = view.get(shard.prefix + suffix)
+        if row is not None:
+            key, undo = msgpack.unpackb(row)
+            if shard.locks.of_write(key, self._shards.map_time_ms) is not None:
+                return False
+            self.requeue(view, shard, key, undo, True)
+            view.delete(shard.prefix + suffix)
+        return True

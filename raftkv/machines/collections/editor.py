@@ -14,8 +14,8 @@ import msgpack
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.events import DELETED, TRIMMED, event_of
 from raftkv.machines.collections.lists import apply_to_list
-from raftkv.machines.collections.operations import OPERATIONS, Operation
-from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Budget, Fetch, Pages, empty_node, node_from_wire
+from raftkv.machines.collections.operations import OPERATIONS, Operation, work_of
+from raftkv.machines.collections.pages import Budget, Fetch, Pages, empty_node, node_from_wire
 from raftkv.machines.collections.sorted_sets import apply_to_sorted_set
 from raftkv.machines.collections.streams import Stream
 from raftkv.machines.collections.tables import Table, apply_to_table
@@ -44,6 +44,8 @@ class Editor:
         """The events of the operations that have changed the key, in order (`events.py`)."""
         self.is_replaced = False
         """Whether the stored value was deleted. Its pages and its expiry no longer apply."""
+        self.emptied: tuple[int, list[int]] | None = None
+        """The stored generation and all its pages, if its last element was removed."""
         self.ttl_ms: int | None = None
         """What the last EXPIRE has set."""
         self.receipts: dict[bytes, Operation] = {}
@@ -65,7 +67,7 @@ class Editor:
         """Execute a well-formed operation, and return its reply. Raise TooLarge if it exceeds the budget."""
         number: int = operation[0]
         kind = OPERATIONS[number].kind
-        budget.spend(ELEMENT_WORK_BYTES * max(1, len(operation) - 2))
+        budget.spend(work_of(operation))
         if kind == op.STRING:
             return self._apply_to_any(number, operation)
         if self.kind == ABSENT:
@@ -115,6 +117,8 @@ class Editor:
         if operation[0] != op.DELETE:
             self.changed_by.append(event_of(operation))
         if kind == ABSENT:
+            if self.generation and operation[0] != op.DELETE:
+                self.emptied = self.generation, list(self._pages.changed())
             self.is_replaced, self.ttl_ms, self.generation = True, None, 0
             self.changed_by.append(DELETED)
 

@@ -92,8 +92,8 @@ def _find(tree: Tree, pages: Pages, element: bytes, is_reversed: bool, count: in
         entries, at = tree.leaf_at(rank)
         length = min(at + 1 if is_reversed else len(entries) - at, end - compared)
         compared += length
-        pages.budget.spend(length)  # a transaction pays for a page once, however often it searches it
-        for step in range(length):
+        pages.budget.spend(ELEMENT_WORK_BYTES + 2 * length)  # a page is paid for once, however often it is searched
+        for step in range(length if element in entries else 0):
             offset = -step if is_reversed else step
             if entries[at + offset] == element:
                 pages.budget.spend(ELEMENT_WORK_BYTES)

@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Budget
 from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.limits import ID_BYTES, VALUE_BYTES_MAX
 
@@ -224,11 +225,18 @@ def decode_operations(encoded: bytes) -> list[Operation]:
     if type(operations) is not list:
         raise BadRequest("the operations are not a msgpack array")
     decoded: list[Any] = operations
+    budget = Budget()  # what could never run isn't validated, which would take seconds
     for operation in decoded:
         if type(operation) is not list or not operation or type(operation[0]) is not int:
             raise BadRequest("an operation is not an array that begins with its number")
+        budget.spend(work_of(operation))
         check_operation(operation)
     return decoded
+
+
+def work_of(operation: Operation) -> int:
+    """Return what an operation's arguments count in a `Budget`."""
+    return ELEMENT_WORK_BYTES * max(1, len(operation) - 2)
 
 
 def check_operation(operation: Operation) -> None:
