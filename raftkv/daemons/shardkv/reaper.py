@@ -40,13 +40,14 @@ async def _reap_shard(machine: KvMachine, replica: Replica, number: int) -> None
         replica.check_readable()
         shard = machine.placement.served(number)
         orphans, after = machine.collections.orphans(replica.store.engine, shard, after, EXAMINED_MAX)
+        gap_s = STEP_GAP_S * (1 - len(orphans) / EXAMINED_MAX)  # or clients could make orphans faster than they go
         while orphans:
             some, orphans = orphans[:REAPS_AT_ONCE], orphans[REAPS_AT_ONCE:]
             results = [_reap(replica, number, owner) for owner in some]
             orphans += [owner for owner, has_more in zip(some, results, strict=True) if await has_more]
         if not after:
             return
-        await asyncio.sleep(STEP_GAP_S)
+        await asyncio.sleep(gap_s)
 
 
 def _reap(replica: Replica, number: int, owner: bytes) -> asyncio.Future[bool]:
