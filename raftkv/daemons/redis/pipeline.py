@@ -27,10 +27,17 @@ from raftkv.daemons.redis.execution.router import Route, Runs, discarded, route_
 from raftkv.daemons.redis.permissions import Forbidden, is_within
 from raftkv.daemons.redis.session.login import NotReady, refuse
 from raftkv.daemons.redis.session.state import Session
-from raftkv.daemons.redis.wire.errors import DISCONNECT, like_a_restart, refusal_of, resolve, without_txids
+from raftkv.daemons.redis.wire.errors import (
+    DISCONNECT,
+    like_a_restart,
+    refusal_of,
+    resolve,
+    suits_a_worker,
+    without_txids,
+)
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK, OK_BYTES, Encoded, Refusal, encode
-from raftkv.protocol.errors import RaftKVError, TooLarge
+from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.users import ADMIN
 
 if TYPE_CHECKING:
@@ -113,7 +120,7 @@ class Pipeline:
             elif command.spec.is_plain:
                 route = route_of(self._executor, command)
                 self.is_busy = True
-                if command.spec.is_collection and route is not Route.OPERATE:
+                if (command.spec.is_collection and route is not Route.OPERATE) or command.kind is Kind.TRANSACTION:
                     self._large_read = command
                 self._runs.start(route, self._gather(command, route))
             else:
@@ -257,7 +264,8 @@ class Pipeline:
         """Answer the first requests of the queue with these replies or errors, and continue with the next."""
         if self._large_read is not None:
             command, self._large_read = self._large_read, None
-            if len(results) == 1 and isinstance(results[0], TooLarge) and self._session.client is not None:
+            is_rerun = len(results) == 1 and suits_a_worker(results[0], command.spec.is_collection)
+            if is_rerun and self._session.client is not None:
                 try:
                     self._await_all(scripts.start(self._gateway, self._session, [command]))
                     return

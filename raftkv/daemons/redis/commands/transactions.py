@@ -21,10 +21,9 @@ from raftkv.daemons.redis.scripting.messages import Step
 from raftkv.daemons.redis.session.login import NOAUTH, NotReady, has_no_users
 from raftkv.daemons.redis.session.multi import WATCHED_MAX
 from raftkv.daemons.redis.session.state import Session
-from raftkv.daemons.redis.wire.errors import resolve
+from raftkv.daemons.redis.wire.errors import resolve, suits_a_worker
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK, QUEUED, Refusal, Status, shown
-from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.holdings import NOTED_BYTES_MIN
 
 if TYPE_CHECKING:
@@ -140,7 +139,7 @@ def exec_(gateway: Gateway, session: Session, args: Request) -> Any:
         return reply
 
     def ran(_: None, result: Any) -> None:
-        if isinstance(result, TooLarge) and session.uses_collections and session.client is not None:
+        if suits_a_worker(result, session.uses_collections) and session.client is not None:
             _exec_in_worker(gateway, session, done)  # which may read more
         else:
             done(None, result)

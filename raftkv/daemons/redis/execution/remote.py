@@ -18,16 +18,17 @@ from raftkv.client.patience import Waiting, with_patience
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.transactions import Transaction
 from raftkv.client.values import Collection
-from raftkv.daemons.redis.execution.edits import PageCache, PagesMissing
-from raftkv.daemons.redis.execution.jobs import WatchJob, WorkerJob
+from raftkv.daemons.redis.execution.edits import PageCache
+from raftkv.daemons.redis.execution.jobs import FunctionJob, WatchJob, WorkerJob
 from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.view import View, Write
-from raftkv.daemons.redis.wire.errors import timed_out
+from raftkv.daemons.redis.wire.errors import timed_out, too_many_reruns
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK, WRONG_TYPE, Refusal
 from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.tasks import Tasks
+from raftkv.machines.collections.pages import WORK_BYTES_MAX
 from raftkv.machines.records import Found, Item, item_to_wire
 from raftkv.protocol.errors import (
     Aborted,
@@ -39,7 +40,7 @@ from raftkv.protocol.errors import (
     TooLarge,
     VersionMismatch,
 )
-from raftkv.protocol.limits import TXN_KEYS_MAX
+from raftkv.protocol.limits import SCAN_PAIRS_MAX, TXN_KEYS_MAX
 from raftkv.protocol.messages import TYPED
 
 IN_FLIGHT_MAX = 16_384
@@ -50,6 +51,8 @@ LOADED_BYTES_MAX = 256 * 1024 * 1024
 """How many bytes of values one command may read through the SDK, even if it only asks whether the keys exist."""
 DECLARED_KEYS_MAX = 1_024
 """How many of their declared keys are prefetched for a batch of scripts."""
+RERUNS_FREE = 12
+"""So many runs find the pages of any number of point operations. Further ones share the work of one command."""
 
 Load = Callable[[Request], Awaitable[dict[bytes, Found]]]
 RunInWorker = Callable[[Batch, dict[bytes, Found], Load], Awaitable[View]]
@@ -196,13 +199,25 @@ class RemoteStore:
     async def _run_with_pages(self, batch: Batch, found: dict[bytes, Found]) -> View:
         """Run the batch, and restart it whenever it has needed further pages of a collection."""
         cache = PageCache()
-        while cache.size_bytes <= LOADED_BYTES_MAX:
-            try:
-                return batch.run(found, self._loop.time(), cache.get)
-            except PagesMissing as missing:
-                batch.uses_collections = True
-                cache.add(missing.key, await self.collections.pages(missing.key, missing.version, missing.numbers))
-        raise TooLarge("the pages that the command reads", LOADED_BYTES_MAX)
+        runs = work_bytes = 0
+        while (view := batch.run(found, self._loop.time(), cache.get)).missing:
+            runs += 1
+            work_bytes += sum(budget.work_bytes for budget in (view.read_budget, view.write_budget) if budget)
+            if runs > RERUNS_FREE and work_bytes > WORK_BYTES_MAX and not isinstance(batch.first, FunctionJob):
+                raise too_many_reruns(WORK_BYTES_MAX)
+            wanted: dict[bytes, list[int]] = {}
+            for missing in view.missing:  # siblings are for an operation that walks through a collection
+                numbers = wanted.setdefault(missing.key, [])
+                numbers += missing.numbers[:1] if numbers else missing.numbers
+            fetches = (self._fetch(cache, key, found[key].version, numbers) for key, numbers in wanted.items())
+            await gather_ordered(fetches, READS_AT_ONCE)
+        return view
+
+    async def _fetch(self, cache: PageCache, key: bytes, version: int, numbers: list[int]) -> None:
+        numbers = list(dict.fromkeys(numbers))[:SCAN_PAIRS_MAX]
+        cache.add(key, await self.collections.pages(key, version, numbers))
+        if cache.size_bytes > LOADED_BYTES_MAX:
+            raise TooLarge("the pages that the command reads", LOADED_BYTES_MAX)
 
     async def _commit_alone(self, view: View) -> bool:
         """Commit the view with a single write, which leaves no transaction record. Return False if there is none."""

@@ -263,6 +263,8 @@ class Runs:
     def _forward(self, commands: list[Command]) -> None:
         if len(commands) > 1:
             self._executor.submit([PipelineJob(commands, self._timeout, self._forwarded)])
+        elif commands[0].kind is Kind.UPDATE and commands[0].spec.plan is not None:  # what is left of a halved run
+            self._operate(commands)
         else:
             self._expect(1)
             self._forward_one(0)

@@ -11,17 +11,17 @@ from functools import partial
 from typing import Any, Final, final
 
 from raftkv.daemons.redis.execution.databases import split
-from raftkv.daemons.redis.execution.edits import CollectionEdit, FetchPage
+from raftkv.daemons.redis.execution.edits import CollectionEdit, FetchPage, PagesMissing
 from raftkv.daemons.redis.execution.plans import refusal_for
 from raftkv.daemons.redis.wire.replies import WRONG_TYPE, Refusal
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import Chunks, operations_adding
 from raftkv.machines.collections.editor import ABSENT, DAMAGED, Editor
 from raftkv.machines.collections.operations import OPERATIONS, STRING, Operation
-from raftkv.machines.collections.pages import Budget
+from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, WORK_BYTES_MAX, Budget
 from raftkv.machines.records import Found, Item
 from raftkv.machines.txn_commands import ABSENT_MARK
-from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 TOO_LONG = f"ERR string exceeds maximum allowed size ({VALUE_BYTES_MAX} bytes)"
@@ -47,6 +47,8 @@ State = tuple[bool, int]
 """Whether a key exists, and its version. For an absent key that is a revision which none of its versions exceeds."""
 
 COPIED_AT_ONCE: Final = 1_000
+COPIED_MAX: Final = WORK_BYTES_MAX // ELEMENT_WORK_BYTES
+"""No larger collection fits into the budget of a command that copies it."""
 _EDITED: Final = Item(b"")
 """Stands in `written` for a collection, whose changes are in `collections`."""
 
@@ -72,12 +74,13 @@ class Write:
 class View:
     """The `loaded` keys, and what has been `written` over them. None stands for a deletion.
 
-    `fetch_page` reads the pages of collections. Whatever it raises ends the run, and so does TooLarge from a budget.
+    `fetch_page` reads the pages of collections. What it raises ends the run, and so does TooLarge from a budget. The
+    exception is PagesMissing: the run is void then, but continues so that `missing` gets the pages of all commands.
     """
 
     __slots__ = (
-        "collections", "edits", "fetch_page", "inspected", "loaded", "read_budget", "sent_bytes", "write_budget",
-        "written",
+        "collections", "edits", "fetch_page", "inspected", "loaded", "missing", "read_budget", "sent_bytes",
+        "write_budget", "written",
     )  # fmt: skip
 
     def __init__(self, loaded: dict[bytes, Found], fetch_page: FetchPage | None = None) -> None:
@@ -86,6 +89,7 @@ class View:
         self.collections: dict[bytes, CollectionEdit] = {}
         self.inspected: list[bytes] = []
         """The keys on which a reply may depend other than through writing operations."""
+        self.missing: list[PagesMissing] = []
         self.read_budget: Budget | None = None
         self.write_budget: Budget | None = None
         self.written: dict[bytes, Item | None] = {}
@@ -128,6 +132,13 @@ class View:
             reply = edit.editor.apply(operation, self.write_budget if writes else self.read_budget)
         except DAMAGED:
             raise BadRequest("the collection is damaged; delete the key, or restore it") from None
+        except PagesMissing as missing:
+            self.missing.append(missing.with_traceback(None))
+            raise self._abandon(key) from None
+        except TooLarge:
+            if not self.missing:
+                raise
+            raise self._abandon(key) from None
         if not writes or type(reply) is str:
             self.inspected.append(key)
             if type(reply) is str:
@@ -138,6 +149,13 @@ class View:
             if edit.editor.changed_by:
                 self.written[key] = _EDITED
         return reply
+
+    def _abandon(self, key: bytes) -> Refusal:
+        """Drop a working copy that an operation has left half changed."""
+        del self.collections[key]
+        if self.written.get(key) is _EDITED:
+            del self.written[key]
+        return Refusal("ERR the command must run again")
 
     def _open(self, key: bytes) -> CollectionEdit:
         kind = self.kind(key)
@@ -150,6 +168,8 @@ class View:
         edit = self.collections[key] = CollectionEdit(editor)
         if key in self.written:  # it was deleted
             self.inspected.append(key)
+            assert self.write_budget is not None
+            editor.apply([op.DELETE], self.write_budget)
             editor.is_replaced = True
             edit.operations.append([op.DELETE])
             edit.replies.append(0)
@@ -219,6 +239,8 @@ class View:
         if kind == STRING:
             self.put(target, self.get(source) or b"", (left_ms or 0, 0))
             return
+        if self.apply(source, [op.LENGTH, kind]) > COPIED_MAX:
+            raise Refusal(f"ERR a collection with more than {COPIED_MAX} elements can't be renamed, moved or copied")
         self.delete(target)
         chunks = Chunks(kind)
         while not chunks.is_done:

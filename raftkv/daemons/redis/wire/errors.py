@@ -16,6 +16,7 @@ DISCONNECT: Final = object()
 
 _DATABASE_PREFIX: Final = re.compile(re.escape(DATABASES_PREFIX.decode(errors="backslashreplace")) + r"\d+:")
 _TXID: Final = re.compile(r"\b(transaction|resolve) [0-9a-f]{8,}")
+_RERUNS: Final = "the work of finding the pages that the command reads"
 
 
 def can_forward(result: Any) -> bool:
@@ -32,6 +33,15 @@ def is_transient(result: Any) -> bool:
 def timed_out() -> RaftKVError:
     """Return the error for a command that missed its deadline before it was sent to a log. It is never sent."""
     return errors.Timeout("the command timed out in the queue and was not executed")
+
+
+def too_many_reruns(limit_bytes: int) -> RaftKVError:
+    return errors.TooLarge(_RERUNS, limit_bytes)
+
+
+def suits_a_worker(result: Any, uses_collections: bool) -> bool:
+    """Whether `result` is an error that a worker may avoid: it may read more, and it waits for pages without reruns."""
+    return isinstance(result, errors.TooLarge) and (uses_collections or result.what == _RERUNS)
 
 
 def refusal_of(error: RaftKVError) -> Refusal:
