@@ -60,7 +60,7 @@ class Node:
     Separator i is greater than all entries under child i, and not greater than any under child i + 1.
     """
 
-    __slots__ = ("children", "counts", "entries", "is_dirty", "number", "paid_by", "size_bytes")
+    __slots__ = ("children", "counts", "entries", "is_dirty", "number", "paid_before", "paid_by", "size_bytes")
 
     def __init__(self, entries: list[bytes], children: list[int], counts: list[int], size_bytes: int) -> None:
         self.entries = entries
@@ -71,6 +71,8 @@ class Node:
         """The page's number; 0 for a root, which is stored in the value row."""
         self.is_dirty = False
         self.paid_by: Budget | None = None
+        self.paid_before: Budget | None = None
+        """A transaction alternates between a budget for reads and one for writes."""
 
     @property
     def count(self) -> int:
@@ -119,8 +121,9 @@ class Pages:
             node = self._nodes[number] = node_from_wire(msgpack.unpackb(self._fetch(number, parent.children)))
             node.number = number
         if node.paid_by is not self.budget:
-            node.paid_by = self.budget
-            self.budget.spend(max(node.size_bytes, PAGE_WORK_BYTES))
+            if node.paid_before is not self.budget:
+                self.budget.spend(max(node.size_bytes, PAGE_WORK_BYTES))
+            node.paid_before, node.paid_by = node.paid_by, self.budget
         return node
 
     def add(self, node: Node) -> None:

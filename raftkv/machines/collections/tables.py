@@ -53,7 +53,11 @@ class Table:
             return self._small.get(member)
         key = _key_of(member)
         entry = self.tree.find(key)
-        return entry[len(key) :] if entry is not None and entry.startswith(key) else None
+        if entry is None or not entry.startswith(key):
+            return None
+        if len(entry) > SMALL_BYTES_MAX:
+            self._pages.budget.spend(len(entry) // 128)  # the page is paid for once, but each call copies the value
+        return entry[len(key) :]
 
     def put(self, member: bytes, value: bytes, only_new: bool = False) -> bool:
         """Return whether the member is new."""

@@ -11,8 +11,9 @@ import pytest
 
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import Chunks, operations_adding
-from raftkv.machines.collections.editor import ABSENT
+from raftkv.machines.collections.editor import ABSENT, Editor
 from raftkv.machines.collections.operations import Operation, score_bound
+from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Budget
 from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 from tests.machines.collections.stored import FIRST_ID, LAST_ID, READ_ALL, Stored, pairs, with_equal_crcs
@@ -311,3 +312,21 @@ def test_searching_the_same_pages_again_counts_as_work() -> None:
     assert stored.run(*[[op.LIST_REMOVE, 0, b"y"]] * 3) == [0, 0, 0]
     with pytest.raises(TooLarge):
         stored.run(*[[op.LIST_REMOVE, 0, b"y"]] * 1_024)
+
+
+def test_copying_the_same_value_again_counts_as_work() -> None:
+    stored = Stored()
+    stored.one(op.HASH_PUT, 0, b"f", bytes(VALUE_BYTES_MAX))
+    with pytest.raises(TooLarge):
+        stored.run(*[[op.HASH_INCR, b"f", 1]] * 10_000)
+
+
+def test_reads_and_writes_that_alternate_pay_for_a_page_once_each() -> None:
+    stored, reads, writes = filled(op.HASH, 1_000), Budget(), Budget()
+    editor = Editor(stored.kind, stored.value, lambda number, _: stored.pages[number])
+    spent = []
+    for _ in range(2):
+        editor.apply([op.HASH_HAS, b"f"], reads)
+        editor.apply([op.HASH_REMOVE, b"f"], writes)
+        spent.append(reads.work_bytes + writes.work_bytes)
+    assert spent[1] - spent[0] == 2 * ELEMENT_WORK_BYTES < spent[0]
