@@ -129,14 +129,19 @@ class CollectionRows:
         return self.run(engine, shard, key, found, operations, Budget()).replies
 
     def pages(self, engine: StorageEngine, shard: Shard, key: bytes, value: bytes, numbers: list[int]) -> list[bytes]:
-        """Return the first of these pages of the collection `value`, as many as fit into a reply. Raise BadRequest."""
+        """Return the first of these pages of the collection `value`, as many as fit into a reply. Raise BadRequest.
+
+        Only the first must exist. The others are empty if they don't: the reader's own writes may have added them.
+        """
         pages: list[bytes] = []
         size_bytes = 0
         for number in numbers:
             try:
                 pages.append(_fetch(engine, shard, key, value, number, numbers))
             except DAMAGED:
-                raise errors.BadRequest(f"the collection has no page {number}") from None
+                if not pages:
+                    raise errors.BadRequest(f"the collection has no page {number}") from None
+                pages.append(b"")
             size_bytes += len(pages[-1])
             if size_bytes > SCAN_BYTES_MAX:
                 break

@@ -96,7 +96,15 @@ def contents(kv: Kv) -> list[Any]:
 
 # ---- serializability
 
-QUEUEING = ["RPUSH K V", "LPUSH K V V", "RPUSH K LONG LONG", "LPOP K", "RPOP K 2", "LMOVE K K LEFT RIGHT", "LSET K 0 V"]
+QUEUEING = [
+    "RPUSH K V",
+    "LPUSH K V V",
+    "RPUSH K LONG LONG LONG",
+    "LPOP K",
+    "RPOP K 2",
+    "LMOVE K K LEFT RIGHT",
+    "LSET K 0 V",
+]
 OTHERS = [
     *("LREM K 0 V", "LTRIM K 1 -1", "RPUSHX K V", "BLPOP K K 0", "LLEN K", "LRANGE K 0 -1", "SADD K V", "SREM K V"),
     *("SMOVE K K V", "SUNIONSTORE K K K", "HSET K V V", "HINCRBY K V 1", "ZADD K 1 V", "ZPOPMIN K", "XADD K 1-* V V"),
@@ -111,6 +119,7 @@ def arbitrary(rng: random.Random, count_max: int) -> list[str]:
     return [" ".join(rng.choice(choices.get(word, [word])) for word in text.split()) for text in templates]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("run", [in_event_loop, in_worker])
 def test_a_batch_that_commits_after_other_writes_is_as_if_it_had_run_after_them(
     run: Callable[[Kv, list[list[str]]], Attempt], seed: int = 1
@@ -191,6 +200,12 @@ def test_the_pages_of_many_commands_are_found_together() -> None:
     commands = [*(f"HSET {key} g 1" for key in keys), *(f"SADD A {number}" for number in range(200))]
     attempt, runs = run_remotely(kv, commands)
     assert runs <= 6 and attempt == in_event_loop(kv, [commands]) and commit(kv, attempt)
+
+
+def test_pages_that_the_transaction_has_added_may_be_among_the_siblings_to_fetch() -> None:
+    kv, commands = Kv(), ["RPUSH A " + "y" * 5_000, "LRANGE A 0 -1"]
+    kv.operate(KEY, [op.LIST_PUSH, 0, *[bytes(5_000)] * 10])
+    assert run_remotely(kv, commands)[0] == in_worker(kv, [commands]) == in_event_loop(kv, [commands])
 
 
 def test_a_run_that_lacked_pages_leaves_no_trace() -> None:
