@@ -47,15 +47,15 @@ class CollectionWrites:
         """
         if self._collections.is_entry_full:
             return [BUSY, "the log entry has too much work on collections"]
-        _, _, _, _, _, _, key, encoded = command
+        _, _, _, _, _, _, key, operations = command
         budget = Budget()
         try:
-            operations = self._decode(encoded)
-            settled = [each for each in operations if each[0] == ACKNOWLEDGE or each[0] == REQUEUE]
+            decoded = self._decode(operations)
+            settled = [each for each in decoded if each[0] == ACKNOWLEDGE or each[0] == REQUEUE]
             if settled:
-                operations = [each for each in operations if each[0] != ACKNOWLEDGE and each[0] != REQUEUE]
+                decoded = [each for each in decoded if each[0] != ACKNOWLEDGE and each[0] != REQUEUE]
                 self._collections.entry_work_bytes += ELEMENT_WORK_BYTES * len(settled)
-            draft = self._collections.draft(view, shard, key, self._keyspace.live(view, shard, key), operations, budget)
+            draft = self._collections.draft(view, shard, key, self._keyspace.live(view, shard, key), decoded, budget)
         except errors.RaftKVError as error:
             return [OK, None, error.to_result()]  # recorded, so that a delayed duplicate can't succeed later
         if draft.editor.changed_by:

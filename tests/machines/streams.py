@@ -19,6 +19,8 @@ import msgpack
 from raftkv.machines import coordinator as coord
 from raftkv.machines import moves as op
 from raftkv.machines import txn_commands
+from raftkv.machines.collections import operations as ops
+from raftkv.machines.commands import OPERATE
 from raftkv.machines.controller import INIT, JOIN, LEAVE, MOVE, REGISTER, ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.expiry import PURGE
@@ -183,6 +185,22 @@ def vote_command(rng: random.Random, keys: list[bytes], now_ms: int) -> list[Any
     return vote if rng.random() < 0.6 else rng.choice(others)
 
 
+def collection_operations(rng: random.Random) -> tuple[bytes, bytes]:
+    """Return a key and encoded operations on it. The collections grow large enough to have pages."""
+    members = [b"%d" % rng.randrange(400) * 20 for _ in range(2 * rng.randrange(1, 30))]
+    scored = [item for member in members for item in (rng.random(), member)]
+    key, adding, removing = rng.choice(
+        [
+            (b"hash", [ops.HASH_PUT, 0, *members], [ops.HASH_REMOVE, *members]),
+            (b"set", [ops.SET_ADD, *members], [ops.SET_POP, rng.getrandbits(63), 20]),
+            (b"list", [ops.LIST_PUSH, 0, *members], [ops.LIST_TAKE, ops.LEFT, rng.randbytes(16)]),
+            (b"zset", [ops.SORTED_ADD, 0, *scored], [ops.SORTED_POP, 0, 20]),
+            (b"stream", [ops.STREAM_ADD, ops.NEXT_ID, bytes(16), 9, bytes(16), 0, *members], [ops.EXPIRE, 10**7]),
+        ]
+    )
+    return key + b"{%d}" % rng.randrange(3), ops.encode_operations([adding, removing][: rng.choice([1, 1, 2])])
+
+
 def coordinator_entries(seed: int, entries: int) -> Iterator[Entry]:
     """Yield a stream for a `CoordinatorMachine`."""
     rng = random.Random(seed)
@@ -212,7 +230,7 @@ def coordinator_entries(seed: int, entries: int) -> Iterator[Entry]:
 def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
     """Yield a stream for the `KvMachine` of group 1, with sessions of LIFETIME_MS. It gets more shards on the way.
 
-    From `level` 2 on it also has votes and write barriers, and near its end an hour passes, so that outcomes are swept.
+    From `level` 2 on it also has collections, votes and write barriers. Near its end an hour passes, for the sweeps.
     """
     rng = random.Random(seed)
     senders = [Sender(rng, number) for number in range(12)]
@@ -266,6 +284,10 @@ def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
             for _ in range(rng.choice([0, 1, 3])):
                 vote = vote_command(rng, keys, now_ms)
                 commands.insert(rng.randrange(len(commands) + 1), spoil(rng, vote) if rng.random() < 0.1 else vote)
+            for _ in range(rng.choice([0, 2, 4])):
+                key, operations = collection_operations(rng)
+                operate = rng.choice(active).next(OPERATE, shard_of(key, SHARDS), now_ms, key, operations)
+                commands.append(spoil(rng, operate) if rng.random() < 0.1 else operate)
             kind = EntryKind.HALT if rng.random() < 0.02 else kind
             now_ms += 3_600_000 * (index == entries * 4 // 5)
         data = msgpack.packb(commands) if kind == EntryKind.COMMANDS else b""

@@ -12,7 +12,7 @@ from raftkv.machines.collections.pages import Pages
 from raftkv.machines.collections.tree import Tree
 
 _ID: Final = 16
-_MS: Final = 8
+_TIME: Final = 8
 _LAST_POSSIBLE: Final = b"\xff" * _ID
 
 
@@ -49,7 +49,7 @@ class Stream:
             return op.IDS_EXHAUSTED
         if entry_id <= last:
             following = (int.from_bytes(last) + 1).to_bytes(_ID)
-            is_same_ms = entry_id[:_MS] == last[:_MS] == following[:_MS]
+            is_same_ms = entry_id[:_TIME] == last[:_TIME] == following[:_TIME]
             if not (flags & op.NEXT_ID or (flags & op.NEXT_SEQUENCE and is_same_ms)):
                 return op.ID_TOO_SMALL
             entry_id = following
