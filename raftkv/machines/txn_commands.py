@@ -19,7 +19,7 @@ from raftkv.machines.commands import TXN_PROBE as TXN_PROBE
 from raftkv.machines.commands import TXN_RESOLVE as TXN_RESOLVE
 from raftkv.machines.commands import TXN_SWEEP as TXN_SWEEP
 from raftkv.machines.commands import TXN_VOTE as TXN_VOTE
-from raftkv.machines.results import TOO_LARGE, Result, bad_request
+from raftkv.machines.results import BUSY, TOO_LARGE, Result, bad_request
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import (
@@ -119,9 +119,11 @@ def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
         if read is None or not all(is_number(version) for version in read.values()):
             return bad_request("the reads are not an array of [key, version] with distinct keys")
         written = _as_dict(writes)
-        if written is None or not all(_is_write(item, level) for item in written.values()):
+        if written is None or not all(_is_write(item) for item in written.values()):
             return bad_request("the writes are not an array of [key, value or nil] with distinct keys")
         for key, item in written.items():
+            if level < COLLECTIONS_LEVEL and has_operations(item):  # the gateway's group has been upgraded first
+                return [BUSY, f"collections require cluster version {COLLECTIONS_LEVEL}; this group is at {level}"]
             size_bytes = len(value_of(item) or b"")
             if size_bytes > VALUE_BYTES_MAX and not has_operations(item):
                 return [TOO_LARGE, "the value", VALUE_BYTES_MAX]
@@ -199,10 +201,9 @@ def has_operations(item: Any) -> bool:
     return type(item) is list and len(item) == 2
 
 
-def _is_write(item: Any, level: int) -> bool:
+def _is_write(item: Any) -> bool:
     if has_operations(item):
-        good = type(item[0]) is bytes and type(item[1]) is bytes and len(item[1]) == ID_BYTES
-        return good and level >= COLLECTIONS_LEVEL
+        return type(item[0]) is bytes and type(item[1]) is bytes and len(item[1]) == ID_BYTES
     if type(item) is list:
         return len(item) == 3 and type(item[0]) is bytes and is_term(*item[1:])
     return item is None or type(item) is bytes

@@ -55,6 +55,7 @@ RUN_MAX: Final = 1_024
 RUN_ARGUMENTS_MAX: Final = 4 * RUN_MAX
 RUN_BYTES_MAX: Final = 4 * 1024 * 1024
 """The limits of a run. Its first command may exceed them."""
+STARTING: Final = "LOADING this node has no shard map yet, and doesn't know the cluster version; try again"
 HTTP_LINES: Final = (b"post", b"host:")
 """A web page can make a browser send an HTTP request to any port, with Redis commands in its body. So a line that
 begins like this closes the connection."""
@@ -108,7 +109,8 @@ class Pipeline:
             )
             if command.spec.is_collection:
                 if not self._gateway.has_collections:
-                    raise no_collections(command.spec.name)
+                    is_starting = self._gateway.role.machine.config_num <= 0
+                    raise Refusal(STARTING) if is_starting else no_collections(command.spec.name)
                 session.uses_collections = True
             if self._is_paused(command):
                 self.is_busy = True

@@ -17,7 +17,7 @@ from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.wire.errors import timed_out
 from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE
-from raftkv.protocol.errors import RaftKVError, TooLarge
+from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, TooLarge
 
 
 @final
@@ -84,6 +84,8 @@ class OperationStore:
 
     def _finish(self, token: tuple[Batch, list[OperationJob]], replies: Any) -> None:
         batch, jobs = token
+        if isinstance(replies, BadRequest) and "requires cluster version" in str(replies):
+            replies = Busy("the key's group doesn't have this node's cluster version yet")
         if isinstance(replies, Exception):
             batch.done(batch, replies)
             return
