@@ -16,6 +16,7 @@
     salvage/    salvage from power-failure images of the disks, checked against a plain replay and the history
     auth/       an admin who grants and revokes, and clients that try what they must not be allowed
     watch/      watchers, writers and lock holders, checked against the committed changes
+    queues/     Redis clients that use collections as job queues, and the check that conserves their elements
     recorder    records the history of client operations
     nemesis/    fault injection
     invariants  safety invariants, checked after every event-loop iteration (also txn_invariants)

@@ -31,6 +31,7 @@ from raftkv.sim.network import Network, NetworkProfile
 from raftkv.sim.next_release import NEXT
 from raftkv.sim.probes import Probes
 from raftkv.sim.process import ClientProcess, DaemonProcess, Process, World
+from raftkv.sim.queues.workload import QueueWorkload
 from raftkv.sim.recorder import Recorder
 from raftkv.sim.redis_user import REDIS_PORT
 from raftkv.sim.restore_workload import RestoreUser
@@ -252,6 +253,7 @@ class Cluster:
         """The hosts of replicas that an operator has ever tried to remove, alone or with their group."""
         self.auth = None if self.key is None else AuthWorkload(self)
         self.watch = WatchWorkload(self) if scenario.watch.watchers else None
+        self.queues = QueueWorkload(self) if scenario.queues.users else None
 
     @property
     def all_hosts(self) -> list[str]:
@@ -457,7 +459,8 @@ class Cluster:
             return problem
         if not self.joined:
             return "the groups could not join"
-        return self._unsettled() or (None if self.watch is None else self.watch.trouble())
+        workload = self.watch or self.queues
+        return self._unsettled() or (None if workload is None else workload.trouble())
 
     def _unsettled(self) -> str | None:
         """Name a group that doesn't serve exactly the shards that it owns, or else a transaction that isn't over.

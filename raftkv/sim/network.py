@@ -117,6 +117,7 @@ class Pipe:
         "receiver",
         "sender",
         "sender_link",
+        "tap",
         "unread_bytes",
         "watched",
     )
@@ -134,6 +135,8 @@ class Pipe:
         self.lost = False
         """Whether the pipe is dead: nothing arrives any more, and nobody is told."""
         self.watched = False
+        self.tap: Callable[[bytes], None] | None = None
+        """Called with the data that the sender's kernel accepts, whether it ever arrives or not."""
 
 
 class SimTransport(asyncio.Transport):
@@ -150,6 +153,7 @@ class SimTransport(asyncio.Transport):
         self.into: Pipe
         self.gone = False
         """Whether this end is closed, also for the kernel: it takes in and sends nothing more."""
+        self.has_read_eof = False
         self.user_timeout_s: float | None = None
         self._buffer: deque[bytes] = deque()
         self._buffered_bytes = 0
@@ -267,6 +271,7 @@ class SimTransport(asyncio.Transport):
         while inbox and self._reading and not self._closing:
             data = inbox.popleft()
             if data is None:
+                self.has_read_eof = True
                 if not self.protocol.eof_received():
                     self.close()
             else:
@@ -522,6 +527,8 @@ class Network:
     def send(self, pipe: Pipe, data: bytes | None) -> None:
         """Send a segment, or with None the end of the stream."""
         if data is not None:
+            if pipe.tap is not None:
+                pipe.tap(data)
             pipe.unread_bytes += len(data)
             if len(data) > 1 and self.rng.random() < self.profile.split:
                 at = self.rng.randrange(1, len(data))

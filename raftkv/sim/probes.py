@@ -115,6 +115,13 @@ NAMED = (
     "salvage: torn transaction without evidence",
     "salvage: a group has no majority",
     "salvage: skipped after the last group left",
+    "blocking pop from its first key",
+    "blocking pop from a later key",
+    "requeue after a timeout",
+    "requeue after a disconnect",
+    "collection with pages",
+    "EXEC after WATCH aborted",
+    "EXEC after WATCH committed",
 )
 
 KNOWN = tuple(dict.fromkeys((*LOGGED.values(), *NAMED, *(f"client got {name}" for name in ERRORS))))

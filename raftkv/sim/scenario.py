@@ -185,6 +185,25 @@ class WatchPlan:
 
 
 @dataclass(frozen=True)
+class QueuePlan:
+    """Redis collections, which `users` of each client process use. The workload's `redis` must not be 0 then.
+
+    `mix` has the weight of each action, by the name of its method in `queues/users.py`. Each user draws its own
+    `timeout_s`. Such a scenario can't have watchers.
+    """
+
+    users: int = 0
+    think_s: Range = (0.15, 0.4)
+    timeout_s: Range = (0.5, 5.0)
+    mix: dict[str, float] = field(
+        default_factory=lambda: {
+            "push": 22, "pop": 8, "blocking_pop": 22, "abandoned_pop": 8, "transaction": 8, "script": 5,
+            "increment": 10, "transfer": 3, "audit": 2, "stream_add": 4, "stream_read": 3, "discard": 2, "watch": 3,
+        }
+    )  # fmt: skip
+
+
+@dataclass(frozen=True)
 class NetworkPlan:
     latency_ms: Range = (0.5, 2.0)
     jitter_ms: Range = (0.1, 2.0)
@@ -233,6 +252,7 @@ class Scenario:
     backups: BackupPlan = field(default_factory=BackupPlan)
     auth: AuthPlan = field(default_factory=AuthPlan)
     watch: WatchPlan = field(default_factory=WatchPlan)
+    queues: QueuePlan = field(default_factory=QueuePlan)
     network: NetworkPlan = field(default_factory=NetworkPlan)
     disk: DiskPlan = field(default_factory=DiskPlan)
     nemesis: NemesisPlan = field(default_factory=NemesisPlan)
@@ -269,9 +289,11 @@ def parse(document: dict[str, Any], name: str) -> Scenario:
     if min(cluster.controllers, cluster.replicas, cluster.shards) < 1 or min(cluster.groups, cluster.coordinators) < 0:
         raise ScenarioError(f"{name}: a cluster needs at least one controller, replica and shard")
     if min(scenario.nemesis.faults.values(), default=0.0) < 0 or any(
-        min(plan.mix.values()) < 0 for plan in (scenario.workload, scenario.transactions)
+        min(plan.mix.values()) < 0 for plan in (scenario.workload, scenario.transactions, scenario.queues)
     ):
         raise ScenarioError(f"{name}: weights must not be negative")
+    if unknown := sorted(scenario.queues.mix.keys() - QueuePlan().mix.keys()):
+        raise ScenarioError(f"{name}: unknown action {unknown[0]!r}; valid actions: {', '.join(QueuePlan().mix)}")
     return scenario
 
 

@@ -14,6 +14,7 @@ from tests.sim.expiry_ablations import EXPIRY_ABLATIONS
 from tests.sim.level_ablations import LEVEL_ABLATIONS
 from tests.sim.member_ablations import MEMBER_ABLATIONS
 from tests.sim.move_ablations import MOVE_ABLATIONS
+from tests.sim.queue_ablations import QUEUE_ABLATIONS
 from tests.sim.readiness_ablations import READINESS_ABLATIONS
 from tests.sim.redis_ablations import REDIS_ABLATIONS
 from tests.sim.salvage_ablations import SALVAGE_ABLATIONS
@@ -34,6 +35,7 @@ ABLATIONS = (
     | AUTH_ABLATIONS
     | WATCH_ABLATIONS
     | SALVAGE_ABLATIONS
+    | QUEUE_ABLATIONS
 )
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")

@@ -1,0 +1,162 @@
+"""Rules by which job queues lose and repeat nothing, each with a way to switch it off; see `ablations`."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Any
+
+import msgpack
+import pytest
+
+from raftkv.client.collections import Collections
+from raftkv.daemons.redis.blocking import BlockingCommands
+from raftkv.daemons.redis.commands.collections import pops
+from raftkv.machines import keyspace
+from raftkv.machines.collection_rows import CollectionRows
+from raftkv.machines.collection_writes import CollectionWrites
+from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE, decode_operations
+from raftkv.machines.commands import OPERATE
+from raftkv.machines.exports import Exports
+from raftkv.machines.header import KEY
+from raftkv.machines.kv_writes import Writes
+from raftkv.machines.receipts import Receipts
+from raftkv.machines.rows import KIND_PAGE
+from raftkv.protocol.errors import RaftKVError
+from raftkv.sim.scenario import Scenario, load
+from tests.sim.ablations import Ablation
+
+_WHOLE = load("queues")
+
+
+def short(name: str, seconds: float, mix: dict[str, float], faults: dict[str, float], think_s: float) -> Scenario:
+    """Return a few seconds of the scenario, with only these actions and faults."""
+    return replace(
+        _WHOLE,
+        name=f"queues: {name}",
+        virtual_seconds=seconds,
+        operations_min=0,
+        faults_min=0,
+        liveness_seconds=25,
+        queues=replace(_WHOLE.queues, mix=mix, think_s=(think_s, think_s), timeout_s=(5, 5)),
+        nemesis=replace(_WHOLE.nemesis, faults=faults, start_s=(1.5, 1.5), every_s=(0.3, 0.3)),
+    )
+
+
+ABANDONED = short("abandoned pops", 3, {"push": 1, "abandoned_pop": 1}, {}, 0.1)
+CONTENDED = short("contended", 3, {"push": 2, "blocking_pop": 1, "pop": 1, "transaction": 2}, {}, 0.04)
+REQUEUED = short("requeues", 3, {"push": 3, "abandoned_pop": 4, "transaction": 3}, {}, 0.01)
+ELECTIONS = short("elections", 4, {"increment": 1}, {"transfer": 1, "isolate_leader": 1, "pause": 1}, 0.02)
+PAGES = short("pages", 4, {"push": 4, "discard": 1}, {"move": 1}, 0.2)
+WATCHES = short("WATCH", 2.5, {"watch": 1}, {}, 0.2)
+
+
+def no_receipt(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Receipts, "issue", lambda *_: None)
+
+
+def never_acknowledged(patch: pytest.MonkeyPatch) -> None:
+    settle = BlockingCommands._settle
+
+    async def only_requeue(self: BlockingCommands, command: Any, key: bytes, operation: list[Any]) -> None:
+        if operation[0] == REQUEUE:
+            await settle(self, command, key, operation)
+
+    patch.setattr(BlockingCommands, "_settle", only_requeue)
+
+
+def always_acknowledged(patch: pytest.MonkeyPatch) -> None:
+    settle = BlockingCommands._settle
+    patch.setattr(
+        BlockingCommands, "_settle", lambda self, command, key, old: settle(self, command, key, [ACKNOWLEDGE, old[1]])
+    )
+
+
+def digest_not_compared(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(CollectionWrites, "is_as_expected", lambda *_: True)
+
+
+def new_seq_on_retry(patch: pytest.MonkeyPatch) -> None:
+    async def send_anew(self: Collections, command: list[Any]) -> bytes:
+        return msgpack.packb(await self.operate(command[KEY], decode_operations(command[-1])))
+
+    patch.setattr(Collections, "retry", send_anew)
+
+
+def pages_not_migrated(patch: pytest.MonkeyPatch) -> None:
+    for name, method in (("pull", Exports.pull), ("changes", Exports.changes)):
+
+        def without(self: Exports, *args: Any, export: Any = method) -> Any:
+            rows, cursor = export(self, *args)
+            return [row for row in rows if row[0][:1] != KIND_PAGE], cursor
+
+        patch.setattr(Exports, name, without)
+
+
+def all_are_orphans(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(CollectionRows, "_is_orphan", lambda *_: True)
+
+
+def none_is_an_orphan(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(CollectionRows, "_is_orphan", lambda *_: False)
+
+
+def no_delete_marks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(keyspace, "mark_deleted", lambda *_: None)
+
+
+def deletes_leave_no_trace(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(keyspace, "last_deleted_version", lambda *_: 0)
+
+
+def requeue_ignores_locks(patch: pytest.MonkeyPatch) -> None:
+    """A requeue changes the head of a list between a transaction's vote and its commit."""
+    execute = Writes.execute
+
+    def despite_locks(self: Writes, view: Any, shard: Any, command: Any) -> Any:
+        if command[0] == OPERATE and all(each[0] == REQUEUE for each in decode_operations(command[-1])):
+            return self.handlers[OPERATE](view, shard, command)
+        return execute(self, view, shard, command)
+
+    patch.setattr(Writes, "execute", despite_locks)
+
+
+def poll_not_renewed(patch: pytest.MonkeyPatch) -> None:
+    """After its first long poll has ended without an element, the gateway doesn't send another."""
+    wait = Collections.wait
+
+    async def once(self: Collections, key: bytes, version: int, wait_s: float) -> Any:
+        try:
+            if (change := await wait(self, key, version, wait_s)).version:
+                return change
+        except RaftKVError:
+            pass
+        return await asyncio.get_running_loop().create_future()
+
+    patch.setattr(Collections, "wait", once)
+
+
+def keys_in_any_order(patch: pytest.MonkeyPatch) -> None:
+    pop_first = pops._pop_first
+    patch.setattr(pops, "_pop_first", lambda kind, flags, keys, *rest: pop_first(kind, flags, keys[::-1], *rest))
+
+
+LOST = ("NoElementIsLost",)
+WRONG_ELEMENT = ("NoElementIsLost", "NoDuplicateElement", "NoPhantomElement")
+DAMAGED = ("OnlyRetryableErrors",)
+
+QUEUE_ABLATIONS = {
+    "blocking pop leaves no receipt": Ablation(no_receipt, ABANDONED, LOST),
+    "receipt never acknowledged": Ablation(never_acknowledged, WATCHES, ("ReceiptsAreAcknowledged",)),
+    "receipt acknowledged after a disconnect": Ablation(always_acknowledged, ABANDONED, LOST),
+    "digest of a transaction's replies not compared": Ablation(digest_not_compared, CONTENDED, WRONG_ELEMENT),
+    "OPERATE retried with a new sequence number": Ablation(new_seq_on_retry, ELECTIONS, ("IncrementsApplyOnce",)),
+    "pages not migrated": Ablation(pages_not_migrated, PAGES, DAMAGED),
+    "REAP without its orphan check": Ablation(all_are_orphans, PAGES, DAMAGED),
+    "orphaned pages not reaped": Ablation(none_is_an_orphan, PAGES, ("NoPageIsOrphaned",)),
+    "no delete marks": Ablation(no_delete_marks, WATCHES, ("WatchIsExact",)),
+    "WATCH misses a key that was created and deleted": Ablation(deletes_leave_no_trace, WATCHES, ("WatchIsExact",)),
+    "requeue ignores locks": Ablation(requeue_ignores_locks, REQUEUED, WRONG_ELEMENT),
+    "long poll of a blocked client not renewed": Ablation(poll_not_renewed, PAGES, ("BlockedClientsAreServed",)),
+    "blocking pop ignores the order of its keys": Ablation(keys_in_any_order, CONTENDED, ("NilIsJustified",)),
+}
