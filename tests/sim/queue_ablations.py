@@ -12,17 +12,17 @@ import pytest
 from raftkv.client.collections import Collections
 from raftkv.daemons.redis.blocking import BlockingCommands
 from raftkv.daemons.redis.commands.collections import pops
+from raftkv.daemons.redis.execution.operations import OperationStore
 from raftkv.machines import keyspace
 from raftkv.machines.collection_rows import CollectionRows
 from raftkv.machines.collection_writes import CollectionWrites
 from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE, decode_operations
-from raftkv.machines.commands import OPERATE
 from raftkv.machines.exports import Exports
 from raftkv.machines.header import KEY
-from raftkv.machines.kv_writes import Writes
 from raftkv.machines.receipts import Receipts
-from raftkv.machines.rows import KIND_PAGE
-from raftkv.protocol.errors import RaftKVError
+from raftkv.machines.rows import KIND_PAGE, KIND_RECEIPT
+from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
+from raftkv.sim.queues import users
 from raftkv.sim.scenario import Scenario, load
 from tests.sim.ablations import Ablation
 
@@ -45,8 +45,9 @@ def short(name: str, seconds: float, mix: dict[str, float], faults: dict[str, fl
 
 ABANDONED = short("abandoned pops", 3, {"push": 1, "abandoned_pop": 1}, {}, 0.1)
 CONTENDED = short("contended", 3, {"push": 2, "blocking_pop": 1, "pop": 1, "transaction": 2}, {}, 0.04)
-REQUEUED = short("requeues", 3, {"push": 3, "abandoned_pop": 4, "transaction": 3}, {}, 0.01)
-ELECTIONS = short("elections", 4, {"increment": 1}, {"transfer": 1, "isolate_leader": 1, "pause": 1}, 0.02)
+REQUEUED = short("requeues", 3, {"push": 3, "abandoned_pop": 4, "transaction": 3}, {}, 0.03)
+COUNTERS = short("counters", 3, {"increment": 1}, {}, 0.1)
+IDLE = short("idle", 6, {"push": 1}, {}, 1.0)
 PAGES = short("pages", 4, {"push": 4, "discard": 1}, {"move": 1}, 0.2)
 WATCHES = short("WATCH", 2.5, {"watch": 1}, {}, 0.2)
 
@@ -76,10 +77,17 @@ def digest_not_compared(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(CollectionWrites, "is_as_expected", lambda *_: True)
 
 
+def local_outcomes_unknown(patch: pytest.MonkeyPatch) -> None:
+    """A leader doesn't learn the outcome of its own OPERATE, as if it had been deposed just before the commit."""
+    logged = OperationStore._logged
+    patch.setattr(OperationStore, "_logged", lambda self, token, _: logged(self, token, OutcomeUnknown("this write")))
+
+
 def new_seq_on_retry(patch: pytest.MonkeyPatch) -> None:
     async def send_anew(self: Collections, command: list[Any]) -> bytes:
         return msgpack.packb(await self.operate(command[KEY], decode_operations(command[-1])))
 
+    local_outcomes_unknown(patch)
     patch.setattr(Collections, "retry", send_anew)
 
 
@@ -109,16 +117,35 @@ def deletes_leave_no_trace(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(keyspace, "last_deleted_version", lambda *_: 0)
 
 
+def many_requeues(patch: pytest.MonkeyPatch) -> None:
+    """All users share one list, whose receipts are never settled and are soon overdue."""
+    keep, settle = Receipts._keep, BlockingCommands._settle
+
+    def keep_briefly(self: Receipts, view: Any, shard: Any, suffix: bytes, row: bytes, lifetime_ms: int) -> None:
+        is_brief = suffix.startswith(KIND_RECEIPT) and msgpack.unpackb(row)[0] == b"l0"
+        keep(self, view, shard, suffix, row, 100 if is_brief else lifetime_ms)
+
+    async def settle_others(self: BlockingCommands, command: Any, key: bytes, operation: list[Any]) -> None:
+        if key != b"l0":
+            await settle(self, command, key, operation)
+
+    patch.setattr(users, "BUSY_QUEUES", (b"l0",))
+    patch.setattr(users, "FAMILIES", ((b"l0",),))
+    patch.setattr(Receipts, "_keep", keep_briefly)
+    patch.setattr(BlockingCommands, "_settle", settle_others)
+
+
 def requeue_ignores_locks(patch: pytest.MonkeyPatch) -> None:
     """A requeue changes the head of a list between a transaction's vote and its commit."""
-    execute = Writes.execute
+    rows_due = Receipts._rows_due
 
-    def despite_locks(self: Writes, view: Any, shard: Any, command: Any) -> Any:
-        if command[0] == OPERATE and all(each[0] == REQUEUE for each in decode_operations(command[-1])):
-            return self.handlers[OPERATE](view, shard, command)
-        return execute(self, view, shard, command)
+    def despite_locks(self: Receipts, view: Any, shard: Any, suffixes: list[bytes]) -> None:
+        with pytest.MonkeyPatch.context() as meanwhile:
+            meanwhile.setattr(type(shard.locks), "of_write", lambda *_: None)
+            rows_due(self, view, shard, suffixes)
 
-    patch.setattr(Writes, "execute", despite_locks)
+    many_requeues(patch)
+    patch.setattr(Receipts, "_rows_due", despite_locks)
 
 
 def poll_not_renewed(patch: pytest.MonkeyPatch) -> None:
@@ -147,16 +174,18 @@ DAMAGED = ("OnlyRetryableErrors",)
 
 QUEUE_ABLATIONS = {
     "blocking pop leaves no receipt": Ablation(no_receipt, ABANDONED, LOST),
-    "receipt never acknowledged": Ablation(never_acknowledged, WATCHES, ("ReceiptsAreAcknowledged",)),
+    "receipt never acknowledged": Ablation(never_acknowledged, IDLE, ("ReceiptsAreAcknowledged",)),
     "receipt acknowledged after a disconnect": Ablation(always_acknowledged, ABANDONED, LOST),
     "digest of a transaction's replies not compared": Ablation(digest_not_compared, CONTENDED, WRONG_ELEMENT),
-    "OPERATE retried with a new sequence number": Ablation(new_seq_on_retry, ELECTIONS, ("IncrementsApplyOnce",)),
+    "OPERATE retried with a new sequence number": Ablation(
+        new_seq_on_retry, COUNTERS, ("IncrementsApplyOnce", *LOST), beside=local_outcomes_unknown
+    ),
     "pages not migrated": Ablation(pages_not_migrated, PAGES, DAMAGED),
     "REAP without its orphan check": Ablation(all_are_orphans, PAGES, DAMAGED),
     "orphaned pages not reaped": Ablation(none_is_an_orphan, PAGES, ("NoPageIsOrphaned",)),
     "no delete marks": Ablation(no_delete_marks, WATCHES, ("WatchIsExact",)),
     "WATCH misses a key that was created and deleted": Ablation(deletes_leave_no_trace, WATCHES, ("WatchIsExact",)),
-    "requeue ignores locks": Ablation(requeue_ignores_locks, REQUEUED, WRONG_ELEMENT),
-    "long poll of a blocked client not renewed": Ablation(poll_not_renewed, PAGES, ("BlockedClientsAreServed",)),
+    "requeue ignores locks": Ablation(requeue_ignores_locks, REQUEUED, WRONG_ELEMENT, beside=many_requeues),
+    "long poll of a blocked client not renewed": Ablation(poll_not_renewed, IDLE, ("BlockedClientsAreServed",)),
     "blocking pop ignores the order of its keys": Ablation(keys_in_any_order, CONTENDED, ("NilIsJustified",)),
 }
