@@ -149,6 +149,11 @@ class RedisConnection(asyncio.Protocol):
     def unsent_bytes(self) -> int:
         return 0 if self.transport is None else self.transport.get_write_buffer_size()
 
+    @property
+    def is_broken(self) -> bool:
+        """Whether the socket has failed, but `connection_lost` hasn't been called yet. Writes are dropped then."""
+        return self.transport is not None and self.transport.is_closing()
+
     def push(self, message: bytes) -> None:
         if not self.pipeline.output:
             self._loop.call_soon(self._flush_pushed)

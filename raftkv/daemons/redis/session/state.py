@@ -17,6 +17,9 @@ class Client(Protocol):
     @property
     def unsent_bytes(self) -> int: ...
 
+    @property
+    def is_broken(self) -> bool: ...
+
     def push(self, message: bytes) -> None:
         """Send encoded bytes soon, behind the replies that are complete."""
 

@@ -1,0 +1,38 @@
+"""A blocking pop's receipt is acknowledged only if the kernel has accepted the reply."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftkv.daemons.redis.execution.command import Served
+from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE
+from raftkv.protocol.levels import COLLECTIONS_LEVEL
+from tests.daemons.redis.rig import RedisRig, many, on_a_leader
+
+
+@pytest.mark.parametrize(("write_fails", "expected"), [(False, ACKNOWLEDGE), (True, REQUEUE)])
+def test_a_failed_write_requeues_the_element(write_fails: bool, expected: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    settled: list[int] = []
+
+    async def served(*_: Any) -> Served:
+        return Served(b"q", [b"q", b"job"], True)
+
+    async def settle(command: Any, key: bytes, operation: list[Any]) -> None:
+        settled.append(operation[0])
+
+    async def script(rig: RedisRig) -> None:
+        monkeypatch.setattr(rig.gateway._store, "level", SimpleNamespace(number=COLLECTIONS_LEVEL))
+        monkeypatch.setattr(rig.gateway.blocking, "_until_served", served)
+        monkeypatch.setattr(rig.gateway.blocking, "_settle", settle)
+        connection, transport = rig.connect()
+        # As in asyncio, the transport is closing at once, and `connection_lost` is called later.
+        monkeypatch.setattr(transport, "write", lambda data: setattr(transport, "closed", write_fails))
+        connection.data_received(many("BLPOP q 0"))
+        await asyncio.sleep(5)
+
+    on_a_leader(script)
+    assert settled == [expected]
