@@ -207,6 +207,12 @@ def controller(**options: Any) -> int:
     help="plain serves any key; cluster redirects clients, as Redis Cluster does.",
 )
 @option(
+    "--redis-errors",
+    type=click.Choice(["detailed", "reconnect"]),
+    default="detailed",
+    help="reconnect reports every cluster failure as LOADING or by closing the connection. Use it for job queues.",
+)
+@option(
     "--notify-keyspace-events", metavar="FLAGS", help="Keyspace notifications for Redis clients, such as KEA or Ex."
 )
 def shardkv(**options: Any) -> int:

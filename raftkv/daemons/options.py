@@ -62,7 +62,8 @@ class DaemonOptions:
       None for the default, which depends on the election timeout.
     - `cache_bytes` is the size of the engine's block cache, `wal_segment_bytes` that of one file of the log.
     - With `redis_listen` the replica serves Redis clients, too. If `redis_mode` is 'cluster', it sends them to the
-      leaders of their keys. `notify_keyspace_events` is the initial value of that Redis setting.
+      leaders of their keys. `notify_keyspace_events` is the initial value of that Redis setting. If `redis_errors` is
+      'reconnect', the cluster's failures look like a restart of Redis to all clients.
     - `move_bytes_per_s` bounds how fast the group copies shards that move to it.
     - `watch_history_bytes` bounds the memory in which the replica keeps recent changes for watchers.
     - With `tls` every connection is encrypted.
@@ -106,6 +107,7 @@ class DaemonOptions:
     audit_log: str | None = None
     watch_history_bytes: int = WATCH_HISTORY_BYTES_DEFAULT
     notify_keyspace_events: str | None = None
+    redis_errors: str = "detailed"
 
     def __post_init__(self) -> None:
         if self.role not in ("controller", "shardkv", "coordinator"):
@@ -135,6 +137,8 @@ class DaemonOptions:
                 raise BadOptions("--redis-listen is the same address as another listener's; choose another port")
         if self.redis_mode not in ("plain", "cluster"):
             raise BadOptions(f"--redis-mode must be plain or cluster, not {self.redis_mode!r}")
+        if self.redis_errors not in ("detailed", "reconnect"):
+            raise BadOptions(f"--redis-errors must be detailed or reconnect, not {self.redis_errors!r}")
         if normalised_event_flags(self.notify_keyspace_events or "") is None:
             raise BadOptions(
                 f"--notify-keyspace-events takes the flags {KEYSPACE_EVENT_FLAGS}, as in KEA or Ex, "

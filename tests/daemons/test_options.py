@@ -56,6 +56,7 @@ def test_the_default_heartbeat_fits_any_election_timeout(timeout_ms, heartbeat_m
         ({"redis_listen": "127.0.0.1:7000"}, "--redis-listen is the same address"),
         ({"redis_listen": "127.0.0.1:1", "metrics_listen": "127.0.0.1:1"}, "--redis-listen is the same address"),
         ({"redis_mode": "sentinel"}, "--redis-mode"),
+        ({"redis_errors": "none"}, "--redis-errors"),
         ({"notify_keyspace_events": "kea"}, "--notify-keyspace-events takes the flags"),
         ({"shards": 0}, "--shards"),
         ({"shards": 16_385}, "--shards"),

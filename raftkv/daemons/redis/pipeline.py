@@ -29,9 +29,10 @@ from raftkv.daemons.redis.session.login import NotReady, refuse
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.errors import (
     DISCONNECT,
+    Transient,
     like_a_restart,
+    outcome_of,
     refusal_of,
-    resolve,
     suits_a_worker,
     without_txids,
 )
@@ -80,6 +81,7 @@ class Pipeline:
         self._wake = wake
         self._executor = gateway.executor
         self._pause = gateway.pause
+        self._errors_reconnect: bool = gateway.options.redis_errors == "reconnect"
         self._now_s: Callable[[], float] = gateway.now_s
         self._runs = Runs(gateway.executor, session.timeout, self._finish)
         self._audited = 0
@@ -302,17 +304,17 @@ class Pipeline:
         session = self._session
         with_patience(session.timeout)
         for pending in replies[:-1]:
-            reply = await resolve(pending)
+            reply = await outcome_of(pending)
             session.push(b"")  # so that the reply is flushed before the run ends
             self._gateway.commands_processed += 1
             self._answer(reply)
             if session.client is not None and not self.is_half_closed:  # each reply restarts the client's timeout
                 session.timeout.deadline_s = self._now_s() + TIMEOUT_S
-        self._finish(None, [await resolve(replies[-1])])
+        self._finish(None, [await outcome_of(replies[-1])])
 
     def _answer(self, result: Any) -> None:
         session = self._session
-        if session.uses_collections and isinstance(result, RaftKVError):
+        if (self._errors_reconnect or session.uses_collections) and isinstance(result, (RaftKVError, Transient)):
             result = like_a_restart(result)
         if result is DISCONNECT:
             session.close()

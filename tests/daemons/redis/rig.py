@@ -268,11 +268,12 @@ class FakeTransport(asyncio.Transport):
 class RedisRig:
     """A gateway on the leader of three. The peers acknowledge when `rig.commit_all` or `settle` says so."""
 
-    def __init__(self, mode: str) -> None:
+    def __init__(self, mode: str, errors: str = "detailed") -> None:
         self.rig = Rig(voters=3)
         self.holdings = Holdings()
         self.crashes: list[BaseException] = []
         self._mode = mode
+        self._errors = errors
 
     async def start(self) -> RedisRig:
         await self.rig.start()
@@ -281,6 +282,7 @@ class RedisRig:
         options = DaemonOptions(
             "shardkv", 0, "a:1", peers, "data", gid=1, redis_listen="a:11", redis_mode=self._mode, controllers=("c:1",)
         )
+        options = replace(options, redis_errors=self._errors)
         self.role = FakeRole(self.rig)
         # The gateway offers databases and Pub/Sub, while the log is at cluster version 0 unless a test raises it.
         store: Any = SimpleNamespace(engine=self.rig.store.engine, level=SimpleNamespace(number=GATEWAY_LEVEL))
@@ -334,9 +336,9 @@ class RedisRig:
         await self.rig.until(lambda: not self.rig.replica.is_leader)
 
 
-def on_a_leader(script: Callable[[RedisRig], Awaitable[None]], mode: str = "plain") -> None:
-    """Run `script` in virtual time. `mode` is that of `--redis-mode`."""
-    rig = RedisRig(mode)
+def on_a_leader(script: Callable[[RedisRig], Awaitable[None]], mode: str = "plain", errors: str = "detailed") -> None:
+    """Run `script` in virtual time. `mode` is that of `--redis-mode`, and `errors` that of `--redis-errors`."""
+    rig = RedisRig(mode, errors)
 
     async def run() -> None:
         await script(await rig.start())

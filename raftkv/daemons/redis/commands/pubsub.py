@@ -10,6 +10,7 @@ from raftkv.daemons.access.logins import name_of
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriber, Topic
 from raftkv.daemons.redis.session.login import may_still_publish
 from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.wire.errors import Transient
 from raftkv.daemons.redis.wire.globs import Glob
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import SYNTAX, Encoded, Push, Refusal, encode
@@ -47,7 +48,7 @@ def subscribe(gateway: Gateway, session: Session, args: Request) -> Encoded | Aw
     command, names, bus = args[0].lower(), args[1:], gateway.bus
     gateway.check_level(args)
     if not bus.is_member:
-        raise Refusal("CLUSTERDOWN this node's group is not part of the cluster, so it receives no Pub/Sub messages")
+        raise Transient("CLUSTERDOWN this node's group is not part of the cluster, so it receives no Pub/Sub messages")
     for name in names:
         _check_channel(name)
     if not gateway.notifications.is_ready_for(TOPICS[command], names):

@@ -15,7 +15,7 @@ from raftkv.daemons.redis.execution.view import State
 from raftkv.daemons.redis.scripting.messages import Effect, Program, Step
 from raftkv.daemons.redis.scripting.sources import Sources, sha_of
 from raftkv.daemons.redis.session.state import Session
-from raftkv.daemons.redis.wire.errors import like_a_restart
+from raftkv.daemons.redis.wire.errors import Transient, like_a_restart
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal
 from raftkv.daemons.replica.waiting import Deliver
@@ -55,7 +55,7 @@ def _done(
         return
     if isinstance(result, list):
         result = take_effect(gateway, session, command, step, result[0])
-    elif (step.sha or session.uses_collections) and isinstance(result, RaftKVError):
+    elif step.sha and isinstance(result, RaftKVError | Transient):
         result = like_a_restart(result)
     reply.set_result(result)
 

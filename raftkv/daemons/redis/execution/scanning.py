@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 from raftkv.client.kv import RaftKV
 from raftkv.client.scan import Pair
 from raftkv.client.tasks import gather_ordered
-from raftkv.daemons.redis.wire.errors import refusal_of
+from raftkv.daemons.redis.wire.errors import Transient, refusal_of
 from raftkv.daemons.redis.wire.globs import Glob, scan_options
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, Status
@@ -257,7 +257,7 @@ class Scanner:
                 if await self._here(MOVES_TIMEOUT_S) == (serving, 0):
                     return found
             if loop.time() >= deadline_s:
-                raise Refusal("TRYAGAIN shards are migrating to or from this node")
+                raise Transient("TRYAGAIN shards are migrating to or from this node")
             await asyncio.sleep(MOVES_PAUSE_S)
 
     async def _all(self, shards: int, scope: Scope, prefix: bytes) -> AsyncIterator[bytes]:

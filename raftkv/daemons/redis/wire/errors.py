@@ -19,6 +19,10 @@ _TXID: Final = re.compile(r"\b(transaction|resolve) [0-9a-f]{8,}")
 _RERUNS: Final = "the work of finding the pages that the command reads"
 
 
+class Transient(Refusal):
+    """The gateway's own error reply for a command that had no effect, and that failed due to the cluster's state."""
+
+
 def can_forward(result: Any) -> bool:
     """Whether `result` is an error that had no effect, and that another node or a later retry may avoid."""
     return isinstance(result, RaftKVError) and result.definite and not isinstance(result, errors.Busy | errors.TooLarge)
@@ -67,24 +71,35 @@ def without_txids(refusal: Refusal) -> Refusal:
     return Refusal(_TXID.sub(r"\1 (ID hidden)", str(refusal)))
 
 
-def like_a_restart(error: RaftKVError) -> Any:
-    """Return what the client of a script or of a collection is told instead of `refusal_of(error)`.
+def like_a_restart(error: RaftKVError | Transient) -> Any:
+    """Return what the client of a script or of a collection is told, and with `--redis-errors reconnect` any client.
 
     Programs take any error for the script's own: django-redis then increments by GET and SET, and loses counts. The
     workers of job queues exit. So the cluster's failures look like those of a Redis that is loading, or has gone away.
     """
-    if not error.definite:
-        return DISCONNECT
-    if not is_transient(error):
-        return refusal_of(error)
-    return Refusal(f"LOADING nothing was applied; try again ({refusal_of(error)})")
+    if isinstance(error, Transient):
+        refusal: Refusal = error
+    elif is_transient(error):
+        refusal = refusal_of(error)
+    else:
+        return refusal_of(error) if error.definite else DISCONNECT
+    return Refusal(f"LOADING nothing was applied; try again ({refusal})")
 
 
-async def resolve(reply: Any) -> Any:
-    """Await a reply if necessary, and return it. An error, raised or returned, becomes a Refusal."""
+async def outcome_of(reply: Any) -> Any:
+    """Await a reply if necessary. Return it, or the Refusal or RaftKVError that it raises."""
     try:
         while isawaitable(reply):
             reply = await reply
     except (Refusal, RaftKVError) as error:
-        reply = error.with_traceback(None)
+        return error.with_traceback(None)
+    return reply
+
+
+async def resolve(reply: Any) -> Any:
+    """Return the outcome of a command inside a script or EXEC, with any error as a Refusal.
+
+    It is never `like_a_restart`: the client would resend a transaction that has committed.
+    """
+    reply = await outcome_of(reply)
     return refusal_of(reply) if isinstance(reply, RaftKVError) else reply
