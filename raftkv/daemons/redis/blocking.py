@@ -3,8 +3,9 @@
 Waiters are never logged. They form a FIFO queue for each key at their gateway, which long-polls the key's leader. A
 wake-up is only a hint: each attempt is an ordinary command, so elections and migrations need no special handling.
 
-A pop leaves a receipt (`machines/receipts.py`). It is acknowledged once the reply has been handed to the kernel. If the
-client has disconnected by then, the element is requeued at once.
+A pop leaves a receipt (`machines/receipts.py`). If the client disconnects before the reply has been handed to the
+kernel, the element is requeued at once. Otherwise the receipt is acknowledged when the client sends its next command or
+disconnects, or after CONFIRM_S.
 """
 
 from __future__ import annotations
@@ -33,6 +34,9 @@ ATTEMPT_S: Final = 4.0
 POLL_S: Final = 2.0
 """The length of a long poll. A leader that is cut off from its group delays a waiter for this long."""
 PAUSE_S: Final = 0.05
+CONFIRM_S: Final = 1.0
+"""How long a receipt outlasts the reply if the client sends nothing. Celery records a popped job with a separate
+request, and drops the job if this daemon dies before that commits. The price: a crash may repeat a job of this age."""
 SETTLE_ATTEMPTS: Final = 4
 CLOSE_S: Final = 1.0
 """How long a daemon that shuts down waits for its receipts to be settled."""
@@ -87,12 +91,16 @@ class BlockingCommands:
             client = session.client
             is_delivered = session.unblocked_with is not DISCONNECT
             session.is_blocked, session.wake = False, None
+            confirmed: asyncio.Future[None] = self._loop.create_future()
+            session.confirm_reply = partial(set_result, confirmed, None)
             send((result.reply if isinstance(result, Served) else result) if is_delivered else DISCONNECT)
             if isinstance(result, Served) and result.has_receipt:
                 is_delivered = is_delivered and not (client is not None and client.is_broken)
                 while is_delivered and client is not None and client.unsent_bytes:
                     await asyncio.sleep(PAUSE_S)
                     is_delivered = session.client is not None
+                if is_delivered and not confirmed.done():
+                    await asyncio.wait([confirmed], timeout=CONFIRM_S)
                 await self._settle(command, result.key, [ACKNOWLEDGE if is_delivered else REQUEUE, receipt])
         finally:
             self._unsettled -= 1

@@ -328,6 +328,7 @@ class RedisConnection(asyncio.Protocol):
         self._cancel_login_timer()
         self.session.timeout.end()
         self.session.unblock(DISCONNECT)
+        self.session.confirm()
         self.session.end_transaction()
         self.pipeline.queue.clear()
         self.pipeline.output.clear()

@@ -103,6 +103,8 @@ class Pipeline:
         """Answer the first request of the queue, or start a run with it."""
         session, request = self._session, self.queue[0]
         session.active_s = self._now_s()
+        if session.confirm_reply is not None:
+            session.confirm()
         try:
             command = self._admit(request, 0)
             session.last_command = command.spec.name

@@ -77,6 +77,8 @@ class Session:
         self.unblocked_with: Any = None
         """The reply that ends the blocking command in progress, unless an attempt in flight succeeds."""
         self.wake: Callable[[], None] | None = None
+        self.confirm_reply: Callable[[], None] | None = None
+        """To be called at the first command after a blocking one, or when the connection is closed."""
         self.popped_key: bytes | None = None
         """Where the last blocking pop has found an element without waiting. The next one probably will, too."""
         self.is_script = False
@@ -105,6 +107,11 @@ class Session:
             self.unblocked_with = reply
             if self.wake is not None:
                 self.wake()
+
+    def confirm(self) -> None:
+        confirm_reply, self.confirm_reply = self.confirm_reply, None
+        if confirm_reply is not None:
+            confirm_reply()
 
     def end_transaction(self) -> None:
         """Drop the queued commands and the watched keys."""
