@@ -68,7 +68,8 @@ SCRIPTS = {
 
 
 @pytest.mark.parametrize(
-    "name", sorted({name.split()[0] for name in SCRIPTS} | {"members", "releases", "redis_programs"})
+    "name",
+    sorted({name.split()[0] for name in SCRIPTS} | {"members", "releases", "redis_programs", "job_queues.__main__"}),
 )
 def test_a_script_can_be_imported(name):
     assert callable(importlib.import_module(f"bench.{name}").main)
