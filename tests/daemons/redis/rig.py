@@ -24,7 +24,7 @@ from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.view import Write
 from raftkv.daemons.redis.gateway import Gateway
 from raftkv.daemons.redis.listener import RedisListener
-from raftkv.daemons.redis.scripting.messages import MEMORY_BYTES_MAX, Assignment
+from raftkv.daemons.redis.scripting.messages import MEMORY_BYTES_MAX, Assignment, Done
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK
@@ -201,7 +201,7 @@ class InlineWorker:
             for program in assignment.jobs:
                 execution.run(program)
         except Abandoned:
-            return questions[0]
+            return questions[0] if questions else Done([], [], {}, {})
         return execution.done()
 
     def kill(self) -> None:

@@ -39,6 +39,8 @@ READ_BYTES_MAX = 64 * 1024 * 1024
 """How many bytes of values a script may read."""
 STALL_S = 0.2
 """How long a worker waits for a key. Then it is freed for others, and the batch restarts when the key has arrived."""
+ABANDON_S = 1.0
+"""How long a worker may take to end an abandoned run, even after the deadline. It executes no more of the script."""
 BUSY_S = 0.1
 """SCRIPT KILL applies to the jobs that have run for this long."""
 
@@ -57,7 +59,9 @@ class Run:
     is_killed: bool = False
     stalled_at: Read | None = None
     error: RaftKVError | None = None
-    """Why pages could not be read. The run was abandoned, which keeps the worker usable."""
+    """Why keys or pages could not be read. The run was abandoned, which keeps the worker usable.
+
+    A new worker takes so long to start that the next jobs would miss their deadlines too."""
 
     def count_read(self, found: dict[bytes, Found]) -> None:
         self.count_bytes(sum(len(one.value or b"") for one in found.values()))
@@ -165,7 +169,12 @@ class Runner:
                     elif isinstance(message, (Ask, Lacks)):
                         worker.send(await self._answer(jobs[message.position], message))
                     else:
+                        due_s = timeout.when()
+                        if isinstance(message, Read):
+                            timeout.reschedule(None)  # it has a timeout of its own, which spares the worker
                         await self._serve(run, message, load)
+                        is_abandoned = run.stalled_at is not None or run.error is not None
+                        timeout.reschedule(self._loop.time() + ABANDON_S if is_abandoned else due_s)
                 end = message
         except TimeoutError:
             pass
@@ -184,10 +193,14 @@ class Runner:
                 log.log(_LOG_LEVELS[level], "a Redis script logged %r", text.decode(errors="replace"))
             case Read(keys):
                 try:
-                    async with asyncio.timeout(STALL_S):
+                    async with asyncio.timeout_at(min(self._loop.time() + STALL_S, run.job.timeout.deadline_s)):
                         more = await load(keys)
                 except TimeoutError:
                     run.stalled_at = message
+                    run.worker.send(None)
+                    return
+                except RaftKVError as error:
+                    run.error = error.with_traceback(None)
                     run.worker.send(None)
                     return
                 run.found |= more
