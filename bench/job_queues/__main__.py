@@ -34,8 +34,8 @@ def describe(outcome: Outcome) -> str:
     return (
         f"{outcome.acknowledged} acknowledged, {outcome.run} run ({outcome.recovered} after a worker restart){held}, "
         f"{len(outcome.lost)} lost{lost}, {outcome.duplicated} duplicated; {outcome.refused} enqueues failed, "
-        f"{outcome.worker_exits} worker exits; without faults {outcome.enqueued_per_s:,.0f} enqueued/s, "
-        f"{outcome.run_per_s:,.0f} run/s"
+        f"{outcome.worker_exits} worker exits; without faults {outcome.enqueued_per_s:,.1f} enqueued/s, "
+        f"{outcome.run_per_s:,.1f} run/s"
     )
 
 

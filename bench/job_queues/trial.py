@@ -55,7 +55,7 @@ class Trial:
         self._packages = packages
         self._server = server
         self._folder = folder
-        self._processes: list[subprocess.Popen[str]] = []
+        self._processes: dict[str, subprocess.Popen[str]] = {}
         self._workers: dict[int, subprocess.Popen[str]] = {}
         self._is_recovery = False
         self._exits = 0
@@ -70,13 +70,12 @@ class Trial:
             late = self._drain()
             if late:
                 self._is_recovery = True
-                for number, worker in self._workers.items():
-                    _kill(worker)
+                for number in self._workers:
                     self._start_worker(number)
             missing = self._drain()
             places = self._held() if missing else {}
         finally:
-            for process in self._processes:
+            for process in self._processes.values():
                 _kill(process)
         place_of = {number: place for place, numbers in places.items() for number in numbers}
         acknowledged = self._numbers("acknowledged")[rate_jobs:]
@@ -132,10 +131,12 @@ class Trial:
     # ---- processes
 
     def _start(self, name: str, arguments: str, port: int, **options: Any) -> subprocess.Popen[str]:
+        if name in self._processes:
+            _kill(self._processes[name])
         with (self._folder / f"{name}.log").open("a") as log:
             options = {"cwd": self._folder, "stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, **options}
-            self._processes.append(self._library.start(self._packages, arguments, port, self._is_recovery, **options))
-        return self._processes[-1]
+            self._processes[name] = self._library.start(self._packages, arguments, port, self._is_recovery, **options)
+        return self._processes[name]
 
     def _client(self, action: str, **options: Any) -> subprocess.Popen[str]:
         return self._start(action, f"client {self._library.name}_app {action}", self._server.ports[0], **options)
@@ -181,9 +182,10 @@ class Trial:
 
 
 def _kill(process: subprocess.Popen[str]) -> None:
-    if process.poll() is None:
+    """Kill a process and its children, which may have outlived it."""
+    with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
+    process.wait()
 
 
 def _listens(port: int) -> bool:
