@@ -79,7 +79,7 @@ def like_a_restart(error: RaftKVError | Transient) -> Any:
     """
     if isinstance(error, Transient):
         refusal: Refusal = error
-    elif is_transient(error):
+    elif is_transient(error) or isinstance(error, errors.BadRequest):  # as from a group that is being upgraded
         refusal = refusal_of(error)
     else:
         return refusal_of(error) if error.definite else DISCONNECT
