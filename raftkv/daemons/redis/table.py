@@ -51,8 +51,14 @@ def _command(gateway: Gateway, session: Session, args: Request) -> Any:
 @cache
 def _described(spec: Spec) -> Any:
     flags = [Status(flag.encode()) for flag in spec.flags]
-    category = b"@write" if "write" in spec.flags else b"@read" if "readonly" in spec.flags else b"@connection"
-    entry = [spec.name.encode(), spec.arity, flags, spec.first, spec.last, spec.step, [Status(category)], [], [], []]
+    names = [
+        "write" if "write" in spec.flags else "read" if "readonly" in spec.flags else "connection",
+        collection_table.CATEGORIES.get(spec.name),
+        "fast" if "fast" in spec.flags else "slow",
+        "blocking" if "blocking" in spec.flags else None,
+    ]
+    categories = [Status(f"@{name}".encode()) for name in names if name]
+    entry = [spec.name.encode(), spec.arity, flags, spec.first, spec.last, spec.step, categories, [], [], []]
     return Encoded(encode(entry, False))
 
 

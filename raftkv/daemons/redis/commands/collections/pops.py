@@ -23,7 +23,7 @@ def blocking_pop(kind: int, flags: int, args: Request) -> Blocking:
 
 
 def pop_now(kind: int, flags: int, view: View, args: Request) -> Any:
-    """Execute the command in a MULTI or script, where it neither waits nor leaves a receipt."""
+    """Execute the command in a MULTI, where it neither waits nor leaves a receipt."""
     served = blocking_pop(kind, flags, args).run(b"", False, view)
     return NO_ARRAY if served is None else served.reply
 
