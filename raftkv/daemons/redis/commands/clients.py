@@ -1,6 +1,6 @@
-"""The CLIENT command: sets a connection's name and attributes, and lists, closes and pauses connections.
+"""The CLIENT command: sets a connection's name and attributes, and lists, closes, pauses and unblocks connections.
 
-Outside cluster mode all nodes appear as one server, so KILL and PAUSE act on every node.
+Outside cluster mode all nodes appear as one server, so KILL, PAUSE and UNBLOCK act on every node.
 """
 
 from __future__ import annotations
@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
+from raftkv.daemons.redis.commands.strings import integer
 from raftkv.daemons.redis.pubsub.subscriptions import Topic
 from raftkv.daemons.redis.session.login import DEFAULT_USER, user_of
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.parser import Request, parse_int
-from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, Status, shown
+from raftkv.daemons.redis.wire.replies import NO_ARRAY, OK, SYNTAX, Refusal, Status, shown
 
 if TYPE_CHECKING:
     from raftkv.daemons.redis.gateway import Gateway
@@ -21,6 +22,7 @@ NAME_BYTES_MAX = 128
 """How many bytes the name may have that a client gives itself."""
 PAUSE_MS_MAX = 365 * 24 * 3_600_000
 
+_UNBLOCKED: Final = "UNBLOCKED client unblocked via CLIENT UNBLOCK"
 _SILENCE: Final = {b"ON": 0, b"OFF": -1, b"SKIP": 2}
 """How many replies each form of CLIENT REPLY suppresses, its own included; -1 means all from now on. The client doesn't
 expect them: it would take them for the replies to other commands."""
@@ -49,7 +51,7 @@ def client(gateway: Gateway, session: Session, args: Request) -> Any:
             if option != b"SKIP" or session.silent_for >= 0:
                 session.silent_for = _SILENCE[option]
         case b"UNBLOCK":
-            return 0
+            return _unblock(gateway, args) if gateway.has_collections else answer_here(gateway, args)
         case b"KILL":
             return _kill(gateway, session, args[2:])
         case b"PAUSE" | b"UNPAUSE":
@@ -65,9 +67,16 @@ def checked_name(name: bytes, what: str) -> bytes:
     return name
 
 
+def is_waiting(session: Session) -> bool:
+    """Whether a blocking command has found nothing and joined its keys' queues, so that it sees every later write."""
+    return session.wake is not None
+
+
 def answer_here(gateway: Gateway, args: Request) -> int:
-    """Do this node's part of a KILL, PAUSE or UNPAUSE. The filters of a KILL follow the id of the requesting client."""
+    """Do this node's part of a command for all nodes. The filters of a KILL follow the id of the requesting client."""
     match args[1].upper(), args[2:]:
+        case b"UNBLOCK", [number, *reasons] if len(reasons) < 2:
+            return _unblock_here(gateway, number, reasons[0].upper() if reasons else b"TIMEOUT")
         case b"KILL", [asker, *filters]:
             return _kill_here(gateway, parse_int(asker), filters)
         case b"UNPAUSE", []:
@@ -93,6 +102,24 @@ async def _pause(gateway: Gateway, args: Request) -> Status:
     _, silent = await gateway.broadcast(args)
     _check_all_answered(silent)
     return OK
+
+
+async def _unblock(gateway: Gateway, args: Request) -> int:
+    counts, silent = await gateway.broadcast(args)
+    if not any(counts):
+        _check_all_answered(silent)
+    return int(any(counts))
+
+
+def _unblock_here(gateway: Gateway, number: bytes, reason: bytes) -> int:
+    if reason not in (b"TIMEOUT", b"ERROR"):
+        raise Refusal("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+    wanted = integer(number)
+    for session in gateway.sessions:
+        if session.id == wanted and session.is_blocked and session.unblocked_with is None:
+            session.unblock(NO_ARRAY if reason == b"TIMEOUT" else Refusal(_UNBLOCKED))
+            return 1
+    return 0
 
 
 def _check_all_answered(silent: list[str]) -> None:
@@ -169,6 +196,7 @@ def _listed(filters: Request) -> Callable[[Session], bool]:
 def _described(gateway: Gateway, session: Session) -> bytes:
     """Return a connection's line in the reply to CLIENT LIST."""
     multi, subscriber, now_s = session.multi, session.subscriber, gateway.now_s()
+    is_blocked = is_waiting(session) or session.id in gateway.pause.waiting
     counts = {topic: len(subscriber.names[topic]) if subscriber else 0 for topic in Topic}
     fields = {
         "id": session.id,
@@ -183,7 +211,7 @@ def _described(gateway: Gateway, session: Session) -> bytes:
         "laddr": session.sockname,
         "age": int(now_s - session.opened_s),
         "idle": int(now_s - session.active_s),
-        "flags": "P" if subscriber else "x" if multi.is_open else "N",
+        "flags": ("P" if subscriber else "") + ("x" if multi.is_open else "") + ("b" if is_blocked else "") or "N",
         "sub": counts[Topic.CHANNEL],
         "psub": counts[Topic.PATTERN],
         "ssub": counts[Topic.SHARDED],

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftkv import __version__
 from raftkv.daemons.garbage import resident_bytes
 from raftkv.daemons.options import KEYSPACE_EVENT_FLAGS, normalised_event_flags
+from raftkv.daemons.redis.commands.clients import is_waiting
 from raftkv.daemons.redis.execution.databases import DATABASES
 from raftkv.daemons.redis.pubsub.subscriptions import Topic
 from raftkv.daemons.redis.session.state import Session
@@ -61,7 +62,7 @@ def _sections(gateway: Gateway, sees_counts: bool) -> dict[str, dict[str, Any]]:
         "Clients": {
             "connected_clients": len(gateway.sessions),
             "maxclients": gateway.connections_max,
-            "blocked_clients": len(gateway.pause.waiting) + sum(each.is_blocked for each in gateway.sessions),
+            "blocked_clients": len(gateway.pause.waiting) + sum(map(is_waiting, gateway.sessions)),
         },
         "Memory": {
             "used_memory": memory_bytes,
