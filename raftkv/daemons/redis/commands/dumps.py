@@ -14,6 +14,7 @@ from raftkv.daemons.redis.commands.strings import integer
 from raftkv.daemons.redis.execution.view import TOO_LONG, View, check_value
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, Status
+from raftkv.machines.collections.operations import STRING, TYPE_NAMES
 from raftkv.protocol.limits import NUMBER_MAX, VALUE_BYTES_MAX
 
 _STRING = b"\x00"
@@ -31,6 +32,10 @@ _BAD = "ERR Bad data format"
 
 
 def dump(view: View, args: Request) -> bytes | None:
+    if view.has(args[1]) and (kind := view.kind(args[1])) != STRING:
+        raise Refusal(
+            f"ERR DUMP supports only strings, and this key holds a {TYPE_NAMES[kind]}; use `raftkv-kv export`"
+        )
     value = view.send(args[1])
     if value is None:
         return None
@@ -76,7 +81,7 @@ def _value_in(payload: bytes) -> bytes:
         raise Refusal("ERR DUMP payload version or checksum are wrong")
     source = BytesIO(body[: -len(_VERSION)])
     if _take(source, 1) != _STRING:
-        raise Refusal("ERR the payload is not a string; only strings can be stored")
+        raise Refusal("ERR the payload is not a string; RESTORE supports only strings")
     (form,) = _take(source, 1)
     if form in _INTEGER_BYTES:
         return b"%d" % int.from_bytes(_take(source, _INTEGER_BYTES[form]), "little", signed=True)

@@ -12,12 +12,15 @@ from raftkv.daemons.redis.commands.strings import integer
 from raftkv.daemons.redis.execution.view import View
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import SYNTAX, Refusal
+from raftkv.machines.collections.operations import STRING
 
 CELLS_MAX = 128 * 1024 * 1024
 """How large the product of both lengths may be, as in Redis."""
 
 
 def lcs(view: View, args: Request) -> Any:
+    if any(view.has(key) and view.kind(key) != STRING for key in args[1:3]):
+        raise Refusal("ERR The specified keys must contain string values")
     one, other = view.get(args[1]) or b"", view.get(args[2]) or b""
     flags, length_min = _options(args)
     if (len(one) + 1) * (len(other) + 1) > CELLS_MAX:

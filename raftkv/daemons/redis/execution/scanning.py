@@ -19,10 +19,12 @@ from typing import Any, NamedTuple, TypeVar
 from raftkv.client.kv import RaftKV
 from raftkv.client.scan import Pair
 from raftkv.client.tasks import gather_ordered
+from raftkv.client.values import Collection, Value
 from raftkv.daemons.redis.wire.errors import Transient, refusal_of
 from raftkv.daemons.redis.wire.globs import Glob, scan_options
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, Status
+from raftkv.machines.collections.operations import STRING, TYPE_NAMES
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import KEY_BYTES_MAX, SHARDS_MAX
 
@@ -132,8 +134,8 @@ class Scanner:
             self._places[cursor] = place  # now it is the last to be forgotten
         else:
             raise Refusal("ERR unknown or expired cursor; restart the scan with cursor 0 and stay on the same node")
-        place, found = await self._step(scope, place, Glob(pattern), count)
-        return [b"%d" % (self._remember(place) if place.left else 0), found if kind in (None, b"string") else []]
+        place, found = await self._step(scope, place, Glob(pattern), count, kind)
+        return [b"%d" % (self._remember(place) if place.left else 0), found]
 
     async def random_key(self, scope: Scope) -> bytes | None:
         """Execute RANDOMKEY: take the next step of a scan that wraps around, and pick one of its keys."""
@@ -196,8 +198,10 @@ class Scanner:
             place, page = await self._next_page(scope, place, prefix, KEYS_PAGE, ahead)
             yield page
 
-    async def _step(self, scope: Scope, place: ScanPosition, glob: Glob, count: int) -> tuple[ScanPosition, Request]:
-        """Look at about `count` keys. Return where to go on, and the names that match."""
+    async def _step(
+        self, scope: Scope, place: ScanPosition, glob: Glob, count: int, kind: bytes | None = None
+    ) -> tuple[ScanPosition, Request]:
+        """Look at about `count` keys. Return where to go on, and the names that match and have the type `kind`."""
         place = await self._with_shards_here(place)
         found: list[bytes] = []
         requests = 0
@@ -211,7 +215,7 @@ class Scanner:
             place, page = await self._next_page(scope, place, glob.prefix, count, ahead)
             is_sparse = not page
             count -= len(page)
-            found += [key for key, _ in page if await _matches(glob, key)]
+            found += [key for key, value in page if kind in (None, _type_of(value)) and await _matches(glob, key)]
         if not place.left:  # the SCAN is over, unless another shard has come meanwhile
             place = await self._with_shards_here(place)
         return place, found
@@ -285,6 +289,10 @@ def _lowest(shards: int, count: int) -> list[int]:
         found.append((shards & -shards).bit_length() - 1)
         shards &= shards - 1
     return found
+
+
+def _type_of(value: Value) -> bytes:
+    return TYPE_NAMES[value.kind if isinstance(value, Collection) else STRING].encode()
 
 
 async def _matches(glob: Glob, key: bytes) -> bool:

@@ -83,7 +83,10 @@ def _encode(value: Any, resp3: bool, put: Any) -> None:
     elif resp3 and type(value) is Pairs:
         _encode([value[at : at + 2] for at in range(0, len(value), 2)], resp3, put)
     elif resp3 and type(value) is NamedArrays:
-        _encode(dict(value), resp3, put)
+        put(b"%%%d\r\n" % len(value))
+        for name, array in value:  # a name may occur twice
+            _encode(name, resp3, put)
+            _encode(array, resp3, put)
     elif isinstance(value, (list, tuple)):
         mark = b">" if type(value) is Push else b"~" if type(value) is Members else b"*"
         put(b"%b%d\r\n" % (mark if resp3 else b"*", len(value)))

@@ -33,6 +33,7 @@ from raftkv.daemons.redis.wire.globs import Glob, scan_options
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import Encoded, Refusal, encode
 from raftkv.daemons.redis.worker.lua.interpreter import Interpreter
+from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.machines.collections.pages import WORK_BYTES_MAX, Budget
 from raftkv.machines.records import Found
 from raftkv.machines.slots import slot_of
@@ -185,6 +186,8 @@ class Execution:
             self._slots.update(map(slot_of, keys))
         if spec.is_collection and not self._batch.has_collections:
             raise no_collections(spec.name)
+        if self._session.is_script and spec.block is not None and spec.block(args) is not None:
+            raise Refusal(f"ERR {spec.name} command is not allowed with BLOCK option from scripts")
         if len(keys) > 1:
             self._read_set.fetch([key for key in command.reads if key not in self._view.written])
         self._view.sent_bytes = 0
@@ -217,7 +220,9 @@ class Execution:
         if name == "scan":
             cursor, names = reply
             pattern, _, kind = scan_options(args)
-            if cursor != b"0" or kind not in (None, b"string"):  # written keys come with the last page
+            for key, bare in written.items():
+                exists[bare] = exists[bare] and kind in (None, TYPE_NAMES[view.kind(key)].encode())
+            if cursor != b"0":  # written keys come with the last page
                 return [cursor, [name for name in names if exists.get(name, True)]]
             return [cursor, _amended(names, exists, Glob(pattern))]
         if name == "dbsize":

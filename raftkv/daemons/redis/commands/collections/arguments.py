@@ -16,7 +16,7 @@ from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.wire.globs import Glob, scan_options
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, format_double
-from raftkv.machines.collections.operations import LENGTH
+from raftkv.machines.collections.operations import LENGTH, OPERATIONS
 
 NOT_A_FLOAT: Final = "ERR value is not a valid float"
 NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
@@ -94,13 +94,22 @@ def length(kind: int, args: Request) -> Plan:
     return Plan([LENGTH, kind])
 
 
+def refused_if_present(lookup: list[Any], refusal: Refusal, if_absent: Any) -> Plan:
+    """Plan a command with an invalid argument that Redis parses only if it has found the key, with the right type."""
+    text = str(refusal)
+    return Plan(lookup, lambda found: Refusal(text) if found else if_absent)
+
+
 def scan(number: int, step: int, args: Request) -> Plan:
     """Plan HSCAN, SSCAN or ZSCAN, whose elements have `step` items each."""
     if not _CURSOR.fullmatch(args[2]) or abs(int(args[2] or 0)) >> 64:
         raise Refusal("ERR invalid cursor")
-    pattern, count, kind = scan_options(args[1:])
-    if kind is not None:
-        raise Refusal(SYNTAX)
+    try:
+        pattern, count, kind = scan_options(args[1:])
+        if kind is not None:
+            raise Refusal(SYNTAX)
+    except Refusal as refusal:
+        return refused_if_present([LENGTH, OPERATIONS[number].kind], refusal, [b"0", []])
     return Plan([number, int(args[2] or 0) % (1 << 64), count], partial(_scanned, Glob(pattern), step))
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from raftkv.daemons.redis.commands.collections.arguments import first, not_negative, ok, timeout_s
+from raftkv.daemons.redis.commands.collections.arguments import first, not_negative, ok, refused_if_present, timeout_s
 from raftkv.daemons.redis.commands.strings import integer
 from raftkv.daemons.redis.execution.command import Blocking, Served, wrong_arity
-from raftkv.daemons.redis.execution.plans import Plan
+from raftkv.daemons.redis.execution.plans import Plan, refusal_for
 from raftkv.daemons.redis.execution.view import View
-from raftkv.daemons.redis.wire.parser import Request
-from raftkv.daemons.redis.wire.replies import NO_ARRAY, SYNTAX, Refusal
+from raftkv.daemons.redis.wire.parser import Request, parse_int
+from raftkv.daemons.redis.wire.replies import NO_ARRAY, NOT_AN_INT, SYNTAX, Refusal
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.editor import ABSENT
 
@@ -35,11 +35,17 @@ def lrange(args: Request) -> Plan:
 
 
 def lindex(args: Request) -> Plan:
-    return Plan([op.LIST_RANGE, integer(args[2]), integer(args[2])], first)
+    index = parse_int(args[2])
+    if index is None:
+        return refused_if_present([op.LENGTH, op.LIST], Refusal(NOT_AN_INT), None)
+    return Plan([op.LIST_RANGE, index, index], first)
 
 
 def lset(args: Request) -> Plan:
-    return Plan([op.LIST_SET, integer(args[2]), args[3]], ok)
+    index = parse_int(args[2])
+    if index is None:
+        return refused_if_present([op.LENGTH, op.LIST], Refusal(NOT_AN_INT), refusal_for(op.NO_SUCH_KEY))
+    return Plan([op.LIST_SET, index, args[3]], ok)
 
 
 def linsert(args: Request) -> Plan:

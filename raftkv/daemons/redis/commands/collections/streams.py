@@ -6,7 +6,7 @@ import re
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from raftkv.daemons.redis.commands.collections.arguments import check_pairs, ok, wait_s
+from raftkv.daemons.redis.commands.collections.arguments import check_pairs, ok, refused_if_present, wait_s
 from raftkv.daemons.redis.commands.expiry import unix_ms
 from raftkv.daemons.redis.commands.strings import integer
 from raftkv.daemons.redis.execution.command import Blocking, Served
@@ -105,7 +105,10 @@ def _options(args: Request, is_add: bool) -> tuple[int, list[Any], int]:
 
 
 def xdel(args: Request) -> Plan:
-    return Plan([op.STREAM_REMOVE, *[_packed(_id(text)) for text in args[2:]]])
+    try:
+        return Plan([op.STREAM_REMOVE, *[_packed(_id(text)) for text in args[2:]]])
+    except Refusal as refusal:
+        return refused_if_present([op.STREAM_LAST_ID], refusal, 0)
 
 
 def xsetid(args: Request) -> Plan:
