@@ -1,4 +1,4 @@
-"""Commands on streams. Trimming is always exact, also with `~`."""
+"""Commands on streams. Trimming is exact also with `~`, up to its LIMIT."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from raftkv.daemons.redis.wire.replies import NO_ARRAY, SYNTAX, NamedArrays, Ref
 from raftkv.machines.collections import operations as op
 
 BLOCKED_COUNT_DEFAULT: Final = 1_000
-"""How many entries of a stream an XREAD without COUNT returns after it has waited, as in Redis."""
+"""How many entries of a stream an XREAD with BLOCK but without COUNT returns. Redis has this limit after a wait."""
+TRIM_LIMIT_DEFAULT: Final = 10_000
+"""How many entries `~` without LIMIT removes at once, as in Redis. So a long stream shrinks in steps."""
 
 _PART_MAX: Final = (1 << 64) - 1
 _ID_MAX: Final = (1 << 128) - 1
@@ -101,7 +103,9 @@ def _options(args: Request, is_add: bool) -> tuple[int, list[Any], int]:
         raise Refusal(f"{SYNTAX}, XTRIM must be called with a trimming strategy")
     if limit is not None and not is_approximate:
         raise Refusal(f"{SYNTAX}, LIMIT cannot be used without the special ~ option")
-    return flags, [length_max, _packed(id_min), limit or 0], at
+    if limit is None:
+        limit = TRIM_LIMIT_DEFAULT if is_approximate else 0
+    return flags, [length_max, _packed(id_min), limit], at
 
 
 def xdel(args: Request) -> Plan:
