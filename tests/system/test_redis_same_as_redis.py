@@ -6,15 +6,18 @@ import os
 import random
 import shutil
 import socket
+import time
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, BinaryIO
 
 import hiredis
 import pytest
 
+from raftkv.daemons.redis import collection_table
 from tests.system.cluster import Cluster
-from tests.system.redis_commands import commands
+from tests.system.redis_commands import SAMPLES, UNORDERED, CollectionCommands, Commands, LargeCommands
 from tests.system.resp import Resp, packed, redis_server
+from tests.waiting import HANG_S
 
 pytestmark = [
     pytest.mark.long,
@@ -523,20 +526,61 @@ def answer_to(port: int, data: bytes, piece: int) -> bytes:
         return resp.rest()
 
 
-@pytest.mark.parametrize("seed", range(60 if os.environ.get("SEEDS") == "all" else 6))
-def test_random_commands_and_scripts(ports: Ports, seed: int) -> None:
-    real_port, nodes = ports
-    rng = random.Random(seed)
-    with Resp(real_port) as real, Resp(nodes[seed % 3]) as ours:
+def typed_reply(stream: BinaryIO) -> tuple[bytes, Any]:
+    """Read a reply, and keep its RESP type, which hiredis drops. The items of a map are pairs."""
+    line = stream.readline()
+    assert line, "the server has closed the connection"
+    mark, text = line[:1], line[1:-2]
+    if mark not in b"$*~%" or text == b"-1":
+        return mark, text
+    if mark == b"$":
+        return mark, stream.read(int(text) + 2)[:-2]
+    if mark == b"%":
+        return mark, [(typed_reply(stream), typed_reply(stream)) for _ in range(int(text))]
+    return mark, [typed_reply(stream) for _ in range(int(text))]
+
+
+def comparable(name: str, reply: tuple[bytes, Any], queued: list[str]) -> Any:
+    """Remove from a reply what Redis leaves unspecified: the order of some elements, and the choice of random ones."""
+    mark, items = reply
+    if not isinstance(items, list):
+        return mark if name in SAMPLES and mark in b"$," and items != b"-1" else reply
+    if name == "exec":
+        return mark, [comparable(each, item, []) for each, item in zip(queued, items, strict=True)]
+    if name in SAMPLES:
+        return mark, [comparable(name, item, []) for item in items]
+    if name == "scan":
+        return mark, [items[0], comparable("keys", items[1], [])]
+    if name == "hgetall" and mark == b"*":
+        items = list(zip(items[::2], items[1::2], strict=True))
+    return mark, sorted(items) if name in UNORDERED else items
+
+
+def compare_random(real_port: int, port: int, protocol: int, commands: Commands, pipelines: int) -> int:
+    """Send the same random pipelines to both, assert that the replies are the same, and return their number."""
+    count = 0
+    queued: list[str] = []
+    with Resp(real_port) as real, Resp(port) as ours:
         for resp in (real, ours):
-            resp.ask("hello", 2 + seed % 2)
+            resp.ask("hello", protocol)
             assert resp.ask("flushall") == b"OK"
-        for _ in range(150):
-            pipeline = [words for _ in range(rng.choice((1, 1, 8))) for words in commands(rng)]
-            for resp in (real, ours):
-                resp.send(b"".join(packed(*words) for words in pipeline))
-            for words in pipeline:
-                assert shown(ours.reply()) == shown(real.reply()), words
+        with real.socket.makefile("rb") as from_real, ours.socket.makefile("rb") as from_ours:
+            for _ in range(pipelines):
+                pipeline = [words for _ in range(commands.rng.choice(commands.depths)) for words in commands.take()]
+                for resp in (real, ours):
+                    resp.send(b"".join(packed(*words) for words in pipeline))
+                for words in pipeline:
+                    mine, theirs = typed_reply(from_ours), typed_reply(from_real)
+                    assert comparable(words[0], mine, queued) == comparable(words[0], theirs, queued), (words, queued)
+                    queued = [*queued, words[0]] if theirs == (b"+", b"QUEUED") else queued * (words[0] != "multi")
+                count += len(pipeline)
+    return count
+
+
+@pytest.mark.parametrize("seed", range(60 if os.environ.get("SEEDS") == "all" else 6))
+@pytest.mark.parametrize(("kind", "pipelines"), [(Commands, 150), (CollectionCommands, 150), (LargeCommands, 60)])
+def test_random_commands_and_scripts(ports: Ports, kind: type[Commands], pipelines: int, seed: int) -> None:
+    compare_random(ports[0], ports[1][seed % 3], 2 + seed % 2, kind(random.Random(seed)), pipelines)
 
 
 @pytest.mark.parametrize(
@@ -552,6 +596,62 @@ def test_each_restores_what_the_other_has_dumped(ports: Ports, value: bytes) -> 
             assert 0 < target.ask("ttl", "restored") <= 900
             assert str(target.ask("restore", "restored", 0, payload)).startswith("BUSYKEY")
             assert "checksum are wrong" in str(target.ask("restore", "other", 0, b"\1" + payload[1:]))
+
+
+def test_a_collection_cannot_be_dumped_but_a_restore_replaces_it(ports: Ports) -> None:
+    with Resp(ports[0]) as real, Resp(ports[1][0]) as ours:
+        for resp in (real, ours):
+            resp.ask("del", "queue")
+            resp.ask("rpush", "queue", "job")
+        real.ask("set", "word", "text")
+        assert "only strings, and this key holds a list" in str(ours.ask("dump", "queue"))
+        assert "only strings" in str(ours.ask("restore", "queue", 0, real.ask("dump", "queue"), "replace"))
+        assert str(ours.ask("restore", "queue", 0, real.ask("dump", "word"))).startswith("BUSYKEY")
+        assert ours.ask("lrange", "queue", 0, -1) == [b"job"]
+        assert ours.ask("restore", "queue", 0, real.ask("dump", "word"), "replace") == b"OK"
+        assert ours.ask("get", "queue") == b"text"
+
+
+def test_approximate_trimming_is_limited_by_default(ports: Ports) -> None:
+    script = "for _ = 1, 1010 do redis.call('xadd', KEYS[1], '*', 'field', 'value') end"
+    for port in (ports[0], ports[1][0]):
+        with Resp(port) as resp:
+            resp.ask("del", "long")
+            for _ in range(10):
+                resp.ask("eval", script, 1, "long")
+            assert [resp.ask("xtrim", "long", "maxlen", "~", 0) for _ in range(2)] == [10_000, 100]
+
+
+def test_the_same_descriptions_of_commands_on_collections(ports: Ports) -> None:
+    names = [spec.name for spec in collection_table.SPECS]
+    with Resp(ports[0]) as real, Resp(ports[1][0]) as ours:
+        mine, theirs = ([entry[:7] for entry in resp.ask("command", "info", *names)] for resp in (ours, real))
+    assert mine == theirs
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [
+        ("blpop nothing 0", ()),
+        ("blmove nothing a left left 0", ("timeout",)),
+        ("xread block 0 streams no $", ("error",)),
+    ],
+)
+def test_a_blocked_client_is_listed_and_any_node_unblocks_it(ports: Ports, command: str, reason: tuple[str]) -> None:
+    def observe(port: int, other_port: int) -> list[Any]:
+        with Resp(port) as waiter, Resp(port) as here, Resp(other_port) as other:
+            number = waiter.ask("client", "id")
+            seen = [other.ask("client", "unblock", number, *options) for options in ((), ("never",))]
+            waiter.send(packed(*command.split()))
+            deadline_s = time.monotonic() + HANG_S
+            while b" flags=b " not in here.ask("client", "list", "id", number):
+                assert time.monotonic() < deadline_s, "the client isn't listed as blocked"
+            assert b"blocked_clients:1\r" in here.ask("info", "clients")
+            seen += [other.ask("client", "unblock", number, *reason), waiter.reply(), waiter.ask("ping")]
+            assert b"blocked_clients:0\r" in here.ask("info", "clients")
+            return [shown(reply) for reply in (*seen, other.ask("client", "unblock", number))]
+
+    assert observe(ports[1][1], ports[1][2]) == observe(ports[0], ports[0])
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
