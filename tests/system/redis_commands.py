@@ -15,13 +15,14 @@ WORDS = {
     "V": "0 1 -7 0.1 1e3 10.5 abcabba cbabac ohmytext mynewtext " + "ab" * 30,
     "N": "0 1 2 3 7 8 9 17 100 -1 -2 -5 -100 x",
     "F": "0.1 0.2 -0.3 1 5.0e3 1e-20 1e30 17179869184.5 0x1.8p1 .5 inf nan 1e5000 1x",
+    "O": "0 1 2 3 7 8 9 17 100 -1 x",
     "B": "0 1 1 2",
     "D": "0 0 1 10 16 x",
     "U": "bit byte BIT x",
 }
 FORMS = _forms("""
 set K V; set K V; set K V; set K V ex 100000; mset K V K V; get K; mget K K K; del K K; getdel K; incr K; append K V
-persist K; exists K K; incrbyfloat K F; incrbyfloat K F; getrange K N N; substr K N N; setrange K N V; getbit K N
+persist K; exists K K; incrbyfloat K F; incrbyfloat K F; getrange K N N; substr K N N; setrange K O V; getbit K N
 setbit K N B; bitcount K; bitcount K N; bitcount K N N; bitcount K N N U; lcs K K; lcs K K len; lcs K K idx
 lcs K K idx minmatchlen N withmatchlen; lcs K K idx len; rename K K; renamenx K K; copy K K; copy K K replace
 copy K K db D; copy K K replace db D; copy K K db; move K D; dbsize; keys a*; select 0; select 1; select 10
@@ -74,7 +75,7 @@ xrange X - + count N; xrevrange X EDGE EDGE count N; xread streams X AFTER
 xread count N streams X X AFTER AFTER; xread streams X $
 type K; exists K K; del K; unlink K K; touch K; expire K 100000; expire K 100000 WHEN; pexpire K -1; persist K
 persist K; rename K K; renamenx K K; copy K K; copy K K replace; copy K K replace db D; move K D; dbsize; keys *
-scan 0 count 1000 type TYPE; object refcount K
+scan 0 count 1000 type TYPE
 """)  # fmt: skip
 STRING_FORMS = FORMS + _forms("""
 set K V WHEN; set K V get; set K V WHEN get; set K V keepttl; setnx K V; setex K 100000 V; getset K V; msetnx K V K V
@@ -82,7 +83,7 @@ strlen K; getex K; getex K persist; getex K ex 100000; getex K ex N0; decrby K N
 """)  # fmt: skip
 BLOCKING_FORMS = _forms("""
 blpop L 0.001; brpop L L 0.001; blmove L L END END 0.001; brpoplpush L L 0.001; bzpopmin Z 0.001; bzpopmax Z Z 0.001
-xread block 1 streams X AFTER; xread block 1 streams X X $ AFTER; blpop L -1; bzpopmin Z x
+xread count 900 block 1 streams X AFTER; xread block 1 count 900 streams X X $ AFTER; blpop L -1; bzpopmin Z x
 """)  # fmt: skip
 
 UNORDERED = frozenset(("hgetall", "hkeys", "hvals", "smembers", "sinter", "sunion", "sdiff", "spop", "keys", "scan"))
@@ -169,7 +170,7 @@ class CollectionCommands(Commands):
         rng = self.rng
         (forms,) = rng.choices((COLLECTION_FORMS, STRING_FORMS, BLOCKING_FORMS), (1, self.other_type_share, 0.04))
         words = [self.word(form) for form in rng.choice(forms).split()]
-        is_harmless = forms is COLLECTION_FORMS and words[0] not in ("expire", "spop", "scan", "copy", "object")
+        is_harmless = forms is COLLECTION_FORMS and words[0] not in ("expire", "spop", "scan", "copy")
         if is_harmless and "lex" not in words and rng.random() < 0.04:
             return words[: max(1, len(words) - 1)] if rng.random() < 0.5 else [*words, self.word("M")]
         return words

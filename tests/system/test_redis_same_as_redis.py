@@ -531,8 +531,10 @@ def typed_reply(stream: BinaryIO) -> tuple[bytes, Any]:
     line = stream.readline()
     assert line, "the server has closed the connection"
     mark, text = line[:1], line[1:-2]
-    if mark not in b"$*~%" or text == b"-1":
+    if mark not in b"$*~%":
         return mark, text
+    if text == b"-1":
+        return mark, None
     if mark == b"$":
         return mark, stream.read(int(text) + 2)[:-2]
     if mark == b"%":
@@ -544,7 +546,7 @@ def comparable(name: str, reply: tuple[bytes, Any], queued: list[str]) -> Any:
     """Remove from a reply what Redis leaves unspecified: the order of some elements, and the choice of random ones."""
     mark, items = reply
     if not isinstance(items, list):
-        return mark if name in SAMPLES and mark in b"$," and items != b"-1" else reply
+        return mark if name in SAMPLES and mark in b"$," and items is not None else reply
     if name == "exec":
         return mark, [comparable(each, item, []) for each, item in zip(queued, items, strict=True)]
     if name in SAMPLES:
