@@ -82,8 +82,8 @@ class Rebuilder:
     ) -> bool:
         """Write `item`, or return False if the key is to stay. `token` tells this restore from a concurrent one."""
         if not (is_first and self._overwrite):
-            found = await txn.get(key)
-            mark = await txn.get(marker) if marker else None
+            found = await txn._get(key)
+            mark = await txn._get(marker) if marker else None
             if is_first and found is not None and mark is None:
                 return False
             is_untouched = found is not None and mark is not None and found.version == mark.version

@@ -38,7 +38,9 @@ class Limit(NamedTuple):
 
 _DATA = (
     Limit("protocol.limits.KEY_BYTES_MAX", "key size", "the key is larger than"),
-    Limit("protocol.limits.VALUE_BYTES_MAX", "value size", "the value is larger than"),
+    Limit(
+        "protocol.limits.VALUE_BYTES_MAX", "size of a value, or of a collection's element", "the value is larger than"
+    ),
     Limit(
         "machines.counters.COUNTER_MAX",
         "counter value (`Incr`), a signed 64-bit integer; at lower cluster versions the client enforces this limit",
@@ -134,7 +136,6 @@ _REDIS = (
         "total size of the values that a command reads when its keys span nodes; EXISTS and DEL also read values",
         "the command would read more than",
     ),
-    Limit("protocol.limits.VALUE_BYTES_MAX", "size of an element of a collection", "the element", 2),
     Limit(
         "machines.collections.pages.WORK_BYTES_MAX",
         "work of a command or transaction on collections: each page that it uses counts at least 4 KiB, and each "

@@ -175,7 +175,7 @@ def test_earlier_cluster_versions_refuse_collections_and_write_none_of_their_row
         [TXN_COMMIT, kv.txid(), parts],
         [TXN_PREPARE, kv.txid(), 9, 1, parts],
     ):
-        assert kv.group.run_one(command)[0] == BAD_REQUEST
+        assert kv.group.run_one(command)[0] == (BUSY if command[0] in (TXN_COMMIT, TXN_PREPARE) else BAD_REQUEST)
     kv.run(PUT, KEY, b"v", None)
     kv.run(PUT_EXPIRING, OTHER, b"v", None, 5, 0)
     assert list(kv.rows(b"e").values()) == [b""]

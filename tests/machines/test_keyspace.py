@@ -54,6 +54,7 @@ def test_only_the_keyspace_names_value_rows_or_advances_revisions() -> None:
         "machines/imports.py": {"revision", "last_delete_revision"},  # arrive with the shard
         "sim/watch/oracle.py": {"value_prefix", "unpack_value"},  # only reads, to check watches independently
         "sim/salvage/images.py": {"value_prefix", "unpack_value"},  # likewise, for salvage
+        "sim/queues/storage.py": {"value_prefix", "unpack_value"},  # likewise, for pages
     }
 
 

@@ -46,4 +46,4 @@ def test_records_are_values() -> None:
     for record in records:
         assert records.count(pickle.loads(pickle.dumps(record))) == 1
     assert repr(Found(b"v", 3)) == "Found(b'v', 3, 0, 0, 0, 0)"
-    assert repr(Item(b"v", 40)) == "Item(b'v', 40, 0)"
+    assert repr(Item(b"v", 40)) == "Item(b'v', 40, 0, b'')"

@@ -61,7 +61,7 @@ EXAMPLES: list[tuple[int, RaftKVError]] = [
 
 
 def test_every_class_with_a_code_has_an_example() -> None:
-    assert {code for code, _ in EXAMPLES} == set(BY_CODE) == set(range(1, 35)) - {21}
+    assert {code for code, _ in EXAMPLES} == set(BY_CODE) == set(range(1, 36)) - {21}
 
 
 @pytest.mark.parametrize(("code", "error"), EXAMPLES, ids=[type(e).__name__ for _, e in EXAMPLES])

@@ -120,7 +120,7 @@ def test_the_error_codes_and_actions() -> None:
             assert len(error.shape) == fields.count(",") + 1 if fields else error.shape == ((str,),), name
             assert error.final == ("nothing was written" in action), name
             listed.add(error)
-    assert len(listed) == 20
+    assert len(listed) == 21
     assert {error for error in listed if not error.definite} == {errors.OutcomeUnknown, errors.ServerError}
 
 

@@ -72,8 +72,8 @@ def test_redis_py(ports: list[int], protocol: int) -> None:
             assert kv.expire(key, 1000, nx=True)
             assert not kv.expire(key, 1000, nx=True)
             assert 0 <= 1000 - kv.ttl(key) <= round(time.monotonic() - began_s + 0.1)
-            with pytest.raises(redis.ResponseError, match="unknown command 'LPUSH'"):
-                kv.lpush(key, "v")
+            with pytest.raises(redis.ResponseError, match="unknown command 'PFADD'"):
+                kv.pfadd(key, "v")
             assert kv.client_id() > 0
             assert kv.info()["raftkv_state"] in ("leader", "follower")
             assert kv.config_get("save") in ({"save": ""}, {b"save": b""})

@@ -86,7 +86,7 @@ def test_there_are_no_users_below_their_cluster_version() -> None:
     with SecureRig("off", servers=1, level=USERS_LEVEL - 1) as rig:
         error = rig.ask(rig.open(rig.controllers.processes[0]), rig.control(SECRET, "u", bytes(32), False))
         assert "upgrade" in str(error)
-        assert rig.ask(rig.open(rig.servers[0]), GET) == ABSENT
+        assert rig.ask(rig.open(rig.servers[0]), GET) == [None, 0, 0]
 
 
 def test_a_trial_audits_and_changes_no_reply() -> None:

@@ -15,6 +15,7 @@ from raftkv.daemons.access.logins import Login
 from raftkv.daemons.access.operations import COMMAND_AT, OPERATIONS, WHOLE_VERB
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.machines import commands as op
+from raftkv.machines.collections.operations import encode_operations
 from raftkv.machines.commands import CONTROLLER_COMMANDS, GROUP_COMMANDS, Sender
 from raftkv.machines.header import KEY as KEY_FIELD
 from raftkv.machines.kv import KvMachine
@@ -74,6 +75,10 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (WRITERS, write(op.DELETE_IF, K, 1)),
         (WRITERS, write(op.CLEAR, b"k/", b"")),
         (WRITERS, write(op.INCR, K, 1)),
+        (WRITERS, write(op.OPERATE, K, encode_operations([]))),
+        (READERS, read(ReadOp.QUERY, K, encode_operations([]))),
+        (READERS, read(ReadOp.NODES, K, 1, [1])),
+        (READERS, (Verb.WATCH, [WatchOp.CHANGE, 0, K, 0, 0, 0])),
         (READERS, read(ReadOp.GET, K)),
         (READERS, read(ReadOp.SCAN, b"k/", None, 9, 99)),
         (READERS, read(ReadOp.PAGES, b"k/", None, 9, 99, [0])),

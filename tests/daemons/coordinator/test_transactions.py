@@ -15,7 +15,7 @@ from raftkv.daemons.coordinator import open_transactions
 from raftkv.daemons.shardkv import lock_waits
 from raftkv.machines.locks import LOCK_MS
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE, make_txid
+from raftkv.machines.txn_commands import ABSENT_MARK, TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE, make_txid
 from raftkv.protocol.errors import (
     Aborted,
     BadRequest,
@@ -91,7 +91,7 @@ def test_what_was_read_must_still_be_so(level: int) -> None:
         client = TxnClient(rig)
         one, two = rig.keys()
         client.do(client.clerk.kv.put(one, b"0"))
-        parts = rig.part({one: b"1", two: b"2"}, {one: 1, two: 0})
+        parts = rig.part({one: b"1", two: b"2"}, {one: 1, two: ABSENT_MARK if level >= 2 else 0})
         assert client.do(client.commit(client.txid(), parts)) is State.COMMITTED
         again = client.do(client.commit(client.txid(), parts))
         assert isinstance(again, Conflict) and set(again.keys) <= {one, two} and again.keys

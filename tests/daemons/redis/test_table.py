@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from functools import partial
+
 import pytest
 
 from raftkv.daemons.redis import table
 from raftkv.daemons.redis.execution.command import Kind, Spec
+from raftkv.daemons.redis.execution.edits import PageCache
 from raftkv.daemons.redis.execution.view import View
 from raftkv.daemons.redis.table import SPECS, find
 from raftkv.daemons.redis.wire.parser import Request
@@ -29,8 +33,8 @@ def test_where_keys_are() -> None:
 
 def test_every_row_is_complete() -> None:
     for spec in SPECS:
-        assert (spec.run is None) is (spec.kind is Kind.SCRIPT), spec.name
-        assert spec.first or not spec.uses_view, spec.name
+        assert (spec.run is None and spec.plan is None) is (spec.kind is Kind.SCRIPT), spec.name
+        assert spec.first or spec.find_positions or not spec.uses_view, spec.name
         assert spec.step or not spec.first
         encode(table._described(spec), True)
 
@@ -43,7 +47,7 @@ def test_commands_that_read_never_write() -> None:
         lines = [f"{spec.name} {subcommand} k" for subcommand in spec.subcommands or ()]
         for line in lines or [f"{spec.name} k" + " 1" * (abs(spec.arity) - 2)]:
             for value in (None, b"5"):
-                view = View({b"k": Found(value, 1)})
+                view = View(defaultdict(partial(Found, value, 1)), PageCache().get)
                 admitted(line).run(view)
                 assert view.written == {}, line
 
@@ -82,6 +86,6 @@ def test_a_new_command_takes_one_row_and_one_function(monkeypatch: pytest.Monkey
             "COMMAND COUNT", "COMMAND LIST", "COMMAND INFO reverse", "COMMAND"
         )
         assert (count, names[-1], every[-1]) == (len(SPECS) + 1, b"reverse", info)
-        assert info[:7] == [b"reverse", 2, [b"write", b"fast"], 1, 1, 1, [b"@write"]]
+        assert info[:7] == [b"reverse", 2, [b"write", b"fast"], 1, 1, 1, [b"@write", b"@fast"]]
 
     on_a_leader(script)
