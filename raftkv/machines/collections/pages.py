@@ -25,6 +25,11 @@ ENTRY_BYTES: Final = 2
 CHILD_BYTES: Final = 24
 """What an entry of a leaf, and a child of an inner node, add to the node's size, besides the entry or separator."""
 
+DECODED_MAX: Final = 8_192
+DECODED_BYTES_MAX: Final = 2_048
+_decoded: Final[dict[bytes, list[Any]]] = {}
+"""Inner pages up to that size, decoded, in at most 30 MB. A page's bytes are its key, so nothing here can be stale."""
+
 Fetch = Callable[[int, list[int]], bytes]
 """Returns a stored page by its number. The second argument has those of its siblings, which may be needed next."""
 
@@ -60,7 +65,7 @@ class Node:
     Separator i is greater than all entries under child i, and not greater than any under child i + 1.
     """
 
-    __slots__ = ("children", "counts", "entries", "is_dirty", "number", "paid_before", "paid_by", "size_bytes")
+    __slots__ = ("children", "counts", "entries", "is_dirty", "number", "paid_before", "paid_by", "row", "size_bytes")
 
     def __init__(self, entries: list[bytes], children: list[int], counts: list[int], size_bytes: int) -> None:
         self.entries = entries
@@ -70,6 +75,8 @@ class Node:
         self.number = 0
         """The page's number; 0 for a root, which is stored in the value row."""
         self.is_dirty = False
+        self.row = b""
+        """The stored page, as long as this node shares its lists with the cache of decoded pages."""
         self.paid_by: Budget | None = None
         self.paid_before: Budget | None = None
         """A transaction alternates between a budget for reads and one for writes."""
@@ -80,6 +87,14 @@ class Node:
         for count in self.counts:
             total += count
         return total if self.children else len(self.entries)
+
+    def will_change(self) -> None:
+        """Call this before changing the node."""
+        self.is_dirty = True
+        if self.row:
+            _decoded.pop(self.row, None)
+            self.row = b""
+            self.entries, self.children, self.counts = self.entries.copy(), self.children.copy(), self.counts.copy()
 
     def measure(self) -> None:
         size_bytes = ENTRY_BYTES * len(self.entries) + CHILD_BYTES * len(self.children)
@@ -97,6 +112,18 @@ def empty_node() -> Node:
 
 def node_from_wire(wire: list[Any]) -> Node:
     return Node(wire[0], wire[1], wire[2], wire[3])
+
+
+def _decode(row: bytes) -> Node:
+    wire = _decoded.get(row)
+    node = node_from_wire(msgpack.unpackb(row) if wire is None else wire)
+    if node.children and len(row) <= DECODED_BYTES_MAX:
+        node.row = row
+        if wire is None:
+            if len(_decoded) >= DECODED_MAX:
+                _decoded.clear()
+            _decoded[row] = node.to_wire()
+    return node
 
 
 @final
@@ -118,7 +145,7 @@ class Pages:
         number = parent.children[at]
         node = self._nodes.get(number)
         if node is None:
-            node = self._nodes[number] = node_from_wire(msgpack.unpackb(self._fetch(number, parent.children)))
+            node = self._nodes[number] = _decode(self._fetch(number, parent.children))
             node.number = number
         if node.paid_by is not self.budget:
             if node.paid_before is not self.budget:

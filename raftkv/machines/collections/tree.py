@@ -150,8 +150,8 @@ class Tree:
         if count:
             self.count += count
             for depth, node in enumerate(self._path):
+                node.will_change()
                 node.counts[self._indexes[depth]] += count
-                node.is_dirty = True
 
     def _split(self, inserted_at: int) -> None:
         """Split the leaf, and the nodes above it that become too large. A root that can't be split becomes a page."""
@@ -159,6 +159,7 @@ class Tree:
         while node.size_bytes > PAGE_BYTES_MAX:
             if self._path:
                 parent, at = self._path.pop(), self._indexes.pop()
+                parent.will_change()
             else:
                 self._pages.add(node)
                 parent = self.root = Node([], [node.number], [self.count], CHILD_BYTES)
@@ -176,7 +177,6 @@ class Tree:
             parent.counts.insert(at + 1, right.count)
             parent.counts[at] -= right.count
             parent.size_bytes += CHILD_BYTES
-            parent.is_dirty = True
             node = parent
 
     def _halve_leaf(self, node: Node, inserted_at: int) -> tuple[Node, bytes]:
@@ -224,10 +224,10 @@ class Tree:
         if node.size_bytes + sibling.size_bytes + len(b"".join(separators)) > PAGE_BYTES_MAX * 3 // 4:
             return False
         left, right = (node, sibling) if at < other else (sibling, node)
+        left.will_change()
         left.entries += separators + right.entries
         left.children += right.children
         left.counts += right.counts
-        left.is_dirty = True
         left.measure()
         parent.counts[min(at, other)] += parent.counts[max(at, other)]
         self._drop(parent, max(at, other), right)
