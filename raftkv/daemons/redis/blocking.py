@@ -98,7 +98,7 @@ class BlockingCommands:
                 is_delivered = is_delivered and not (client is not None and client.is_broken)
                 while is_delivered and client is not None and client.unsent_bytes:
                     await asyncio.sleep(PAUSE_S)
-                    is_delivered = session.client is not None
+                    is_delivered = session.client is not None or client.has_sent_all
                 if is_delivered and not confirmed.done():
                     await asyncio.wait([confirmed], timeout=CONFIRM_S)
                 await self._settle(command, result.key, [ACKNOWLEDGE if is_delivered else REQUEUE, receipt])

@@ -60,6 +60,7 @@ class RedisConnection(asyncio.Protocol):
         self.pipeline = Pipeline(gateway, self.session, self._pump)
         self.transport: asyncio.Transport | None = None
         """None before the connection is made, and once it is closing."""
+        self.has_sent_all = False
         self._gateway = gateway
         self._holdings = holdings
         self._strangers = strangers
@@ -111,6 +112,7 @@ class RedisConnection(asyncio.Protocol):
         self.pipeline.discard()
 
     def eof_received(self) -> bool:
+        self.has_sent_all = not self.unsent_bytes
         return self.pipeline.half_close()
 
     def data_received(self, data: bytes) -> None:
@@ -184,6 +186,7 @@ class RedisConnection(asyncio.Protocol):
         transport = self.transport
         if transport is not None:
             self._flush()
+            self.has_sent_all = not self.unsent_bytes and not self.is_broken
             self._detach()
             transport.close()
             self._loop.call_later(CLOSE_TIMEOUT_S, transport.abort)

@@ -14,6 +14,9 @@ from raftkv.daemons.redis.session.multi import Multi
 class Client(Protocol):
     """What a command may ask of the session's connection."""
 
+    has_sent_all: bool
+    """Whether the connection has ended in an orderly way, after the kernel had accepted all replies."""
+
     @property
     def unsent_bytes(self) -> int: ...
 
