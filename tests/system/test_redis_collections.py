@@ -57,6 +57,19 @@ def test_waiters_are_served_in_order_and_one_that_has_left_takes_nothing(cluster
         assert resp.ask("LPOP", key, 5) == [b"d"]
 
 
+def test_a_blocking_xread_gets_through_a_backlog_that_exceeds_one_reply(cluster: Cluster) -> None:
+    key = cluster.key_of(1, "backlog")
+    with connect(cluster, 1) as leader, connect(cluster, 2) as other:
+        added = [leader.ask("XADD", key, "*", "f", b"x" * 1_000_000) for _ in range(9)]
+        for resp, options in ((leader, []), (other, ["COUNT", 9])):
+            seen: list[bytes] = []
+            while len(seen) < len(added):
+                reply = resp.ask("XREAD", *options, "BLOCK", 0, "STREAMS", key, seen[-1] if seen else 0)
+                seen += [entry_id for entry_id, _ in reply[0][1]]
+            assert seen == added
+        assert leader.ask("DEL", key) == 1
+
+
 def test_watch_survives_unrelated_deletes(cluster: Cluster) -> None:
     with connect(cluster, 1) as resp, connect(cluster, 2) as other:
         for key, is_touched in ((cluster.key_of(gid, "w"), gid == 2) for gid in (1, 2)):

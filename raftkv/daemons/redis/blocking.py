@@ -28,7 +28,7 @@ from raftkv.daemons.redis.wire.errors import DISCONNECT, is_transient
 from raftkv.daemons.redis.wire.replies import NO_ARRAY, WRONG_TYPE, Refusal
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections.operations import ACKNOWLEDGE, OPERATIONS, REQUEUE, STREAM
-from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.errors import RaftKVError, TooLarge
 
 ATTEMPT_S: Final = 4.0
 POLL_S: Final = 2.0
@@ -116,6 +116,8 @@ class BlockingCommands:
                 if isinstance(result, Served):
                     session.popped_key = None if has_waited else result.key
                     return result
+                if isinstance(result, TooLarge) and blocking.smaller is not None:
+                    result = blocking.smaller()
                 if isinstance(result, Blocking):
                     blocking = result
                     continue

@@ -58,7 +58,8 @@ class Blocking(NamedTuple):
     """A command that waits for up to `timeout_s` until one of `keys` has an element of type `kind`.
 
     `run(receipt, has_waited, view)` returns Served; None to wait; or the Blocking with which to continue.
-    `plan(receipt)` does the same for the first key alone, without a transaction.
+    `plan(receipt)` does the same for the first key alone, without a transaction. `smaller()` is the Blocking with which
+    to continue if the reply is too large.
     """
 
     keys: Request
@@ -66,6 +67,7 @@ class Blocking(NamedTuple):
     timeout_s: float
     run: Callable[[bytes, bool, View], Any]
     plan: Callable[[bytes], Plan] | None = None
+    smaller: Callable[[], Blocking] | None = None
 
 
 @final

@@ -200,7 +200,9 @@ def _blocking(read: _Read) -> Blocking:
     if None in read.after:
         return Blocking(read.keys, op.STREAM, read.timeout_s, lambda _, __, view: _blocking(_resolved(read, view)))
     plan = partial(_plan_alone, read) if len(read.keys) == 1 else None
-    return Blocking(read.keys, op.STREAM, read.timeout_s, partial(_try_read, read), plan)
+    fewer = min(read.count_max or BLOCKED_COUNT_DEFAULT, BLOCKED_COUNT_DEFAULT) // 2
+    smaller = partial(_blocking, read._replace(count_max=fewer)) if fewer else None
+    return Blocking(read.keys, op.STREAM, read.timeout_s, partial(_try_read, read), plan, smaller)
 
 
 def _resolved(read: _Read, view: View) -> _Read:
