@@ -1,7 +1,7 @@
 """The Redis clients of the scenario `queues`. They record their operations, and check what needs no history.
 
 OnlyRetryableErrors  a collection command fails only with LOADING, or by a closed connection
-WatchIsExact         EXEC aborts if the watched key was created and deleted, and never if the key wasn't written
+WatchIsExact         EXEC aborts if the watched key was created and deleted, and from cluster version 2 on only then
 BankKeepsItsMoney    a transaction sees all or nothing of a transfer between hashes and a string
 ListKeepsItsPages    a list with pages reads back as it was written, also after its key was deleted and reused
 """
@@ -246,6 +246,7 @@ class User:
     async def watch(self) -> None:
         """Enqueue a job as arq does, while another connection creates and deletes the job's key, or a similar one."""
         key = self._name(b"{job%d}" % self._rng.randrange(8))
+        marks_era = _marks_era(self._cluster)
         if not await self._run(Operation("WATCH"), [[b"WATCH", key]], uses_collections=False):
             self._connection.close()
             return
@@ -263,7 +264,8 @@ class User:
             self._cluster.probes.hit(f"EXEC after WATCH {'aborted' if reply is None else 'committed'}")
             if reply is None:
                 operation.status = Status.FAIL
-                if other != key or create.status is Status.FAIL:
+                has_marks = marks_era is not None and marks_era == _marks_era(self._cluster)
+                if has_marks and (other != key or create.status is Status.FAIL):
                     self._cluster.violate(f"WatchIsExact: {operation} aborted, but {key!r} was never written")
             elif must_abort:
                 self._cluster.violate(f"WatchIsExact: {operation} committed, although {key!r} was written")
@@ -358,9 +360,21 @@ def popped(key: bytes, reply: Any) -> list[bytes]:
 
 def _has_old_group(cluster: Cluster) -> bool:
     """A group can't reach the cluster's version while a replica is away, and may serve meanwhile."""
+    return any(machine.config_num > 0 and OPERATE in machine.above for machine in _machines(cluster))
+
+
+def _marks_era(cluster: Cluster) -> int | None:
+    """Return a number that changes when the shards restart empty; None while deletes may leave no marks."""
+    machines = _machines(cluster)
+    if not machines or any(machine.config_num == 0 or OPERATE in machine.above for machine in machines):
+        return None
+    return min(machine.shards.floor_ms for machine in machines)
+
+
+def _machines(cluster: Cluster) -> list[KvMachine]:
     daemons = [process.daemon for group in cluster.serving_groups for process in group.processes]
     machines = [daemon.replica.machine for daemon in daemons if daemon is not None and daemon.replica is not None]
-    return any(isinstance(each, KvMachine) and each.config_num > 0 and OPERATE in each.above for each in machines)
+    return [machine for machine in machines if isinstance(machine, KvMachine)]
 
 
 def _pop_name(key: bytes) -> bytes:
