@@ -19,8 +19,6 @@ import msgpack
 from raftkv.machines import coordinator as coord
 from raftkv.machines import moves as op
 from raftkv.machines import txn_commands
-from raftkv.machines.collections import operations as ops
-from raftkv.machines.commands import OPERATE
 from raftkv.machines.controller import INIT, JOIN, LEAVE, MOVE, REGISTER, ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.expiry import PURGE
@@ -41,7 +39,7 @@ from tests.machines.support import CLUSTER_ID, Replica, addresses_of, config_com
 
 KINDS = [EntryKind.COMMANDS, EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.TICK]
 """Those of release 0.1.0, so that the streams are the same there."""
-INCR = 11
+INCR, OPERATE = 11, 12
 """Not imported, because this module also runs with the code of earlier releases."""
 SHARDS = 10
 LIFETIME_MS = 5_000
@@ -187,6 +185,8 @@ def vote_command(rng: random.Random, keys: list[bytes], now_ms: int) -> list[Any
 
 def collection_operations(rng: random.Random) -> tuple[bytes, bytes]:
     """Return a key and encoded operations on it. The collections grow large enough to have pages."""
+    from raftkv.machines.collections import operations as ops  # earlier releases run this module, too
+
     members = [b"%d" % rng.randrange(400) * 20 for _ in range(2 * rng.randrange(1, 30))]
     scored = [item for member in members for item in (rng.random(), member)]
     key, adding, removing = rng.choice(

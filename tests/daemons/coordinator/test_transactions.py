@@ -581,7 +581,7 @@ def test_an_explicit_lock_ends_some_seconds_after_its_client() -> None:
         gid = rig.group_of_shard(shard).gid
         rig.sleep(50.0)  # the group's map time is old
         txid = client.txid()
-        assert client.do(client.txn(gid, [TXN_LOCK, txid, txid, shard, [key]])) == [0, [0]]
+        assert client.do(client.txn(gid, [TXN_LOCK, txid, txid, shard, [key]])) == [0, [ABSENT_MARK]]
         assert client.do(client.values([key])) == [None], "plain reads pass"
         for _ in range(8):
             rig.sleep(LOCK_MS / 3_000)
@@ -619,7 +619,7 @@ def test_a_new_leader_gives_locks_when_it_knows_the_time() -> None:
                 except Unavailable:
                     await asyncio.sleep(0.05)
 
-        assert client.do(until_given()) == [0, [0]]
+        assert client.do(until_given()) == [0, [ABSENT_MARK]]
         for _ in range(3):
             rig.sleep(LOCK_MS / 2_500)
             assert client.do(client.txn(group.gid, [TXN_BEAT, txid, [shard]]))[0] == 0
