@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, final
 
-from raftkv.machines.collections.editor import ABSENT, DAMAGED, Editor, generation_of
+from raftkv.machines.collections.editor import ABSENT, DAMAGED, IS_DAMAGED, Editor, generation_of
 from raftkv.machines.collections.operations import OPERATIONS, STRING, Operation
 from raftkv.machines.collections.pages import PAGE_WORK_BYTES, WORK_BYTES_MAX, Budget
 from raftkv.machines.records import Found, Root
@@ -79,7 +79,7 @@ class CollectionRows:
             for operation in operations:
                 draft.replies.append(editor.apply(operation, budget))
         except DAMAGED:
-            raise errors.BadRequest("the collection is damaged; delete the key, or restore it") from None
+            raise errors.BadRequest(IS_DAMAGED) from None
         return draft
 
     def draft(
@@ -140,7 +140,7 @@ class CollectionRows:
                 pages.append(_fetch(engine, shard, key, value, number, numbers))
             except DAMAGED:
                 if not pages:
-                    raise errors.BadRequest(f"the collection has no page {number}") from None
+                    raise errors.BadRequest(IS_DAMAGED) from None
                 pages.append(b"")
             size_bytes += len(pages[-1])
             if size_bytes > SCAN_BYTES_MAX:

@@ -111,7 +111,7 @@ def test_pages_are_only_read_at_their_version() -> None:
     kv.operate(KEY, PUSH_MANY)
     reads, version = kv.machine.reads, kv.get().version
     assert len(reads.pages(kv.group.engine, SHARD, KEY, version, [1, 2])) == 2
-    with pytest.raises(errors.BadRequest, match="no page 9999"):
+    with pytest.raises(errors.BadRequest, match="is damaged"):
         reads.pages(kv.group.engine, SHARD, KEY, version, [9_999])
     with pytest.raises(errors.BadRequest, match="writes"):
         kv.query(KEY, [op.LIST_POP, 0, 1])

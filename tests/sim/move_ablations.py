@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.moves import Moves
 from raftkv.machines import exports
 from raftkv.machines import moves as op
@@ -185,10 +186,23 @@ def served_by_the_configuration_alone(patch: pytest.MonkeyPatch) -> None:
 # ---- what happens twice, early or late
 
 
+def installs_logged_twice(patch: pytest.MonkeyPatch) -> None:
+    """Each install is logged again a little later. Elections cause that too rarely to test it."""
+    submit = Replica.submit
+
+    def twice(self: Replica, raw: bytes, command: list[Any], deliver: Any, token: Any) -> None:
+        submit(self, raw, command, deliver, token)
+        if command[0] == op.IMPORT_INSTALL:
+            asyncio.get_running_loop().call_later(0.2, submit, self, raw, command, lambda *_: None, None)
+
+    patch.setattr(Replica, "submit", twice)
+
+
 def install_not_idempotent(patch: pytest.MonkeyPatch) -> None:
     """An install that is logged twice is carried out twice: the progress that the first one has ended and the number
     of its chunk, which both make it stale, aren't looked at; that the shard is here by this very attempt is enough.
     """
+    installs_logged_twice(patch)
     install = KvMachine._install
 
     def install_again(self: KvMachine, view: Any, *fields: Any) -> Result:
@@ -354,7 +368,9 @@ MOVE_ABLATIONS: dict[str, Ablation] = {
         delta_without_deletes, moving("moves and deletes", {}, workload={"mix": DELETING}), NOT_LINEARIZABLE
     ),
     "delta from a later base": Ablation(delta_from_a_later_base, MOVES, NOT_LINEARIZABLE, beside=small_pages),
-    "install not idempotent": Ablation(install_not_idempotent, HANDOVER, ("RevisionNeverFalls", *NOT_LINEARIZABLE)),
+    "install not idempotent": Ablation(
+        install_not_idempotent, HANDOVER, ("RevisionNeverFalls", *NOT_LINEARIZABLE), beside=installs_logged_twice
+    ),
     "release before the install is durable": Ablation(
         release_before_the_install_is_durable, DEPOSED, ("NoShardIsLost",)
     ),

@@ -23,14 +23,14 @@ from tests.sim.txn_ablations import WRONG
 
 def set_sent_again(patch: pytest.MonkeyPatch) -> None:
     """Now and then a SET is sent to the log once more, though no session knows that it was there before."""
-    submit = LocalStore._submit
+    submit = LocalStore.submit
 
     def doubtful(self: LocalStore, command: list[Any], deliver: Any, token: Any) -> None:
         submit(self, command, deliver, token)
         if command[0] == SET and self._rng.random() < 0.1:
             asyncio.get_running_loop().call_later(0.5, submit, self, command, lambda *_: None, None)
 
-    patch.setattr(LocalStore, "_submit", doubtful)
+    patch.setattr(LocalStore, "submit", doubtful)
 
 
 def reading_script_not_checked(patch: pytest.MonkeyPatch) -> None:

@@ -55,7 +55,6 @@ LIKELY_SEEDS = {
     "delta without deletes": 3,
     "expired transaction treated as new": 23,
     "incr falls back after an unknown outcome": 6,
-    "install not idempotent": 19,
     "cluster version checked only at apply": 4,
     "concurrent membership changes allowed": 6,
     "one-group outcome not kept": 2,

@@ -10,6 +10,7 @@ import pytest
 from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.daemons.redis.wire.errors import DISCONNECT, can_forward, like_a_restart, refusal_of, timed_out
 from raftkv.daemons.redis.wire.replies import OK, Refusal, encode
+from raftkv.machines.collections.editor import IS_DAMAGED
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Busy, NotLeader, RaftKVError
 from tests.daemons.redis.rig import RedisRig, on_a_leader
@@ -47,6 +48,7 @@ POLICY = [
     (errors.Conflict([b"k"]), True, "TRYAGAIN", LOADING),
     (errors.Aborted("x"), True, "TRYAGAIN", LOADING),
     (errors.BadRequest("x"), True, "ERR", LOADING),
+    (errors.BadRequest(IS_DAMAGED), True, "ERR", "ERR"),
     (Busy("full"), False, "BUSY", LOADING),
     (errors.TooLarge("the key", 5), False, "ERR", "ERR"),
     (errors.OutcomeUnknown("x"), False, UNKNOWN, DISCONNECT),

@@ -16,7 +16,7 @@ from raftkv.daemons.redis.execution.plans import refusal_for
 from raftkv.daemons.redis.wire.replies import WRONG_TYPE, Refusal
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import Chunks, operations_adding
-from raftkv.machines.collections.editor import ABSENT, DAMAGED, Editor
+from raftkv.machines.collections.editor import ABSENT, DAMAGED, IS_DAMAGED, Editor
 from raftkv.machines.collections.operations import OPERATIONS, STRING, Operation
 from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, WORK_BYTES_MAX, Budget
 from raftkv.machines.records import Found, Item
@@ -131,7 +131,7 @@ class View:
             edit = self.collections.get(key) or self._open(key)
             reply = edit.editor.apply(operation, self.write_budget if writes else self.read_budget)
         except DAMAGED:
-            raise BadRequest("the collection is damaged; delete the key, or restore it") from None
+            raise BadRequest(IS_DAMAGED) from None
         except PagesMissing as missing:
             self.missing.append(missing.with_traceback(None))
             raise self._abandon(key) from None

@@ -7,6 +7,7 @@ from inspect import isawaitable
 from typing import Any, Final
 
 from raftkv.daemons.redis.wire.replies import WRONG_TYPE, Refusal
+from raftkv.machines.collections.editor import IS_DAMAGED
 from raftkv.protocol import errors
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import DATABASES_PREFIX
@@ -79,8 +80,8 @@ def like_a_restart(error: RaftKVError | Transient) -> Any:
     """
     if isinstance(error, Transient):
         refusal: Refusal = error
-    elif is_transient(error) or isinstance(error, errors.BadRequest):  # as from a group that is being upgraded
-        refusal = refusal_of(error)
+    elif is_transient(error) or (isinstance(error, errors.BadRequest) and IS_DAMAGED not in str(error)):
+        refusal = refusal_of(error)  # a BadRequest may come from a group that is being upgraded
     else:
         return refusal_of(error) if error.definite else DISCONNECT
     return Refusal(f"LOADING nothing was applied; try again ({refusal})")
