@@ -58,6 +58,11 @@ def pipelined(resp: Resp, *requests: list[str]) -> list[Any]:
     return [resp.reply() for _ in requests]
 
 
+def in_a_script(request: list[str]) -> list[list[str]]:
+    """As in Redis, a script can't call a blocking command."""
+    return [] if request[0].startswith("b") or "block" in request else [[*SCRIPT_CALL, *request]]
+
+
 def natively(secured: Secured, user: str, work: Callable[[RaftKV], Awaitable[Any]]) -> Any:
     async def run() -> Any:
         login = {"user": user, "password": secured.secrets[user]}
@@ -79,9 +84,10 @@ def test_a_command_without_its_permission_is_refused_everywhere(secured: Secured
         pipelined(root, ["flushall"], ["rpush", "a/k", "e"], ["rpush", "b/k", "e"], ["watch", "a/k", "a/j", "b/k"])
         for request in requests:
             allowed = ["llen", "b/k"] if name.startswith("read") else ["ltrim", "b/absent", "0", "0"]
-            replies = pipelined(resp, allowed, request, [*SCRIPT_CALL, *request], ["multi"], allowed, request, ["exec"])
+            scripts = in_a_script(request)
+            replies = pipelined(resp, allowed, request, *scripts, ["multi"], allowed, request, ["exec"])
             codes = [str(reply).split()[0] if isinstance(reply, Exception) else "" for reply in replies]
-            assert codes == ["", "NOPERM", "NOPERM", "", "", "NOPERM", "EXECABORT"], request
+            assert codes == ["", "NOPERM", *["NOPERM"] * len(scripts), "", "", "NOPERM", "EXECABORT"], request
         assert pipelined(root, ["multi"], ["exec"])[1] == []
 
 
@@ -90,7 +96,7 @@ def test_a_command_with_its_permission_runs_everywhere(secured: Secured, name: s
     with logged_in(secured, "root") as root, logged_in(secured, f"{name}+") as resp:
         root.ask("flushall")
         for request in COLLECTION_MATRIX[name].requests:
-            replies = pipelined(resp, request, [*SCRIPT_CALL, *request], ["multi"], request, ["exec"])
+            replies = pipelined(resp, request, *in_a_script(request), ["multi"], request, ["exec"])
             errors = [str(reply) for reply in (*replies, *replies[-1]) if isinstance(reply, Exception)]
             assert all("The ID specified in XSETID" in error for error in errors), (request, errors)
 

@@ -580,7 +580,15 @@ def compare_random(real_port: int, port: int, protocol: int, commands: Commands,
 
 
 @pytest.mark.parametrize("seed", range(60 if os.environ.get("SEEDS") == "all" else 6))
-@pytest.mark.parametrize(("kind", "pipelines"), [(Commands, 150), (CollectionCommands, 150), (LargeCommands, 60)])
+@pytest.mark.parametrize(
+    ("kind", "pipelines"),
+    [
+        (Commands, 150),
+        (CollectionCommands, 150),
+        # Beside other tests, set algebra on these can exceed the gateway's deadline of 4 s.
+        pytest.param(LargeCommands, 60, marks=pytest.mark.release),
+    ],
+)
 def test_random_commands_and_scripts(ports: Ports, kind: type[Commands], pipelines: int, seed: int) -> None:
     compare_random(ports[0], ports[1][seed % 3], 2 + seed % 2, kind(random.Random(seed)), pipelines)
 
