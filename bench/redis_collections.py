@@ -4,7 +4,7 @@
 
 `rates`: 64 connections to the leader, 100-byte values. Each round runs SET and then every workload; the ratios are
 medians over the rounds. The large hash and sorted set have `--elements` members, and each ZADD changes a random score.
-`aging`: pushes and pops on a queue that stays 10,000 elements long, before and after `--pops` pops.
+`aging`: pushes and pops on a queue that never drains, before and after `--pops` elements were popped in hundreds.
 `latencies`: one connection; the deletion of a large hash, and the time from a push to a blocked client's reply.
 """
 
@@ -26,6 +26,7 @@ VALUE = "x" * 100
 MEMBER = "element:__rand_int__"
 FILLED_AT_ONCE = 2_000
 QUEUE_LENGTH = 10_000
+AGED_AT_ONCE = 100
 SET = ("SET", "key:__rand_int__", VALUE)
 PUSH, POP = ("LPUSH", "queue", VALUE), ("RPOP", "queue")
 WORKLOADS = {
@@ -87,8 +88,8 @@ class Bench:
         before = self._queue_ratio()
         step = min(pops, 500_000)
         for _ in range(pops // step):
-            self.run(PUSH, step, pipeline=250)
-            self.run(POP, step, pipeline=250)
+            self.run((*PUSH, *[VALUE] * (AGED_AT_ONCE - 1)), step // AGED_AT_ONCE)
+            self.run((*POP, str(AGED_AT_ONCE)), step // AGED_AT_ONCE)
         after = self._queue_ratio()
         print(f"queue: {before:.2f} × SET, and {after:.2f} after {pops:,} pops: {after / before:.0%}", flush=True)
 
