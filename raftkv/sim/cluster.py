@@ -314,15 +314,7 @@ class Cluster:
     def _start_backups(self) -> None:
         host = ClientProcess(self.world, "backup", self.failed)
         self._strangers.append(host)
-        user = BackupUser(
-            host,
-            self.present_controllers,
-            self.scenario.backups,
-            self.transactions,
-            self.workload,
-            self.world.rng("backups"),
-        )
-        host.launch(user.main)
+        host.launch(BackupUser(self, host).main)
 
     def _start_first(self, process: DaemonProcess) -> None:
         """Start a daemon for the first time, unless the nemesis has done it before."""
@@ -363,7 +355,6 @@ class Cluster:
         successor = DaemonProcess(self.world, host, options, self.failed, self._exited)
         successor.release = self.daemons[0].release
         successor.after_turn = self._after_turn
-        successor.after_command = process.after_command
         successor.media.on_event = self.probes.hit
         successor.beside_next, successor.is_next = process.beside_next, process.is_next
         group.processes.append(successor)
@@ -459,8 +450,11 @@ class Cluster:
             return problem
         if not self.joined:
             return "the groups could not join"
-        workload = self.watch or self.queues
-        return self._unsettled() or (None if workload is None else workload.trouble())
+        problem = self._unsettled()
+        for workload in (self.queues, self.watch):  # the watchers must see the last writes to queues
+            if problem is None and workload is not None:
+                problem = workload.trouble()
+        return problem
 
     def _unsettled(self) -> str | None:
         """Name a group that doesn't serve exactly the shards that it owns, or else a transaction that isn't over.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from raftkv.daemons.daemon import Daemon
@@ -32,6 +32,8 @@ from raftkv.storage.errors import StorageError, WriteStall
 from raftkv.storage.memory import MemoryBacking, MemoryEngine
 from raftkv.storage.store import APPLIED_KEY
 
+Observer = Callable[[Any, Overlay, Command], None]
+
 
 @dataclass
 class World:
@@ -43,6 +45,8 @@ class World:
     disk_profile: DiskProfile
     clock_step_s: float = 0.0
     probes_lag: bool = False
+    after_command: list[Observer] = field(default_factory=list)
+    """If there are any, the daemons have an `ObservedKvMachine` that calls them."""
 
     def rng(self, purpose: str) -> random.Random:
         """Return a random generator for one purpose. Drawing from it doesn't change the numbers for other purposes."""
@@ -199,16 +203,16 @@ class SimEngine(MemoryEngine):
 
 
 class ObservedKvMachine(KvMachine):
-    """Calls `observe(machine, view, command)` after each command, before later ones of the entry overwrite its rows."""
+    """Calls each observer with (machine, view, command) after each command, before later ones overwrite its rows."""
 
-    def __init__(self, gid: int, observe: Callable[[Any, Overlay, Command], None]) -> None:
+    def __init__(self, gid: int, observers: Sequence[Observer]) -> None:
         self.loads = 0
         self.first_index = 0
         """The first entry that was applied since the state was last loaded; 0 if none was."""
         self.index = 0
         self.commands = 0
         """How many commands of entry `index` have been applied."""
-        self._observe = observe
+        self._observers = observers
         super().__init__(gid)
 
     def load(self, engine: StorageEngine | None) -> None:
@@ -225,7 +229,8 @@ class ObservedKvMachine(KvMachine):
     def _run(self, view: Overlay, command: Command) -> Result:
         result = super()._run(view, command)
         self.commands += 1
-        self._observe(self, view, command)
+        for observe in self._observers:
+            observe(self, view, command)
         return result
 
 
@@ -254,8 +259,6 @@ class DaemonProcess(Process):
         self.started = False
         """Whether the daemon listens."""
         self.after_turn: Callable[[DaemonProcess], None] = lambda process: None
-        self.after_command: Callable[[Any, Overlay, Command], None] | None = None
-        """If set, the daemon has an `ObservedKvMachine` that calls it."""
         self.excuses = 0
         """How many faults are under way that may make the daemon end itself."""
         self.excused_until = 0.0
@@ -324,7 +327,7 @@ class DaemonProcess(Process):
     def _machine(self, gid: int) -> KvMachine:
         if self.is_next:
             return NextKvMachine(gid)
-        return KvMachine(gid) if self.after_command is None else ObservedKvMachine(gid, self.after_command)
+        return ObservedKvMachine(gid, self.world.after_command) if self.world.after_command else KvMachine(gid)
 
     def _engine(self, directory: str) -> MemoryEngine:
         assert self.disk is not None

@@ -171,7 +171,7 @@ class WatchPlan:
 
     Each seed draws one `history_bytes` for all replicas, and each watcher its own `timeout_s`. A watcher closes and
     reopens its watch after about `session_s`. In the share `discards` of the seeds, all keys are cleared after the
-    faults, all groups leave and join again, and a backup is restored. Such a scenario can't have other workloads.
+    faults, all groups leave and join again, and a backup is restored. Other workloads require a share of 0.
     """
 
     watchers: int = 0
@@ -189,7 +189,7 @@ class QueuePlan:
     """Redis collections, which `users` of each client process use. The workload's `redis` must not be 0 then.
 
     `mix` has the weight of each action, by the name of its method in `queues/users.py`. Each user draws its own
-    `timeout_s`. Such a scenario can't have watchers.
+    `timeout_s`.
     """
 
     users: int = 0

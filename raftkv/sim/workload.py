@@ -10,7 +10,7 @@ import asyncio
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.credentials import Password
@@ -52,8 +52,8 @@ class Workload:
         self.is_held_back = False
         """Whether no client may start yet, because the cluster has to be empty for a restore, or has no users."""
         self.login: Password | None = None
-        self.more_users: Callable[[int, RaftKV], Coroutine[Any, Any, None]] | None = None
-        """Runs further users in each client process."""
+        self.more_users: list[Callable[[int, RaftKV], Coroutine[Any, Any, None]]] = []
+        """Each runs further users in each client process."""
         self._controllers = controllers
         self._gateways = gateways
         rng = world.rng("workload")
@@ -95,18 +95,16 @@ class Workload:
             for number, process in enumerate(self.processes)
         )
 
+    def connect(self, timeout_s: float, rng: random.Random, reads: Literal["leader", "follower"]) -> RaftKV:
+        """Return a new client, which logs in as the workloads' user if there is one."""
+        user, password = (None, None) if self.login is None else (self.login.user, self.login.secret.decode())
+        return RaftKV(self._controllers(), timeout_s=timeout_s, rng=rng, reads=reads, user=user, password=password)
+
     async def _main(self, number: int) -> None:
         process = self.processes[number]
         incarnation = process.incarnation
         rng = self.world.rng(f"{process.host}/{incarnation}")
-        kv = RaftKV(
-            self._controllers(),
-            timeout_s=self._timeouts_s[number],
-            rng=rng,
-            reads="follower" if self._follower_reads[number] else "leader",
-            user=None if self.login is None else self.login.user,
-            password=None if self.login is None else self.login.secret.decode(),
-        )
+        kv = self.connect(self._timeouts_s[number], rng, "follower" if self._follower_reads[number] else "leader")
         self.clients[number] = kv
         loop = asyncio.get_running_loop()
         users = []
@@ -138,8 +136,7 @@ class Workload:
             for work in (others.subscribe, others.publish if number else others.flush):
                 own = random.Random(rng.getrandbits(64))
                 users.append(loop.create_task(work(self._gateways_of(number, own), own)))
-        if self.more_users is not None:
-            await self.more_users(number, kv)
+        users += [loop.create_task(run(number, kv)) for run in self.more_users]
         for task in users:
             await task
         await kv.close()

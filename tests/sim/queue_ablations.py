@@ -122,15 +122,15 @@ def many_requeues(patch: pytest.MonkeyPatch) -> None:
     keep, settle = Receipts._keep, BlockingCommands._settle
 
     def keep_briefly(self: Receipts, view: Any, shard: Any, suffix: bytes, row: bytes, lifetime_ms: int) -> None:
-        is_brief = suffix.startswith(KIND_RECEIPT) and msgpack.unpackb(row)[0] == b"l0"
+        is_brief = suffix.startswith(KIND_RECEIPT) and msgpack.unpackb(row)[0] == b"l-0"
         keep(self, view, shard, suffix, row, 100 if is_brief else lifetime_ms)
 
     async def settle_others(self: BlockingCommands, command: Any, key: bytes, operation: list[Any]) -> None:
-        if key != b"l0":
+        if key != b"l-0":
             await settle(self, command, key, operation)
 
-    patch.setattr(users, "BUSY_QUEUES", (b"l0",))
-    patch.setattr(users, "FAMILIES", ((b"l0",),))
+    patch.setattr(users, "BUSY_QUEUES", (b"l-0",))
+    patch.setattr(users, "FAMILIES", ((b"l-0",),))
     patch.setattr(Receipts, "_keep", keep_briefly)
     patch.setattr(BlockingCommands, "_settle", settle_others)
 

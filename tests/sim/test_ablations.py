@@ -69,7 +69,6 @@ LIKELY_SEEDS = {
     "log writes share disk sectors": 4,
     "user table not confirmed after a restart": 2,
     "no watch reset after a snapshot install": 7,
-    "watch progress without a quorum": 2,
     "cut-off watch reports no error": 4,
     "salvage ranks logs by length": 5,
     "salvage takes a partial import": 3,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv.sim.check.history import Status
-from raftkv.sim.queues.checker import Operation, QueueHistory, StreamRead
+from raftkv.sim.queues.checker import Backup, Operation, QueueHistory, StreamRead
 from raftkv.sim.run import run_seed
 from raftkv.sim.scenario import ScenarioError, load, parse
 
@@ -39,6 +39,10 @@ def stream(final: str, *reads: StreamRead, **adds: tuple[Operation, int]) -> Que
     return history(stream=[each.encode() for each in final], stream_adds=entries, stream_reads=list(reads))
 
 
+def backup(at: float, elements: str, *strings: bytes) -> dict[str, Any]:
+    return {"backups": [Backup(done(at), {b"q": [each.encode() for each in elements]}, frozenset(strings))]}
+
+
 A = [(b"q", b"a")]
 REQUEUED = {b"a": [3.0]}
 LOST_POP = unknown(2, sources=[b"q"])
@@ -61,6 +65,8 @@ GOOD = {
     "a lower score arrives later": history(
         push(1, "b", b"z"), pop(2, "b", b"z"), push(3, "a", b"z"), pop(4, "a", b"z")
     ),
+    "a backup has what is queued": history(push(1, "ab"), pop(2, "a"), pop(4, "b"), **backup(3, "b")),
+    "a backup requeues a job with a receipt": history(push(1, "a"), BLOCKING, **backup(3, "a")),
     "a stream": stream("ab", StreamRead(done(2), 0, [b"a"]), a=(done(1), 0), b=(unknown(1), -1)),
 }
 
@@ -106,6 +112,14 @@ BAD = {
         history(push(1, "a"), pop(2, "-", until=6), push(3, "b"), pop(4, "a"), pop(7, "b")),
     ],
     "ReceiptsAreAcknowledged": [history(push(1, "a"), BLOCKING, pop(4, "a"), requeues=REQUEUED, calm_s=0)],
+    "BackupIsASnapshot": [
+        history(push(1, "a"), pop(3, "a"), **backup(2, "")),
+        history(push(1, "a"), pop(3, "a"), **backup(2, "aa")),
+        history(push(1, "a"), pop(2, "a"), **backup(3, "a")),
+        history(push(2, "a"), pop(3, "a"), **backup(1, "a")),
+        history(LOST_EXEC, pop(3, "a"), marks={b"m": 1}, **backup(2, "a")),
+        history(LOST_EXEC, pop(3, "a"), marks={b"m": 1}, **backup(2, "", b"m")),
+    ],
     "StreamIsALog": [
         stream("a"),
         stream("", a=(done(1), 0)),

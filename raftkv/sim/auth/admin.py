@@ -29,6 +29,8 @@ HOST = "useradmin"
 WORKER = "worker"
 """The user of the checked workloads. It never loses a permission on WORKER_PREFIXES."""
 WORKER_PREFIXES = ("a", "k", "l", "b", "r")
+MORE_PREFIXES = ("e", "h", "m", "n", "s", "w/", "z", "{job")
+"""Those of expiring keys, counters, watched keys and collections."""
 PERMISSIONS = ("read", "write", "monitor")
 DENIED = (("write",), ("read", "write"), ("monitor",), PERMISSIONS)
 RETRY_S = 0.1
@@ -72,7 +74,10 @@ class Admin:
         admin = await _until_done(partial(client.new_secret, "admin"))
         await _until_done(partial(client.allow, "admin", "admin"))
         worker = await _until_done(partial(client.new_secret, WORKER))
-        grants = [_until_done(partial(client.allow, WORKER, "write", prefix)) for prefix in WORKER_PREFIXES]
+        permissions = [("write", prefix) for prefix in WORKER_PREFIXES]
+        if cluster.watch or cluster.queues:
+            permissions += [("read", ""), ("script", ""), *(("write", prefix) for prefix in MORE_PREFIXES)]
+        grants = [_until_done(partial(client.allow, WORKER, *permission)) for permission in permissions]
         num = max(change.table for change in await asyncio.gather(*grants))
         cluster.workload.login = Password(WORKER, worker.secret)
         for prober in self._probers:
@@ -111,8 +116,8 @@ class Admin:
             lost = prober.accesses(prober.secrets[:-1])
             await self._revoke(f"drop the old secret of {prober.name}", lost, client.drop_old_secret(prober.name))
         else:  # this closes the workloads' connections, whatever they have in flight
-            await client.allow(WORKER, "read", "unused")
-            await client.deny(WORKER, "read", "unused")
+            await client.allow(WORKER, "write", "unused")
+            await client.deny(WORKER, "write", "unused")
             self._cluster.probes.hit("workload's connections closed")
         return None
 

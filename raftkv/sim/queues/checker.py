@@ -7,6 +7,7 @@ NoElementIsLost         a pushed element is delivered or remains, unless a plain
 QueueOrderHolds         no pop overtakes an element that is ahead in its queue; a requeued element may be overtaken
 NilIsJustified          a pop returns nil, or skips a key, only if the queue may have been empty during the call
 ReceiptsAreAcknowledged no delivered element is requeued in the absence of faults
+BackupIsASnapshot       a backup has the elements that were queued or undelivered then, and whole transactions
 StreamIsALog            a stream has each acknowledged entry once, and readers see it without gaps or delay
 
 A list is used from one end to the other. The members of a sorted set ascend with their scores.
@@ -59,6 +60,14 @@ class StreamRead(NamedTuple):
     entries: list[bytes]
 
 
+class Backup(NamedTuple):
+    """The elements of each queue in a backup, and the keys of its strings."""
+
+    operation: Operation
+    queues: dict[bytes, list[bytes]]
+    strings: frozenset[bytes]
+
+
 class _Step(NamedTuple):
     operation: Operation
     position: int
@@ -88,6 +97,7 @@ class QueueHistory:
     stream_reads: list[StreamRead] = field(default_factory=list)
     stream: list[bytes] = field(default_factory=list)
     """The final entries."""
+    backups: list[Backup] = field(default_factory=list)
 
     def problem(self) -> str | None:
         """Describe the first violation; None if there is none."""
@@ -147,7 +157,8 @@ class _Queues:
                     self._unknown[key, operation.target].append(operation)
 
     def problems(self) -> Iterator[str]:
-        return chain(self._moves(), self._surplus(), self._losses(), self._order(), self._nils(), self._requeues())
+        checks = (self._moves, self._surplus, self._losses, self._order, self._nils, self._requeues, self._backups)
+        return chain.from_iterable(check() for check in checks)
 
     def _moves(self) -> Iterator[str]:
         """Compare the targets with the moves. An element that no reply explains was taken by an unknown move."""
@@ -235,6 +246,29 @@ class _Queues:
                 later = [at_s for at_s in self._history.requeues.get(element, ()) if at_s > pop.returned_s]
                 if later and pop.returned_s > self._history.calm_s:
                     yield f"ReceiptsAreAcknowledged: {_show(element)} went to {pop}, and was requeued at {later[0]:.3f}"
+
+    def _backups(self) -> Iterator[str]:
+        for backup, queues, strings in self._history.backups:
+            for key, elements in queues.items():
+                for element, count in Counter(elements).items():
+                    if count > 1 or not self._may_be_queued(key, element, backup, strings):
+                        yield f"BackupIsASnapshot: {backup} has {_show(element)} in {_show(key)} {count} times"
+                for element, push, (pop, _) in self._stays(key):
+                    is_pushed = push.operation.mark in strings or push.operation.returned_s < backup.called_s
+                    gone_s = pop.returned_s if pop.has_receipt else pop.called_s
+                    remains = pop.mark not in strings if pop.mark else gone_s > backup.returned_s
+                    if is_pushed and remains and element not in elements:
+                        yield f"BackupIsASnapshot: {backup} lacks {_show(element)} of {push.operation}, until {pop}"
+
+    def _may_be_queued(self, key: bytes, element: bytes, backup: Operation, strings: frozenset[bytes]) -> bool:
+        """A backup requeues an element that was delivered, unless its receipt is acknowledged."""
+        if element not in self._pushes[key]:
+            return False
+        push = self._pushes[key][element].operation
+        if push.called_s > backup.returned_s or (push.mark and push.mark not in strings):
+            return False
+        pops = [pop for pop, _ in self._takes.get((key, element), ()) if not pop.has_receipt]
+        return not any(pop.mark in strings or pop.returned_s < backup.called_s for pop in pops)
 
 
 def _show(text: bytes) -> str:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from raftkv.sim.cluster import Cluster
 
 # The first letter of a queue says how it is used: `l` is popped on the left, `r` on the right, and `z` is sorted.
-FAMILIES: Final = ((b"l0", b"l1", b"l-long"), (b"r0", b"r1"), (b"z0", b"z-long"))
+FAMILIES: Final = ((b"l-0", b"l-1", b"l-long"), (b"r-0", b"r-1"), (b"z-0", b"z-long"))
 LATE_FAMILIES: Final = ((b"l-late0", b"l-late1"), (b"z-late",))
 """These queues stay empty until the faults have ended."""
 BUSY_QUEUES: Final = tuple(key for family in FAMILIES for key in family)
@@ -93,7 +93,12 @@ class User:
                     _, self._connection = await loop.create_connection(Connection, host, REDIS_PORT)
             except (OSError, TimeoutError):
                 return False
-        return True
+            if (login := self._cluster.workload.login) is not None:
+                replies: list[Any] = []
+                await self._connection.ask([[b"AUTH", login.user.encode(), login.secret]], replies.extend, 1.0)
+                if replies != [b"OK"]:
+                    self._connection.close()
+        return self._connection.is_open
 
     # ---- queues
 

@@ -9,15 +9,19 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from raftkv.backup.at_rest import SavedCollection
+from raftkv.backup.contents import Contents
 from raftkv.client.kv import RaftKV
 from raftkv.sim.check.history import Status
-from raftkv.sim.queues.checker import Operation
+from raftkv.sim.counter_workload import Observation
+from raftkv.sim.queues.checker import Backup, Operation, StreamRead
 from raftkv.sim.queues.storage import Storage
-from raftkv.sim.queues.users import LATE_FAMILIES, Records, User
+from raftkv.sim.queues.users import ACCOUNTS, COUNTERS, LATE_FAMILIES, QUEUES, STREAM, Records, User
 from raftkv.sim.scenario import draw
 
 if TYPE_CHECKING:
@@ -40,9 +44,8 @@ class QueueWorkload:
         self._step: str | None = "not begun"
         """What the final client is doing; None while it does nothing."""
         self._is_checked = False
-        cluster.workload.more_users = self._run_users
-        for process in cluster.daemons:
-            process.after_command = self._storage.after_command
+        cluster.workload.more_users.append(self._run_users)
+        cluster.world.after_command.append(self._storage.after_command)
 
     async def _run_users(self, number: int, kv: RaftKV) -> None:
         process, plan = self._cluster.workload.processes[number], self._plan
@@ -68,6 +71,29 @@ class QueueWorkload:
             if await user.connect():
                 await user.sleep()
             await asyncio.sleep(rng.random())
+
+    def backed_up(self, contents: Contents, began_ns: int, ended_ns: int) -> None:
+        """Record a backup as an atomic read of all collections."""
+        operation = Operation("the backup", began_ns / 1e9, ended_ns / 1e9, Status.OK)
+        history, strings = self._records.queues, {}
+        elements: dict[bytes, list[Any]] = defaultdict(list)
+        for _, saved in contents.pairs():
+            if isinstance(saved, SavedCollection):
+                elements[saved.key] = [element for chunk in saved.chunks() for element in chunk]
+                self._cluster.probes.hit("backup of a collection" + " with pages" * any(saved.pages()))
+            else:
+                strings[saved.key] = saved.value
+        if contents.requeued():
+            self._cluster.probes.hit("backup requeues an element")
+        numbers = {key: int([strings.get(key, 0), *elements[key]][-1]) for key in ACCOUNTS + COUNTERS}
+        if sum(numbers[key] for key in ACCOUNTS):
+            self._cluster.violate(f"BankKeepsItsMoney: {operation} has {numbers}")
+        for key, counter in self._records.counters.items():
+            counter.reads.append(Observation(numbers[key], began_ns, ended_ns))
+        entries = [fields[1] for _, fields in elements[STREAM] if fields is not None]
+        history.stream_reads.append(StreamRead(operation, 0, entries))
+        queues = {key: elements[key][:: 2 if key in history.sorted_keys else 1] for key in QUEUES}
+        history.backups.append(Backup(operation, queues, frozenset(strings)))
 
     def trouble(self) -> str | None:
         """Say what is still wrong after the faults; None if nothing is. Call this whenever the cluster has settled."""

@@ -14,10 +14,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.client.watch.events import Change
-from raftkv.machines.commands import CLEAR, CONFIG, CONFIG_LOST, EXPIRE_IF, PURGE, PUT_EXPIRING, RESTORE_OPEN
+from raftkv.machines.collections.operations import TYPE_NAMES
+from raftkv.machines.commands import CLEAR, CONFIG, CONFIG_LOST, EXPIRE_IF, OPERATE, PURGE, PUT_EXPIRING, RESTORE_OPEN
 from raftkv.machines.header import KEY
 from raftkv.machines.machine import Command
-from raftkv.machines.rows import prefix_end, unpack_value
+from raftkv.machines.rows import expiry_of, kind_of, prefix_end, unpack_value
 from raftkv.machines.shards import Shard
 from raftkv.machines.slots import shard_of
 from raftkv.sim.process import ObservedKvMachine
@@ -26,8 +27,17 @@ from raftkv.storage.engine import Overlay, StorageEngine
 if TYPE_CHECKING:
     from raftkv.sim.cluster import Cluster
 
-Pairs = dict[bytes, tuple[bytes, int]]
-"""The value and version of each key."""
+
+class Row(NamedTuple):
+    """A stored key. The value of a collection, whose `kind` is not 0, is its root."""
+
+    value: bytes
+    version: int
+    kind: int
+    expires_ms: int
+
+
+Pairs = dict[bytes, Row]
 
 
 class Selection(NamedTuple):
@@ -107,7 +117,7 @@ class Oracle:
     def value(self, key: bytes) -> bytes | None:
         """Return the key's latest committed value."""
         pair = self._pairs[shard_of(key, self.shards)].get(key)
-        return None if pair is None else pair[0]
+        return None if pair is None else pair.value
 
     # ---- what the replicas apply
 
@@ -140,7 +150,8 @@ class Oracle:
         if keys and revision <= self._revisions[number]:
             self._mismatch(f"{keys[0]!r} changed at revision {revision}, after {self._revisions[number]}")
         self._pairs[number], self._revisions[number] = pairs, revision
-        changes = {key: _change(command, key, pairs.get(key), revision, number) for key in keys}
+        clock_ms = machine.shards.clock_ms(shard)
+        changes = {key: _change(command, key, before.get(key), pairs.get(key), shard, clock_ms) for key in keys}
         for key, change in changes.items():
             self.changes[key, change.revision] = change
             self._first_revisions.setdefault((key, change.value), revision)
@@ -193,12 +204,22 @@ class Oracle:
 
 def _pairs_of(rows: Overlay | StorageEngine, shard: Shard) -> Pairs:
     base = shard.value_prefix
-    return {key[len(base) :]: unpack_value(row) for key, row in rows.scan(base, prefix_end(base))}
+    stored = rows.scan(base, prefix_end(base))
+    return {key[len(base) :]: Row(*unpack_value(row), kind_of(row), expiry_of(row)) for key, row in stored}
 
 
-def _change(command: Command, key: bytes, pair: tuple[bytes, int] | None, revision: int, shard: int) -> Change:
-    if pair is None:
-        return Change("expire" if command[0] == PURGE else "delete", key, None, revision, shard)
-    if command[0] == EXPIRE_IF:
-        return Change("ttl", key, *pair, shard, command[-1] / 1000 or None)
-    return Change("put", key, *pair, shard, command[-2] / 1000 if command[0] == PUT_EXPIRING else None)
+def _change(command: Command, key: bytes, before: Row | None, row: Row | None, shard: Shard, clock_ms: int) -> Change:
+    """The result has no `operations`, because rows don't show them."""
+    if row is None:
+        has_expired = command[0] in (PURGE, OPERATE) and before is not None and 0 < before.expires_ms <= clock_ms
+        return Change("expire" if has_expired else "delete", key, None, shard.revision, shard.number)
+    if command[0] in (EXPIRE_IF, PUT_EXPIRING):
+        ttl_ms = command[-1 if command[0] == EXPIRE_IF else -2]
+    else:
+        ttl_ms = row.expires_ms - clock_ms if row.expires_ms not in (0, before and before.expires_ms) else 0
+    change = Change("put", key, row.value, row.version, shard.number, ttl_ms / 1000 or None)
+    is_ttl = command[0] == EXPIRE_IF
+    if row.kind:
+        change = change._replace(value=None, type=TYPE_NAMES[row.kind])
+        is_ttl |= before is not None and before.value == row.value and before.expires_ms != row.expires_ms
+    return change._replace(kind="ttl") if is_ttl else change

@@ -68,7 +68,7 @@ class Sequence:
         is_pair = self.places is None and change.key not in self._listed and change.ttl_s is None
         if committed is not None and is_pair and committed.kind in ("put", "ttl"):
             committed = committed._replace(kind="put", ttl_s=None) if change.kind == "put" else committed
-        if change != committed or not self.selection.has(change.key):
+        if change._replace(operations=()) != committed or not self.selection.has(change.key):
             self._violate("WatchIsComplete", f"got {_show(change)}, but {_show(committed)} was committed")
         elif self.places is None:
             self._list(change)
@@ -119,7 +119,7 @@ class Sequence:
             passed = tuple(
                 count
                 for count in range(self._listed_from[shard], len(commits) + 1)
-                if listed == {key: pair[1] for key, pair in (commits[count - 1].pairs if count else {}).items()}
+                if listed == {key: pair.version for key, pair in (commits[count - 1].pairs if count else {}).items()}
             )
             if not passed:
                 self._violate("ListingMatchesState", f"shard {shard} hasn't had the versions {listed} since the start")

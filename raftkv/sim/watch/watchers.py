@@ -79,12 +79,8 @@ class Watcher:
         self._silent_s = None
         watchdog = asyncio.get_running_loop().create_task(self._watchdog())
         while not self.is_done:
-            async with RaftKV(
-                cluster.present_controllers(),
-                timeout_s=self._timeout_s,
-                rng=random.Random(rng.getrandbits(64)),
-                reads=rng.choice(("leader", "follower")),
-            ) as kv:
+            own = random.Random(rng.getrandbits(64))
+            async with cluster.workload.connect(self._timeout_s, own, rng.choice(("leader", "follower"))) as kv:
                 while not self.is_done:
                     await self._session(kv)
                     await asyncio.sleep(0.1 if cluster.workload.stopping else draw(rng, (0.01, 2.0)))

@@ -66,9 +66,8 @@ class WatchWorkload:
             [Watcher(cluster, oracle, process, number, lambda: self._ended_s) for number in range(plan.watchers)]
             for process in cluster.workload.processes
         ]
-        cluster.workload.more_users = self._run_users
-        for process in cluster.daemons:
-            process.after_command = oracle.after_command
+        cluster.workload.more_users.append(self._run_users)
+        cluster.world.after_command.append(oracle.after_command)
 
     async def _run_users(self, number: int, kv: RaftKV) -> None:
         process, plan = self._cluster.workload.processes[number], self._plan
