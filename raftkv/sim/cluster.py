@@ -67,6 +67,8 @@ class Group:
         self.processes: list[DaemonProcess] = []
         self.formed = False
         """Whether the group has formed: at some time, all its replicas ran and knew its members."""
+        self.applied_index = -1
+        """The highest one that any replica has reached."""
 
     @property
     def hosts(self) -> list[str]:
@@ -392,12 +394,17 @@ class Cluster:
     # ---- what must not be
 
     def _after_turn(self, process: DaemonProcess) -> None:
+        daemon = process.daemon
+        if daemon is None or (replica := daemon.replica) is None:
+            return
         group = self._group_of[process]
         self._invariants[group].check(process)
-        if group.gid:
-            self._shards.check(process)
-        if self.coordinators is not None:
-            self._ends.check(process)
+        if (applied := replica.applied_index) > group.applied_index:
+            group.applied_index = applied
+            if group.gid:
+                self._shards.check(process)
+            if self.coordinators is not None:
+                self._ends.check(process)
         if self.auth is not None:
             self.auth.tables.check(process)
         if self.watch is not None and group.gid:

@@ -67,13 +67,13 @@ class GroupInvariants:
             return  # the core's latest actions aren't carried out yet
         raft = replica.raft
         node = raft.node
-        number = raft.replica
-        known = self._checkers.get(number)
+        number = node.replica
         seen = (replica, node.term, node.vote, node.role, node.log.last_index, node.log.stable_index,
                 node.commit_index, node.applied_index, node.persisted_seq, node.log.start_index)  # fmt: skip
         if seen == self._seen.get(number):
             return
         self._seen[number] = seen
+        known = self._checkers.get(number)
         if known is None or known[0] is not replica:
             self._check_restart(number, raft)
             if known is not None:
@@ -195,16 +195,12 @@ class ShardInvariants:
         """By gid, the latest configuration of the group, and which one let each shard begin again that was lost."""
         self._held: dict[int, frozenset[int]] = {}
         self._revisions: dict[int, tuple[int, Incarnation]] = {}
-        self._seen: dict[DaemonProcess, tuple[Replica, int]] = {}
 
     def check(self, process: DaemonProcess) -> None:
         daemon = process.daemon
         if daemon is None or (replica := daemon.replica) is None:
             return
         applied = replica.applied_index
-        if self._seen.get(process) == (replica, applied):
-            return
-        self._seen[process] = (replica, applied)
         gid = process.options.gid
         if applied <= self._applied.get(gid, -1):
             return

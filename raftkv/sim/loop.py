@@ -134,6 +134,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._spent_s = 0.0
         self._free_at = 0.0
         self._wake_at = _NEVER
+        self._wakeups: set[float] = set()
+        """The times for which the scheduler has an event of this loop. Most iterations end with the same next timer."""
         self._running = False
 
     # ---- life
@@ -187,9 +189,11 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def _wake_by(self, time: float) -> None:
         if time < self._wake_at and not self.paused:
-            time = max(time, self.scheduler.now)
-            self._wake_at = time
-            self.scheduler.at(time, self._wake, time)
+            scheduler = self.scheduler
+            self._wake_at = time = time if time > scheduler.now else scheduler.now
+            if time not in self._wakeups:
+                self._wakeups.add(time)
+                scheduler.at(time, self._turn)
 
     def _schedule_next(self) -> None:
         if self._ready:
@@ -199,21 +203,23 @@ class SimLoop(asyncio.AbstractEventLoop):
         while timers and timers[0][2]._cancelled:
             heappop(timers)
         if timers:
-            self._wake_by(max(self._free_at, self.clock.true(timers[0][0])))
-
-    def _wake(self, time: float) -> None:
-        if time == self._wake_at and self.alive:
-            self._wake_at = _NEVER
-            if not self.paused:
-                self._turn()
+            time = self.clock.true(timers[0][0])
+            self._wake_by(time if time > self._free_at else self._free_at)
 
     def _turn(self) -> None:
+        now = self.scheduler.now
+        self._wakeups.remove(now)
+        if now != self._wake_at or not self.alive:
+            return
+        self._wake_at = _NEVER
+        if self.paused:
+            return
         ready = self._ready
         timers = self._timers
         self.turns += 1
         self._spent_s = 0.0
         if timers:
-            until = self.clock.local(self.scheduler.now) + CLOCK_RESOLUTION_S
+            until = self.clock.local(now) + CLOCK_RESOLUTION_S
             while timers and timers[0][0] <= until:
                 handle = heappop(timers)[2]
                 if not handle._cancelled:
@@ -241,7 +247,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         finally:
             _set_running_loop(None)
             self._running = False
-        self._free_at = self.scheduler.now + self._spent_s * self.slowness
+        self._free_at = now + self._spent_s * self.slowness
         if self.after_turn is not None:
             self.after_turn()
         self._schedule_next()

@@ -78,8 +78,7 @@ class Scheduler:
 
     def note(self, what: bytes) -> None:
         """Add something that happened, and when, to the trace, whose hash shows whether two runs are equal."""
-        self._trace.update(_STAMP.pack(self.now))
-        self._trace.update(what)
+        self._trace.update(_STAMP.pack(self.now) + what)
 
     @property
     def trace_hash(self) -> str:

@@ -104,7 +104,7 @@ class WatchWorkload:
 
     def probe(self, process: DaemonProcess) -> None:
         role = None if process.daemon is None else process.daemon._role
-        if isinstance(role, ShardKvRole) and role.watches._prepared and BLOCKED not in self._cluster.probes.hits:
+        if type(role) is ShardKvRole and role.watches._prepared and BLOCKED not in self._cluster.probes.hits:
             watches = role.watches
             if any(poll.ticket <= watches._passed and watches._is_in_doubt(poll) for poll in watches._all_parked()):
                 self._cluster.probes.hit(BLOCKED)
