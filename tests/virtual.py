@@ -3,6 +3,7 @@
 run_virtual              the simulator's event loop, clock and network; the default choice
 run_with_virtual_clock   asyncio's loop and real sockets, for code that needs the kernel's TCP
 count_calls              the cost of a computation, in place of its CPU time
+peak_bytes               the memory that a computation allocates
 
 Tests that need threads, processes or uvloop run in real time. They wait for conditions, raise the timeouts of the code
 under test to NEVER_S, and fail after HANG_S.
@@ -16,6 +17,7 @@ import cProfile
 import itertools
 import selectors
 import time
+import tracemalloc
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
@@ -135,3 +137,13 @@ def count_calls(action: Callable[[], T]) -> tuple[T, int]:
     profile = cProfile.Profile()
     result = profile.runcall(action)
     return result, sum(entry.callcount for entry in profile.getstats())
+
+
+def peak_bytes(action: Callable[[], object]) -> int:
+    """Return the most memory that `action()` had allocated at any one time."""
+    tracemalloc.start()
+    try:
+        action()
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()

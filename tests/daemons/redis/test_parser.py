@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from raftkv.daemons.redis.wire import parser as module
 from raftkv.daemons.redis.wire.parser import BULK_BYTES_MAX, Parser, Request, parse_int, split_words
 from tests.system.resp import packed
+from tests.virtual import peak_bytes
 
 WORDS = st.lists(st.binary(max_size=40) | st.sampled_from([b"", b"\r\n*2000000000\r\n", b"-1", b"*", b"$"]), min_size=1)
 
@@ -43,7 +44,7 @@ def test_requests_come_out_as_they_went_in(requests: list[Request], cuts: list[i
     )
 )  # fmt: skip
 def test_both_parsers_agree_on_odd_input(pieces: list[bytes]) -> None:
-    """hiredis is asked first; byte by byte it never is."""
+    """Byte by byte, the fast path never sees a whole request."""
     data = b"".join(pieces)
     whole, strict = Parser(), Parser()
     found = whole.feed(data)
@@ -53,7 +54,7 @@ def test_both_parsers_agree_on_odd_input(pieces: list[bytes]) -> None:
 
 
 def test_long_chunks_that_are_cut_off() -> None:
-    """As a bulk load has them: all but the last request by hiredis, and then on from there."""
+    """As a bulk load has them: all but the last request by the fast path, and then on from there."""
     request = packed("SET", "key", b"v" * 500)
     data = request * 200
     parser = Parser()
@@ -67,19 +68,13 @@ def test_long_chunks_that_are_cut_off() -> None:
 
 def test_the_quick_way_is_taken_for_plain_requests() -> None:
     """Else it would be of no use."""
-    taken: list[bytes] = []
 
     class Watched(Parser):
-        def _quick(self, data: bytes) -> list[Request] | None:
-            taken.append(data)
-            return super()._quick(data)
-
         def _strict(self, data: bytes, requests: list[Request]) -> int:
             raise AssertionError(data)
 
     data = packed("SET", "key:1", "x" * 100) + packed("GET", "key:1")
     assert Watched().feed(data) == [[b"SET", b"key:1", b"x" * 100], [b"GET", b"key:1"]]
-    assert taken == [data]
 
 
 def test_a_large_argument_is_not_looked_at_until_it_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,6 +124,7 @@ def test_many_arguments_are_not_looked_at_again_and_again(monkeypatch: pytest.Mo
         (b"*1\r\n$" + b"1" * 70_000, "too big bulk count string"),
         (b"x" * 70_000, "too big inline request"),
         (b"*1\r\nx", "expected '$', got 'x'"),
+        (b"*2\r\n$1\r\naXX+b\r\n", "expected '$', got '+'"),
     ],
 )
 def test_what_has_no_bound_is_refused(data: bytes, text: str) -> None:
@@ -136,6 +132,13 @@ def test_what_has_no_bound_is_refused(data: bytes, text: str) -> None:
     assert parser.feed(packed("PING") + data) == [[b"PING"]]
     assert str(parser.error) == text
     assert parser.feed(packed("PING")) == []
+
+
+@pytest.mark.parametrize("kind", "*%~>|")
+def test_no_memory_is_reserved_for_a_count_after_an_argument_without_crlf(kind: str) -> None:
+    parser = Parser()
+    assert peak_bytes(lambda: parser.feed(f"*2\r\n$1\r\naXX{kind}9000000\r\n".encode())) < 1_000_000
+    assert str(parser.error) == f"expected '$', got '{kind}'"
 
 
 def test_the_size_of_a_request_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,20 +1,18 @@
 """The request parser: reads RESP arrays of bulk strings and inline commands in the same way as Redis.
 
-There are three parsing paths, which produce the same commands:
+There are two parsing paths, which produce the same commands:
 
 - `_strict` handles all input, and decides what is an error.
-- `_quick` handles complete, small and ordinary chunks with hiredis, which is several times as fast. hiredis is designed
-  for replies: it accepts requests that Redis rejects, and allocates memory for as many items as an untrusted client
-  declares. Unusual chunks are therefore never passed to it, and `_strict` parses incomplete ones.
-- `_lone` handles the most common chunk: a single short request in the canonical form that clients send.
+- `_quick` handles complete requests in the canonical form that clients send, and is several times as fast.
+
+hiredis must not parse requests. It is designed for replies: it accepts input that Redis rejects, and allocates memory
+for as many items as the sender declares.
 """
 
 from __future__ import annotations
 
 import re
 from typing import Final
-
-import hiredis
 
 BULK_BYTES_MAX: Final = 16 * 1024 * 1024
 """How long one argument may be: far more than a value may. So a command can refuse a value that is too large, and the
@@ -28,26 +26,15 @@ HEADER_BYTES_MAX: Final = 64 * 1024
 ARGUMENT_COST_BYTES: Final = 48
 """How much memory Python needs for an argument besides its bytes."""
 
-CHUNK_BYTES_MAX: Final = 16 * 1024
-"""Received bytes up to this number are likely to end with a whole request, so `_quick` gets all of them. Of more bytes
-it gets those before the last request, which is probably cut off."""
-
-LONE_BYTES_MAX: Final = 512
-"""Fewer received bytes than this are first tried as a single plain request, by `_lone`, which is the fastest way."""
-_BULKS: Final = [b"$%d" % length for length in range(LONE_BYTES_MAX)]
+QUICK_BYTES_MAX: Final = 1024 * 1024
+"""The largest chunk that `_quick` gets. It checks no limits, because no request that it accepts can exceed one."""
+_SHORT_BYTES: Final = 512
+_BULKS: Final = [b"$%d" % length for length in range(_SHORT_BYTES)]
 """The line before an argument, by the argument's length: `$3` for 3 bytes."""
 _SHORT: Final = {line: length for length, line in enumerate(_BULKS)}
 """The argument's length, by the line before it: the reverse of `_BULKS`."""
-_ARRAYS: Final = [b"*%d" % count for count in range(LONE_BYTES_MAX)]
-"""The first line of a request, by the number of its arguments: `*2` for GET and a key."""
-
-_ODD: Final = re.compile(rb"\n(?:[^$*a-zA-Z0-9]|\*(?:[^0-9]|[0-9]{4})|\$-)")
-"""Line beginnings that hiredis might accept though Redis doesn't, or allocate much memory for. Some harmless values
-match, too; they only cost the time of `_strict`."""
-_BOUNDARY: Final = b"+boundary\r\n"
-"""A reply that hiredis gets behind the received bytes, as a mark. If it comes out last, they have ended with a whole
-request."""
-_AT_BOUNDARY: Final = b"boundary"
+_COUNTS: Final = {b"*%d" % count: count for count in range(1, 1000)}
+"""The number of a request's arguments, by its first line: `*2` for GET and a key."""
 
 _BLANK: Final = b" \t\n\r\x0b\x0c\x00"
 _ESCAPES: Final = {ord("n"): 10, ord("r"): 13, ord("t"): 9, ord("b"): 8, ord("a"): 7}
@@ -63,10 +50,9 @@ class ProtocolError(Exception):
 class Parser:
     """Parses what one connection receives. Once `error` is set, no more requests come out."""
 
-    __slots__ = ("_arguments", "_budget", "_held", "_missing", "_pieces", "_reader", "_wanted", "error")
+    __slots__ = ("_arguments", "_budget", "_held", "_missing", "_pieces", "_wanted", "error")
 
     def __init__(self) -> None:
-        self._reader = hiredis.Reader()
         self._pieces: list[bytes] = []
         self._held = 0
         self._wanted = 0
@@ -87,10 +73,6 @@ class Parser:
         """Take in `data`, and return the requests that it completes, without empty ones: Redis ignores those, too."""
         if self.error is not None:
             return []
-        if len(data) < LONE_BYTES_MAX and not self._pieces and not self._missing:
-            request = _lone(data)
-            if request is not None:
-                return [request]
         if self._pieces:
             self._pieces.append(data)
             self._held += len(data)
@@ -100,15 +82,10 @@ class Parser:
             self._pieces.clear()
             self._held = 0
         requests: list[Request] = []
-        if not self._missing:
-            end = len(data) if len(data) <= CHUNK_BYTES_MAX else data.rfind(b"\r\n*") + 2
-            if end > 2 and data[0] == 42 and data.find(b"\r", 1, 5) > 0 and _ODD.search(data, 0, end) is None:
-                whole = data if end == len(data) else data[:end]
-                found = self._quick(whole)
-                if found is not None:
-                    if whole is data:
-                        return found
-                    requests, data = found, data[end:]
+        if not self._missing and len(data) <= QUICK_BYTES_MAX:
+            data = _quick(data, requests)
+            if len(data) == 0:
+                return requests
         try:
             position = self._strict(data, requests)
         except ProtocolError as error:
@@ -119,25 +96,6 @@ class Parser:
             self._pieces.append(rest)
             self._held = len(rest)
         return requests
-
-    def _quick(self, data: bytes) -> list[Request] | None:
-        """Parse `data` the fast way, with hiredis. Return None, and leave it to `_strict`, if it may be anything but
-        whole requests."""
-        reader = self._reader
-        requests: list[Request] = []
-        try:
-            reader.feed(data)
-            reader.feed(_BOUNDARY)
-            while type(request := reader.gets()) is list:
-                if request:
-                    b"".join(request)  # anything but bytes in it is a TypeError
-                    requests.append(request)
-            if request == _AT_BOUNDARY and not reader.has_data():
-                return requests
-        except (hiredis.ProtocolError, TypeError):
-            pass
-        self._reader = hiredis.Reader()
-        return None
 
     def _strict(self, data: bytes, requests: list[Request]) -> int:
         """Append the whole requests in `data` to `requests`, and return how much of `data` is parsed.
@@ -219,16 +177,25 @@ class Parser:
         return end
 
 
-def _lone(data: bytes) -> Request | None:
-    """Return the arguments if `data` is one request in the plainest form, without line ends in arguments; else None."""
+def _quick(data: bytes, requests: list[Request]) -> bytes:
+    """Append the leading requests that are canonical and have no CRLF in an argument. Return the rest of `data`."""
     lines = data.split(b"\r\n")
-    count = len(lines)
-    if count < 4 or count % 2 or lines[0] != _ARRAYS[count // 2 - 1] or lines[count - 1]:
-        return None
-    for number in range(1, count - 1, 2):
-        if lines[number] != _BULKS[len(lines[number + 1])]:
-            return None
-    return lines[2::2]
+    start, last = 0, len(lines) - 1
+    while start < last:
+        at = start + 1
+        end = at + 2 * _COUNTS.get(lines[start], last)
+        if end > last:
+            break
+        while at < end:
+            length = len(lines[at + 1])
+            if lines[at] != (_BULKS[length] if length < _SHORT_BYTES else b"$%d" % length):
+                break
+            at += 2
+        if at < end:
+            break
+        requests.append(lines[start + 2 : end : 2])
+        start = end
+    return lines[last] if start == last else b"\r\n".join(lines[start:]) if start else data
 
 
 def _header(data: bytes, start: int, what: str, invalid: str, most: int) -> tuple[int, int]:
