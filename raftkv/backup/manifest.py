@@ -9,12 +9,15 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, Protocol
 
 from raftkv import __version__
 from raftkv.backup.errors import BackupError
 from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.limits import NUMBER_MAX, SHARDS_MAX
+from raftkv.protocol.messages import ROLES
 from raftkv.storage.checkpoint import PART_NAME, Part
 
 FORMAT = 1
@@ -22,6 +25,8 @@ SALVAGE_FORMAT = 2
 """The format of a salvaged backup. Earlier releases must refuse it: they would take missing shards for empty ones."""
 MANIFEST_BYTES_MAX = 64 << 20
 FILES = "files"
+_MADE_MS_MAX = 2**45
+"""About 1,100 years, so that `datetime` can represent the time."""
 
 
 class GroupFiles(NamedTuple):
@@ -112,7 +117,7 @@ class Files(Protocol):
 
 def decode_manifest(encoded: bytes, where: str) -> Manifest:
     """Return the manifest in a file, which errors call `where`. Raise BackupError."""
-    try:
+    with suppress(ValueError, TypeError, KeyError, OverflowError, RecursionError):
         document = json.loads(encoded)
         if document["format"] > SALVAGE_FORMAT or document["backup"]["level"] > PRESENT.highest:
             raise BackupError(
@@ -123,7 +128,7 @@ def decode_manifest(encoded: bytes, where: str) -> Manifest:
         if checksum_of(backup) != document["sha256"]:
             raise BackupError(f"{where} has been changed (checksum mismatch)")
         salvage = backup.get("salvage")
-        return Manifest(
+        manifest = Manifest(
             str(backup["cluster_id"]),
             int(backup["level"]),
             int(backup["halt"]),
@@ -143,8 +148,23 @@ def decode_manifest(encoded: bytes, where: str) -> Manifest:
             int(backup["number"]),
             None if salvage is None else Salvaged(*(tuple(map(int, salvage[name])) for name in Salvaged._fields)),
         )
-    except (ValueError, TypeError, KeyError, RecursionError):
-        raise BackupError(f"{where} is not the manifest of a backup, or it is damaged") from None
+        if _is_consistent(manifest):
+            return manifest
+    raise BackupError(f"{where} is not the manifest of a backup, or it is damaged")
+
+
+def _is_consistent(manifest: Manifest) -> bool:
+    """Whether a restore can rely on the fields. The checksum doesn't show that, because any program can compute it."""
+    groups = {(group.role, group.gid) for group in manifest.groups}
+    return (
+        manifest.cluster_id.isprintable()
+        and abs(manifest.made_ms) <= _MADE_MS_MAX
+        and all(0 <= number <= NUMBER_MAX for number in (manifest.level, manifest.map_time_ms, manifest.number))
+        and len(groups) == len(manifest.groups)
+        and all(group.role in ROLES and group.store for group in manifest.groups)  # both become parts of paths
+        and 0 < len(manifest.places) <= SHARDS_MAX
+        and all(("shardkv", gid) in groups for gid in manifest.places if gid)
+    )
 
 
 def utc_text(unix_ms: int) -> str:

@@ -60,3 +60,22 @@ def test_retention_neither_deletes_nor_counts_a_salvage(tmp_path: Path) -> None:
     assert (directory.prune(2), names(directory)) == (1, ["b", "c", "s"])
     assert sorted(each.number for each in directory.manifests().values()) == [0, 2, 3]
     assert (tmp_path / "salvage-2027-01-15T080000Z.json").exists()
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"groups": (GROUP, GROUP._replace(role="../elsewhere"))},
+        {"groups": (GROUP, GROUP)},
+        {"groups": (GROUP._replace(store=""),)},
+        {"places": (1, 2)},
+        {"places": ()},
+        {"made_ms": 2**62},
+        {"map_time_ms": 2**64},
+        {"halt": float("inf")},
+        {"cluster_id": "\udc80"},
+    ],
+)
+def test_bad_content_under_a_good_checksum_is_refused(fields) -> None:
+    with pytest.raises(BackupError, match="file is not the manifest of a backup, or it is damaged"):
+        decode_manifest(ORDINARY._replace(**fields).encode(), "file")
