@@ -60,12 +60,9 @@ class Decoder:
             self._is_first = False
             return
         try:
-            text, problem = self._decoder.decode(data, is_last), None
+            text, problem = _valid_prefix(self._decoder, data, is_last)
         except UnicodeError as error:
-            if not isinstance(error, UnicodeDecodeError):
-                raise Unreadable(f"the file is not valid {self._name}: {error}") from None
-            name = self._name if error.encoding == "charmap" else error.encoding
-            text, problem = error.object[: error.start].decode(name), error
+            raise Unreadable(f"the file is not valid {self._name}: {error}") from None
         text = text.replace(self.line_end, "\n")
         yield text.encode("utf-8", "surrogatepass")
         self._count(text)
@@ -85,6 +82,18 @@ class Decoder:
             f"column {self._column}: the byte 0x{found:02x} is not valid {name}: specify the encoding, such as "
             f"{advice}, or import the bytes unchanged with --encoding {RAW}"
         )
+
+
+def _valid_prefix(
+    decoder: codecs.IncrementalDecoder, data: bytes, is_last: bool
+) -> tuple[str, UnicodeDecodeError | None]:
+    """Return the text before the first invalid byte, and the error if there is one."""
+    state = decoder.getstate()  # in ISO 2022, earlier chunks select the character set
+    try:
+        return decoder.decode(data, is_last), None
+    except UnicodeDecodeError as error:
+        decoder.setstate(state)
+        return decoder.decode(data[: error.start - len(error.object)]), error
 
 
 def _is_wide(start: bytes) -> bool:

@@ -53,7 +53,7 @@ _DECODER = json.JSONDecoder(parse_int=float, parse_constant=_refuse_constant)
 _SPACE = re.compile(r"[ \t\r\n]*")
 _REST_OF_NUMBER = re.compile(r"[-+.eE0-9]*\Z")
 """What may still belong to a number, if more text is to come. Behind any other value it only matches nothing."""
-_LINE_ENDS = re.compile(r"[ \t\r]*,?[ \t\r]*(?:\n|\Z)")
+_LINE_ENDS = re.compile(r"[ \t\r]*(?:,[ \t\r]*)?(?:\n|\Z)")
 _LONGEST_TOKEN = 16
 """An error so near to the end of the text may be a token of which a part has arrived, such as `fal` or `\\u00`."""
 _LONG_CHARS = 1 << 20
@@ -178,6 +178,8 @@ class JsonRecords:
                 record = self._record(line, key, value, len(text), expires_ms, remark)
         except Unreadable as error:
             raise Unreadable(str(error), line) from None
+        except RecursionError:  # parts of it are parsed or quoted further down the stack
+            raise Unreadable("invalid JSON: the object is nested too deeply", line) from None
         yield record
 
     def _member(self) -> Iterator[Record | None]:

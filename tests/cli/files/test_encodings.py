@@ -89,3 +89,14 @@ def test_names_of_encodings() -> None:
     for name in ("klingon", "base64", "rot13"):
         with pytest.raises(ValueError, match="is not a known encoding"):
             check_encoding(name)
+
+
+@pytest.mark.parametrize("encoding", ["iso2022_jp", "iso2022_kr", "hz"])
+def test_the_text_before_an_invalid_byte_keeps_the_shift_state_of_earlier_chunks(encoding: str) -> None:
+    data = "k\t日本人\n".encode(encoding) + b"\xff"
+    for cut in range(len(data)):
+        decoder = Decoder(data, encoding)
+        texts = list(decoder.feed(data[:cut]))
+        with pytest.raises(Unreadable, match="column 1: the byte 0xff"):
+            texts.extend(decoder.feed(data[cut:], is_last=True))
+        assert b"".join(texts).decode() == "k\t日本人\n"

@@ -1,6 +1,7 @@
 """The lines of collections: what Import accepts, what it refuses, and where it may resume."""
 
 import json
+from bisect import bisect_left
 from math import inf
 
 import pytest
@@ -99,3 +100,18 @@ def test_import_stops_below_cluster_version_2(tmp_path, capsys):
     assert "line 2: collections need cluster version (level) 2" in (error := capsys.readouterr().err)
     assert error.endswith("--from-line 2\n")
     assert stored(shell) == {b"s": b"v"}
+
+
+def test_the_deepest_element_that_can_be_parsed_is_refused_with_its_line():
+    def is_too_deep(depth):
+        with pytest.raises(Unreadable) as refused:
+            read(STRING + line(["?"]).replace(b'"?"', b"[" * depth + b"]" * depth))
+        assert refused.value.line == 2
+        return "invalid JSON" in str(refused.value)
+
+    assert bisect_left(range(1, 20_000), True, key=is_too_deep) > 100
+
+
+def test_padding_after_an_object_takes_linear_time():
+    """In quadratic time, this would take hours."""
+    assert len(read(STRING.strip() + b" " * 1_000_000 + STRING)) == 2
