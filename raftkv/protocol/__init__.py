@@ -3,6 +3,7 @@
 Messages:
 
     frames            length-prefixed msgpack framing
+    item_count        bounds the cost of decoding untrusted msgpack
     messages          handshakes, requests, replies
     raft_codec        encoding of Raft messages
     move_messages     shard migration requests between groups

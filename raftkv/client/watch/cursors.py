@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.limits import GID_MAX, NUMBER_MAX, SHARDS_MAX
 from raftkv.protocol.watch_messages import bitmap
 
@@ -96,9 +97,12 @@ def decode_token(token: str) -> tuple[Scope, dict[int, Cursor]]:
             raise ValueError
         if form == COMPRESSED:
             data = zlib.decompressobj().decompress(data, DECOMPRESSED_BYTES_MAX)
+        check_item_count(data)
         cluster_id, filter_crc, groups = msgpack.unpackb(data)
+        if type(cluster_id) is not bytes or type(filter_crc) is not int:
+            raise ValueError
         return Scope(cluster_id, filter_crc), {_number(gid, GID_MAX): _cursor(*fields) for gid, *fields in groups}
-    except (ValueError, TypeError, zlib.error):
+    except (ValueError, TypeError, BadRequest, zlib.error):
         raise BadRequest("the watch token is damaged or incomplete; watch without it to start again") from None
 
 
@@ -120,6 +124,8 @@ def _cursor(position: Any, config_num: Any, shards: Any, offsets: Any, awaited: 
     def by_shard(pairs: Any) -> dict[int, int]:
         return {_number(shard, SHARDS_MAX - 1): _number(number, NUMBER_MAX) for shard, number in pairs}
 
+    if type(shards) is not bytes or len(shards) > SHARDS_MAX // 8:
+        raise ValueError
     numbers = _number(position, NUMBER_MAX), _number(config_num, NUMBER_MAX), int.from_bytes(shards, "little")
     return Cursor(*numbers, by_shard(offsets), by_shard(awaited))
 
