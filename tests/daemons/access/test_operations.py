@@ -58,6 +58,11 @@ USERS = NODES | {*GRANTS, "elsewhere"}
 EVERYONE = USERS | {"anonymous"}
 
 Sample = tuple[set[str], Request]
+WITHOUT_CLUSTER = SimpleNamespace(
+    txid=lambda: TXID,
+    write=lambda number, *fields: (Verb.WRITE, [1, packed(number, 0, TXID, 1, 1, 0, *fields)]),
+    control=lambda number, *fields: (Verb.CONTROL, [packed(number, -1, TXID, 1, 1, 0, *fields)]),
+)
 
 
 def samples(rig: Any) -> dict[tuple[int, int], Sample]:
@@ -336,12 +341,7 @@ def outcome(grants: dict[bytes, int], verb: int, body: list[Any]) -> bool | type
 @pytest.mark.parametrize("seed", range(4))
 def test_the_check_sees_every_key_that_a_handler_touches(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng, machine, grants = random.Random(seed), KvMachine(1), {b"k/": WRITE, b"r/": READ}
-    stub = SimpleNamespace(
-        txid=lambda: TXID,
-        write=lambda number, *fields: (Verb.WRITE, [1, packed(number, 0, TXID, 1, 1, 0, *fields)]),
-        control=lambda number, *fields: (Verb.CONTROL, [packed(number, -1, TXID, 1, 1, 0, *fields)]),
-    )
-    rows = list(samples(stub).values())
+    rows = list(samples(WITHOUT_CLUSTER).values())
     requests = [request for allowed, request in rows for _ in range(4 if allowed in (READERS, WRITERS) else 1)]
     passed = refused = 0
     for _ in range(2000):

@@ -1,0 +1,155 @@
+"""The native protocol. An input is all that one connection receives, from the handshake on.
+
+It passes through a daemon's real framing, login and permission checks. The handlers only decode and validate.
+"""
+
+import asyncio
+import logging
+from functools import partial
+from types import SimpleNamespace
+
+from raftkv.daemons.access.logins import Logins
+from raftkv.daemons.service import Service
+from raftkv.machines.collections import operations
+from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.kv import KvMachine
+from raftkv.machines.machine import decode_command
+from raftkv.machines.txn_commands import TXN_OPS, refuse_parts, refuse_txn_shape
+from raftkv.machines.users import UserTable
+from raftkv.protocol import messages
+from raftkv.protocol.backup_messages import decode_backup_body
+from raftkv.protocol.connection import Server, _Accepted
+from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, Challenge, Password, answer_challenge, hash_secret
+from raftkv.protocol.frames import FrameParser, encode_frame
+from raftkv.protocol.item_count import UNCOUNTED_BYTES_MAX
+from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.member_messages import decode_members_body
+from raftkv.protocol.messages import Hello, ReadOp, Verb, encode_hello, encode_request, hello_array
+from raftkv.protocol.move_messages import decode_shard_body
+from raftkv.protocol.txn_messages import decode_coordinate_body, decode_txn_body
+from raftkv.protocol.users import ADMIN, WRITE, Mode, User, decode_users_body
+from raftkv.protocol.watch_messages import PollBody
+from tests.daemons.access.rig import KEY, read, relayed
+from tests.daemons.access.test_operations import NODES, WITHOUT_CLUSTER, WRITERS, samples
+from tests.protocol.test_raft_codec import GOLDEN, MEMBERSHIP
+
+INSTRUMENTED = (
+    *("protocol.", "daemons.access", "daemons.service", "daemons.client_connection", "raft.entry", "raft.membership"),
+    *(f"machines.{name}" for name in ("machine", "shapes", "txn_commands", "controller", "user", "collections.oper")),
+)
+CODEC = lambda data: FrameParser().feed(data), lambda frames: b"".join(map(encode_frame, frames))
+
+SECRET = "a secret"
+NONCE = bytes(NONCE_BYTES)
+TABLE = UserTable()
+TABLE.num, TABLE.mode = 1, Mode.ON
+for name, grants in (("root", {b"": ADMIN}), ("app", {b"k/": WRITE})):
+    TABLE.users[name] = User((hash_secret(SECRET.encode()),), grants)
+GROUP, CONTROLLERS = KvMachine(1), ShardMapMachine()
+for machine in (GROUP, CONTROLLERS):
+    machine.set_level(PRESENT.highest)
+
+
+def with_proof(**fields):
+    hello = [*hello_array(Hello(**fields)), False, [BY_KEY, NONCE, -1]]
+    return encode_frame(hello) + answer_challenge(KEY, hello, *FrameParser().feed(Challenge(KEY, hello, NONCE).frame))
+
+
+ROOT, APP = (encode_hello(Hello(credentials=Password(name, SECRET))) for name in TABLE.users)
+NODE = with_proof()
+PEER = with_proof(role="shardkv", purpose="peer", stores=[(0, bytes(16))], peers=[0], membership=MEMBERSHIP)
+PROOFS = [FrameParser().feed(handshake)[1][1] for handshake in (NODE, PEER)]
+
+
+def seeds():
+    for allowed, request in samples(WITHOUT_CLUSTER).values():
+        yield (NODE if allowed == NODES else APP if allowed >= WRITERS else ROOT) + encode_request(1, *request)
+    query = [[operations.LIST_RANGE, 0, -1], [operations.SORTED_ADD, 0, 1.5, bytes(UNCOUNTED_BYTES_MAX)]]
+    request = read(ReadOp.QUERY, b"k/1", operations.encode_operations(query))
+    yield APP + encode_request(1, *request) + encode_request(2, *relayed(read(ReadOp.GET, b"k/1")))
+    yield encode_hello(Hello()) + encode_request(1, Verb.HEALTH, [])
+    yield from (PEER + messages.encode_raft(message) for message, _ in GOLDEN)
+
+
+def decode_read(body):
+    request = messages.decode_read_body(body)
+    if isinstance(request, messages.QueryBody):
+        operations.decode_operations(request.operations)
+
+
+def decode_txn(body):
+    command = decode_command(decode_txn_body(body))
+    if command and type(command[0]) is int and command[0] in TXN_OPS:
+        refuse_txn_shape(command, 1, PRESENT.highest)
+
+
+DECODERS = {
+    Verb.WRITE: lambda body: GROUP.validate(decode_command(messages.decode_write_body(body)[1])),
+    Verb.CONTROL: lambda body: CONTROLLERS.validate(decode_command(messages.decode_control_body(body))),
+    Verb.RESTORE: lambda body: decode_command(messages.decode_control_body(body)),
+    Verb.COORDINATE: lambda body: refuse_parts(decode_coordinate_body(body).parts, 1, PRESENT.highest),
+    Verb.READ: decode_read,
+    Verb.TXN: decode_txn,
+    Verb.CONFIG: messages.decode_config_body,
+    Verb.TRANSFER: messages.decode_transfer_body,
+    Verb.DRAIN: messages.decode_drain_body,
+    Verb.LEVEL: messages.decode_level_body,
+    Verb.SHARD: decode_shard_body,
+    Verb.MEMBERS: decode_members_body,
+    Verb.BACKUP: decode_backup_body,
+    Verb.USERS: decode_users_body,
+    Verb.WATCH: PollBody,
+}
+
+
+def ignore(*_, **__):
+    pass
+
+
+async def serve(data):
+    """Return the verbs that have reached a handler, and the Raft messages."""
+    handled, sent = [], []
+
+    def handle(verb, client, request_id, body):
+        handled.append(verb)
+        DECODERS.get(verb, ignore)(body)
+        client.reply(request_id, [])
+
+    peers = SimpleNamespace(
+        hello=SimpleNamespace(for_client=lambda: Hello(cluster_id=b"c" * 16)),
+        inbound=SimpleNamespace(admit=lambda _, __, admitted: admitted(1)),
+        transport=SimpleNamespace(
+            on_frame=lambda _, frame: handled.append(messages.decode_raft(frame)), inbound_lost=ignore
+        ),
+    )
+    store = SimpleNamespace(entropy=bytes, identity=SimpleNamespace(requires_key=True))
+    logins = Logins(SimpleNamespace(name="daemon", cluster_key=KEY), store, TABLE)
+    logins.current.set()
+    service = Service(peers, {verb: partial(handle, verb) for verb in Verb}, "daemon", logins)
+    connection = _Accepted(Server(service.accept, holdings=None), "fuzz")
+    ignored = dict.fromkeys(("get_extra_info", "set_write_buffer_limits", "close", "abort"), ignore)
+    connection.connection_made(SimpleNamespace(write=sent.append, **ignored))
+    connection.data_received(data)
+    connection.close()
+    connection.connection_lost(None)
+    assert parse(*sent)[1] == "None"
+    return handled
+
+
+def parse(*chunks):
+    parser = FrameParser()
+    frames = [frame for chunk in chunks if parser.error is None for frame in parser.feed(chunk)]
+    return len(frames), str(parser.error), parser.held_bytes
+
+
+def run(data):
+    cut = sum(data) % (len(data) + 1)
+    assert parse(data[:cut], data[cut:]) == parse(data)
+    logging.disable()
+    try:
+        handled = asyncio.run(serve(data))
+    finally:
+        logging.disable(logging.NOTSET)
+    if any(each != Verb.HEALTH for each in handled):
+        assert any(credential in data for credential in (SECRET.encode(), *PROOFS))
+    return handled
