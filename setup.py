@@ -35,7 +35,7 @@ MODULES = (
     "daemons/replica/replica", "daemons/replica/waiting", "daemons/replica/writes",
     "daemons/shardkv/advisory_locks", "daemons/shardkv/lock_waits", "daemons/shardkv/role",
     "daemons/shardkv/decisions", "daemons/shardkv/transactions", "daemons/shardkv/lock_queues",
-    "daemons/shardkv/watches",
+    "daemons/shardkv/lookups", "daemons/shardkv/watches",
     "daemons/coordinator/broadcasts", "daemons/coordinator/locations", "daemons/coordinator/open_transactions",
     "daemons/coordinator/voting",
     "daemons/redis/admission", "daemons/redis/connection", "daemons/redis/pipeline", "daemons/redis/table",

@@ -1,6 +1,7 @@
 """The shardkv role: serves shards.
 
     role            dispatches requests from clients and other groups by verb
+    lookups         answers scans and other reads from the applied state
     moves           migrates shards to this group
     transactions    proposes transaction commands
     decisions       delays decisions to batch them, and exposes their writes early

@@ -23,6 +23,7 @@ from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
+from raftkv.daemons.shardkv.lookups import LOOKUPS
 from raftkv.daemons.shardkv.moves import Moves
 from raftkv.daemons.shardkv.purges import Purges
 from raftkv.daemons.shardkv.reaper import reap_orphans
@@ -30,7 +31,6 @@ from raftkv.daemons.shardkv.transactions import Transactions
 from raftkv.daemons.shardkv.watches import Watches
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines import moves as op
-from raftkv.machines.collections.operations import decode_operations
 from raftkv.machines.commands import (
     CLEAR,
     DELETE_IF,
@@ -54,23 +54,15 @@ from raftkv.protocol.errors import BadRequest, Busy, Locked, RaftKVError, Unavai
 from raftkv.protocol.limits import SCAN_BYTES_MAX
 from raftkv.protocol.messages import (
     FOLLOWER_OK,
-    KEYS_ONLY,
     TELL_CONTENDED,
     TRACED,
     TYPED,
     UNCONFIRMED,
-    CheckBody,
     ExistsBody,
     GetBody,
     GetsBody,
-    NodesBody,
-    OutcomeBody,
-    PagesBody,
-    QueryBody,
     QueueBody,
     ReadBody,
-    ScanBody,
-    ShardsBody,
     decode_control_body,
     decode_drain_body,
     decode_read_body,
@@ -78,8 +70,7 @@ from raftkv.protocol.messages import (
 )
 from raftkv.protocol.move_messages import ShardBody, ShardOp, decode_shard_body
 from raftkv.protocol.restores import CLOSED
-from raftkv.protocol.txn_messages import State, decode_txn_body
-from raftkv.storage.engine import StorageEngine
+from raftkv.protocol.txn_messages import decode_txn_body
 from raftkv.storage.store import Store
 
 log = logging.getLogger(__name__)
@@ -277,9 +268,7 @@ class ShardKvRole:
     # ---- verbs
 
     def _write(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        replica = self._ready()
-        if not replica.is_leader:
-            raise replica.not_leader()
+        replica = self._leading()
         _, raw = decode_write_body(body)
         command = client.command(raw)
         self.machine.validate(command)
@@ -331,9 +320,7 @@ class ShardKvRole:
 
     def _queue(self, client: ClientConnection, request_id: int, request: QueueBody) -> None:
         """Take or release a transaction's advisory locks."""
-        replica = self._ready()
-        if not replica.is_leader:
-            raise replica.not_leader()
+        self._leading()
         if not request.keys:
             self._advisory.release(request.txid)
             client.reply(request_id, [])
@@ -352,9 +339,7 @@ class ShardKvRole:
         client.reply(request_id, found)
 
     def _txn(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        replica = self._ready()
-        if not replica.is_leader:
-            raise replica.not_leader()
+        self._leading()
         self._transactions.handle(client, request_id, decode_txn_body(body))
 
     def _shard(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
@@ -362,9 +347,7 @@ class ShardKvRole:
 
         Raise NotLeader unless this replica leads.
         """
-        replica = self._ready()
-        if not replica.is_leader:
-            raise replica.not_leader()
+        replica = self._leading()
         request = decode_shard_body(body)
         self._check_level(client, request)
         if request.op in (ShardOp.PULL, ShardOp.CHANGES):
@@ -393,9 +376,7 @@ class ShardKvRole:
 
     def _drain(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         """Have the group stop serving, if it holds no data. The last group of a cluster does so before it leaves."""
-        replica = self._ready()
-        if not replica.is_leader:
-            raise replica.not_leader()
+        replica = self._leading()
         command = [STOP_SERVING, *decode_drain_body(body)]
         replica.submit(msgpack.packb(command), command, client.deliver, request_id)
 
@@ -447,6 +428,12 @@ class ShardKvRole:
         if self._replica is None:
             raise Unavailable("this replica isn't a member of its group yet")
         return self._replica
+
+    def _leading(self) -> Replica:
+        replica = self._ready()
+        if not replica.is_leader:
+            raise replica.not_leader()
+        return replica
 
     def _get(self, shard: int, key: bytes, flags: int) -> tuple[Found, bool]:
         """Read a key for a GET. Also return whether to tell the client that transactions queue for the key."""
@@ -512,7 +499,7 @@ class ShardKvRole:
             elif type(request) is ExistsBody:
                 answer = [each.value is not None for each, _ in self._get_all(request.keys, TYPED)]
             else:
-                answer = _LOOKUPS[type(request)](self.machine, self._store.engine, request)
+                answer = LOOKUPS[type(request)](self.machine, self._store.engine, request)
         except Locked as refusal:
             self._wait_to_read(reading, refusal)
         except WrongGroup as elsewhere:
@@ -536,95 +523,6 @@ class ShardKvRole:
 def _get_answer(found: Found, is_contended: bool) -> list[Any]:
     return [True, found.to_wire()] if is_contended else found.to_wire()
 
-
-def _scan(machine: KvMachine, engine: StorageEngine, request: ScanBody) -> Any:
-    page, more = machine.reads.scan(
-        engine,
-        request.shard,
-        request.prefix,
-        request.after_key,
-        request.max_pairs,
-        request.max_bytes,
-    )
-    return _as_asked(page, more, request.flags)
-
-
-def _as_asked(page: list[list[Any]], more: bool | bytes, flags: int) -> list[Any]:
-    if flags & KEYS_ONLY:
-        return [[[key, b"", *rest] for key, _, *rest in page], more]
-    strings = page if flags & TYPED else [pair for pair in page if len(pair) < 6]
-    # True means to resume after the last pair that is sent. Clients reject a key that isn't above that pair's.
-    return [strings, page[-1][0] if more is True and strings[-1:] != page[-1:] else more]
-
-
-def _pages(machine: KvMachine, engine: StorageEngine, request: PagesBody) -> Any:
-    """Scan several shards, as many as fit into one reply, and return a page of each: [shard, pairs, more].
-
-    A shard is left out if this group doesn't serve it, or if a prepared transaction has locked one of the page's keys.
-    """
-    if not machine.serves(request.shard):
-        raise machine.placement.wrong_group(request.shard)
-    pages: list[list[Any]] = []
-    bytes_left = request.max_bytes
-    for shard in request.shards:
-        try:
-            page, more = machine.reads.scan(
-                engine, shard, request.prefix, request.after_key, request.max_pairs, min(request.max_bytes, bytes_left)
-            )
-        except (Locked, WrongGroup):
-            continue
-        pages.append([shard, *_as_asked(page, more, request.flags)])
-        bytes_left -= sum(len(key) + len(value) for key, value, *_ in page)
-        if bytes_left <= 0 or type(more) is bytes:  # the scan has passed over many expired keys, which takes time too
-            break
-    return pages
-
-
-def _outcome(machine: KvMachine, engine: StorageEngine, request: OutcomeBody) -> Any:
-    """Return how far a transaction is in the shard, as [state, revision, coordinators' gid if they have prepared it].
-
-    Return None if nothing is known of it. Raise Locked while the shard has voted yes, and the votes may be the commit.
-    """
-    participants, shard, txid = machine.participants, machine.placement.served(request.shard), request.txid
-    outcome = participants.outcome(engine, shard, txid)
-    if participants.voters(request.shard, txid):
-        raise Locked(txid)
-    if outcome is None and participants.holds_locks(request.shard, txid):
-        prepared = shard.locks.prepared.get(txid)
-        return [int(State.BEGUN), 0, 0 if prepared is None else prepared.coordinator]
-    if outcome is None:
-        return [int(State.EXPIRED), 0] if participants.is_expired(shard, txid) else None
-    return [int(State.COMMITTED if outcome.committed else State.ABORTED), outcome.revision]
-
-
-def _check(machine: KvMachine, engine: StorageEngine, request: CheckBody) -> Any:
-    return machine.reads.versions(engine, request.shard, request.keys)
-
-
-def _query(machine: KvMachine, engine: StorageEngine, request: QueryBody) -> Any:
-    if request.shard != shard_of(request.key, machine.shard_count or 1):
-        raise BadRequest("the key does not belong to this shard")
-    found, replies = machine.reads.query(engine, request.shard, request.key, decode_operations(request.operations))
-    return [found.version, msgpack.packb(replies)]
-
-
-def _nodes(machine: KvMachine, engine: StorageEngine, request: NodesBody) -> Any:
-    return machine.reads.pages(engine, request.shard, request.key, request.version, request.numbers)
-
-
-def _shards(machine: KvMachine, engine: StorageEngine, request: ShardsBody) -> Any:
-    return [machine.config_num, machine.placement.held_shards()]
-
-
-_LOOKUPS: dict[type, Callable[[KvMachine, StorageEngine, Any], Any]] = {
-    ScanBody: _scan,
-    PagesBody: _pages,
-    OutcomeBody: _outcome,
-    CheckBody: _check,
-    ShardsBody: _shards,
-    QueryBody: _query,
-    NodesBody: _nodes,
-}
 
 _EXPORT_COMMANDS: dict[int, Callable[[ShardBody], list[Any]]] = {
     ShardOp.LIST: lambda body: [op.EXPORT_LIST, body.shard, body.to_gid, body.config_num, body.attempt],
