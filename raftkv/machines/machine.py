@@ -159,8 +159,7 @@ class SessionedMachine(Leveled, ABC):
         if entry.kind == EntryKind.COMMANDS:
             if commands is None:
                 commands = decode_commands(entry.data)
-            run = self._run
-            results = [run(view, command) for command in commands]
+            results = [self._run(view, command) for command in commands]
         self._flush(view)
         return results
 

@@ -16,7 +16,7 @@ SLOTS: Final = 16384
 """Redis Cluster's number of slots; also the greatest number of shards a cluster can have."""
 
 
-_OPENING = ord("{")  # a number, since `int in bytes` is quicker: `bytes in bytes` first makes an exception inside
+_OPENING: Final = ord("{")  # `int in bytes` is faster: `bytes in bytes` first raises an exception internally
 
 
 def hash_tag(key: bytes) -> bytes:

@@ -8,26 +8,26 @@ streaming decoder.
 from __future__ import annotations
 
 import struct
-from typing import Any
+from typing import Any, Final
 
 import msgpack
 
 from raftkv.protocol.errors import Malformed, TooLarge
 from raftkv.protocol.limits import ARRAY_LEN_MAX, FRAME_BYTES_MAX, MAP_LEN_MAX
 
-LENGTH = struct.Struct(">I")
-LENGTH_BYTES = LENGTH.size
-LARGE_BYTES_MIN = 16 * 1024
+LENGTH: Final = struct.Struct(">I")
+LENGTH_BYTES: Final = LENGTH.size
+LARGE_BYTES_MIN: Final = 16 * 1024
 """A frame of this size that arrives in pieces is decoded in the buffer that collects them, which saves two copies."""
 
-TLS_RECORDS = (0x1503, 0x1603)
+TLS_RECORDS: Final = (0x1503, 0x1603)
 """The first two bytes of an alert and of a hello of TLS (RFC 8446, 5.1). They show that the other end speaks TLS: as a
 frame's length they exceed every limit."""
 
-_pack_length = LENGTH.pack
-_unpack_length = LENGTH.unpack_from
-_unpack = msgpack.unpackb
-_pack = msgpack.Packer().pack  # one encoder with its buffer kept: half the cost of msgpack.packb
+_pack_length: Final = LENGTH.pack
+_unpack_length: Final = LENGTH.unpack_from
+_unpack: Final = msgpack.unpackb
+_pack: Final = msgpack.Packer().pack  # one encoder with its buffer kept: half the cost of msgpack.packb
 
 
 def encode_body(array: list[Any] | tuple[Any, ...]) -> bytes:

@@ -7,12 +7,12 @@ uses the most, and keeps serving the others.
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Final, Protocol
 
 from raftkv.protocol.errors import Busy
 from raftkv.protocol.limits import CLIENTS_HELD_BYTES_MAX
 
-NOTED_BYTES_MIN = 16 * 1024
+NOTED_BYTES_MIN: Final = 16 * 1024
 """A connection that holds less isn't counted."""
 
 

@@ -5,37 +5,41 @@ Exceeding a limit causes a typed error, never memory growth. This module must ne
 
 from __future__ import annotations
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Final  # mypyc inlines such constants
+
 PROTOCOL_VERSION = 1
 """Sent in every hello; a peer of another version is refused with `BadVersion`."""
 
-KEY_BYTES_MAX = 8 * 1024
-VALUE_BYTES_MAX = 1024 * 1024
+KEY_BYTES_MAX: Final = 8 * 1024
+VALUE_BYTES_MAX: Final = 1024 * 1024
 """The longest key, and the longest value. The state machine refuses longer ones when it applies an entry. So both
 limits must be the same in all replicas, and other limits need a new level (docs/upgrading.md)."""
 
 TXN_BYTES_MAX = 8 * 1024 * 1024
 """The keys and values of one transaction. It is sent in one frame, and each group has its part in one log entry."""
 
-TXN_KEYS_MAX = 10_000
+TXN_KEYS_MAX: Final = 10_000
 
-FRAME_BYTES_MAX = 16 * 1024 * 1024
+FRAME_BYTES_MAX: Final = 16 * 1024 * 1024
 """The body of one frame. The largest transaction takes about half of it."""
 
 HELLO_BYTES_MAX = 64 * 1024
 """The body of a connection's first frame. A stranger can't make us hold more than this."""
 
-ARRAY_LEN_MAX = 65_536
+ARRAY_LEN_MAX: Final = 65_536
 """The items of one array. That is more than the entries in an AppendEntries, even if all are as small as can be."""
 
-MAP_LEN_MAX = 4_096
+MAP_LEN_MAX: Final = 4_096
 """The items of one map. Only status replies and users' grants have maps."""
 
-NUMBER_MAX = 2**62
+NUMBER_MAX: Final = 2**62
 """The greatest term, index, byte count or time. Something can be added to it, and the sum still fits in 64 bits."""
 
 REPLICA_MAX = 2**16 - 1
 """The greatest place of a replica in its group, which is its daemon's --id."""
-STORE_NUMBER_MAX = 2**31 - 1
+STORE_NUMBER_MAX: Final = 2**31 - 1
 """The greatest number that a group gives to a store, by which Raft knows the replica."""
 GID_MAX = 2**31 - 1
 SHARDS_MAX = 16_384
@@ -44,7 +48,7 @@ SHARDS_MAX = 16_384
 MEMBERS_MAX = 256
 """How many replicas a hello may list."""
 
-ID_BYTES = 16
+ID_BYTES: Final = 16
 """The length of the ids of clusters, stores, clients and transactions."""
 
 SNAPSHOT_ID_BYTES_MAX = 64
@@ -91,7 +95,7 @@ WATCH_HISTORY_BYTES_MIN = 4 * 1024
 CONFIG_WAIT_MS_MAX = 60_000
 """How long a controller may hold back its answer to a request for the shard map, until there is a new one."""
 
-WRITE_HIGH_WATER_BYTES = 1024 * 1024
+WRITE_HIGH_WATER_BYTES: Final = 1024 * 1024
 WRITE_LOW_WATER_BYTES = 256 * 1024
 """A connection with more unsent bytes than the high mark is congested until it has fewer than the low one."""
 

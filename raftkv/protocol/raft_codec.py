@@ -8,7 +8,7 @@ This module must never depend on who the peers are; the handshake establishes th
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from raftkv.protocol.errors import Malformed, show_value
 from raftkv.protocol.frames import encode_frame
@@ -36,17 +36,17 @@ from raftkv.raft.messages import (
     VoteReply,
 )
 
-REQUEST_VOTE = 20
-VOTE_REPLY = 21
-APPEND_ENTRIES = 22
-APPEND_REPLY = 23
-INSTALL_SNAPSHOT = 24
-SNAPSHOT_REPLY = 25
-TIMEOUT_NOW = 26
-READ_INDEX_REQUEST = 27
-READ_INDEX_REPLY = 28
+REQUEST_VOTE: Final = 20
+VOTE_REPLY: Final = 21
+APPEND_ENTRIES: Final = 22
+APPEND_REPLY: Final = 23
+INSTALL_SNAPSHOT: Final = 24
+SNAPSHOT_REPLY: Final = 25
+TIMEOUT_NOW: Final = 26
+READ_INDEX_REQUEST: Final = 27
+READ_INDEX_REPLY: Final = 28
 
-RAFT_KINDS = range(REQUEST_VOTE, READ_INDEX_REPLY + 1)
+RAFT_KINDS: Final = range(REQUEST_VOTE, READ_INDEX_REPLY + 1)
 
 
 def encode_raft(message: Message) -> bytes:

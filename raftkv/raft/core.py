@@ -122,12 +122,8 @@ class Raft:
         reads_ms = node.reads.next_deadline_ms()
         if node.role != LEADER:
             return min(reads_ms, node.election.deadline_ms)
-        return min(
-            reads_ms,
-            node.replication.heartbeat_ms,
-            node.transfer.deadline_ms,
-            node.snapshots.next_deadline_ms(),
-        )
+        transfers_ms = min(node.transfer.deadline_ms, node.snapshots.next_deadline_ms())
+        return min(min(reads_ms, node.replication.heartbeat_ms), transfers_ms)  # mypyc inlines only a two-argument min
 
     def step(self, message: Message, now_ms: int) -> None:
         """Handle a message from another replica. The shell has made sure that `source` is who it says.

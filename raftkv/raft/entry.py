@@ -11,10 +11,11 @@ from __future__ import annotations
 import struct
 from dataclasses import dataclass, field
 from enum import IntEnum
+from typing import Final
 
-ENTRY_HEADER = struct.Struct(">QQBQ")
-ENTRY_HEADER_BYTES = ENTRY_HEADER.size
-VIEW_BYTES_MIN = 16 * 1024
+ENTRY_HEADER: Final = struct.Struct(">QQBQ")
+ENTRY_HEADER_BYTES: Final = ENTRY_HEADER.size
+VIEW_BYTES_MIN: Final = 16 * 1024
 """For fewer bytes, a copy costs no more than a memoryview."""
 
 

@@ -13,14 +13,15 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
+from typing import Final
 
 from raftkv.raft.actions import ReadFailed, ReadReady
 from raftkv.raft.errors import NotLeader
 from raftkv.raft.messages import ReadIndexReply, ReadIndexRequest
 from raftkv.raft.state import LEADER, NEVER_MS, Node
 
-ROUNDS_MAX = 2
-SENT_ROUNDS_KEPT_MAX = 128
+ROUNDS_MAX: Final = 2
+SENT_ROUNDS_KEPT_MAX: Final = 128
 """For how many quorum rounds the leader remembers when it sent them. A lease begins with the sending of its round, so
 older rounds can't extend it."""
 

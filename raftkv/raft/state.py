@@ -8,7 +8,7 @@ tagged with the Persist that must complete first.
 from __future__ import annotations
 
 import random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftkv.raft.actions import Action, HardState, RoleChanged, Send
 from raftkv.raft.config import RaftConfig
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
     from raftkv.raft.snapshots import Snapshots
     from raftkv.raft.transfer import Transfer
 
-FOLLOWER = "follower"
-PRECANDIDATE = "precandidate"
-CANDIDATE = "candidate"
-LEADER = "leader"
-LEARNER = "learner"
+FOLLOWER: Final = "follower"
+PRECANDIDATE: Final = "precandidate"
+CANDIDATE: Final = "candidate"
+LEADER: Final = "leader"
+LEARNER: Final = "learner"
 
-NEVER_MS = 1 << 62
+NEVER_MS: Final = 1 << 62
 """A deadline that never comes."""
 
 

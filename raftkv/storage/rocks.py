@@ -22,7 +22,7 @@ import asyncio
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import rocksdict
 from rocksdict import AccessType, CompactOptions, Rdict, RdictIter, ReadOptions, WriteBatch
@@ -32,45 +32,45 @@ from raftkv.storage.disk import Worker
 from raftkv.storage.engine import STALL_PAUSE_S, TABLE_SUFFIX, Changes, Range, Waste, changes_in, merged
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
 
-BLOOM_BITS_PER_KEY = 10
-TABLE_FORMAT_VERSION = 6
-CACHE_BYTES = 64 << 20
-WRITE_BUFFER_BYTES = 2 << 20
+BLOOM_BITS_PER_KEY: Final = 10
+TABLE_FORMAT_VERSION: Final = 6
+CACHE_BYTES: Final = 64 << 20
+WRITE_BUFFER_BYTES: Final = 2 << 20
 """The size of a memtable, RocksDB's buffer for new rows. A row costs twice as much if the processor's caches can't hold
 the memtable."""
-WRITE_BUFFERS_MERGED = 16
+WRITE_BUFFERS_MERGED: Final = 16
 """How many memtables are written to one file. If each had a file of its own, compactions would have as many times more
 to do. The price is that a scan begins in all of them, which takes 45 µs and not 5."""
-WRITE_BUFFERS_MAX = 2 * WRITE_BUFFERS_MERGED
-WRITE_BUFFER_BLOOM_RATIO = 0.02
+WRITE_BUFFERS_MAX: Final = 2 * WRITE_BUFFERS_MERGED
+WRITE_BUFFER_BLOOM_RATIO: Final = 0.02
 """The share of a memtable that its Bloom filter takes: 24 bits for a row of 150 bytes. Without filters a get would
 search all memtables."""
-LEVEL0_FILES_MAX = 64
+LEVEL0_FILES_MAX: Final = 64
 """With more files at its level 0, RocksDB refuses writes (it would delay them without `no_slowdown`). Every flush makes
 such a file, so the number is high."""
-LOADING_FILES_MAX = 40
+LOADING_FILES_MAX: Final = 40
 """During a bulk load, compactions wait for this many files at level 0. Every flushed file spans the whole key range,
 because it has the applied row, so each compaction rewrites the whole next level. The distance to LEVEL0_FILES_MAX
 leaves room for the writes that arrive during a compaction."""
-DELETED_SHARE = 0.25
+DELETED_SHARE: Final = 0.25
 """RocksDB soon compacts a table in which a larger share of the rows are deletions, without waiting for later writes."""
-LOG_FILE_BYTES_MAX = 1 << 20
-READ_ONLY_FILES_MAX = 32
+LOG_FILE_BYTES_MAX: Final = 1 << 20
+READ_ONLY_FILES_MAX: Final = 32
 """How many files an engine keeps open that is only read. A restore has one such engine for each group."""
-READ_AHEAD_BYTES = 256 << 10
+READ_AHEAD_BYTES: Final = 256 << 10
 """The size of a scan's reads in a read-only engine, whose scans are long."""
-RECENT_ROWS_MAX = 256
+RECENT_ROWS_MAX: Final = 256
 """How many changed rows this engine keeps before it gives them to RocksDB together, which takes about half a
 millisecond."""
-RECENT_BYTES_MAX = 1 << 18
-READ_BYTES_MAX = 32 << 20
+RECENT_BYTES_MAX: Final = 1 << 18
+READ_BYTES_MAX: Final = 32 << 20
 """How much memory the rows take, at most, that this engine keeps as they were read. Then it begins anew."""
-READ_ROW_BYTES_MAX = 4096
+READ_ROW_BYTES_MAX: Final = 4096
 """Longer rows aren't kept: what is saved is the call of RocksDB, which costs about as much for every row."""
-ROW_OVERHEAD_BYTES = 200
+ROW_OVERHEAD_BYTES: Final = 200
 """What Python takes for a row that is kept, beside its bytes."""
-_COMPACTING = {"disable_auto_compactions": "false", "compression": "kSnappyCompression"}
-_DEFERRING = {"disable_auto_compactions": "true", "compression": "kNoCompression"}
+_COMPACTING: Final = {"disable_auto_compactions": "false", "compression": "kSnappyCompression"}
+_DEFERRING: Final = {"disable_auto_compactions": "true", "compression": "kNoCompression"}
 
 
 class RocksEngine:

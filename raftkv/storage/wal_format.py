@@ -30,37 +30,37 @@ import struct
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftkv.raft.actions import HardState
 from raftkv.raft.entry import Entry
 from raftkv.raft.membership import Membership
 
-VERSION = 1
-BLOCK_BYTES = 512
+VERSION: Final = 1
+BLOCK_BYTES: Final = 512
 """Every batch begins at a multiple of this."""
-SECTOR_BYTES = 4096
+SECTOR_BYTES: Final = 4096
 """The unit in which a disk writes. If a power failure interrupts a write, all data in its sectors may be lost."""
 
-SEGMENT_MAGIC = b"RaftKVwl"
-SEGMENT_HEADER = struct.Struct(">8sHQQQQI")
-BATCH_MAGIC = b"\xf5WB\xa1"
-BATCH_HEADER = struct.Struct(">4sIQQI")
-BATCH_HEADER_BYTES = BATCH_HEADER.size
-_BATCH_TAIL = struct.Struct(">QQI")
-_BLOCK_REST = bytes(BLOCK_BYTES - BATCH_HEADER_BYTES)
-_RECORD = struct.Struct(">IIB")
-_RECORD_PREFIX_BYTES = 8
+SEGMENT_MAGIC: Final = b"RaftKVwl"
+SEGMENT_HEADER: Final = struct.Struct(">8sHQQQQI")
+BATCH_MAGIC: Final = b"\xf5WB\xa1"
+BATCH_HEADER: Final = struct.Struct(">4sIQQI")
+BATCH_HEADER_BYTES: Final = BATCH_HEADER.size
+_BATCH_TAIL: Final = struct.Struct(">QQI")
+_BLOCK_REST: Final = bytes(BLOCK_BYTES - BATCH_HEADER_BYTES)
+_RECORD: Final = struct.Struct(">IIB")
+_RECORD_PREFIX_BYTES: Final = 8
 
-HARD_STATE = 1
-START = 2
-ENTRY = 3
-_HARD_STATE_BODY = struct.Struct(">Qq")
-_START_BODY = struct.Struct(">QQB")
-_SEEDS = tuple(zlib.crc32(bytes([kind])) for kind in range(256))
+HARD_STATE: Final = 1
+START: Final = 2
+ENTRY: Final = 3
+_HARD_STATE_BODY: Final = struct.Struct(">Qq")
+_START_BODY: Final = struct.Struct(">QQB")
+_SEEDS: Final = tuple(zlib.crc32(bytes([kind])) for kind in range(256))
 """For each kind of record the crc32 of its kind byte, with which the payload begins. The payload's crc32 goes on from
 it over the body, so the two needn't be joined first."""
-_ENTRY_SEED = _SEEDS[ENTRY]
+_ENTRY_SEED: Final = _SEEDS[ENTRY]
 
 
 class SegmentHeader(NamedTuple):

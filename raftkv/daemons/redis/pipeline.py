@@ -37,7 +37,7 @@ from raftkv.daemons.redis.wire.errors import (
     without_txids,
 )
 from raftkv.daemons.redis.wire.parser import Request
-from raftkv.daemons.redis.wire.replies import OK, OK_BYTES, Encoded, Refusal, encode
+from raftkv.daemons.redis.wire.replies import NIL_BYTES, OK, OK_BYTES, Encoded, Refusal, encode
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.users import ADMIN
 
@@ -331,6 +331,8 @@ class Pipeline:
             self.send(OK_BYTES)
         elif type(result) is bytes:
             self.send(b"$%d\r\n%b\r\n" % (len(result), result))
+        elif result is None:
+            self.send(NIL_BYTES[session.resp3])
         elif type(result) is int:
             self.send(b":%d\r\n" % result)
         else:

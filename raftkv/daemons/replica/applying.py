@@ -14,7 +14,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from raftkv.daemons.last_words import ForGood
 from raftkv.machines.leveled import UnknownCommand
@@ -30,9 +30,9 @@ from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.replica")
 
-APPLY_SLICE_S = 0.005
+APPLY_SLICE_S: Final = 0.005
 """How long entries may be applied without a pause. Then other events of the loop get a turn."""
-STALL_RETRY_S = 0.01
+STALL_RETRY_S: Final = 0.01
 HALTED: Result = [BUSY, "the group is halted for a backup"]
 
 

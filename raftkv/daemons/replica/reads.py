@@ -9,16 +9,19 @@ A read must never proceed before the core has released its round.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from raftkv.daemons.replica.waiting import Waiter, deliver_to_all
 from raftkv.protocol.errors import NotLeader, RaftKVError
 from raftkv.raft import errors as refusal
 from raftkv.raft.core import Raft
 
-ROUNDS_MAX = 2
+ROUNDS_MAX: Final = 2
 """How many rounds may be under way. Each confirms, for many reads, that the leader still leads; further reads wait to
 share the next one."""
-PENDING_READS_MAX = 65_536
+GATHERED_MAX: Final = 32
+"""A smaller batch of reads may wait for more; see `gathers`."""
+PENDING_READS_MAX: Final = 65_536
 """The most reads that may wait for a round to begin; beyond it they are refused as `Busy`."""
 
 
@@ -33,6 +36,7 @@ class ReadQueue:
         self._raft = raft
         self._now_ms = now_ms
         self._not_leader = not_leader
+        self._seen = 0  # how many reads were queued at the last call of `gathers`
         self.own: list[Waiter] = []
         self.forwarded: list[Waiter] = []
         self.rounds: dict[int, list[Waiter]] = {}
@@ -47,6 +51,14 @@ class ReadQueue:
         """Whether no read waits, neither for a round to begin nor for one to end."""
         return not (self.own or self.forwarded or self.rounds)
 
+    def gathers(self) -> bool:
+        """Whether the reads in `own` should wait for one more event-loop iteration, because others keep arriving.
+
+        They wait only while a round is in flight, so a single client is never delayed.
+        """
+        before, self._seen = self._seen, len(self.own)
+        return len(self.rounds) > 0 and before < self._seen < GATHERED_MAX
+
     def begin_round(self) -> None:
         """As the leader, begin a round for all reads in `own`, to confirm that this replica still leads.
 
@@ -54,6 +66,7 @@ class ReadQueue:
         """
         if len(self.rounds) < ROUNDS_MAX:
             reads, self.own = self.own, []
+            self._seen = 0
             self._register(reads, forward=False)
 
     def begin_forwarded_round(self) -> None:

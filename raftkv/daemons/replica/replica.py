@@ -350,7 +350,10 @@ class Replica:
                 elif not self._turn_scheduled:
                     self._wake()
             if self.reads.own and (later or not self._leases):
-                self.reads.begin_round()
+                if self._leases or not self.reads.gathers():
+                    self.reads.begin_round()
+                else:
+                    self.wake()
             if self.reads.forwarded:
                 self.reads.begin_forwarded_round()
             handlers = self._handlers

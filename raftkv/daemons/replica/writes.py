@@ -10,7 +10,7 @@ A caller must never get a result before the entry with its command is applied.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from raftkv.daemons.replica.waiting import Deliver, Waiter
 from raftkv.protocol.errors import Busy, NotLeader, OutcomeUnknown, RaftKVError
@@ -18,21 +18,21 @@ from raftkv.raft import errors as refusal
 from raftkv.raft.core import Raft
 from raftkv.raft.entry import Entry
 
-BATCH_COMMANDS_MAX = 1024
+BATCH_COMMANDS_MAX: Final = 1024
 """The most commands in one entry. While an entry is applied nobody looks at the clock, so this bounds how long it may
 hold the loop."""
-BATCH_BYTES_MAX = 1024 * 1024
-PENDING_COMMANDS_MAX = 65_536
+BATCH_BYTES_MAX: Final = 1024 * 1024
+PENDING_COMMANDS_MAX: Final = 65_536
 """The most commands that may wait for a place in the log; beyond it they are refused as `Busy`."""
-PENDING_BYTES_MAX = 64 * 1024 * 1024
-ENTRIES_IN_FLIGHT_MAX = 4
+PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
+ENTRIES_IN_FLIGHT_MAX: Final = 4
 """While this many entries of this leader are proposed and not yet applied, further commands wait."""
-FEW_COMMANDS = 8
-SHARE_MS = 5
-SHARE_WITH_FEW_MS = 2
+FEW_COMMANDS: Final = 8
+SHARE_MS: Final = 5
+SHARE_WITH_FEW_MS: Final = 2
 """How long after an entry was proposed further commands wait to share the next one; it is less while only a few are
 under way. If entries take longer to be committed, several are therefore under way at once."""
-GATHERED_MAX = 32
+GATHERED_MAX: Final = 32
 """Fewer commands wait for others while these keep arriving: the clients that were just answered, usually."""
 
 

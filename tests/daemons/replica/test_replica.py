@@ -339,6 +339,19 @@ def test_reads_of_a_turn_share_one_round_and_see_what_was_acknowledged() -> None
     run_virtual(scenario())
 
 
+@pytest.mark.parametrize(("count", "batches"), [(1, [1]), (10, [1, 9]), (50, [1, 32])])
+def test_reads_that_keep_arriving_during_a_round_share_the_next(count, batches) -> None:
+    async def scenario() -> None:
+        rig = await (await Rig(3).start()).lead()
+        for number in range(count):
+            rig.replica.read(lambda token, error: None, number)
+            await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        assert [len(reads) for reads in rig.replica.reads.rounds.values()] == batches
+
+    run_virtual(scenario())
+
+
 def test_closing_takes_nothing_new_and_stopping_leaves_nobody_waiting() -> None:
     async def scenario() -> None:
         rig = await (await Rig(3).start()).lead()
