@@ -143,6 +143,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def die(self) -> None:
         """End the process now, even if one of its callbacks is just running."""
         self.alive = False
+        self._wake_at = _NEVER
         self._ready.clear()
         self._timers.clear()
 
@@ -209,7 +210,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def _turn(self) -> None:
         now = self.scheduler.now
         self._wakeups.remove(now)
-        if now != self._wake_at or not self.alive:
+        if now != self._wake_at:
             return
         self._wake_at = _NEVER
         if self.paused:
