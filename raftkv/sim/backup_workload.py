@@ -7,9 +7,9 @@ the lists as one read-only transaction, the accounts by their sum, and the ring 
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from raftkv.backup.contents import Contents
 from raftkv.backup.errors import BackupError
@@ -18,18 +18,17 @@ from raftkv.backup.instant import Instant, take
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.throttle import Throttle
 from raftkv.machines.shard_states import ShardState
+from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import BACKUP_LEVEL
 from raftkv.sim.check.history import Operation, Output, Status, Step
 from raftkv.sim.disk import Media, SimDisk
 from raftkv.sim.process import ClientProcess
-from raftkv.sim.scenario import draw
+from raftkv.sim.scenario import BackupPlan, draw
 from raftkv.sim.txn_workload import START_BALANCE, Recorder, TxnRecorder, elements_of
+from raftkv.sim.workload import Workload
 from raftkv.storage.disk import join
 from raftkv.storage.memory import MemoryEngine
-
-if TYPE_CHECKING:
-    from raftkv.sim.cluster import Cluster
 
 
 async def download(client: BackupClient, instant: Instant, disk: SimDisk) -> Contents:
@@ -44,23 +43,38 @@ async def download(client: BackupClient, instant: Instant, disk: SimDisk) -> Con
 
 
 class BackupUser:
-    """Makes backups one after the other, as long as the other clients work."""
+    """Makes backups one after the other, as long as the users of `workload` work.
 
-    def __init__(self, cluster: Cluster, process: ClientProcess) -> None:
-        self._cluster = cluster
+    `on_backup` gets each backup, and the two times in nanoseconds between which its snapshot was taken.
+    """
+
+    def __init__(
+        self,
+        process: ClientProcess,
+        controllers: Callable[[], Sequence[str]],
+        plan: BackupPlan,
+        transactions: TxnRecorder,
+        workload: Workload,
+        rng: random.Random,
+        *,
+        cluster_key: ClusterKey | None = None,
+        on_backup: Callable[[Contents, int, int], None] | None = None,
+    ) -> None:
         self._process = process
-        self._transactions = cluster.transactions
-        self._recorder = cluster.recorder
-        self._workload = cluster.workload
-        self._rng = cluster.world.rng("backups")
+        self._controllers = controllers
+        self._plan = plan
+        self._transactions = transactions
+        self._recorder = transactions.recorder
+        self._workload = workload
+        self._rng = rng
+        self._key = cluster_key
+        self._on_backup = on_backup
         self._stores: list[str] = []
 
     async def main(self) -> None:
-        cluster = self._cluster
         while not self._workload.stopping:
-            await asyncio.sleep(draw(self._rng, cluster.scenario.backups.every_s))
-            addresses = cluster.present_controllers()
-            async with BackupClient(addresses, timeout_s=3.0, rng=self._rng, cluster_key=cluster.key) as client:
+            await asyncio.sleep(draw(self._rng, self._plan.every_s))
+            async with BackupClient(self._controllers(), timeout_s=3.0, rng=self._rng, cluster_key=self._key) as client:
                 try:
                     await self._back_up(client)
                 except RaftKVError:
@@ -88,8 +102,8 @@ class BackupUser:
         reads = read_keys(self._recorder, host, found, self._workload.keys, began_ns, ended_ns)
         for read in reads + read_transactions(self._transactions, host, found, began_ns, ended_ns):
             self._recorder.history.add(read)
-        if self._cluster.queues is not None:
-            self._cluster.queues.backed_up(contents, began_ns, ended_ns)
+        if self._on_backup is not None:
+            self._on_backup(contents, began_ns, ended_ns)
 
 
 def pairs_of(contents: Contents, violate: Callable[[str], None]) -> dict[bytes, bytes]:

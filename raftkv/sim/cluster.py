@@ -316,7 +316,17 @@ class Cluster:
     def _start_backups(self) -> None:
         host = ClientProcess(self.world, "backup", self.failed)
         self._strangers.append(host)
-        host.launch(BackupUser(self, host).main)
+        user = BackupUser(
+            host,
+            self.present_controllers,
+            self.scenario.backups,
+            self.transactions,
+            self.workload,
+            self.world.rng("backups"),
+            cluster_key=self.key,
+            on_backup=None if self.queues is None else self.queues.backed_up,
+        )
+        host.launch(user.main)
 
     def _start_first(self, process: DaemonProcess) -> None:
         """Start a daemon for the first time, unless the nemesis has done it before."""
