@@ -222,13 +222,15 @@ class DiskPlan:
 class NemesisPlan:
     """The faults: one begins every `every_s` on average, and at most `at_once` last at a time.
 
-    `faults` has the weight of each fault by its name.
+    `faults` has the weight of each fault by its name. With `after_clients`, no fault begins before the clients may
+    start: faults can otherwise delay the creation of their users for most of a run.
     """
 
     every_s: Range = (0.6, 2.5)
     at_once: int = 4
     start_s: Range = (0.0, 4.0)
     faults: dict[str, float] = field(default_factory=dict)
+    after_clients: bool = False
 
 
 @dataclass(frozen=True)

@@ -50,7 +50,8 @@ class Nemesis:
     def _strike(self) -> None:
         if self.healed:
             return
-        if len(self.active) < self.plan.at_once:
+        is_early = self.plan.after_clients and self.cluster.workload.is_held_back
+        if len(self.active) < self.plan.at_once and not is_early:
             self.begin(self.rng.choices(self._names, self._weights)[0])
         self._later(self.rng.expovariate(1 / self._every_s))
 
