@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.sim.check.history import History, Kind, Operation, Output, Status
 from raftkv.sim.probes import Probes
@@ -43,10 +45,12 @@ class Recorder:
         value: bytes | None,
         expected: bytes | None = None,
         if_version: int | None = None,
+        *,
+        batched: bool = False,
     ) -> Operation:
         """Note that a client calls an operation. Until `end` is called, its outcome counts as unknown."""
-        operation = Operation.write(
-            client, kind, key, value, None, self.now_ns(), None, expected=expected, if_version=if_version
+        operation = Operation(
+            client, kind, key, self.now_ns(), None, Status.UNKNOWN, value, expected, if_version, batched=batched
         )
         self._open[id(operation)] = operation
         return operation
@@ -60,18 +64,7 @@ class Recorder:
             self.probes.hit(f"client got {type(error).__name__}")
         if output is not None:
             self.completed += 1
-            done = Operation.write(
-                operation.client,
-                operation.kind,
-                operation.key,
-                operation.value,
-                output,
-                operation.call_ns,
-                returned_ns,
-                expected=operation.expected,
-                if_version=operation.if_version,
-            )
-            self.history.add(done)
+            self.history.add(replace(operation, status=Status.OK, return_ns=returned_ns, output=output))
             return False
         if operation.kind is Kind.GET:
             self.failed += 1

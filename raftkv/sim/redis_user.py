@@ -124,6 +124,8 @@ class Gateways:
 class RedisUser(KeyUser):
     """A user who reads and writes single keys at the gateways."""
 
+    is_batched = True
+
     def __init__(self, host: str, recorder: Recorder, rng: random.Random, plan: WorkPlan, gateways: Gateways) -> None:
         super().__init__(host, recorder, rng, plan)
         self._ask = gateways.ask

@@ -20,6 +20,9 @@ from raftkv.sim.scenario import WorkPlan, draw
 class KeyUser(ABC):
     """One sequential user, who does operations on single keys. Subclasses say through what."""
 
+    is_batched = False
+    """Whether a write may be committed together with those of other users, at one version."""
+
     def __init__(self, host: str, recorder: Recorder, rng: random.Random, plan: WorkPlan) -> None:
         self._host = host
         self._recorder = recorder
@@ -88,7 +91,7 @@ class KeyUser(ABC):
         if_version: int | None = None,
     ) -> bool:
         recorder = self._recorder
-        operation = recorder.begin(self._name, kind, key, value, expected, if_version)
+        operation = recorder.begin(self._name, kind, key, value, expected, if_version, batched=self.is_batched)
         output: Output | None = None
         failure: RaftKVError | None = None
         try:

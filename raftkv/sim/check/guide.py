@@ -54,6 +54,7 @@ class Move(NamedTuple):
     changes: bool = False
     target: bytes | None = None
     version: int | None = None  # the one that it made
+    batched: bool = False
 
 
 BLIND: Final = Move(Need.ANY, changes=True, target=NAMELESS)
@@ -185,6 +186,8 @@ class Guide:
     # ---- operations as moves
 
     def _move(self, operation: Operation) -> Move:
+        if operation.batched and self._tracks:
+            return self._move(replace(operation, batched=False))._replace(batched=True)
         output, kind = operation.output, operation.kind
         if output.mismatch:
             return self._refused(operation)
@@ -288,7 +291,7 @@ class Guide:
         return self._token(writer)
 
     def _step(self, state: Register, number: int) -> Register | None:
-        need, token, at, not_at, changes, target, version = self._moves[number]
+        need, token, at, not_at, changes, target, version, batched = self._moves[number]
         value = state.value
         if need == Need.IS:
             if value != token:
@@ -312,7 +315,7 @@ class Guide:
             return None
         if not changes or (value is None and target is None):
             return state
-        return written(state, target, version) if self._tracks else Register(target)
+        return written(state, target, version, batched) if self._tracks else Register(target)
 
     def _with_version(self, index: int) -> Operation:
         """Return the operation at `index`. If only readers saw the version that it made, put that into its answer."""

@@ -121,7 +121,7 @@ class Operation:
     `value` is what a put or a cas sets, or what an append appends; `expected` is what a cas compares with;
     `if_version` makes a put conditional (0: the key must be absent). `return_ns` is None when no answer
     came. A client calls nothing while an operation of its own is open: after an unknown outcome
-    it goes on under a new client id.
+    it goes on under a new client id. Consecutive `batched` writes may be committed as one, with one version.
     """
 
     client: str
@@ -135,6 +135,7 @@ class Operation:
     if_version: int | None = None
     output: Output = NOTHING
     steps: tuple[Step, ...] = ()
+    batched: bool = False
 
     def __post_init__(self) -> None:
         problem = _problem(self)
@@ -195,6 +196,8 @@ def _problem(operation: Operation) -> str | None:
         return "'if_version' is allowed only for put, and must not be negative"
     if bool(operation.steps) and kind is not Kind.TXN:
         return "'steps' is allowed only for txn"
+    if operation.batched and kind not in (Kind.PUT, Kind.APPEND, Kind.DELETE):
+        return "'batched' is allowed only for put, append and delete"
     if operation.status is not Status.OK:
         return None if output == NOTHING else f"status '{operation.status}' does not allow an output"
     if output.shows_value != (kind is Kind.GET) and not output.mismatch:
@@ -281,6 +284,8 @@ def encode(operation: Operation) -> str:
             item[name] = _encode_bytes(data)
     if operation.if_version is not None:
         item["if_version"] = operation.if_version
+    if operation.batched:
+        item["batched"] = True
     if operation.status is Status.OK and operation.kind is not Kind.TXN:
         item["out"] = _encode_output(operation.output)
     item.update(call_ns=operation.call_ns, ret_ns=operation.return_ns, status=str(operation.status))
@@ -292,7 +297,8 @@ def decode(item: Any) -> Operation:
     if not isinstance(item, dict):
         raise HistoryError("an operation must be an object")
     unknown = item.keys() - {
-        "client", "op", "key", "value", "expected", "if_version", "out", "steps", "call_ns", "ret_ns", "status"
+        "client", "op", "key", "value", "expected", "if_version", "out", "steps", "call_ns", "ret_ns", "status",
+        "batched",
     }  # fmt: skip
     if unknown:
         raise HistoryError(f"unknown field {min(unknown)!r}")
@@ -303,6 +309,8 @@ def decode(item: Any) -> Operation:
         kind, status = Kind(str(item.get("op"))), Status(str(item.get("status")))
     except ValueError as error:
         raise HistoryError(f"'op' or 'status': {error}") from None
+    if not isinstance(batched := item.get("batched", False), bool):
+        raise HistoryError("'batched' must be true or false")
     is_txn = kind is Kind.TXN
     return Operation(
         client=str(client),
@@ -316,6 +324,7 @@ def decode(item: Any) -> Operation:
         if_version=_decode_int(item, "if_version") if "if_version" in item else None,
         output=_decode_output(item.get("out")),
         steps=_decode_steps(item.get("steps")) if is_txn else (),
+        batched=batched,
     )
 
 

@@ -16,12 +16,13 @@ from raftkv.sim.check.history import Kind, Operation, Output, Status
 class Register(NamedTuple):
     """The state of one key: its value, or None if it is absent, and the version of its last change.
 
-    The version is a lower bound unless `exact`.
+    The version is a lower bound unless `exact`. `in_batch` says that a batched write may still share it.
     """
 
     value: bytes | None = None
     version: int = 0
     exact: bool = False
+    in_batch: bool = False
 
 
 INITIAL = Register()
@@ -78,13 +79,13 @@ class RegisterModel:
 
     def _effect(self, state: Register, operation: Operation) -> Register | None:
         """Return the state after a write that was done in `state`; None if it can't be done there."""
-        kind, version = operation.kind, operation.output.version
+        kind = operation.kind
         if kind is Kind.APPEND:
-            return self._written(state, (state.value or b"") + (operation.value or b""), version)
+            return self._written(state, (state.value or b"") + (operation.value or b""), operation)
         if kind is Kind.CAS:
-            return self._written(state, operation.value, version) if state.value == operation.expected else None
+            return self._written(state, operation.value, operation) if state.value == operation.expected else None
         if kind is Kind.DELETE:
-            return None if state.value is None else self._written(state, None, version)
+            return None if state.value is None else self._written(state, None, operation)
         assert kind is Kind.PUT, kind
         wanted = operation.if_version
         if wanted is not None:
@@ -94,7 +95,7 @@ class RegisterModel:
             if found is None:
                 return None
             state = found
-        return self._written(state, operation.value, version)
+        return self._written(state, operation.value, operation)
 
     def _refused(self, state: Register, operation: Operation) -> Register | None:
         """Return the state after a refused cas or conditional put; None if `state` doesn't explain the refusal."""
@@ -118,8 +119,8 @@ class RegisterModel:
     def _at(self, state: Register, version: int | None) -> Register | None:
         return at_version(state, version) if self._versions else state
 
-    def _written(self, state: Register, value: bytes | None, version: int | None) -> Register | None:
-        return written(state, value, version) if self._versions else Register(value)
+    def _written(self, state: Register, value: bytes | None, operation: Operation) -> Register | None:
+        return written(state, value, operation.output.version, operation.batched) if self._versions else Register(value)
 
 
 def at_version(state: Register, version: int | None) -> Register | None:
@@ -134,14 +135,19 @@ def at_version(state: Register, version: int | None) -> Register | None:
     return Register(state.value, version, True) if version >= state.version else None
 
 
-def written(state: Register, value: bytes | None, version: int | None) -> Register | None:
+def written(state: Register, value: bytes | None, version: int | None, batched: bool = False) -> Register | None:
     """Return the state after a write that made `version`; None if that isn't above the present one.
 
-    If `version` is None, no answer showed which one the write made.
+    If `version` is None, no answer showed which one the write made. A `batched` write may share the version of the
+    batched write before it, unless a client has seen that version.
     """
+    shares = batched and state.in_batch
+    lowest = state.version if shares else state.version + 1
     if version is None:
-        return Register(value, state.version + 1, False)
-    if version <= state.version:
+        if shares and value is None:  # a batch that creates the key and deletes it again commits nothing
+            return Register(None, lowest - 1)
+        return Register(value, lowest, False, batched)
+    if version < lowest:
         return None
     # Of an absent key no version is ever shown, so there is nothing that must equal this one.
     return Register(value, version, value is not None)

@@ -103,6 +103,8 @@ def test_bytes_that_are_not_text_are_base64() -> None:
         ({"value": "v"}, "'value' is required for put, append and cas"),
         ({"expected": "v"}, "'expected' is required for cas"),
         ({"if_version": 1}, "'if_version' is allowed only for put, and must not be negative"),
+        ({"batched": True}, "'batched' is allowed only for put, append and delete"),
+        ({"batched": 1}, "'batched' must be true or false"),
         ({"colour": "red"}, "unknown field 'colour'"),
         ({"op": "txn"}, "a txn needs 'steps'"),
         ({"op": "txn", "steps": [["append", "k", None]]}, "a step must be"),

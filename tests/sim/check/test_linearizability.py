@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from raftkv.sim.check.history import Kind, Operation
+from raftkv.sim.check.history import History, Kind, Operation
 from raftkv.sim.check.linearizability import check_linearizability
 from raftkv.sim.check.one_key import Mode, by_key, check_key
 from raftkv.sim.check.verdict import Deadline, Result
@@ -131,6 +132,44 @@ def test_bad(name: str, mode: Mode) -> None:
     verdict = check_linearizability(operations, mode=mode)
     assert verdict.result is Result.VIOLATED
     assert verdict.anomalies[0].operations
+
+
+def batched(operation):
+    return replace(operation, batched=True)
+
+
+A, B = append(b"a", 3, 8), append(b"b", 4, 8)
+BATCHES = {
+    "share a version": (True, [batched(A), batched(B), get(b"ab", 9, 10, 1)]),
+    "need not share one": (True, [batched(A), batched(B), get(b"a", 5, 6, 1), get(b"ab", 9, 10, 2)]),
+    "unknown outcome": (True, [batched(A), batched(append(b"b", 4, OPEN)), get(b"ab", 9, 10, 1)]),
+    "unobserved": (True, [batched(A), batched(B), put(b"c", 9, 10, 2)]),
+    "created and deleted": (True, [batched(A), batched(delete(True, 4, 8)), put(b"c", 9, 10, 1)]),
+    "neither is batched": (False, [A, B, get(b"ab", 9, 10, 1)]),
+    "only the first": (False, [batched(A), B, get(b"ab", 9, 10, 1)]),
+    "only the second": (False, [A, batched(B), get(b"ab", 9, 10, 1)]),
+    "no new version": (False, [put(b"x", 1, 2, 1), batched(A), batched(B), get(b"xab", 9, 10, 1)]),
+    "one version seen with two values": (False, [batched(A), batched(B), get(b"a", 5, 6, 1), get(b"ab", 9, 10, 1)]),
+    "reused after a delete": (False, [put(b"x", 1, 2, 1), batched(A), batched(delete(True, 4, 8)), put(b"c", 9, 9, 1)]),
+}
+
+
+@pytest.mark.parametrize("name", BATCHES)
+def test_only_batched_writes_may_share_a_version(name):
+    is_good, operations = BATCHES[name]
+    history = History.parse(History(operations=operations).lines())
+    for mode in Mode:
+        assert check_linearizability(history, mode=mode).passed is is_good, mode
+
+
+@pytest.mark.release
+def test_pruning_changes_no_verdict_on_batched_writes():
+    for seed in range(4000):
+        operations = [
+            replace(each, batched=each.kind not in (Kind.GET, Kind.CAS) and each.output.version is None)
+            for each in random_history(random.Random(seed), replace(SHAPES[seed % len(SHAPES)], versions=0.4))
+        ]
+        assert len({check_key(operations, Deadline(None), mode).linearizable for mode in Mode}) == 1, seed
 
 
 def test_keys_are_checked_by_themselves() -> None:
