@@ -122,6 +122,7 @@ NAMED = (
     "collection with pages",
     "EXEC after WATCH aborted",
     "EXEC after WATCH committed",
+    "watch got a collection's operations",
 )
 
 KNOWN = tuple(dict.fromkeys((*LOGGED.values(), *NAMED, *(f"client got {name}" for name in ERRORS))))

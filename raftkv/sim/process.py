@@ -10,15 +10,18 @@ import asyncio
 import random
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.options import DaemonOptions
+from raftkv.machines.collections.operations import Operation
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command
+from raftkv.machines.receipts import Receipts
 from raftkv.machines.results import Result
 from raftkv.machines.rows import DATA_END, DATA_PREFIX
+from raftkv.machines.shards import Shard
 from raftkv.protocol.levels import PRESENT
 from raftkv.raft.entry import Entry
 from raftkv.sim.disk import DiskProfile, Media, SimDisk
@@ -33,6 +36,8 @@ from raftkv.storage.memory import MemoryBacking, MemoryEngine
 from raftkv.storage.store import APPLIED_KEY
 
 Observer = Callable[[Any, Overlay, Command], None]
+REQUEUED: Final = -1
+"""Observers get a requeue as the command [REQUEUED, key, operation]."""
 
 
 @dataclass
@@ -203,17 +208,23 @@ class SimEngine(MemoryEngine):
 
 
 class ObservedKvMachine(KvMachine):
-    """Calls each observer with (machine, view, command) after each command, before later ones overwrite its rows."""
+    """Calls each observer with (machine, view, command) after each command, before later ones overwrite its rows.
+
+    Each requeue within a command has its own revision, so the observers are also called before and after it.
+    """
 
     def __init__(self, gid: int, observers: Sequence[Observer]) -> None:
         self.loads = 0
         self.first_index = 0
         """The first entry that was applied since the state was last loaded; 0 if none was."""
         self.index = 0
-        self.commands = 0
-        """How many commands of entry `index` have been applied."""
+        self.steps = 0
+        """How often the observers were called for entry `index`."""
+        self.command: Command = []
         self._observers = observers
         super().__init__(gid)
+        self.receipts = ObservedReceipts(self)
+        self.collection_writes._receipts = self.receipts
 
     def load(self, engine: StorageEngine | None) -> None:
         super().load(engine)
@@ -224,14 +235,29 @@ class ObservedKvMachine(KvMachine):
         super()._begin_entry(view, entry)
         self.first_index = self.first_index or entry.index
         self.index = entry.index
-        self.commands = 0
+        self.steps = 0
 
     def _run(self, view: Overlay, command: Command) -> Result:
+        self.command = command
         result = super()._run(view, command)
-        self.commands += 1
-        for observe in self._observers:
-            observe(self, view, command)
+        self.observe(view, command)
         return result
+
+    def observe(self, view: Overlay, command: Command) -> None:
+        self.steps += 1
+        for observer in self._observers:
+            observer(self, view, command)
+
+
+class ObservedReceipts(Receipts):
+    def __init__(self, machine: ObservedKvMachine) -> None:
+        super().__init__(machine.shards, machine.keyspace, machine.collections)
+        self._machine = machine
+
+    def requeue(self, view: Overlay, shard: Shard, key: bytes, undo: Operation, is_overdue: bool) -> None:
+        self._machine.observe(view, self._machine.command)
+        super().requeue(view, shard, key, undo, is_overdue)
+        self._machine.observe(view, [REQUEUED, key, undo])
 
 
 class DaemonProcess(Process):

@@ -9,6 +9,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from raftkv.backup.at_rest import ShardAtRest
 from raftkv.client.collections import Collections
 from raftkv.daemons.redis.blocking import BlockingCommands
 from raftkv.daemons.redis.commands.collections import pops
@@ -23,7 +24,7 @@ from raftkv.machines.receipts import Receipts
 from raftkv.machines.rows import KIND_PAGE, KIND_RECEIPT
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.sim.queues import users
-from raftkv.sim.scenario import Scenario, load
+from raftkv.sim.scenario import BackupPlan, Scenario, load
 from tests.sim.ablations import Ablation
 
 _WHOLE = load("queues")
@@ -50,6 +51,8 @@ COUNTERS = short("counters", 3, {"increment": 1}, {}, 0.1)
 IDLE = short("idle", 6, {"push": 1}, {}, 1.0)
 PAGES = short("pages", 4, {"push": 4, "discard": 1}, {"move": 1}, 0.2)
 WATCHES = short("WATCH", 2.5, {"watch": 1}, {}, 0.2)
+BACKED_UP = replace(CONTENDED, name="queues: backups", backups=BackupPlan(every_s=(0.3, 0.3)))
+WATCHED = replace(ABANDONED, name="queues: watched", watch=load("everything").watch)
 
 
 def no_receipt(patch: pytest.MonkeyPatch) -> None:
@@ -168,6 +171,22 @@ def keys_in_any_order(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(pops, "_pop_first", lambda kind, flags, keys, *rest: pop_first(kind, flags, keys[::-1], *rest))
 
 
+def backup_drops_commits(patch: pytest.MonkeyPatch) -> None:
+    """Of a committed transaction that a shard has only prepared, a backup lacks the writes to queues."""
+    settle = ShardAtRest._settle
+
+    def without_queues(self: ShardAtRest, commits: list[list[list[Any]]]) -> None:
+        settle(self, [[write for write in writes if write[0] not in users.QUEUES] for writes in commits])
+
+    patch.setattr(ShardAtRest, "_settle", without_queues)
+
+
+def emptying_not_reported(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(
+        keyspace.Keyspace, "remove_collection", lambda self, view, shard, key, _: self.remove(view, shard, key)
+    )
+
+
 LOST = ("NoElementIsLost",)
 WRONG_ELEMENT = ("NoElementIsLost", "NoDuplicateElement", "NoPhantomElement")
 DAMAGED = ("OnlyRetryableErrors",)
@@ -188,4 +207,6 @@ QUEUE_ABLATIONS = {
     "requeue ignores locks": Ablation(requeue_ignores_locks, REQUEUED, WRONG_ELEMENT, beside=many_requeues),
     "long poll of a blocked client not renewed": Ablation(poll_not_renewed, IDLE, ("BlockedClientsAreServed",)),
     "blocking pop ignores the order of its keys": Ablation(keys_in_any_order, CONTENDED, ("NilIsJustified",)),
+    "backup omits prepared writes to collections": Ablation(backup_drops_commits, BACKED_UP, ("BackupIsASnapshot",)),
+    "watch omits the pop that empties a collection": Ablation(emptying_not_reported, WATCHED, ("WatchIsComplete",)),
 }

@@ -73,6 +73,7 @@ LIKELY_SEEDS = {
     "salvage ranks logs by length": 5,
     "salvage takes a partial import": 3,
     "salvage doesn't count votes": 8,
+    "backup omits prepared writes to collections": 4,
 }
 """Seeds that are tried first, which saves minutes. When a change gives them other histories, the rest is searched."""
 

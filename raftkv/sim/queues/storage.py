@@ -11,12 +11,11 @@ import msgpack
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.editor import Editor, generation_of
 from raftkv.machines.collections.pages import Budget
-from raftkv.machines.commands import OPERATE
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command
 from raftkv.machines.rows import KIND_OWNER, KIND_PAGE, KIND_RECEIPT, kind_of, owner_id, prefix_end, unpack_value
 from raftkv.machines.shards import Shard
-from raftkv.sim.process import ObservedKvMachine
+from raftkv.sim.process import REQUEUED, ObservedKvMachine
 from raftkv.storage.engine import Overlay, StorageEngine
 
 if TYPE_CHECKING:
@@ -34,28 +33,22 @@ class Storage:
         self._receipts: dict[int, dict[bytes, bytes]] = defaultdict(dict)
 
     def after_command(self, machine: ObservedKvMachine, view: Overlay, command: Command) -> None:
-        if (machine.index, machine.commands) <= self._applied.get(machine.gid, (0, 0)):
+        if (machine.index, machine.steps) <= self._applied.get(machine.gid, (0, 0)):
             return
-        self._applied[machine.gid] = machine.index, machine.commands
+        self._applied[machine.gid] = machine.index, machine.steps
+        if command[0] == REQUEUED:
+            self._note_requeue(machine, command[1], command[2][-1])
         for number, shard in machine.shards.serving.items():
-            before, present = self._receipts[number], _rows(view, shard.prefix + KIND_RECEIPT)
-            if present == before:
-                continue
+            present = _rows(view, shard.prefix + KIND_RECEIPT)
+            self.receipt_changes += present != self._receipts[number]
             self._receipts[number] = present
-            self.receipt_changes += 1
-            operations = op.decode_operations(command[-1]) if command[0] == OPERATE else []
-            for receipt, row in before.items():
-                if receipt not in present and [op.ACKNOWLEDGE, receipt] not in operations:
-                    key, undo = msgpack.unpackb(row)
-                    self._note_requeue(machine, key, undo[-1])
 
     def _note_requeue(self, machine: KvMachine, key: bytes, element: bytes) -> None:
         """A requeue that the replica doesn't report to its log and metrics excuses no duplicate."""
-        for report in machine.receipts.requeued:
+        for report in machine.receipts.requeued[-1:]:
             if report.key == key and not report.is_dropped:
                 self._requeues.setdefault(element, []).append(self._cluster.world.scheduler.now)
                 self._cluster.probes.hit(f"requeue after a {'timeout' if report.is_overdue else 'disconnect'}")
-                return
 
     def receipt_left(self) -> str | None:
         """Name a receipt that is still stored. Call this, and `page_left`, only while the cluster is settled."""

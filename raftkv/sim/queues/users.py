@@ -251,7 +251,7 @@ class User:
     async def watch(self) -> None:
         """Enqueue a job as arq does, while another connection creates and deletes the job's key, or a similar one."""
         key = self._name(b"{job%d}" % self._rng.randrange(8))
-        marks_era = _marks_era(self._cluster)
+        marks_era = _marks_era(self._cluster, key)
         if not await self._run(Operation("WATCH"), [[b"WATCH", key]], uses_collections=False):
             self._connection.close()
             return
@@ -269,7 +269,7 @@ class User:
             self._cluster.probes.hit(f"EXEC after WATCH {'aborted' if reply is None else 'committed'}")
             if reply is None:
                 operation.status = Status.FAIL
-                has_marks = marks_era is not None and marks_era == _marks_era(self._cluster)
+                has_marks = marks_era is not None and marks_era == _marks_era(self._cluster, key)
                 if has_marks and (other != key or create.status is Status.FAIL):
                     self._cluster.violate(f"WatchIsExact: {operation} aborted, but {key!r} was never written")
             elif must_abort:
@@ -368,12 +368,15 @@ def _has_old_group(cluster: Cluster) -> bool:
     return any(machine.config_num > 0 and OPERATE in machine.above for machine in _machines(cluster))
 
 
-def _marks_era(cluster: Cluster) -> int | None:
-    """Return a number that changes when the shards restart empty; None while deletes may leave no marks."""
+def _marks_era(cluster: Cluster, key: bytes) -> tuple[int, int] | None:
+    """Return a value that changes when the key's shard loses its delete marks: it restarts empty, or has a large flush.
+
+    Return None while deletes may leave no marks.
+    """
     machines = _machines(cluster)
     if not machines or any(machine.config_num == 0 or OPERATE in machine.above for machine in machines):
         return None
-    return min(machine.shards.floor_ms for machine in machines)
+    return min(machine.shards.floor_ms for machine in machines), cluster.watch.flushes(key) if cluster.watch else 0
 
 
 def _machines(cluster: Cluster) -> list[KvMachine]:

@@ -14,14 +14,17 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.client.watch.events import Change
+from raftkv.machines.collections.editor import Editor
 from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.machines.commands import CLEAR, CONFIG, CONFIG_LOST, EXPIRE_IF, OPERATE, PURGE, PUT_EXPIRING, RESTORE_OPEN
 from raftkv.machines.header import KEY
+from raftkv.machines.locks import Prepared
 from raftkv.machines.machine import Command
 from raftkv.machines.rows import expiry_of, kind_of, prefix_end, unpack_value
 from raftkv.machines.shards import Shard
 from raftkv.machines.slots import shard_of
 from raftkv.sim.process import ObservedKvMachine
+from raftkv.sim.watch.operations import event_names, operations_on
 from raftkv.storage.engine import Overlay, StorageEngine
 
 if TYPE_CHECKING:
@@ -108,6 +111,7 @@ class Oracle:
         self.on_change: Callable[[Change], None] = lambda change: None
         self._pairs: list[Pairs] = [{} for _ in range(self.shards)]
         self._revisions = [0] * self.shards
+        self._prepared: dict[int, list[Prepared]] = {}
         self._first_revisions: dict[tuple[bytes, bytes | None], int] = {}
         """By key and value."""
         self._acknowledged: list[Acknowledged] = []
@@ -123,9 +127,9 @@ class Oracle:
 
     def after_command(self, machine: ObservedKvMachine, view: Overlay, command: Command) -> None:
         group, index = self.groups[machine.gid], machine.index
-        if (index, machine.commands) <= group.applied:
+        if (index, machine.steps) <= group.applied:
             return
-        group.applied = index, machine.commands
+        group.applied = index, machine.steps
         serving = machine.shards.serving
         if command[0] in (CONFIG, CONFIG_LOST) and machine.config is not None and machine.config.given_up_ms:
             group.breaks += [Break(index, number, b"", "discard") for number in range(self.shards)]
@@ -142,6 +146,7 @@ class Oracle:
             self._compare(machine, shard, _pairs_of(view, shard), command)
         group.records += [Record(index)] * len(group.serving ^ serving.keys())
         group.serving = set(serving)
+        self._prepared.update({number: list(shard.locks.prepared.values()) for number, shard in serving.items()})
 
     def _compare(self, machine: ObservedKvMachine, shard: Shard, pairs: Pairs, command: Command) -> None:
         number, revision = shard.number, shard.revision
@@ -152,7 +157,11 @@ class Oracle:
         self._pairs[number], self._revisions[number] = pairs, revision
         clock_ms = machine.shards.clock_ms(shard)
         changes = {key: _change(command, key, before.get(key), pairs.get(key), shard, clock_ms) for key in keys}
-        for key, change in changes.items():
+        for key in keys:
+            old = before.get(key)
+            length = Editor(old.kind, old.value, lambda *_: b"").count if old is not None and old.kind else 0
+            operations = operations_on(key, command, self._prepared.get(number, ()))
+            changes[key] = change = changes[key]._replace(operations=tuple(event_names(operations, length)))
             self.changes[key, change.revision] = change
             self._first_revisions.setdefault((key, change.value), revision)
             self.groups[machine.gid].records.append(Record(machine.index, key, len(change.value or b"")))

@@ -66,14 +66,17 @@ class Sequence:
         if committed is not None and self.keys_only:
             committed = committed._replace(value=None)
         is_pair = self.places is None and change.key not in self._listed and change.ttl_s is None
+        is_pair = is_pair and change.kind == "put" and not change.operations
         if committed is not None and is_pair and committed.kind in ("put", "ttl"):
-            committed = committed._replace(kind="put", ttl_s=None) if change.kind == "put" else committed
-        if change._replace(operations=()) != committed or not self.selection.has(change.key):
+            committed = committed._replace(kind="put", ttl_s=None, operations=())
+        if change != committed or not self.selection.has(change.key):
             self._violate("WatchIsComplete", f"got {_show(change)}, but {_show(committed)} was committed")
         elif self.places is None:
             self._list(change)
         else:
             self._advance(self.places, change)
+            if change.operations:
+                self._probes.hit("watch got a collection's operations")
 
     def _list(self, change: Change) -> None:
         last = self._listed.get(change.key)

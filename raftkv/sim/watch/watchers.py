@@ -68,7 +68,10 @@ class Watcher:
         """How long the watcher has waited for the next event, while its process ran; None if it doesn't wait."""
 
     def _new_sequence(self) -> Sequence:
-        selection, keys_only = self._rng.choice(SELECTIONS), self._rng.random() < 0.25
+        selections = list(SELECTIONS)
+        if self._cluster.scenario.queues.users:  # only the first one has collections
+            selections += SELECTIONS[:1] * len(SELECTIONS)
+        selection, keys_only = self._rng.choice(selections), self._rng.random() < 0.25
         return Sequence(self._oracle, selection, keys_only, self._cluster.probes, self._violate)
 
     def _violate(self, invariant: str, text: str) -> None:

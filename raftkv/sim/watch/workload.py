@@ -20,6 +20,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Pair
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import (
     Aborted,
     BadRequest,
@@ -101,6 +102,11 @@ class WatchWorkload:
         with suppress(RaftKVError):
             async with self._cluster.operator(OPERATOR_TIMEOUT_S, rng) as controllers:
                 await controllers.raise_level(PRESENT.highest)
+
+    def flushes(self, key: bytes) -> int:
+        """Return how many large flushes the key's shard has had."""
+        shard, groups = shard_of(key, self._oracle.shards), self._oracle.groups.values()
+        return sum(each.cause == "flush" and each.shard == shard for group in groups for each in group.breaks)
 
     def probe(self, process: DaemonProcess) -> None:
         role = None if process.daemon is None else process.daemon._role
