@@ -168,6 +168,7 @@ class Cluster:
     async def close(self) -> None:
         self.begin_anew()
         self.caller.running_loop()
+        self.pool.closed = True  # before the first wait, so that nothing joins `on_close` later
         for stop in list(self.on_close):
             stop()
         await self.router.close()

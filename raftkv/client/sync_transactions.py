@@ -106,6 +106,10 @@ class SyncTransaction:
 
         The servers check this atomically with the commit, so a holder that was paused can't write after its successor.
         """
+        from raftkv.client.sync_watch import SyncKeptKey
+
+        if not isinstance(held, SyncKeptKey):
+            raise TypeError(f"guard needs a lock or kept key of this blocking client, not {type(held).__name__}")
         held.check()
         self._txn.guard(held._kept)
 

@@ -330,6 +330,10 @@ class Transaction:
 
         The servers check this atomically with the commit, so a holder that was paused can't write after its successor.
         """
+        from raftkv.client.recipes.kept_key import KeptKey
+
+        if not isinstance(held, KeptKey):
+            raise TypeError(f"guard needs a lock or kept key of this asyncio client, not {type(held).__name__}")
         self._check_open()
         if held._store._cluster is not self._cluster:
             raise BadRequest("the lock belongs to another client; begin the transaction with the client that holds it")

@@ -5,11 +5,14 @@ import asyncio
 import pytest
 
 from raftkv.client.attempts import OPTIMISTIC_MAX
+from raftkv.client.kv import RaftKV
+from raftkv.client.sync import SyncRaftKV
 from raftkv.client.transactions import TxnPhase
-from raftkv.protocol.errors import BadRequest, LockLost
+from raftkv.protocol.errors import BadRequest, LockLost, Unavailable
 from raftkv.sim.cluster import shards_of
 from tests.client.contention import increment
 from tests.client.lock_rig import TTL_S, Holder, replicated, rig, spy  # noqa: F401
+from tests.nobody import NOBODY
 from tests.virtual import now
 
 # ruff: noqa: F811
@@ -206,3 +209,30 @@ def test_concurrent_commits_neither_conflict_nor_starve_renewals(rig, groups):
     rig.finish_all(tasks, 1)
     assert [rig.value(key) for key in keys] == [task.result for task in tasks]
     holder.release()
+
+
+def test_a_guard_must_be_a_lock_of_the_same_kind_of_client():
+    with SyncRaftKV([NOBODY]) as blocking:
+        for kv, other in ((blocking, RaftKV([NOBODY])), (RaftKV([NOBODY]), blocking)):
+            for held in (other.lock("name"), "name"):
+                with pytest.raises(TypeError, match=f"client, not {type(held).__name__}$"):
+                    kv.transaction().guard(held)
+
+
+@pytest.mark.parametrize("kind", ["watch", "lock"])
+def test_a_client_that_begins_to_close_ends_the_start_of_a_watch_or_lock(rig, kind):
+    clerk = rig.holder().clerk
+    starting = getattr(clerk.kv, kind)("another")
+    owner, name = (starting, "_acquire") if kind == "lock" else (starting._polls, "locate")
+    last_request, closing = getattr(owner, name), []
+
+    async def then_close(*args):
+        result = await last_request(*args)
+        clerk.kv._cluster.router._freshening = asyncio.ensure_future(asyncio.sleep(1))  # `close` waits for it
+        closing.append(asyncio.ensure_future(clerk.kv.close()))
+        await asyncio.sleep(0)
+        return result
+
+    setattr(owner, name, then_close)
+    with pytest.raises(Unavailable, match="the client was closed"):
+        clerk.do(starting.__aenter__())

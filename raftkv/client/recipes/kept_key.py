@@ -121,6 +121,8 @@ class KeptKey:
             if self._version or self._is_unsure:
                 await self._release(min(UNDO_S, self.ttl_s))
             raise
+        if self._store._cluster.pool.closed:
+            raise Unavailable(f"{self._name}: the client was closed")
         loop = asyncio.get_running_loop()
         self._ended = loop.create_future()
         self._store._cluster.on_close[self._client_closed] = None

@@ -120,6 +120,7 @@ class Watch:
         self._progress_s = -math.inf
         self._error: BaseException | None = None
         self._ended: asyncio.Future[None] | None = None
+        self._is_closed_early = False
 
     @property
     def token(self) -> str:
@@ -144,6 +145,8 @@ class Watch:
         self._cluster.on_close[self._client_closed] = None
         self._begin(cursors, reason, lists=bool(reason) or (self._initial and self._resumed is None))
         self._delivered = Event(self._scope, self._resumable)
+        if self._is_closed_early:
+            await self.close()
         return self
 
     async def __aexit__(
@@ -255,7 +258,9 @@ class Watch:
         self._end(self._polls.call().unavailable("the client was closed"))
 
     def _end(self, error: BaseException | None) -> None:
-        if self._ended is not None and not self._ended.done():
+        if self._ended is None:
+            self._is_closed_early = True
+        elif not self._ended.done():
             self._error = error
             self._ended.set_result(None)
             self._wake_readers()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from raftkv.backup.requests import BackupClient
@@ -317,3 +319,12 @@ def test_watches_of_one_client_share_their_polls_and_stay_independent() -> None:
 
         assert clerk.do(read(idle)) == written
         assert first.changes == written[:2]
+
+
+def test_a_watch_that_is_closed_while_it_starts_ends():
+    async def scenario(watch):
+        await asyncio.gather(watch.__aenter__(), watch.close())
+        return await anext(watch, None)
+
+    with WatchRig() as rig:
+        assert rig.admin.do(scenario(rig.admin.kv.watch(initial=True))) is None
