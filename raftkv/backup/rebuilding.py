@@ -3,15 +3,17 @@
 A small collection takes one transaction. A large one takes several, and has a *marker* until the last: another key in
 the same shard, which each of them writes too. The two keys have the same version unless a client has changed one. So a
 repeated restore recognizes an incomplete collection, and knows whether starting over would discard a client's writes.
+
+A full restore gives all keys the same version. So the marker's value begins with a version that only such a restore
+exceeds, after which the collection counts as changed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Iterator
-from functools import partial
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 from zlib import crc32
 
 import msgpack
@@ -25,6 +27,7 @@ from raftkv.machines.collections.copying import operations_adding
 from raftkv.machines.collections.editor import ABSENT, Editor, digest_of
 from raftkv.machines.collections.operations import Operation, encode_operations
 from raftkv.machines.collections.pages import Budget
+from raftkv.machines.losses import revision_after
 from raftkv.machines.records import Item, item_to_wire
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, Conflict
@@ -38,10 +41,34 @@ restore looks for a marker only if it needs one itself."""
 REBUILT_AT_ONCE = 8
 MARKER = b":restore-incomplete:"
 _SUFFIX_BYTES_MAX = 64
+_AHEAD_MS = 24 * 3_600_000
+"""Far less than a full restore adds to the cluster time (`restoring.GAP_MS`)."""
 
 
 class _Changed(Exception):
     """A client has changed an incomplete collection."""
+
+
+class _Step(NamedTuple):
+    """The `elements` that one transaction adds. Each is a chunk, as `Chunks` describes."""
+
+    saved: SavedCollection
+    elements: list[list[Any]]
+    is_first: bool
+    is_last: bool
+
+    def as_write(self) -> Item:
+        """All elements are new, so the replies are those that an empty collection gives, except for a list's length."""
+        operations: list[Operation] = [[op.DELETE]] if self.is_first else []
+        operations += operations_adding(self.saved.root.kind, list(itertools.chain.from_iterable(self.elements)))
+        if self.is_last and self.saved.left_ms:
+            operations.append([op.EXPIRE, self.saved.left_ms])
+        for operation in operations:
+            if operation[0] == op.LIST_PUSH:
+                operation[1] |= op.QUIET
+        editor, budget = Editor(ABSENT, b"", lambda *_: b""), Budget()
+        replies = [editor.apply(operation, budget) for operation in operations]
+        return Item(encode_operations(operations), 0, 0, digest_of(replies))
 
 
 class Rebuilder:
@@ -59,16 +86,13 @@ class Rebuilder:
 
     async def rebuild(self, saved: SavedCollection) -> bool | None:
         """Return whether the collection was restored; None if it stays incomplete because a client has changed it."""
-        key, marker = saved.key, b""
-        token = self._kv._cluster.rng.randbytes(8).hex().encode()
+        key, marker, token = saved.key, b"", b""
         async with self._slots:
             try:
-                for number, (operations, is_last) in enumerate(_steps(saved)):
-                    if not marker and not is_last:
-                        marker = marker_of(key, await self._kv.shard_count())
-                    item = _as_write(operations)
-                    await self._throttle.wait(len(key) + len(item.value))
-                    if not await self._transact(partial(self._step, key, marker, token, item, not number, is_last)):
+                for step in _steps(saved):
+                    if step.is_first and not step.is_last:
+                        marker, token = marker_of(key, await self._kv.shard_count()), await self._new_token()
+                    if not await self._commit(step, marker, token):
                         self._incomplete.discard(key)
                         return False
             except _Changed:
@@ -77,34 +101,50 @@ class Rebuilder:
         self._incomplete.discard(key)
         return True
 
-    async def _step(
-        self, key: bytes, marker: bytes, token: bytes, item: Item, is_first: bool, is_last: bool, txn: Transaction
-    ) -> bool:
-        """Write `item`, or return False if the key is to stay. `token` tells this restore from a concurrent one."""
-        if not (is_first and self._overwrite):
-            found = await txn._get(key)
-            mark = await txn._get(marker) if marker else None
-            if is_first and found is not None and mark is None:
-                return False
-            is_untouched = found is not None and mark is not None and found.version == mark.version
-            if not ((is_untouched or found is None) if is_first else (is_untouched and mark and mark.value == token)):
-                raise _Changed
-        txn._write(key, item_to_wire(item))
-        if marker:
-            self._incomplete.add(key)
-            await (txn.delete(marker) if is_last else txn.put(marker, token))
-        return True
+    async def _new_token(self) -> bytes:
+        """Return a marker's value. Its random part tells this restore from a concurrent one."""
+        cluster = self._kv._cluster
+        await cluster.router.renew_map_time(cluster.call("cluster time"))
+        return b"%020d-%016x" % (revision_after(cluster.router.map_time_ms + _AHEAD_MS), cluster.rng.getrandbits(64))
 
-    async def _transact(self, body: Callable[[Transaction], Awaitable[bool]]) -> bool:
-        """Like `RaftKV.run_transaction`, but `get` accepts collections."""
-        attempts = self._kv.attempts()
+    async def _commit(self, step: _Step, marker: bytes, token: bytes) -> bool:
+        """Run the step's transaction, or return False if the key is to stay.
+
+        A group also reports a conflict if the stored pages that a step touches exceed its work limit, which happens in
+        a sorted set with large members. So a step is halved after a conflict. The first touches no stored page.
+        """
+        key, item, attempts = step.saved.key, step.as_write(), self._kv.attempts()
+        await self._throttle.wait(len(key) + len(item.value))
         while True:
             txn = Transaction(self._kv._cluster, self._kv._read, flags=TYPED)
             try:
                 async with txn:
-                    return await body(txn)
+                    if not await self._may_write(txn, step, marker, token):
+                        return False
+                    txn._write(key, item_to_wire(item))
+                    if marker:
+                        self._incomplete.add(key)
+                        await (txn.delete(marker) if step.is_last else txn.put(marker, token))
+                    return True
             except (Conflict, Aborted) as error:
                 await attempts.failed(txn, error)
+            if not step.is_first and (half := len(step.elements) // 2):
+                await self._commit(step._replace(elements=step.elements[:half], is_last=False), marker, token)
+                return await self._commit(step._replace(elements=step.elements[half:]), marker, token)
+
+    async def _may_write(self, txn: Transaction, step: _Step, marker: bytes, token: bytes) -> bool:
+        """Return False if the key is to stay. Raise _Changed."""
+        if step.is_first and self._overwrite:
+            return True
+        found = await txn._get(step.saved.key)
+        mark = await txn._get(marker) if marker else None
+        if step.is_first and (found is None or mark is None):
+            return found is None
+        if found is None or mark is None or found.version != mark.version:
+            raise _Changed
+        if b"%020d" % mark.version > mark.value if step.is_first else mark.value != token:
+            raise _Changed
+        return True
 
 
 def marker_of(key: bytes, shards: int) -> bytes:
@@ -114,31 +154,20 @@ def marker_of(key: bytes, shards: int) -> bytes:
     return next(name for number in itertools.count() if shard_of(name := b"%s%d" % (stem, number), shards) == shard)
 
 
-def _steps(saved: SavedCollection) -> Iterator[tuple[list[Operation], bool]]:
-    """Yield the operations of each transaction, and whether it is the last. Only that one lets the key expire."""
+def _steps(saved: SavedCollection) -> Iterator[_Step]:
     kind = saved.root.kind
     width = 2 if kind in (op.HASH, op.SORTED_SET) else 1
-    head: list[Operation] = [[op.DELETE]]
-    elements: list[Any] = []
+    is_first = True
+    elements: list[list[Any]] = []
     size_bytes = arguments = 0
     pack = msgpack.Packer().pack
     for chunk in saved.chunks():
         for at in range(0, len(chunk), width):
             if size_bytes >= STEP_BYTES or arguments >= STEP_ARGUMENTS:
-                yield head + operations_adding(kind, elements), False
-                head, elements, size_bytes, arguments = [], [], 0, 0
+                yield _Step(saved, elements, is_first, False)
+                is_first, elements, size_bytes, arguments = False, [], 0, 0
             element = chunk[at : at + width]
-            elements += element
+            elements.append(element)
             size_bytes += len(pack(element))
             arguments += 4 + len(element[0][1] or ()) if kind == op.STREAM else width
-    yield head + operations_adding(kind, elements) + [[op.EXPIRE, saved.left_ms]] * bool(saved.left_ms), True
-
-
-def _as_write(operations: list[Operation]) -> Item:
-    """All elements are new, so the replies are those that an empty collection gives, except for a list's length."""
-    for operation in operations:
-        if operation[0] == op.LIST_PUSH:
-            operation[1] |= op.QUIET
-    editor, budget = Editor(ABSENT, b"", lambda *_: b""), Budget()
-    replies = [editor.apply(operation, budget) for operation in operations]
-    return Item(encode_operations(operations), 0, 0, digest_of(replies))
+    yield _Step(saved, elements, is_first, True)

@@ -10,11 +10,13 @@ import pytest
 from raftkv.backup import rebuilding
 from raftkv.backup.at_rest import SavedCollection
 from raftkv.backup.rebuilding import MARKER, marker_of
-from raftkv.backup.restoring import bring_back
+from raftkv.backup.requests import BackupClient
+from raftkv.backup.restoring import GAP_MS, Restoring, bring_back, wait_until_open
 from raftkv.backup.throttle import Throttle
 from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
 from raftkv.machines.collections import operations as op
+from raftkv.machines.commands import PUT
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.acceptance.kv_rig import Rig
@@ -160,3 +162,42 @@ def test_each_key_has_its_own_marker_in_its_shard() -> None:
     markers = [marker_of(key, 64) for key in keys]
     assert [shard_of(marker, 64) for marker in markers] == [shard_of(key, 64) for key in keys]
     assert len(set(markers)) == len(keys) and max(map(len, markers)) <= KEY_BYTES_MAX
+
+
+def test_a_full_restore_does_not_hide_a_write_to_an_incomplete_collection():
+    saved, _ = backed_up(op.LIST, *filling(op.LIST, 40))
+
+    async def scenario(kv):
+        assert await restore(kv, saved, Meddling(interrupt)) == "interrupted"
+        [(marker, mark)] = [pair async for pair in kv.scan()]
+        later = Source()
+        later.operate(KEY, [op.LIST_PUSH, 0, *(await elements(kv))[0], b"acknowledged"])
+        later.replica.run(later.client.command(PUT, marker, mark.value, None))
+        await kv.delete_prefix(KEY)
+        async with BackupClient(kv._cluster.addresses, rng=kv._cluster.rng) as client:
+            full = await Restoring.begin(client, bytes(16), (await client.standing()).map_time_ms + GAP_MS)
+            await full.fill(later.contents().pairs(), Throttle(), lambda _: None)
+            await full.complete()
+            await wait_until_open(client)
+        assert await restore(kv, saved) == "incomplete"
+        assert (await elements(kv))[0][-1] == b"acknowledged"
+
+    simulate(scenario)
+
+
+@pytest.mark.long
+def test_a_step_that_touches_too_many_pages_is_split(monkeypatch):
+    """The small members come last, and belong between the large ones in the table of members."""
+    monkeypatch.undo()
+    source = Source()
+    members = [bytes([number]) * 1_000_000 for number in range(40)] + [b"%d" % number for number in range(1_000)]
+    for score, member in enumerate(members):
+        source.operate(KEY, [op.SORTED_ADD, 0, float(score), member])
+    source.operate(KEY, [op.EXPIRE, 500_000])
+
+    async def scenario(kv):
+        assert (await restore(kv, source.saved(KEY)), await kv.count()) == ("stored", 1)
+        assert (await Collections(kv).query(KEY, [[op.LENGTH, op.SORTED_SET]]))[1] == [len(members)]
+        assert (await Collections(kv).traced(KEY)).ttl_ms
+
+    simulate(scenario)
