@@ -17,6 +17,7 @@ From arguments to an exit code:
     results, forms, printers
                    result types, output formats, and writing to standard output
     exit_codes     maps an error to an exit code and a one-line message
+    denials        makes a denial name the permission that the whole command needs
 
 Other commands of `raftkv`:
 

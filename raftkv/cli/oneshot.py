@@ -69,8 +69,11 @@ def complaint(session: Session, call: Call | None, error: Exception) -> str:
 
     `call` is None if the error is about a line that is no command.
     """
+    from raftkv.cli.denials import for_command
+
     command = "" if call is None else call.command.name
-    text = describe(error, controllers=session.settings.controllers, command=command)
+    reported = error if call is None else for_command(call, error)
+    text = describe(reported, controllers=session.settings.controllers, command=command)
     return text if call is None or text.startswith(command) else f"{call}: {text}"
 
 

@@ -61,7 +61,13 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Login]:
         assert not has_refused(source)
         for login in (app, user(source, "watcher", "monitor")):
             ran = run(source, f"backup {folder}/refused", login, code=1)
-            assert "permission denied" in ran.err and "attempts" not in ran.err
+            assert "no backup permission" in ran.err and "attempts" not in ran.err
+        (folder / "denied.tsv").write_text("a:{t}1\tv\na:{t}2\tv\nb:{t}\tv\nc:{t}\tv\n")
+        for login in (app, user(source, "reader", "read")):
+            run(source, f"allow {login['user']} write a:")
+            ran = run(source, f"import {folder}/denied.tsv", login, code=1, program="kv")
+            assert "line 3: permission denied" in ran.err and "no write permission on 'b:{t}'" in ran.err
+        assert "no admin permission;" in run(source, f"restore {folder}/backups", app, code=1).err
         wait_until(lambda: has_refused(source))
     return folder / "backups", app
 

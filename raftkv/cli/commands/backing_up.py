@@ -26,6 +26,7 @@ from raftkv.backup.throttle import Throttle
 from raftkv.cli.command_table import Call
 from raftkv.cli.commands.backups import BACKUP_BYTES_PER_S
 from raftkv.cli.commands.progress import progress
+from raftkv.cli.denials import for_command
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.printers import note
 from raftkv.cli.results import Done, Nothing, Result, count
@@ -180,7 +181,9 @@ def explained(session: Session, call: Call, where: str) -> Iterator[Stand]:
         if isinstance(error, OutcomeUnknown):  # all of it may be repeated
             text, code = f"no response to the {error.request}", ExitCode.UNAVAILABLE
         elif isinstance(error, RaftKVError):
-            text = describe(error, controllers=session.settings.controllers, command=call.command.name)
+            text = describe(
+                for_command(call, error), controllers=session.settings.controllers, command=call.command.name
+            )
         elif isinstance(error, OSError) and error.strerror:
             text = os_error_text(error, where)
         raise LocalFailure(f"{call}: {'; '.join(filter(None, (text, standing)))}", code) from None

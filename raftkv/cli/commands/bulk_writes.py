@@ -11,7 +11,7 @@ from raftkv.client.batches import BatchWriter
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import operations_adding
-from raftkv.protocol.errors import BadRequest, TooLarge
+from raftkv.protocol.errors import BadRequest, Denied, TooLarge, show
 from raftkv.protocol.limits import NUMBER_MAX
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ class BulkWrites(BatchWriter[Record]):
     """Stores records. So far there were `new` keys, and `replaced` values. The first `lines` lines are skipped."""
 
     def __init__(self, client: KvClient, collections: Collections, shards: int, lines: int) -> None:
-        super().__init__(self._store_records, shards)
+        super().__init__(self._store_batch, shards)
         self.new = self.replaced = 0
         self.collections = collections
         self._client = client
@@ -43,9 +43,17 @@ class BulkWrites(BatchWriter[Record]):
         """The number of the line at which storing has failed."""
         return self._refused.get(self.first_record.line, self.first_record.line)
 
+    async def _store_batch(self, records: list[Record]) -> None:
+        try:
+            await self._store_records(records)
+        except Denied as error:  # of a request with many keys, of which it names one
+            named = (record.line for record in records if f" on {show(record.key)}" in error.reason)
+            self._refused.setdefault(records[0].line, next(named, records[0].line))
+            raise
+
     async def _store_records(self, records: list[Record]) -> None:
         begun = [record.key for record in records if not record.is_continuation]
-        there = await self._client.existing(set(begun))
+        there = await self._client.existing(begun)
         strings = [record for record in records if record.part is None]
         parts: dict[bytes, list[Record]] = {}
         for record in records:

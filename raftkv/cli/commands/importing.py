@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_choice, parse_count
 from raftkv.cli.commands.bulk_writes import BulkWrites
 from raftkv.cli.commands.progress import Show, progress
+from raftkv.cli.denials import for_command
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.files.encodings import check_encoding
 from raftkv.cli.files.json_collections import summary_of
@@ -215,7 +216,7 @@ def _failure(session: Session, call: Call, run: Import, error: Exception) -> Loc
         )
     if isinstance(error, Unreadable | OSError):
         return _unreadable(call, error, _go_on(run))
-    text = describe(error, controllers=session.settings.controllers)
+    text = describe(for_command(call, error), controllers=session.settings.controllers)
     return LocalFailure(f"{call}: line {run.writes.failed_line}: {text}; {_go_on(run)}", exit_code_of(error))
 
 

@@ -20,6 +20,7 @@ from raftkv.cli.command_table import (
 )
 from raftkv.cli.commands.exporting import expiry_in_files
 from raftkv.cli.commands.progress import progress
+from raftkv.cli.denials import for_command
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, readable
 from raftkv.cli.forms import KEYS, LINES, PAIRS, one_line_of
@@ -144,7 +145,7 @@ async def delete_prefix(session: Session, call: Call) -> Result:
             raise
         except RaftKVError as failure:
             error = failure.__cause__ or failure  # the exit code says why it stopped, the text that a part is done
-            text = describe(error, controllers=session.settings.controllers)
+            text = describe(for_command(call, error), controllers=session.settings.controllers)
             if isinstance(error, CommitUnknown):  # its advice is not to repeat the transaction, which is safe here
                 text = error.problem
             is_refused = isinstance(error, Denied | NotAuthenticated) and not deleted

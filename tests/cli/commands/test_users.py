@@ -288,6 +288,19 @@ def test_a_refused_client_is_told_so_at_once(cluster: Simulated) -> None:
             assert (ran.code, ran.out) == (1, "") and text in ran.err, (line, ran)
 
 
+def test_a_refusal_names_the_permission_that_the_command_needs(cluster, tmp_path):
+    app = cluster.user("app", "write a:")
+    for program, permission, lines in (
+        ("ctl", "monitor", NEED_MONITOR),
+        ("ctl", "admin", (*NEED_ADMIN, "upgrade")),
+        ("ctl", "backup", [f"backup {tmp_path}/backup"]),
+        ("kv", "read", ["get b", "export b"]),
+        ("kv", "write", ["put b 1 --keep-ttl", "delete --prefix b --yes"]),
+    ):
+        for line in lines:
+            assert f"has no {permission} permission" in cluster.ctl(line, app, program=program).err, line
+
+
 def test_commands_need_only_their_permission(cluster: Simulated, tmp_path: Path) -> None:
     app, watcher, me = cluster.user("app", "write a:"), cluster.user("mon", "monitor"), cluster.user("me", "admin")
     for line in (

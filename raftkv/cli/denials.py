@@ -1,0 +1,28 @@
+"""Makes a denial name the permission that the whole command needs.
+
+A server names the permission of one request, and many commands read before they write. A user who was granted only
+that permission would be denied again. The stronger permission includes the weaker, so the user lacks both.
+"""
+
+from __future__ import annotations
+
+import re
+
+from raftkv.cli.command_table import Call
+from raftkv.protocol.errors import Denied
+
+_WEAKER = re.compile(r"(.*?' has no )(read|monitor) permission(.*)")
+
+
+def for_command(call: Call, error: BaseException) -> BaseException:
+    """Return the error to report for `call`."""
+    match = _WEAKER.fullmatch(error.reason) if isinstance(error, Denied) else None
+    name = call.command.name
+    writes = call.command.writes or name in ("Backup", "Delete", "Keep")  # the preview of Delete only reads
+    if match is None or not writes or name == "Commit" or call.options.get("dry_run"):
+        return error
+    user, weaker, where = match.groups()
+    if name == "Restore" and not call.options.keys() & {"only", "shards"}:
+        return Denied(f"{user}admin permission")
+    needed = "write" if weaker == "read" else "backup" if name == "Backup" else "admin"
+    return Denied(f"{user}{needed} permission{where}")
