@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgpack
 
 from raftkv.client.cluster import bad_reply
-from raftkv.client.values import Collection, Value, decode_value, expiring
+from raftkv.client.values import Collection, Value, as_key, decode_value, expiring
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import Chunks
 from raftkv.machines.collections.editor import digest_of
@@ -88,6 +88,7 @@ class Collections:
 
     async def get(self, key: bytes, txn: Transaction | None = None) -> Value | None:
         """Like `RaftKV.get` or `txn.get`, but return a `Collection` instead of raising WrongType."""
+        key = as_key(key)
         if txn is not None:
             return await txn._get(key)
         found: Value | None = (await self._read("get", key, ReadOp.GET, [], decode_value, TYPED))[0]
@@ -136,6 +137,7 @@ class Collections:
         latest = latest if isinstance(latest, Collection) and latest.kind == kind else found
         current = Collection(b"", version)
         current.kind, current.ttl_s, current.expires_ms = kind, latest.ttl_s, latest.expires_ms
+        current._read_s = latest._read_s
 
         async def all_chunks(reply: Any, count: int) -> AsyncGenerator[list[Any], None]:
             left = length * (2 if kind in (op.HASH, op.SORTED_SET) else 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable
 from typing import Any, NamedTuple, TypeVar, overload
 
@@ -42,13 +43,15 @@ class ExpiringValue(Value):
 
     ttl_s: float | None = None
     expires_ms: int | None = None
+    _read_s = 0.0
+    """The Unix time from which `ttl_s` counts. An export may print the value much later."""
 
     def __new__(
         cls, value: bytes, version: int, ttl_s: float | None = None, expires_ms: int | None = None
     ) -> ExpiringValue:
         """Require `value` and `version` only: `copy` and `pickle` pass no more, and set the other two afterwards."""
         made = super().__new__(cls, value, version)
-        made.ttl_s, made.expires_ms = ttl_s, expires_ms
+        made.ttl_s, made.expires_ms, made._read_s = ttl_s, expires_ms, time.time()
         return made
 
 
@@ -57,6 +60,7 @@ class Collection(Value):
 
     ttl_s: float | None = None
     expires_ms: int | None = None
+    _read_s = 0.0
     kind = 0
 
     @property
@@ -183,6 +187,7 @@ def decode_value(body: Any, of: str = "a get") -> tuple[Value | None, int]:
                 return ExpiringValue(value, version, expiry[0] / 1000, expiry[1]), version
             found = Collection(value, version)
             found.ttl_s, found.expires_ms, found.kind = expiry[0] / 1000 or None, expiry[1] or None, expiry[2]
+            found._read_s = time.time()
             return found, version
     raise bad_reply(of)
 

@@ -151,7 +151,7 @@ async def _spool(client: Collections, key: bytes, found: Value | None, spool: IO
 
 def expiry_in_files(found: VersionedValue) -> int | None:
     """Return when a value expires, as files have it: in Unix time, by this machine's clock."""
-    return None if found.ttl_s is None else round((time.time() + found.ttl_s) * 1000)
+    return None if found.ttl_s is None else round((getattr(found, "_read_s", time.time()) + found.ttl_s) * 1000)
 
 
 def _is_file(stream: TextIO | None) -> bool:

@@ -122,8 +122,10 @@ async def delete(session: Session, call: Call) -> Result:
     if len(call.words) == 1:
         return Done({"existed": await client.delete(call.words[0])})
     from raftkv.client.tasks import gather_ordered
+    from raftkv.client.values import as_keys
 
-    return Done({"deleted": sum(await gather_ordered((client.delete(key) for key in call.words), KEYS_AT_ONCE))})
+    keys = as_keys(call.words)  # a key that is too large must be refused before any other is deleted
+    return Done({"deleted": sum(await gather_ordered((client.delete(key) for key in keys), KEYS_AT_ONCE))})
 
 
 async def cas(session: Session, call: Call) -> Result:

@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import time
+from contextlib import aclosing
 from io import BytesIO
 from math import inf
 from pathlib import Path
@@ -9,15 +11,17 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv.cli.command_table import Call
 from raftkv.cli.commands import exporting
 from raftkv.cli.files import pair_file
+from raftkv.cli.files.json_pairs import EXPIRES
 from raftkv.cli.printers import Printer
 from raftkv.cli.programs import command_table
 from raftkv.cli.session import Session, Settings
 from raftkv.client import collections
 from raftkv.client.collections import Collections
 from raftkv.protocol.errors import TooLarge
-from raftkv.protocol.limits import VALUE_BYTES_MAX
+from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.cli.clusters import run
 from tests.cli.commands.test_importing import one
 from tests.client.test_collections import other  # noqa: F401
@@ -210,3 +214,30 @@ def test_a_collection_that_keeps_changing(cli, other, monkeypatch):
     assert "--after a " in error
     assert cli("show jobs --all")[0] == 7
     assert cli("show jobs")[0] == 0
+
+
+def test_an_oversized_key_is_refused_before_any_request(cli, small, other):
+    for line in ("show {}", "ttl {}", "exists text {}", "put {} v --keep-ttl", "delete text" + " k" * 200 + " {}"):
+        code, _, error = cli(line.format("k" * (KEY_BYTES_MAX + 1)))
+        assert code == 1 and "the key is larger than the limit" in error, line
+    assert other.exists("text")
+
+
+def test_a_slow_consumer_does_not_extend_exported_ttls(raftkv_cluster, other, monkeypatch):
+    for number in range(exporting.KEYS_AT_ONCE):
+        other.set(number, "v", ex=1_000)
+    other.pipeline().rpush("list", "v").expire("list", 1_000).execute()
+    lines, began_s = [], time.time()
+    monkeypatch.setattr(time, "time", lambda: began_s + 3_600 * len(lines))
+
+    async def export():
+        session = Session(Settings("raftkv-kv", tuple(raftkv_cluster.controllers), HANG_S))
+        call = Call(exporting.EXPORT, (), {"format": "jsonl"})
+        async with aclosing((await exporting.export(session, call)).lines) as exported:
+            async for line in exported:
+                lines.append(json.loads(line))
+        await session.close()
+
+    asyncio.run(export())
+    assert len(lines) == exporting.KEYS_AT_ONCE + 1
+    assert max(line[EXPIRES] / 1000 for line in lines) < began_s + 1_001
