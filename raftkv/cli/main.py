@@ -46,13 +46,14 @@ def _run(program: str, arguments: Sequence[str]) -> None:
     if program == "raftkv":
         status = _run_click(arguments)
     else:
+        sent_with = None
         if program == "raftkv-kv":
             from raftkv.cli import quick
 
-            quick.try_first(arguments)  # ends the process if it succeeds
+            sent_with = quick.try_first(arguments)  # ends the process if it succeeds
         from raftkv.cli.programs import main
 
-        status = main(program, arguments)
+        status = main(program, arguments, sent_with)
     interrupts.ignore()
     sys.exit(status)
 

@@ -11,6 +11,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import Any
 
 from raftkv.cli import config_file, interrupts
 from raftkv.cli.calls import with_values
@@ -162,13 +163,13 @@ def _commands_of_the_other(program: str) -> Mapping[str, str]:
     return dict.fromkeys(command_table(other).by_name, other)
 
 
-def main(program: str, arguments: Sequence[str]) -> int:
-    """Run the program, and return its exit status."""
+def main(program: str, arguments: Sequence[str], sent_with: Mapping[str, Any] | None = None) -> int:
+    """Run the program, and return its exit status. `sent_with` is the result of `quick.try_first`."""
     if sys.stdout is None:
         note(f"{program}: standard output is closed; redirect it to /dev/null to discard the output")
         return ExitCode.REFUSED
     try:
-        return int(_run(program, arguments, os.environ))
+        return int(_resume(program, arguments, sent_with) if sent_with else _run(program, arguments, os.environ))
     except UsageError as error:
         note(f"{program}: {error}")
         return ExitCode.USAGE
@@ -187,6 +188,15 @@ def main(program: str, arguments: Sequence[str]) -> int:
         return ExitCode.REFUSED
     finally:
         settle_stdout()
+
+
+def _resume(program: str, arguments: Sequence[str], sent_with: Mapping[str, Any]) -> int:
+    """Finish a command whose first attempt was sent. Read no file again: an error there would hide the outcome."""
+    call = parse(command_table(program), [Word(os.fsencode(each)) for each in arguments], environment={}).call()
+    settings = Settings(program, sent_with["controllers"], sent_with["timeout"], sent_with["output"])
+    user, secret = sent_with["login"] or (None, b"")
+    session = Session(settings, SdkConnector(sent_with["ssl"], user=user, password=secret.decode() or None))
+    return interrupts.run(run_one(session, Printer(settings.output, sys.stdout.buffer), call), session.interrupt)
 
 
 def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str]) -> int:

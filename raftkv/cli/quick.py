@@ -47,12 +47,15 @@ TIMEOUT_S_MIN = 1.0
 REFUSED, NOT_FOUND, OUTCOME_UNKNOWN = 1, 4, 6
 
 
-def try_first(arguments: Sequence[str]) -> None:
-    """Run the command and exit, if it is simple and succeeds at once. Else return, and leave the attempt to the SDK."""
+def try_first(arguments: Sequence[str]) -> dict[str, Any] | None:
+    """Run the command and exit, if it is simple and succeeds at once. Else leave the attempt to the SDK.
+
+    If a request was sent, return its settings. A retry must use them, because their files may have changed since.
+    """
     try:
         name, key, args, settings = _parse(arguments)
     except Exception:  # the general path reports it
-        return
+        return None
     from raftkv.client.direct import FirstAttempt
 
     first, started = FirstAttempt(name, key), monotonic()
@@ -67,7 +70,7 @@ def try_first(arguments: Sequence[str]) -> None:
     if body is not None and not deferral.is_pending:
         if name == "get":
             interrupts.end_at_once()  # printing a large value may block
-        output = _output(name, key, body, settings.get("output") or ("table" if sys.stdout.isatty() else "plain"))
+        output = _output(name, key, body, settings["output"])
         if output is not None:
             deferral.is_printing = True
             _print_and_exit(output, NOT_FOUND if name == "get" and body[0] is None else 0, is_write=name != "get")
@@ -76,6 +79,7 @@ def try_first(arguments: Sequence[str]) -> None:
     from raftkv.client.calls import resume
 
     resume(first)
+    return settings if first.address else None
 
 
 def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, Any]]:
@@ -113,6 +117,7 @@ def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, A
     settings["controllers"] = settings.get("controllers") or known.local_controllers()
     if not settings["controllers"] or settings["timeout"] < TIMEOUT_S_MIN or sys.stdout is None:
         raise ValueError("no cluster, no time, or no output")
+    settings.setdefault("output", "table" if sys.stdout.isatty() else "plain")
     access = Access(settings["controllers"], [given], [variables, file])
     settings["ssl"], settings["login"] = _tls(*access.tls), _login(access)
     return name, key, [*args, *values, None] if name == "put" else [*args, *values], settings

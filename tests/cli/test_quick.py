@@ -427,6 +427,18 @@ def test_the_general_path_retries_the_same_command(served: Served, rule: Any) ->
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("changed", ["broken", f'controllers = "{NOBODY}"\nuser = "other"'])
+def test_a_retry_uses_the_settings_of_the_first_attempt(served, tmp_path, changed):
+    cluster, path = served.cluster, tmp_path / "config.toml"
+    path.write_text(f'controllers = {json.dumps(cluster.addresses)}\noutput = "json"')
+    once = first(1, lambda asked: path.write_text(changed) and apply_and_reset(asked))
+    for gid in cluster.gids:
+        cluster.groups[gid][0].rules.append(once)
+    code, out, err = kv(served, "append", "k", "v", RAFTKV_CONFIG=str(path), RAFTKV_CONTROLLERS="")
+    assert (code, err, cluster.data[b"k"][0]) == (0, "", b"v") and json.loads(out)["ok"]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     "shard_map",
     [[0, [0], []], [1, [], []], [1, [1], [[1, []]]], [1, [1], [[1, [7]]]], [1, [1], [[1, [NOBODY]]]], "nonsense"],
