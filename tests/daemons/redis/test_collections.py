@@ -166,6 +166,16 @@ def test_a_collection_that_is_too_large_to_rename_is_refused_at_once() -> None:
     assert "can't be renamed" in refusal and length == COPIED_MAX + 2
 
 
+@pytest.mark.parametrize("run", [in_event_loop, in_worker])
+def test_a_collection_with_too_many_bytes_to_rename_is_refused(run):
+    kv = Kv()
+    for _ in range(9):
+        kv.operate(KEY, [op.LIST_PUSH, 0, bytes(1_000_000)])
+    call(kv, "RPUSH B kept")
+    (replies,), _, changes = run(kv, [["RENAME A B", "LINDEX B 0"]])
+    assert b"8388608 bytes can't be renamed" in replies and b"kept" in replies and not changes
+
+
 # ---- pages from another node
 
 

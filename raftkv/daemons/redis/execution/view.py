@@ -18,7 +18,7 @@ from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import Chunks, operations_adding
 from raftkv.machines.collections.editor import ABSENT, DAMAGED, IS_DAMAGED, Editor
 from raftkv.machines.collections.operations import OPERATIONS, STRING, Operation
-from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, WORK_BYTES_MAX, Budget
+from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, SENT_BYTES_MAX, WORK_BYTES_MAX, Budget
 from raftkv.machines.records import Found, Item
 from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.errors import BadRequest, TooLarge
@@ -49,6 +49,7 @@ State = tuple[bool, int]
 COPIED_AT_ONCE: Final = 1_000
 COPIED_MAX: Final = WORK_BYTES_MAX // ELEMENT_WORK_BYTES
 """No larger collection fits into the budget of a command that copies it."""
+_NOT_COPIED: Final = "ERR a collection with more than {} {} can't be renamed, moved or copied"
 _EDITED: Final = Item(b"")
 """Stands in `written` for a collection, whose changes are in `collections`."""
 
@@ -239,15 +240,31 @@ class View:
         if kind == STRING:
             self.put(target, self.get(source) or b"", (left_ms or 0, 0))
             return
-        if self.apply(source, [op.LENGTH, kind]) > COPIED_MAX:
-            raise Refusal(f"ERR a collection with more than {COPIED_MAX} elements can't be renamed, moved or copied")
+        operations = self._operations_copying(source, kind)
         self.delete(target)
-        chunks = Chunks(kind)
-        while not chunks.is_done:
-            for operation in operations_adding(kind, chunks.take(self.apply(source, chunks.next_read(COPIED_AT_ONCE)))):
-                self.apply(target, operation)
+        for operation in operations:
+            self.apply(target, operation)
         if left_ms is not None:
             self.expire(target, left_ms)
+
+    def _operations_copying(self, source: bytes, kind: int) -> list[Operation]:
+        """Read a whole collection. Its elements aren't part of the reply, so they get SENT_BYTES_MAX of their own."""
+        if self.apply(source, [op.LENGTH, kind]) > COPIED_MAX:
+            raise Refusal(_NOT_COPIED.format(COPIED_MAX, "elements"))
+        budget, chunks = self.read_budget, Chunks(kind)
+        assert budget is not None
+        operations: list[Operation] = []
+        sent_bytes, budget.sent_bytes = budget.sent_bytes, SENT_BYTES_MAX * (budget.scale - 1)
+        try:
+            while not chunks.is_done:
+                operations += operations_adding(kind, chunks.take(self.apply(source, chunks.next_read(COPIED_AT_ONCE))))
+        except TooLarge:
+            if budget.sent_bytes > SENT_BYTES_MAX * budget.scale:
+                raise Refusal(_NOT_COPIED.format(SENT_BYTES_MAX, "bytes")) from None
+            raise
+        finally:
+            budget.sent_bytes = sent_bytes
+        return operations
 
     def delete(self, key: bytes) -> None:
         self.written[key] = None

@@ -172,7 +172,11 @@ class Runner:
                         due_s = timeout.when()
                         if isinstance(message, Read):
                             timeout.reschedule(None)  # it has a timeout of its own, which spares the worker
-                        await self._serve(run, message, load)
+                        try:
+                            await self._serve(run, message, load)
+                        except RaftKVError as error:
+                            run.error = error.with_traceback(None)
+                            worker.send(None)
                         is_abandoned = run.stalled_at is not None or run.error is not None
                         timeout.reschedule(self._loop.time() + ABANDON_S if is_abandoned else due_s)
                 end = message
@@ -199,20 +203,11 @@ class Runner:
                     run.stalled_at = message
                     run.worker.send(None)
                     return
-                except RaftKVError as error:
-                    run.error = error.with_traceback(None)
-                    run.worker.send(None)
-                    return
                 run.found |= more
                 run.count_read(more)
                 run.worker.send(more)
             case ReadPages(key, version, numbers):
-                try:
-                    pages = await self._read_pages(key, version, numbers)
-                except RaftKVError as error:
-                    run.error = error.with_traceback(None)
-                    run.worker.send(None)
-                    return
+                pages = await self._read_pages(key, version, numbers)
                 run.count_bytes(sum(map(len, pages.values())))
                 run.worker.send(pages)
             case Claim(keys):
