@@ -21,7 +21,7 @@ from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import decode_commands
-from raftkv.machines.rows import CONFIG_NUM_KEY, MAP_TIME_KEY, RECORD_PREFIX, prefix_end, unpack_u64
+from raftkv.machines.rows import CONFIG_NUM_KEY, MAP_TIME_KEY, RECORD_PREFIX, config_key, prefix_end, unpack_u64
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.losses import NOTHING_LOST, Losses
 from raftkv.raft.entry import Entry, EntryKind
@@ -197,13 +197,21 @@ class Selection:
         if survivor.role == "shardkv":
             lost_in = max(self._lost.get(gid, 0), self.losses.groups.get(gid, 0))
             if lost_in and survivor.config_num <= lost_in:
-                raise Unusable(f"configuration {lost_in} declared group {gid} lost; salvage it separately, if at all")
+                raise Unusable(self._describe_loss(survivor, lost_in))
         elif survivor.role == "coordinator" and survivor.map_time_ms < self.losses.coordinators.get(gid, 0):
             raise Unusable(f"coordinator group {gid} was declared lost")
         # Within one bootstrap, the more up-to-date log has all entries that the other has committed.
         for other in candidates[candidates.index(survivor.candidate) + 1 :] if survivor.is_replayed else ():
             if other.committed_ms > survivor.map_time_ms or other.committed_config > survivor.config_num:
                 raise Unusable(f"it is from before its group was bootstrapped again, in {other.source.path}")
+
+    def _describe_loss(self, lost: Survivor, num: int) -> str:
+        """The controllers also record a loss when the last groups leave. A group drops its data when it applies one."""
+        configs = (each.engine.get(config_key(num)) for each in (lost, *self.survivors))
+        have_left = any(encoded and ShardMap.decode(encoded).given_up_ms for encoded in configs)
+        what = "removed the last group from the cluster" if have_left else f"declared group {lost.gid} lost"
+        result = "salvage it separately, if at all" if lost.config_num < num else "this replica has deleted its data"
+        return f"configuration {num} {what}; {result}"
 
     async def _read_all(self, survivor: Survivor) -> None:
         """Have the engine verify the checksums of all rows that a restore will read."""

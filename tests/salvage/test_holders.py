@@ -136,3 +136,11 @@ def test_selected_shards_are_judged_alone() -> None:
     assert [group.gid for group in findings.manifest.groups] == [2]
     with pytest.raises(BackupError, match="there is no shard 2: the cluster has shards 0-1"):
         salvage(two, shards=[1, 2])
+
+
+def test_the_last_group_to_leave_is_not_called_lost():
+    left = Log(1).then(FIRST, lossy(GIVEN_UP, [1]))
+    with pytest.raises(BackupError, match="removed the last group from the cluster; this replica has deleted its data"):
+        salvage(left)
+    with pytest.raises(BackupError, match="declared group 1 lost; this replica has deleted its data"):
+        salvage(Log(1).then(FIRST, lossy(config(2, 2, 2), [1], [0, 1])))
