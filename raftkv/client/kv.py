@@ -30,6 +30,7 @@ from raftkv.client import writes
 from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks
 from raftkv.client.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.retry import Call
+from raftkv.client.routing import split_by_group
 from raftkv.client.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Pair, Scanner, strings_in
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import (
@@ -544,9 +545,6 @@ class RaftKV:
     ) -> dict[bytes, T]:
         """Return the answer of `op` for each key. `read_one` gets those that a group leaves out of its reply."""
         shard_map = await self._cluster.router.shard_map(self._cluster.call(name, None))
-        by_group: dict[int, list[bytes]] = {}
-        for key in keys:
-            by_group.setdefault(shard_map.owners[shard_of(key, shard_map.shards)], []).append(key)
         found: dict[bytes, T] = {}
 
         async def ask(some: list[bytes]) -> None:
@@ -564,12 +562,8 @@ class RaftKV:
             answers += await gather_ordered((read_one(key) for key in some[len(answers) :]), KEYS_AT_ONCE)
             found.update(zip(some, answers, strict=True))
 
-        requests = (
-            ask(theirs[at : at + KEYS_OF_REQUEST])
-            for _, theirs in sorted(by_group.items())
-            for at in range(0, len(theirs), KEYS_OF_REQUEST)
-        )
-        await gather_ordered(requests, FIRST_PAGES_AT_ONCE)
+        requests = split_by_group(keys, lambda key: shard_map.owners[shard_of(key, shard_map.shards)], KEYS_OF_REQUEST)
+        await gather_ordered((ask(some) for _, some in requests), FIRST_PAGES_AT_ONCE)
         return found
 
     async def _put_chunk(self, bulk: BulkWrite, chunk: list[tuple[bytes, bytes]], ttl_s: float | None) -> None:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.calls import Caller, Route
 from raftkv.client.patience import with_patience
@@ -29,6 +29,8 @@ from raftkv.protocol.errors import (
     WrongGroup,
 )
 from raftkv.protocol.messages import Verb, decode_locations
+
+T = TypeVar("T")
 
 LATEST = -1
 """Stands for the number of the latest configuration."""
@@ -486,6 +488,14 @@ class Router:
             self._freshen_due = self._unanswered_until = loop.time() + MAP_TIME_OLD_S  # go on with the old one
         finally:
             self._freshening = None
+
+
+def split_by_group(items: Iterable[T], gid_of: Callable[[T], int], most: int) -> list[tuple[int, list[T]]]:
+    """Divide keys or shards into requests: (gid, up to `most` items of that group), by ascending gid."""
+    by_group: dict[int, list[T]] = {}
+    for item in items:
+        by_group.setdefault(gid_of(item), []).append(item)
+    return [(gid, own[at : at + most]) for gid, own in sorted(by_group.items()) for at in range(0, len(own), most)]
 
 
 def _all_gone(call: Call, group: Replicas) -> bool:

@@ -13,6 +13,7 @@ from contextlib import aclosing
 from typing import Any, NamedTuple
 
 from raftkv.client.cluster import Cluster, ReadAt, bad_reply
+from raftkv.client.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import Collection, Value, as_key, decode_value
 from raftkv.machines.shard_map import NO_GROUP
@@ -217,15 +218,8 @@ class Scanner:
         """
         cluster, prefix = self._cluster, self._prefix
         owners = (await cluster.router.shard_map(cluster.call("scan", self._named))).owners
-        by_group: dict[int, list[int]] = {}
-        for shard in shards:
-            by_group.setdefault(owners[shard], []).append(shard)
-        requests = [
-            theirs[at : at + PAGES_SHARDS_MAX]
-            for gid, theirs in sorted(by_group.items())
-            for at in range(0, len(theirs), PAGES_SHARDS_MAX)
-            if gid != NO_GROUP
-        ]
+        split = split_by_group(shards, lambda shard: owners[shard], PAGES_SHARDS_MAX)
+        requests = [some for gid, some in split if gid != NO_GROUP]
         bytes_max = min(PAGE_BYTES_MAX, HELD_BYTES_MAX // max(1, len(requests)))
 
         async def ask(some: list[int]) -> dict[int, Page]:

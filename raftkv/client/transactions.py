@@ -28,6 +28,7 @@ from raftkv.client.cluster import ReadAt as ReadAt
 from raftkv.client.commit import Commit
 from raftkv.client.locking import Locks
 from raftkv.client.retry import Call
+from raftkv.client.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import (
     Collection,
@@ -221,13 +222,13 @@ class Transaction:
         self._check_open()
         call = self._call("get", None)
         owners = (await self._cluster.router.shard_map(call)).owners
-        by_group: dict[int, list[bytes]] = {}
+        wanted: list[bytes] = []
         for key in as_keys(keys):
             if not self.has_read(key) and self._granted(key) is not None:
                 await self._read(key)
             elif not self.has_read(key):
-                by_group.setdefault(owners[shard_of(key, self._shards)], []).append(key)
-        new = [key for wanted in by_group.values() for key in wanted if key not in self._versions]
+                wanted.append(key)
+        new = [key for key in wanted if key not in self._versions]
         self._check_room(len([key for key in new if key not in self._writes]), sum(map(len, new)))
 
         async def ask(some: list[bytes]) -> list[tuple[bytes, Value | None, int]]:
@@ -239,13 +240,8 @@ class Transaction:
                 return []
             return [(key, *self._decode(key, one)) for key, one in zip(some, found, strict=False)]
 
-        requests = (
-            ask(wanted[at : at + KEYS_AT_ONCE])
-            for gid, wanted in sorted(by_group.items())
-            for at in range(0, len(wanted), KEYS_AT_ONCE)
-            if gid != NO_GROUP
-        )
-        answers = await gather_ordered(requests, CHECKS_AT_ONCE)
+        requests = split_by_group(wanted, lambda key: owners[shard_of(key, self._shards)], KEYS_AT_ONCE)
+        answers = await gather_ordered((ask(some) for gid, some in requests if gid != NO_GROUP), CHECKS_AT_ONCE)
         self._check_open()
         is_first = not self._versions
         for key, value, version in (one for answer in answers for one in answer):
