@@ -14,10 +14,12 @@ from typing import Any
 
 from raftkv.client.controllers import Controllers
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shards import Shard
 from raftkv.protocol.errors import GroupExists, RaftKVError
 from raftkv.protocol.levels import PRESENT
 from raftkv.sim.auth.credentials import SeededKey
@@ -75,6 +77,11 @@ class Group:
         return [process.host for process in self.processes]
 
     @property
+    def replicas(self) -> list[Replica]:
+        """Those of crashed daemons are included."""
+        return [replica for process in self.processes if (replica := process.replica) is not None]
+
+    @property
     def present_addresses(self) -> list[str]:
         """The addresses by replica ID. A replica that is being moved has its old one."""
         by_id = {process.options.replica: process.options.address for process in reversed(self.processes)}
@@ -90,7 +97,7 @@ class Group:
         """The running replica that leads in the highest term."""
         best: tuple[int, DaemonProcess] | None = None
         for process in self.processes:
-            replica = process.daemon.replica if process.running and process.daemon is not None else None
+            replica = process.replica if process.running else None
             if replica is not None and replica.is_leader and (best is None or replica.raft.term > best[0]):
                 best = replica.raft.term, process
         return best[1] if best is not None else None
@@ -99,7 +106,7 @@ class Group:
         """Say what is wrong with a group after all faults; None if one replica leads and all have applied as much."""
         rafts = []
         for process in self.processes:
-            replica = process.daemon.replica if process.running and process.daemon is not None else None
+            replica = process.replica if process.running else None
             if replica is None:
                 return f"{process.host} is down or waits: {process.exit_text or 'not formed'}"
             if replica.raft.membership.plan is not None or not replica.raft.node.is_voter:
@@ -420,9 +427,7 @@ class Cluster:
         if self.watch is not None and group.gid:
             self.watch.probe(process)
         if not group.formed:
-            group.formed = all(
-                member.daemon is not None and member.daemon.replica is not None for member in group.processes
-            )
+            group.formed = len(group.replicas) == len(group.processes)
 
     def failed(self, process: Process, message: str, error: BaseException) -> None:
         """Note an exception that nobody caught as a violation, with the place where it was raised."""
@@ -491,6 +496,14 @@ class Cluster:
             if states != [(shard, ShardState.SERVING) for shard in owned] or releases:
                 return f"{group.name} owns {owned}, has {states}, owes {releases}"
         return self.locks_left()
+
+    def served_shards(self) -> list[tuple[StorageEngine, Shard]]:
+        """Return each shard with the engine of one replica. Call this only while the cluster is settled."""
+        return [
+            (group.replicas[0].store.engine, shard)
+            for group in self.serving_groups
+            for shard in shards_of(group.processes[0]).shards.serving.values()
+        ]
 
     def locks_left(self) -> str | None:
         """Name a transaction that still holds locks, or hasn't ended; None if there is none."""

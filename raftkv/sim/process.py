@@ -15,12 +15,13 @@ from typing import Any, Final
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.collections.operations import Operation
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command
 from raftkv.machines.receipts import Receipts
 from raftkv.machines.results import Result
-from raftkv.machines.rows import DATA_END, DATA_PREFIX
+from raftkv.machines.rows import DATA_END, DATA_PREFIX, prefix_end
 from raftkv.machines.shards import Shard
 from raftkv.protocol.levels import PRESENT
 from raftkv.raft.entry import Entry
@@ -207,6 +208,11 @@ class SimEngine(MemoryEngine):
         super().write(changes, range_deletes)
 
 
+def rows_under(rows: Overlay | StorageEngine, prefix: bytes) -> dict[bytes, bytes]:
+    """Return the rows whose keys begin with `prefix`, by the rest of the key."""
+    return {key[len(prefix) :]: row for key, row in rows.scan(prefix, prefix_end(prefix))}
+
+
 class ObservedKvMachine(KvMachine):
     """Calls each observer with (machine, view, command) after each command, before later ones overwrite its rows.
 
@@ -301,6 +307,11 @@ class DaemonProcess(Process):
         self._on_failure = on_failure
         self._on_exit = on_exit
         self._stopping: asyncio.Event | None = None
+
+    @property
+    def replica(self) -> Replica | None:
+        """The replica of the latest incarnation, even if that has ended; None until it is a member of its group."""
+        return None if self.daemon is None else self.daemon.replica
 
     @property
     def may_meet_later_rows(self) -> bool:

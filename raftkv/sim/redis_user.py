@@ -27,6 +27,10 @@ ERRORS: dict[str, Callable[[str], RaftKVError]] = {
 """The error for a reply that begins with this text. Any other is Unavailable."""
 
 
+def encode_command(arguments: Sequence[bytes]) -> bytes:
+    return b"*%d\r\n" % len(arguments) + b"".join(b"$%d\r\n%b\r\n" % (len(each), each) for each in arguments)
+
+
 class RedisClient(asyncio.Protocol):
     """A connection to the gateway of one daemon, for one command at a time."""
 
@@ -68,9 +72,7 @@ class RedisClient(asyncio.Protocol):
         if self._transport is None:
             raise Unavailable("the connection broke")
         self._reply = asyncio.get_running_loop().create_future()
-        self._transport.write(
-            b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
-        )
+        self._transport.write(encode_command(words))
         return await self._reply
 
     def close(self) -> None:

@@ -33,7 +33,7 @@ class EndInvariant:
 
     def check(self, process: DaemonProcess) -> None:
         """Check a coordinator, or a replica of a group, after a turn of its event loop. Raises InvariantViolation."""
-        replica = process.daemon.replica if process.daemon is not None else None
+        replica = process.replica
         if replica is None:
             return
         machine = replica.machine

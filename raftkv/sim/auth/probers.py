@@ -177,7 +177,7 @@ class Prober:
 
     def _new_key(self, target: DaemonProcess | None) -> bytes:
         """Return a unique key; if `target` serves shards, then in one of them."""
-        replica = None if target is None or target.daemon is None else target.daemon.replica
+        replica = None if target is None else target.replica
         served = replica.machine.shards.serving if replica and isinstance(replica.machine, KvMachine) else {}
         while True:
             self._keys += 1

@@ -161,7 +161,7 @@ def kill_at_handover(nemesis: Nemesis) -> Undo | None:
 
 def _about_to_install(process: DaemonProcess) -> bool:
     """Whether the last entry in a replica's log brings a shard to the group, and isn't applied yet."""
-    replica = process.daemon.replica if process.running and process.daemon is not None else None
+    replica = process.replica if process.running else None
     if replica is None or replica.raft.last_index <= replica.applied_index:
         return False
     entry = replica.raft.node.log.entry_at(replica.raft.last_index)

@@ -133,8 +133,7 @@ def rolling_restart(nemesis: Nemesis) -> Undo | None:
 
     def start(process: DaemonProcess) -> None:
         process.kill()
-        replicas = [each.daemon.replica for each in group.processes if each.daemon is not None]
-        committed = max((replica.raft.commit_index for replica in replicas if replica is not None), default=0)
+        committed = max((replica.raft.commit_index for replica in group.replicas), default=0)
         nemesis.start_process(process)
         await_readiness(process, committed)
 

@@ -13,6 +13,7 @@ from typing import Any
 import hiredis
 
 from raftkv.sim.network import SimTransport
+from raftkv.sim.redis_user import encode_command
 
 Arguments = Sequence[bytes]
 
@@ -63,7 +64,7 @@ class Connection(asyncio.Protocol):
         assert self._transport is not None and self.is_open
         self._replies, self._expected, self._on_written = [], len(commands), on_written
         self._received = asyncio.get_running_loop().create_future()
-        self._transport.write(b"".join(map(_encode, commands)))
+        self._transport.write(b"".join(map(encode_command, commands)))
         try:
             async with asyncio.timeout(timeout_s):
                 return await self._received
@@ -90,7 +91,3 @@ class Connection(asyncio.Protocol):
     def _end(self, is_answered: bool) -> None:
         if self._received is not None and not self._received.done():
             self._received.set_result(is_answered)
-
-
-def _encode(arguments: Arguments) -> bytes:
-    return b"*%d\r\n" % len(arguments) + b"".join(b"$%d\r\n%b\r\n" % (len(each), each) for each in arguments)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import msgpack
@@ -13,10 +12,9 @@ from raftkv.machines.collections.editor import Editor, generation_of
 from raftkv.machines.collections.pages import Budget
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command
-from raftkv.machines.rows import KIND_OWNER, KIND_PAGE, KIND_RECEIPT, kind_of, owner_id, prefix_end, unpack_value
-from raftkv.machines.shards import Shard
-from raftkv.sim.process import REQUEUED, ObservedKvMachine
-from raftkv.storage.engine import Overlay, StorageEngine
+from raftkv.machines.rows import KIND_OWNER, KIND_PAGE, KIND_RECEIPT, kind_of, owner_id, unpack_value
+from raftkv.sim.process import REQUEUED, ObservedKvMachine, rows_under
+from raftkv.storage.engine import Overlay
 
 if TYPE_CHECKING:
     from raftkv.sim.cluster import Cluster
@@ -39,7 +37,7 @@ class Storage:
         if command[0] == REQUEUED:
             self._note_requeue(machine, command[1], command[2][-1])
         for number, shard in machine.shards.serving.items():
-            present = _rows(view, shard.prefix + KIND_RECEIPT)
+            present = rows_under(view, shard.prefix + KIND_RECEIPT)
             self.receipt_changes += present != self._receipts[number]
             self._receipts[number] = present
 
@@ -52,17 +50,18 @@ class Storage:
 
     def receipt_left(self) -> str | None:
         """Name a receipt that is still stored. Call this, and `page_left`, only while the cluster is settled."""
-        for engine, shard in self._shards():
-            for row in _rows(engine, shard.prefix + KIND_RECEIPT).values():
+        for engine, shard in self._cluster.served_shards():
+            for row in rows_under(engine, shard.prefix + KIND_RECEIPT).values():
                 return f"NoReceiptRemains: shard {shard.number} has a receipt of {msgpack.unpackb(row)[0]!r}"
         return None
 
     def page_left(self) -> str | None:
         """Name a page or an owner row that no collection uses."""
-        for engine, shard in self._shards():
-            pages, owners = _rows(engine, shard.prefix + KIND_PAGE), set(_rows(engine, shard.prefix + KIND_OWNER))
+        for engine, shard in self._cluster.served_shards():
+            pages = rows_under(engine, shard.prefix + KIND_PAGE)
+            owners = set(rows_under(engine, shard.prefix + KIND_OWNER))
             unused = set(pages)
-            for key, row in _rows(engine, shard.value_prefix).items():
+            for key, row in rows_under(engine, shard.value_prefix).items():
                 if kind_of(row) != op.STRING and generation_of(value := unpack_value(row)[0]):
                     self._cluster.probes.hit("collection with pages")
                     owner = owner_id(key, generation_of(value))
@@ -71,17 +70,6 @@ class Storage:
             if unused or owners:
                 return f"NoPageIsOrphaned: shard {shard.number} has {len(unused)} pages and {len(owners)} owner rows"
         return None
-
-    def _shards(self) -> Iterator[tuple[StorageEngine, Shard]]:
-        for group in self._cluster.serving_groups:
-            daemon = group.processes[0].daemon
-            assert daemon is not None and daemon.replica is not None and isinstance(daemon.replica.machine, KvMachine)
-            for shard in daemon.replica.machine.shards.serving.values():
-                yield daemon.replica.store.engine, shard
-
-
-def _rows(rows: Overlay | StorageEngine, prefix: bytes) -> dict[bytes, bytes]:
-    return {key[len(prefix) :]: row for key, row in rows.scan(prefix, prefix_end(prefix))}
 
 
 def _used_pages(kind: int, value: bytes, owner: bytes, pages: dict[bytes, bytes]) -> set[bytes]:

@@ -380,8 +380,7 @@ def _marks_era(cluster: Cluster, key: bytes) -> tuple[int, int] | None:
 
 
 def _machines(cluster: Cluster) -> list[KvMachine]:
-    daemons = [process.daemon for group in cluster.serving_groups for process in group.processes]
-    machines = [daemon.replica.machine for daemon in daemons if daemon is not None and daemon.replica is not None]
+    machines = [replica.machine for group in cluster.serving_groups for replica in group.replicas]
     return [machine for machine in machines if isinstance(machine, KvMachine)]
 
 

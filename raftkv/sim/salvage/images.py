@@ -12,14 +12,14 @@ from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.locks import Outcome, outcome_key, unpack_outcome
 from raftkv.machines.machine import decode_commands
-from raftkv.machines.rows import prefix_end, unpack_value
+from raftkv.machines.rows import unpack_value
 from raftkv.machines.shards import Shard
 from raftkv.raft.entry import EntryKind
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 from raftkv.sim.disk import SimDisk
 from raftkv.sim.loop import SimLoop
-from raftkv.sim.process import DaemonProcess
+from raftkv.sim.process import DaemonProcess, rows_under
 from raftkv.storage.disk import join
 from raftkv.storage.engine import Overlay, StorageEngine
 from raftkv.storage.identity import Identity
@@ -35,13 +35,11 @@ class ShardCopy(NamedTuple):
     engine: StorageEngine
 
     def values(self) -> dict[bytes, bytes]:
-        return {key: unpack_value(row)[0] for key, row in self._rows(self.shard.value_prefix)}
+        return {key: unpack_value(row)[0] for key, row in rows_under(self.engine, self.shard.value_prefix).items()}
 
     def outcomes(self) -> dict[bytes, Outcome]:
-        return {txid: unpack_outcome(row) for txid, row in self._rows(outcome_key(self.shard, b"")) if txid}
-
-    def _rows(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return ((key[len(prefix) :], row) for key, row in self.engine.scan(prefix, prefix_end(prefix)))
+        rows = rows_under(self.engine, outcome_key(self.shard, b""))
+        return {txid: unpack_outcome(row) for txid, row in rows.items() if txid}
 
 
 class Image:

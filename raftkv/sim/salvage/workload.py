@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from raftkv.backup.errors import BackupError
-from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
@@ -83,7 +82,7 @@ class SalvageWorkload:
         recorder, transactions = cluster.recorder, cluster.transactions
         images = []
         for group in cluster.groups:
-            commit_index = max((each.raft.commit_index for each in _replicas(group)), default=0)
+            commit_index = max((each.raft.commit_index for each in group.replicas), default=0)
             images.append([Image(process, _loop(), self._rng, commit_index) for process in group.processes])
         operations = [*recorder.history.operations, *recorder.in_flight(), *transactions.in_flight()]
         self._moments.append(Moment(recorder.now_ns(), images, operations, dict(transactions.told)))
@@ -159,7 +158,7 @@ def _has_discarded_shards(controller: Image) -> bool:
 
 def _has_diverged(group: Group) -> bool:
     """Whether a longer log ends in an older term than a shorter one."""
-    ends = [(each.raft.term_at(each.raft.last_index) or 0, each.raft.last_index) for each in _replicas(group)]
+    ends = [(each.raft.term_at(each.raft.last_index) or 0, each.raft.last_index) for each in group.replicas]
     return any(index > max(ends)[1] for _, index in ends)
 
 
@@ -172,12 +171,8 @@ def _has_prepared(group: Group) -> bool:
 
 
 def _shards(group: Group) -> list[Shard]:
-    machines = [each.machine for each in _replicas(group) if each.is_leader]
+    machines = [each.machine for each in group.replicas if each.is_leader]
     return [shard for each in machines if isinstance(each, KvMachine) for shard in each.shards.here.values()]
-
-
-def _replicas(group: Group) -> list[Replica]:
-    return [each.daemon.replica for each in group.processes if each.daemon and each.daemon.replica]
 
 
 def _loop() -> SimLoop:

@@ -20,10 +20,10 @@ from raftkv.machines.commands import CLEAR, CONFIG, CONFIG_LOST, EXPIRE_IF, OPER
 from raftkv.machines.header import KEY
 from raftkv.machines.locks import Prepared
 from raftkv.machines.machine import Command
-from raftkv.machines.rows import expiry_of, kind_of, prefix_end, unpack_value
+from raftkv.machines.rows import expiry_of, kind_of, unpack_value
 from raftkv.machines.shards import Shard
 from raftkv.machines.slots import shard_of
-from raftkv.sim.process import ObservedKvMachine
+from raftkv.sim.process import ObservedKvMachine, rows_under
 from raftkv.sim.watch.operations import event_names, operations_on
 from raftkv.storage.engine import Overlay, StorageEngine
 
@@ -212,9 +212,8 @@ class Oracle:
 
 
 def _pairs_of(rows: Overlay | StorageEngine, shard: Shard) -> Pairs:
-    base = shard.value_prefix
-    stored = rows.scan(base, prefix_end(base))
-    return {key[len(base) :]: Row(*unpack_value(row), kind_of(row), expiry_of(row)) for key, row in stored}
+    stored = rows_under(rows, shard.value_prefix)
+    return {key: Row(*unpack_value(row), kind_of(row), expiry_of(row)) for key, row in stored.items()}
 
 
 def _change(command: Command, key: bytes, before: Row | None, row: Row | None, shard: Shard, clock_ms: int) -> Change:

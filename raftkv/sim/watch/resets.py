@@ -77,7 +77,7 @@ class ObservedPolls(Polls):
         known = router._groups.get(gid) or router._departed.get(gid)
         found = {}
         for process in self.simulation.groups[gid].processes:
-            replica = process.daemon.replica if process.running and process.daemon is not None else None
+            replica = process.replica if process.running else None
             if replica is not None and (known is None or process.options.address in known.addresses):
                 assert isinstance(replica.machine, ObservedKvMachine)
                 found[process] = replica.machine, replica.machine.loads
@@ -95,7 +95,6 @@ class Resets:
         self._scheduler = cluster.world.scheduler
         self._probes: Probes = cluster.probes
         self._oracle = oracle
-        self._watch = watch
         self._sequence = sequence
         self._violate = violate
         polls = watch._polls
@@ -126,8 +125,8 @@ class Resets:
         sent, cause = self._polls.sent[gid, ticket, cursor[:3]], "a restart or snapshot"
         unreachable = {address for call in self._polls.calls[sent.calls :] for address in _unreachable(call)}
         for process, (machine, loads) in self._polls.machines(gid).items():
-            assert process.daemon is not None and process.daemon.replica is not None
-            first_index = machine.first_index or process.daemon.replica.applied_index + 1
+            assert process.replica is not None
+            first_index = machine.first_index or process.replica.applied_index + 1
             if sent.machines.get(process) != (machine, loads) or first_index > index:
                 continue
             if self._bytes_since(group, index) >= process.options.watch_history_bytes // 4:

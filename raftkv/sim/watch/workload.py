@@ -18,7 +18,6 @@ from raftkv.backup.restoring import GAP_MS, Restoring
 from raftkv.backup.throttle import Throttle
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.shardkv.role import ShardKvRole
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Pair
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import (
@@ -152,9 +151,4 @@ class WatchWorkload:
             await self._contenders.hold(kv, rng)
 
     def check_final_data(self) -> None:
-        shards = []
-        for group in self._cluster.serving_groups:
-            daemon = group.processes[0].daemon
-            assert daemon is not None and daemon.replica is not None and isinstance(daemon.replica.machine, KvMachine)
-            shards += [(daemon.replica.store.engine, shard) for shard in daemon.replica.machine.shards.serving.values()]
-        self._oracle.check_final_data(shards)
+        self._oracle.check_final_data(self._cluster.served_shards())
