@@ -12,7 +12,7 @@ from typing import Any
 from raftkv.daemons.redis.commands.expiry import INT_MAX, INT_MIN, left_ms, options_of
 from raftkv.daemons.redis.execution.view import NO_EXPIRY, View, Write, check_value
 from raftkv.daemons.redis.wire.parser import Request, parse_int
-from raftkv.daemons.redis.wire.replies import NOT_AN_INT, OK, SYNTAX, Refusal, Status
+from raftkv.daemons.redis.wire.replies import NOT_A_FLOAT, NOT_AN_INT, NOT_FINITE, OK, SYNTAX, Refusal, Status
 from raftkv.machines import floats
 from raftkv.machines.collections.operations import STRING, TYPE_NAMES
 from raftkv.machines.records import Item
@@ -166,9 +166,9 @@ def incrbyfloat(view: View, args: Request) -> bytes:
     try:
         total = floats.added(b"0" if value is None else value, args[2])
     except ValueError:
-        raise Refusal("ERR value is not a valid float") from None
+        raise Refusal(NOT_A_FLOAT) from None
     if total is None:
-        raise Refusal("ERR increment would produce NaN or Infinity")
+        raise Refusal(NOT_FINITE)
     view.put(args[1], total, view.expiry(args[1]))
     return total
 

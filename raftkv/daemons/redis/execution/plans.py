@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from raftkv.daemons.redis.wire.replies import WRONG_TYPE, Refusal
+from raftkv.daemons.redis.wire.replies import NOT_FINITE, WRONG_TYPE, Refusal
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.operations import Operation, check_operation
 from raftkv.protocol.errors import TooLarge
@@ -17,7 +17,7 @@ _ERRORS: Final = {
     op.NOT_AN_INTEGER: "ERR hash value is not an integer",
     op.NOT_A_FLOAT: "ERR hash value is not a float",
     op.OVERFLOW: "ERR increment or decrement would overflow",
-    op.NOT_FINITE: "ERR increment would produce NaN or Infinity",
+    op.NOT_FINITE: NOT_FINITE,
     op.NOT_A_NUMBER: "ERR resulting score is not a number (NaN)",
     op.ID_TOO_SMALL: "ERR The ID specified in XADD is equal or smaller than the target stream top item",
     op.IDS_EXHAUSTED: "ERR The stream has exhausted the last possible ID, unable to add more items",

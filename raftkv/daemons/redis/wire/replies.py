@@ -50,6 +50,8 @@ QUEUED: Final = Status(b"QUEUED")
 
 SYNTAX: Final = "ERR syntax error"
 NOT_AN_INT: Final = "ERR value is not an integer or out of range"
+NOT_A_FLOAT: Final = "ERR value is not a valid float"
+NOT_FINITE: Final = "ERR increment would produce NaN or Infinity"
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 
 SHOWN_BYTES: Final = 128

@@ -15,15 +15,14 @@ from raftkv.daemons.redis.execution.command import wrong_arity
 from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.wire.globs import Glob, scan_options
 from raftkv.daemons.redis.wire.parser import Request, parse_int
-from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, format_double
+from raftkv.daemons.redis.wire.replies import NOT_A_FLOAT, OK, SYNTAX, Refusal, format_double
 from raftkv.machines.collections.operations import LENGTH, OPERATIONS
 
-NOT_A_FLOAT: Final = "ERR value is not a valid float"
 NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
 FOREVER: Final = float("inf")
 
-_DECIMAL: Final = re.compile(rb"[-+]?((\d+\.?\d*|\.\d+)(e[-+]?\d+)?|inf(inity)?)", re.IGNORECASE)
-_HEXADECIMAL: Final = re.compile(rb"[-+]?0x(?=\.?[\da-f])[\da-f]*\.?[\da-f]*(p[-+]?\d+)?", re.IGNORECASE)
+_DECIMAL: Final = re.compile(rb"[-+]?((\d+(\.\d*)?|\.\d+)(e[-+]?\d+)?|inf(inity)?)", re.IGNORECASE)
+_HEXADECIMAL: Final = re.compile(rb"[-+]?0x(?=\.?[\da-f])[\da-f]*(\.[\da-f]*)?(p[-+]?\d+)?", re.IGNORECASE)
 _NUMBER_BYTES_MAX: Final = 5 * 1024
 _CURSOR: Final = re.compile(rb"[-+]?\d{1,20}|")
 _SEEDS: Final = random.SystemRandom()

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.daemons.redis.commands.collections.arguments import NOT_A_FLOAT, check_pairs, first, members_of, ok
+from raftkv.daemons.redis.commands.collections.arguments import check_pairs, first, members_of, ok
 from raftkv.daemons.redis.commands.strings import integer
 from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.wire.parser import Request
-from raftkv.daemons.redis.wire.replies import Refusal
+from raftkv.daemons.redis.wire.replies import NOT_A_FLOAT, Refusal
 from raftkv.machines import floats
 from raftkv.machines.collections import operations as op
 
