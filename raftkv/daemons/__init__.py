@@ -2,6 +2,8 @@
 
     process       the operating-system process: event loop, signals, exit status
     daemon        assembles store, peers, replica and role
+    founding      a replica's first start: the cluster ID and its first membership
+    status        the reply to STATUS
     service       serves client and peer connections
     client_connection
                   an admitted client's connection
@@ -16,7 +18,6 @@ The three roles, and their helpers:
     coordinator/  coordinates transactions that span groups
     map_follower  polls the controllers for the shard map
     control       submits a group's command to the controllers
-    founding      asks the controllers whether a new group may bootstrap
     announcement  announces a replacement controller's address to all groups
     group_calls   sends requests to the leader of another group
     redis/        the Redis gateway of a shardkv

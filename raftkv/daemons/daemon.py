@@ -20,14 +20,11 @@ from raftkv.daemons.access.logins import Login, Logins
 from raftkv.daemons.announcement import announce
 from raftkv.daemons.certificate_watch import certificate_checks, warn_of_expiry
 from raftkv.daemons.client_connection import ClientConnection
-from raftkv.daemons.control import known_controllers
 from raftkv.daemons.controller import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.failpoints import Failpoints
-from raftkv.daemons.founding import may_found
-from raftkv.daemons.group_calls import named_client
+from raftkv.daemons.founding import Founding
 from raftkv.daemons.last_words import ForGood, last_words
-from raftkv.daemons.map_follower import RETRY_S, open_controller
 from raftkv.daemons.options import ELECTION_TIMEOUT_MS_FOR_LEASES, DaemonOptions
 from raftkv.daemons.relay import Relay
 from raftkv.daemons.replica.backups import Backups
@@ -38,19 +35,19 @@ from raftkv.daemons.replica.readiness import Check, readiness
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.service import Service
 from raftkv.daemons.shardkv.role import ShardKvRole
+from raftkv.daemons.status import PUBLIC_STATUS, StatusReporter
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.connection import Connection, Server
-from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, TlsRefused, Unavailable
+from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.holdings import Holdings
 from raftkv.protocol.levels import PRESENT, Release
-from raftkv.protocol.messages import Hello, Verb, decode_transfer_body
+from raftkv.protocol.messages import Verb, decode_transfer_body
 from raftkv.protocol.users import MONITOR, UsersOp, decode_users_body
-from raftkv.raft.actions import HardState
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
-from raftkv.raft.membership import FIRST_GIVEN, Membership
+from raftkv.raft.membership import FIRST_GIVEN
 from raftkv.storage.disk import Disk
 from raftkv.storage.engine import EngineFactory
 from raftkv.storage.errors import StorageError
@@ -74,13 +71,6 @@ INTRODUCTION_S_MAX = 0.5
 """How long a daemon that starts waits for the first answers of the other replicas."""
 POLL_S = 0.005
 """How often a daemon that starts or stops checks the condition that it waits for."""
-FOUNDING_AGAIN_S = 2.0
-"""How often a replica whose group was founded with other stores asks whether it has been given up."""
-WAITING_NOTICE_S = 5.0
-"""How often a daemon whose group isn't formed yet logs what it waits for."""
-
-PUBLIC_STATUS = ("role", "gid", "replica", "state", "leader", "admission", "not_ready", "level", "auth")
-"""The part of the status that HEALTH shows without a login."""
 
 Role = ControllerRole | ShardKvRole | CoordinatorRole
 
@@ -127,20 +117,12 @@ class Daemon:
         self._rng = random.Random(disk.entropy(16))
         self._tasks = Tasks(self._task_crashed)
         self._started_s = self._loop.time()
-        self._formed: asyncio.Future[None] = self._loop.create_future()
         self._store: Store | None = None
         self._role: Role
         self._server: Server | None = None
         self._holdings = Holdings()
         self._redis: RedisListener | None = None
         self._stopping = False
-        self._joining = False
-        """Whether the membership with which this replica begins is being written."""
-        self._first: Membership | None = None
-        """The membership with which a new group would begin, as far as this replica has heard of the others."""
-        self._founders: tuple[tuple[int, bytes], ...] = ()
-        """The stores that the controllers have noted as the founders of this group, once they have."""
-        self._founding: asyncio.Task[None] | None = None
         self.replica: Replica | None = None
 
     # ---- start
@@ -183,9 +165,10 @@ class Daemon:
             self._rng,
             self._tasks,
             formed=not store.is_fresh,
-            on_formed=self._group_formed,
+            on_formed=lambda membership, hello: founding.group_formed(membership, hello),
             fatal=lambda text: self._fatal(ForGood(text)),
         )
+        founding: Founding = Founding(options, store, self._peers, self._tasks, self._rng, self._begin)
         self._members = Members(options, store, self._peers, self._tasks)
         held_shards = self._role.machine.placement.held_shards if isinstance(self._role, ShardKvRole) else list
         self._backups = Backups(options.name, store, self._tasks, held_shards, store.free_bytes)
@@ -202,6 +185,9 @@ class Daemon:
         self._relay = Relay(options, store, self.logins, self._tasks, verbs)
         verbs[Verb.RELAY] = self._relay.pass_on
         self._service = Service(self._peers, verbs, options.name, self.logins, self._make_client)
+        self._reporter = StatusReporter(
+            options, store, self._peers, self._service, self.logins, self._pid, self._started_s
+        )
         if not isinstance(self._role, ControllerRole):
             self._service.on_controller = self._role.controller_is_at
         host, port = parse_address(options.listen)
@@ -242,10 +228,7 @@ class Daemon:
             log.warning(
                 "%s: can't read the dates in --tls-cert and --tls-ca; expiry warnings are disabled", options.name
             )
-        if options.role != "controller" and not store.identity.cluster_id:
-            self._tasks.start(self._learn_cluster(), "learn-cluster")
-        if store.is_fresh:
-            self._tasks.start(self._complain_until_formed(), "formation-notice")
+        founding.start()
 
     async def introduce(self) -> None:
         """Wait until each of the other replicas has answered or can't be reached, but at most INTRODUCTION_S_MAX.
@@ -275,67 +258,6 @@ class Daemon:
             await self._redis.listen(self.strangers)
         except OSError as error:
             raise OSError(error.errno, error.strerror or str(error), self.options.redis_listen) from None
-
-    def _group_formed(self, membership: Membership, hello: Hello | None) -> None:
-        """Record the membership with which this replica begins durably, then begin to take part in the group.
-
-        `hello` is that of the member from which the membership is known, or None if the group is new.
-        """
-        store = self.store
-        if self._joining or self.replica is not None:
-            return
-        if hello is None and self.options.role != "controller" and self._founders != membership.stores:
-            self._first = membership
-            if self._founding is None:
-                self._founding = self._tasks.start(self._found(), "founding")
-            return
-        self._joining = True
-        number = membership.replica_of(store.identity.store_id)
-        assert number is not None
-        store.admitted(number, store.release.level(0 if hello is None else hello.level))
-        if hello is not None and hello.cluster_id:
-            store.set_cluster_id(hello.cluster_id)
-
-        def durable() -> None:
-            voters = [membership.place_of(voter) for voter in membership.voters]
-            if store.identity.number in membership.voters:
-                log.info("%s: group bootstrap complete, voters %s", self.options.name, voters)
-            else:
-                log.info("%s: admitted to the group, voters %s", self.options.name, voters)
-            self._begin()
-            self._peers.identity_changed()
-
-        store.form(membership, HardState(), durable)
-
-    async def _found(self) -> None:
-        """Ask the controllers whether these stores may found the group, until they may.
-
-        They may not if others have founded it. Then its directories are lost, or not mounted, and this replica waits
-        until one of them is back, or until an operator gives the group up.
-        """
-        options = self.options
-        while not self._joining and self.replica is None and not self._peers.bootstrap.missing():
-            first = self._first
-            assert first is not None
-            try:
-                allowed = await may_found(options, self.store, first.stores, self._rng)
-            except RaftKVError as error:
-                log.debug("%s: can't ask the controllers whether the group may bootstrap: %s", options.name, error)
-                await asyncio.sleep(RETRY_S * (0.5 + self._rng.random()))
-                continue
-            if allowed:
-                self._founders = first.stores
-                self._group_formed(first, None)
-                return
-            place = options.place(options.replica)
-            group = place.rpartition("/")[0]
-            self._peers.bootstrap.wait_for_admission(
-                f"the group was founded with other data directories, and all of --peers have empty ones: mount the "
-                f"right ones. If replicas with its data live elsewhere, `raftkv-ctl replace {place} {options.address}` "
-                f"lets this one in; if all are lost, `raftkv-ctl leave {group} --lost` gives up what was in them"
-            )
-            await asyncio.sleep(FOUNDING_AGAIN_S)
-        self._founding = None
 
     def _begin(self) -> None:
         """Begin to take part in the group: make the `Replica` from the stored state, and start it."""
@@ -394,8 +316,6 @@ class Daemon:
             self._tasks.start(self._lag_probe.run(), "lag-probe")
         if isinstance(self._role, ControllerRole) and store.identity.number >= FIRST_GIVEN:
             self._tasks.start(announce(options, store, self._role.replicas), "announcement")
-        if not self._formed.done():
-            self._formed.set_result(None)
 
     def _applied(self) -> None:
         self.logins.applied()
@@ -414,51 +334,6 @@ class Daemon:
     def _role_changed(self, role: str, term: int, leader: int | None) -> None:
         self._members.role_changed(role)
         self._role.role_changed(role, term, leader)
-
-    async def _learn_cluster(self) -> None:
-        """Ask the controllers for the id of the cluster until one of them knows it, and store it."""
-        store = self._store
-        assert store is not None
-        turn = 0
-        complaints: set[str] = set()
-        controllers = known_controllers(self.options, store)
-        hello = named_client(self.options, store)
-        while not store.identity.cluster_id:
-            address = controllers[turn % len(controllers)]
-            turn += 1
-            try:
-                channel = await open_controller(address, hello(), self.options.client_ssl)
-            except TlsRefused as error:
-                if str(error) not in complaints:
-                    complaints.add(str(error))
-                    log.warning("%s: controller %s", self.options.name, error)
-            except (RaftKVError, OSError) as error:
-                log.debug("%s: controller %s: %s", self.options.name, address, error)
-            else:
-                cluster_id = channel.server_hello.cluster_id
-                channel.close()
-                if cluster_id and not store.identity.cluster_id:
-                    store.set_cluster_id(cluster_id)
-                    log.info("%s: joined cluster %s", self.options.name, cluster_id.hex())
-                    self._peers.identity_changed()
-                    return
-            await asyncio.sleep(RETRY_S * (0.5 + self._rng.random()))
-
-    async def _complain_until_formed(self) -> None:
-        while not self._formed.done():
-            await asyncio.sleep(WAITING_NOTICE_S)
-            if self._formed.done():
-                return
-            if self._peers.bootstrap.admission is not None:
-                continue  # the log has said so
-            if not self._peers.bootstrap.may_form:
-                where = ", ".join(self.options.controllers)
-                log.warning("%s: waiting for a controller at %s", self.options.name, where)
-            else:
-                where = ", ".join(f"{peer} at {self.options.peers[peer]}" for peer in self._peers.bootstrap.missing())
-                log.warning(
-                    "%s: a new group needs all its replicas to bootstrap; waiting for %s", self.options.name, where
-                )
 
     # ---- end
 
@@ -541,73 +416,9 @@ class Daemon:
 
     def status(self, shows_secrets: bool = True) -> dict[str, Any]:
         """Return the answer to a STATUS request. Without `shows_secrets` it has no keys and no transaction IDs."""
-        options = self.options
-        store = self.store
-        identity = store.identity
-        report: dict[str, Any] = {
-            "role": options.role,
-            "gid": options.gid,
-            "replica": options.replica,
-            "address": options.address,
-            "redis": options.redis_address,
-            "version": store.release.name,
-            "code": options.code,
-            "level": store.level.number,
-            "halt": store.halt.number,
-            "levels": list(store.release.first),
-            "pid": self._pid,
-            "uptime_s": self._loop.time() - self._started_s,
-            "cluster_id": identity.cluster_id.hex(),
-            "store_id": identity.store_id.hex(),
-            "members": self._addresses_by_place(),
-            "foreign": self._service.foreign(),
-            "doubles": list(self._peers.inbound.claims.doubles(self._loop.time()).values()),
-            "not_ready": [[name, problem] for name, problem in self.readiness() if problem is not None],
-            "auth": self.logins.status(),
-            **self._role.status(shows_secrets),
-        }
-        if options.certificate_expiry is not None:
-            report["certificate_expiry"] = list(options.certificate_expiry)
-        if self.replica is None:
-            return {
-                **report,
-                "state": "unformed",
-                "term": 0,
-                "leader": None,
-                "waits_for": list(self._peers.bootstrap.missing()),
-                "admission": self._peers.bootstrap.admission,
-            }
-        raft = self.replica.raft
-        now_ms = self.replica.now_ms()
-        place_of = self._peers.directory.replica_id_of
-        peers: dict[str, Any] = {}
-        if raft.role == "leader":
-            behind_ms = raft.peers_behind_ms()
-            progress = raft.peer_progress()
-            for peer in self._newest_last(list(progress)):
-                match, _, state, last_heard_ms = progress[peer]
-                peers[str(place_of(peer))] = {
-                    "match": match,
-                    "state": state,
-                    "last_heard_ms_ago": max(0, now_ms - last_heard_ms),
-                    "behind_ms": behind_ms[peer],
-                    "addr": self._peers.directory.address_of(peer),
-                }
-        return {
-            **report,
-            "state": raft.role,
-            "term": raft.term,
-            "leader": None if raft.leader is None else place_of(raft.leader),
-            "commit_index": raft.commit_index,
-            "applied_index": self.replica.applied_index,
-            "last_index": raft.last_index,
-            "first_index": raft.first_index,
-            "log_bytes": raft.log_bytes,
-            "voters": sorted({place_of(voter) for voter in raft.membership.voters}),
-            "membership": self._membership(),
-            "snapshots_installed": self.replica.snapshots.installed,
-            "peers": peers,
-        }
+        return self._reporter.report(
+            self.replica, self.readiness(), self._role.status(shows_secrets), self._loop.time()
+        )
 
     def readiness(self) -> list[Check]:
         """Return the checks that say whether this replica can do its part. Each has what is wrong, or None."""
@@ -622,44 +433,6 @@ class Daemon:
                 self.replica, waits_for, self._loop.time(), config_num, self._peers.bootstrap.admission, self._lag_probe
             ),
         ]
-
-    def _newest_last(self, members: list[int]) -> list[int]:
-        """Return the members in such an order that of two in one place the one that counts, or came later, is last."""
-        assert self.replica is not None
-        voters = self.replica.raft.membership.voters
-        return sorted(members, key=lambda member: (member in voters, member))
-
-    def _addresses_by_place(self) -> dict[str, str | None]:
-        if self.replica is None:
-            return {str(peer): address for peer, address in sorted(self.options.peers.items())}
-        membership = self.replica.raft.membership
-        found = {
-            membership.place_of(member): self._peers.directory.address_of(member)
-            for member in self._newest_last(list(membership.members))
-        }
-        return {str(place): found[place] for place in sorted(found)}
-
-    def _membership(self) -> dict[str, Any]:
-        """Return what STATUS says of the group's members, and of the change of members that is under way."""
-        assert self.replica is not None
-        raft = self.replica.raft
-        membership, plan = raft.membership, raft.membership.plan
-        return {
-            "index": raft.membership_index,
-            "members": [
-                {
-                    "place": membership.place_of(member),
-                    "number": member,
-                    "address": self._peers.directory.address_of(member),
-                    "votes": member in membership.voters,
-                }
-                for member in membership.members
-            ],
-            "plan": None if plan is None else {**plan._asdict(), "waits_for": raft.plan_waits_for},
-            "waiting": [
-                {"place": each.replica_id, "address": each.address} for each in self._peers.join_requests.pending()
-            ],
-        }
 
     @property
     def serving(self) -> bool:

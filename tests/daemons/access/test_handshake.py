@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator
 from typing import Any
 
@@ -188,3 +189,15 @@ def test_the_key_rotates_by_restarts() -> None:
         assert rig.ask(rig.open(rig.leader(rig.group), both), read(ReadOp.GET, b"k"))[0] == b"x" * 8
         with pytest.raises(NotAuthenticated, match="different cluster keys"):
             rig.open(rig.leader(rig.group), KEY)
+
+
+def test_a_new_daemon_with_another_key_logs_why_it_waits() -> None:
+    with SecureRig(servers=1) as rig:
+        [process] = rig.group.processes
+        rig.end(process, "lose_disk")
+        process.options = dataclasses.replace(process.options, cluster_key=OTHER_KEY)
+        process.start()
+        rig.wait_until(lambda: "waiting for a controller" in rig.log, "the notice")
+        warnings = [record.getMessage() for record in rig.logged if record.levelname == "WARNING"]
+        [why] = [line for line in warnings if line.startswith(process.options.name) and "cluster keys" in line]
+        assert rig.cluster.controllers[0] in why

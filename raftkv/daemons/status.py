@@ -1,0 +1,141 @@
+"""Builds a daemon's reply to STATUS. Clients of all releases read it, so members are only ever added."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from raftkv.daemons.access.logins import Logins
+    from raftkv.daemons.options import DaemonOptions
+    from raftkv.daemons.replica.peers.peers import Peers
+    from raftkv.daemons.replica.readiness import Check
+    from raftkv.daemons.replica.replica import Replica
+    from raftkv.daemons.service import Service
+    from raftkv.storage.store import Store
+
+PUBLIC_STATUS = ("role", "gid", "replica", "state", "leader", "admission", "not_ready", "level", "auth")
+"""The part of the status that HEALTH shows without a login."""
+
+
+@dataclass(frozen=True, slots=True)
+class StatusReporter:
+    """The parts of a daemon that its status describes. `started_s` is in loop time."""
+
+    options: DaemonOptions
+    store: Store
+    peers: Peers
+    service: Service
+    logins: Logins
+    pid: int
+    started_s: float
+
+    def report(
+        self, replica: Replica | None, checks: list[Check], of_role: dict[str, Any], now_s: float
+    ) -> dict[str, Any]:
+        options, store, peers = self.options, self.store, self.peers
+        identity = store.identity
+        report: dict[str, Any] = {
+            "role": options.role,
+            "gid": options.gid,
+            "replica": options.replica,
+            "address": options.address,
+            "redis": options.redis_address,
+            "version": store.release.name,
+            "code": options.code,
+            "level": store.level.number,
+            "halt": store.halt.number,
+            "levels": list(store.release.first),
+            "pid": self.pid,
+            "uptime_s": now_s - self.started_s,
+            "cluster_id": identity.cluster_id.hex(),
+            "store_id": identity.store_id.hex(),
+            "members": _addresses_by_id(options, replica, peers),
+            "foreign": self.service.foreign(),
+            "doubles": list(peers.inbound.claims.doubles(now_s).values()),
+            "not_ready": [[name, problem] for name, problem in checks if problem is not None],
+            "auth": self.logins.status(),
+            **of_role,
+        }
+        if options.certificate_expiry is not None:
+            report["certificate_expiry"] = list(options.certificate_expiry)
+        if replica is None:
+            return {
+                **report,
+                "state": "unformed",
+                "term": 0,
+                "leader": None,
+                "waits_for": list(peers.bootstrap.missing()),
+                "admission": peers.bootstrap.admission,
+            }
+        return report | _raft_state(replica, peers)
+
+
+def _raft_state(replica: Replica, peers: Peers) -> dict[str, Any]:
+    raft = replica.raft
+    now_ms = replica.now_ms()
+    place_of = peers.directory.replica_id_of
+    followers: dict[str, Any] = {}
+    if raft.role == "leader":
+        behind_ms = raft.peers_behind_ms()
+        progress = raft.peer_progress()
+        for peer in _newest_last(replica, list(progress)):
+            match, _, state, last_heard_ms = progress[peer]
+            followers[str(place_of(peer))] = {
+                "match": match,
+                "state": state,
+                "last_heard_ms_ago": max(0, now_ms - last_heard_ms),
+                "behind_ms": behind_ms[peer],
+                "addr": peers.directory.address_of(peer),
+            }
+    return {
+        "state": raft.role,
+        "term": raft.term,
+        "leader": None if raft.leader is None else place_of(raft.leader),
+        "commit_index": raft.commit_index,
+        "applied_index": replica.applied_index,
+        "last_index": raft.last_index,
+        "first_index": raft.first_index,
+        "log_bytes": raft.log_bytes,
+        "voters": sorted({place_of(voter) for voter in raft.membership.voters}),
+        "membership": _membership(replica, peers),
+        "snapshots_installed": replica.snapshots.installed,
+        "peers": followers,
+    }
+
+
+def _newest_last(replica: Replica, members: list[int]) -> list[int]:
+    """Sort the members so that, of two with the same replica ID, the voter or else the newer one is last."""
+    voters = replica.raft.membership.voters
+    return sorted(members, key=lambda member: (member in voters, member))
+
+
+def _addresses_by_id(options: DaemonOptions, replica: Replica | None, peers: Peers) -> dict[str, str | None]:
+    if replica is None:
+        return {str(peer): address for peer, address in sorted(options.peers.items())}
+    membership = replica.raft.membership
+    found = {
+        membership.place_of(member): peers.directory.address_of(member)
+        for member in _newest_last(replica, list(membership.members))
+    }
+    return {str(place): found[place] for place in sorted(found)}
+
+
+def _membership(replica: Replica, peers: Peers) -> dict[str, Any]:
+    """Return the group's members, and the membership change in progress."""
+    raft = replica.raft
+    membership, plan = raft.membership, raft.membership.plan
+    return {
+        "index": raft.membership_index,
+        "members": [
+            {
+                "place": membership.place_of(member),
+                "number": member,
+                "address": peers.directory.address_of(member),
+                "votes": member in membership.voters,
+            }
+            for member in membership.members
+        ],
+        "plan": None if plan is None else {**plan._asdict(), "waits_for": raft.plan_waits_for},
+        "waiting": [{"place": each.replica_id, "address": each.address} for each in peers.join_requests.pending()],
+    }
