@@ -152,19 +152,11 @@ class ControllerRole:
                 await asyncio.sleep(FOUNDING_PAUSE_S)
         if self.machine.cluster_id:
             return
-        if self._options.auth == "on":
-            await self._raise_to_users_level()
+        while self._options.auth == "on" and self._store.level.number < USERS_LEVEL:
+            await self._try_highest_level(USERS_LEVEL)
         deadline_s = self._loop.time() + FOUNDING_WAIT_S
-        while not self._store.level.number and self._loop.time() < deadline_s:
-            highest = self._replica.known_by_all()
-            if highest == 0:
-                break
-            try:
-                if highest is not None:
-                    await raise_level(self._replica, self._store.release.level(highest), new_cluster=True)
-            except RaftKVError as error:
-                log.debug("the cluster is not initialized yet: %s", error)
-            await asyncio.sleep(FOUNDING_PAUSE_S)
+        while not self._store.level.number and self._loop.time() < deadline_s and self._replica.known_by_all() != 0:
+            await self._try_highest_level(1)
         if not self._store.level.number:
             log.warning(
                 "the new cluster starts at cluster version 0, because a controller runs release 0.1.0 or has not "
@@ -177,17 +169,16 @@ class ControllerRole:
         ]
         self._replica.submit(msgpack.packb(command), command, _ignore, None)
 
-    async def _raise_to_users_level(self) -> None:
-        """Wait, however long it takes, until the controllers are at a cluster version that has authentication."""
+    async def _try_highest_level(self, at_least: int) -> None:
+        """Try once to reach the highest cluster version that all controllers support, unless it is below `at_least`."""
         assert self._replica is not None
-        while self._store.level.number < USERS_LEVEL:
-            highest = self._replica.known_by_all()
-            try:
-                if highest is not None and highest >= USERS_LEVEL:
-                    await raise_level(self._replica, self._store.release.level(highest), new_cluster=True)
-            except RaftKVError as error:
-                log.debug("the cluster is not initialized yet: %s", error)
-            await asyncio.sleep(FOUNDING_PAUSE_S)
+        highest = self._replica.known_by_all()
+        try:
+            if highest is not None and highest >= at_least:
+                await raise_level(self._replica, self._store.release.level(highest), new_cluster=True)
+        except RaftKVError as error:
+            log.debug("the cluster is not initialized yet: %s", error)
+        await asyncio.sleep(FOUNDING_PAUSE_S)
 
     async def is_initialized(self) -> bool:
         return bool(self.machine.cluster_id)

@@ -478,11 +478,7 @@ class TwoPhaseCommit:
             else:
                 states[txid] = wire_state(record.state)
         for txid, fence in fences.items():
-            result = await fence
-            if isinstance(result, RaftKVError):
-                raise result
-            raise_if_refused(result)
-            states[txid] = wire_state(TxnState(result[1]))
+            states[txid] = wire_state(_state_found(await fence))
         return states
 
     # ---- inside
@@ -511,7 +507,7 @@ class TwoPhaseCommit:
 
 
 def _state_found(result: Any) -> TxnState:
-    """Return the transaction's state from the result of a BEGIN command. Raise the error if the command was refused."""
+    """Return the transaction's state from the result of a BEGIN or FENCE. Raise the error if it was refused."""
     if isinstance(result, RaftKVError):
         raise result
     raise_if_refused(result)
