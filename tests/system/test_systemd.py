@@ -225,9 +225,10 @@ def test_a_lost_disk(services: dict[tuple[int, str], Service]) -> None:
 
 
 @pytest.mark.release
-def test_a_rolling_restart_of_one_machine(services: dict[tuple[int, str], Service]) -> None:
+def test_a_rolling_upgrade_of_one_machine(services: dict[tuple[int, str], Service]) -> None:
     systemctl = 'systemctl() { echo "systemctl $*"; read -r; }\n'
-    script, environment = shell_for(systemctl + script_with("systemctl restart", "docs/deploy.md", "With systemd"))
+    upgrade = script_with("systemctl stop", "docs/deploy.md", "With systemd").replace("/opt/raftkv/bin/pip", "echo pip")
+    script, environment = shell_for(systemctl + upgrade)
     restarted, previous = [], ""
     with subprocess.Popen(
         ["bash", "-ec", script], env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -236,13 +237,19 @@ def test_a_rolling_restart_of_one_machine(services: dict[tuple[int, str], Servic
         assert shell.stdout is not None
         try:
             for line in shell.stdout:
-                if found := re.fullmatch(r"systemctl restart raftkv@(\w+)\n", line):
+                names = re.findall(r"raftkv@(\w+)", line)
+                if line.startswith("systemctl stop"):
                     assert previous == "healthy\n"
-                    name = found[1]
-                    assert services[3, name].stop() == 0
-                    services[3, name] = Service(services[3, name].folder, 3, name)
-                    assert services[3, name].hear()["READY"] == "1"
-                    restarted.append(name)
+                    assert {services[3, name].stop() for name in names} == {0}
+                elif line.startswith("pip install"):
+                    assert all(each.process.poll() == 0 for (machine, _), each in services.items() if machine == 3)
+                elif line.startswith("systemctl start"):
+                    assert previous.startswith("pip install")
+                    for name in names:
+                        services[3, name] = Service(services[3, name].folder, 3, name)
+                        assert services[3, name].hear()["READY"] == "1"
+                    restarted += names
+                if line.startswith("systemctl"):
                     print(file=shell.stdin, flush=True)
                 previous = line
         finally:
