@@ -26,7 +26,7 @@ PACKAGES = ("raft", "machines", "machines/collections")
 MODULES = (
     "storage/disk", "storage/engine", "storage/memory", "storage/rocks", "storage/store", "storage/wal",
     "storage/wal_format",
-    "protocol/connection", "protocol/frames", "protocol/messages", "protocol/peer_link",
+    "protocol/connection", "protocol/frames", "protocol/item_count", "protocol/messages", "protocol/peer_link",
     "protocol/raft_codec", "protocol/txn_messages", "protocol/users", "protocol/watch_messages",
     "daemons/client_connection", "daemons/histogram", "daemons/service", "daemons/metrics/meters",
     "daemons/access/checks", "daemons/access/logins",

@@ -20,6 +20,7 @@ from raftkv.machines.leveled import Leveled
 from raftkv.machines.results import Result, raise_if_refused
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS, SessionTable
 from raftkv.protocol import errors
+from raftkv.protocol.item_count import check_item_count
 from raftkv.raft.entry import Entry, EntryKind
 
 if TYPE_CHECKING:
@@ -74,6 +75,7 @@ def decode_command(encoded: bytes) -> Command:
     This has to be called before the bytes are joined with others into an entry: malformed bytes would keep the whole
     entry from being decoded.
     """
+    check_item_count(encoded)
     try:
         command = msgpack.unpackb(encoded)
     except _CORRUPT:

@@ -21,6 +21,7 @@ from raftkv.machines.commands import TXN_SWEEP as TXN_SWEEP
 from raftkv.machines.commands import TXN_VOTE as TXN_VOTE
 from raftkv.machines.results import BUSY, TOO_LARGE, Result, bad_request
 from raftkv.machines.slots import shard_of
+from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import (
     GID_MAX,
@@ -139,6 +140,14 @@ def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
     if bytes_left < 0:
         return [TOO_LARGE, "the transaction", TXN_BYTES_MAX]
     return None
+
+
+def check_item_counts(parts: list[Any]) -> None:
+    """Raise BadRequest if valid parts have operations that would be too expensive to decode once they are logged."""
+    for part in parts:
+        for _, item in part[2]:
+            if has_operations(item):
+                check_item_count(item[0])
 
 
 def are_shards(value: Any) -> bool:

@@ -452,6 +452,7 @@ class _Accepted(Connection):
     def __init__(self, server: Server, label: str) -> None:
         super().__init__(_unexpected_frame, _ignore_loss, on_made=server._made, label=label)
         self._server = server
+        self._parser.reads_requests = True
         self.holdings = server.holdings
         self._high_bytes, self._low_bytes = CLIENT_HIGH_WATER_BYTES, CLIENT_LOW_WATER_BYTES
 

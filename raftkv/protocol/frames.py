@@ -12,7 +12,8 @@ from typing import Any, Final
 
 import msgpack
 
-from raftkv.protocol.errors import Malformed, TooLarge
+from raftkv.protocol.errors import BadRequest, Malformed, TooLarge
+from raftkv.protocol.item_count import UNCOUNTED_BYTES_MAX, check_item_count
 from raftkv.protocol.limits import ARRAY_LEN_MAX, FRAME_BYTES_MAX, MAP_LEN_MAX
 
 LENGTH: Final = struct.Struct(">I")
@@ -47,10 +48,20 @@ def encode_frame(array: list[Any] | tuple[Any, ...]) -> bytes:
     return _pack_length(len(body)) + body
 
 
-def decode_body(body: bytes | memoryview) -> list[Any]:
-    """Return the array in `body`, with msgpack's bin as bytes and its str as str. Raise Malformed for anything else."""
+def decode_body(body: bytes | memoryview, is_request: bool = False) -> list[Any]:
+    """Return the array in `body`, with msgpack's bin as bytes and its str as str. Raise Malformed for anything else.
+
+    Only a request's items are limited in total. A reply, such as the user table, may have more.
+    """
     try:
-        array = _unpack(body, max_array_len=ARRAY_LEN_MAX, max_map_len=MAP_LEN_MAX, max_ext_len=0)
+        if len(body) <= UNCOUNTED_BYTES_MAX:
+            array = _unpack(body, max_ext_len=0)  # by default, the body's length limits arrays and maps
+        else:
+            if is_request:
+                check_item_count(body)
+            array = _unpack(body, max_array_len=ARRAY_LEN_MAX, max_map_len=MAP_LEN_MAX, max_ext_len=0)
+    except BadRequest as refusal:
+        raise Malformed(refusal.reason) from None
     except (ValueError, TypeError, OverflowError, RecursionError) as error:
         # ValueError is the root of all that msgpack raises: incomplete, extra data, bad format, too
         # deep, over a limit, and str that is not UTF-8.
@@ -68,10 +79,11 @@ class FrameParser:
     the body of the first frame: the hello of a stranger must be small.
     """
 
-    __slots__ = ("_bytes_max", "_bytes_max_later", "_rest", "_wanted_bytes", "error")
+    __slots__ = ("_bytes_max", "_bytes_max_later", "_rest", "_wanted_bytes", "error", "reads_requests")
 
     def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX, first_bytes_max: int | None = None) -> None:
         self.error: Malformed | None = None
+        self.reads_requests = False
         self._bytes_max = frame_bytes_max if first_bytes_max is None else first_bytes_max
         self._bytes_max_later = frame_bytes_max
         self._rest = bytearray()
@@ -97,7 +109,7 @@ class FrameParser:
             else:
                 self._rest += memoryview(data)[:missing]
                 try:
-                    frames.append(decode_body(memoryview(self._rest)[LENGTH_BYTES:]))
+                    frames.append(decode_body(memoryview(self._rest)[LENGTH_BYTES:], self.reads_requests))
                 except Malformed as error:
                     self._fail(error)
                     return frames
@@ -121,7 +133,7 @@ class FrameParser:
                     self._wanted_bytes = LENGTH_BYTES + length
                     break
                 position = start + length
-                frames.append(decode_body(data[start:position]))
+                frames.append(decode_body(data[start:position], self.reads_requests))
                 self._bytes_max = self._bytes_max_later
         except Malformed as error:
             self._fail(error)

@@ -20,7 +20,7 @@ _FIELD_BYTES: Final = bytes.fromhex("00000000 010204 010204 0408 01020408 010204
 """The size of the number or length that follows each tag from _FIRST_TAG on."""
 
 
-def check_item_count(data: bytes) -> None:
+def check_item_count(data: bytes | memoryview) -> None:
     """Raise BadRequest if `data` declares more than ITEMS_MAX items, or more than it has room for.
 
     All other errors are left to the decoder.

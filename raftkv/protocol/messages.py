@@ -78,6 +78,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.protocol.errors import BadVersion, Malformed, RaftKVError, from_wire, show_value
 from raftkv.protocol.frames import encode_frame
+from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.levels import GROUND, PRESENT
 from raftkv.protocol.limits import (
     ADVISORY_KEYS_MAX,
@@ -613,6 +614,7 @@ def decode_read_body(body: list[Any]) -> ReadBody:
         return QueueBody(config_num, flags, shard, rest[0], rest[1])
     if op == ReadOp.QUERY:
         _require(len(rest) == 2 and _is_key(rest[0]) and type(rest[1]) is bytes, "READ QUERY: bad arguments", rest)
+        check_item_count(rest[1])
         return QueryBody(config_num, flags, shard, rest[0], rest[1])
     if op == ReadOp.NODES:
         good = len(rest) == 3 and _is_key(rest[0]) and type(rest[2]) is list and 0 < len(rest[2]) <= SCAN_PAIRS_MAX

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftkv.protocol.errors import Malformed, show_value
+from raftkv.protocol.errors import BadRequest, Malformed, show_value
 from raftkv.protocol.frames import encode_frame
+from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.limits import (
     FRAME_BYTES_MAX,
     NUMBER_MAX,
@@ -146,8 +147,9 @@ def decode_membership(value: Any) -> Membership:
     if type(value) is not bytes:
         raise Malformed(f"bad membership {show_value(value)}")
     try:
+        check_item_count(value)
         membership = Membership.decode(value)
-    except (ValueError, OverflowError) as error:
+    except (ValueError, OverflowError, BadRequest) as error:
         raise Malformed(f"bad membership: {error}") from None
     members = membership.members
     stores = [replica for replica, _ in membership.stores]
@@ -169,10 +171,12 @@ def _entry(encoded: Any) -> Entry:
     try:
         entry = Entry.decode(encoded)
         if entry.kind == EntryKind.LEVEL:
+            check_item_count(entry.data)
             Level.decode(entry.data)
         elif entry.kind == EntryKind.HALT:
+            check_item_count(entry.data)
             Halt.decode(entry.data)
-    except ValueError as error:
+    except (ValueError, BadRequest) as error:
         raise Malformed(str(error)) from None
     if entry.kind == EntryKind.MEMBERSHIP:
         decode_membership(entry.data)  # a bad one must not reach the log

@@ -111,10 +111,12 @@ class Membership:
         try:
             voters, learners, stores, *more = msgpack.unpackb(encoded)
             seats, given, plan = more or ((), FIRST_GIVEN - 1, None)
+            if any(type(store) is not bytes for _, store in stores):
+                raise TypeError("a store ID is not a bin")
             return cls(
                 tuple(int(v) for v in voters),
                 tuple(int(v) for v in learners),
-                tuple((int(replica), bytes(store)) for replica, store in stores),
+                tuple((int(replica), store) for replica, store in stores),
                 tuple(Seat(int(replica), int(place), str(address)) for replica, place, address in seats),
                 int(given),
                 None if plan is None else Plan(*map(int, plan)),

@@ -5,9 +5,15 @@ from unittest.mock import patch
 import msgpack
 import pytest
 
+from raftkv.machines.commands import OPERATE, TXN_COMMIT, TXN_VOTE
 from raftkv.protocol import item_count
-from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.errors import BadRequest, Malformed
+from raftkv.protocol.frames import LENGTH, FrameParser
 from raftkv.protocol.item_count import ITEMS_MAX, UNCOUNTED_BYTES_MAX, check_item_count
+from raftkv.protocol.messages import Hello, ReadOp, Verb, hello_array
+from raftkv.protocol.txn_messages import CoordinateOp
+from tests.daemons.access.rig import KEY, SecureRig, Wire, read, txn
+from tests.virtual import peak_bytes
 
 UNFINISHED = b"\xdc\x0b\x00" * 1000
 """Nested arrays without items, for which the decoder would allocate 22 MB."""
@@ -43,3 +49,43 @@ def test_data_that_is_not_counted_can_not_declare_too_many_items():
 def test_expensive_data_is_refused(data, text):
     with pytest.raises(BadRequest, match=text):
         check_item_count(data)
+
+
+def test_a_short_frame_reserves_little_memory():
+    parser = FrameParser()
+    assert peak_bytes(lambda: parser.feed(LENGTH.pack(1500) + b"\xdc\xff\xff" * 500)) < 1_000_000
+    assert type(parser.error) is Malformed
+
+
+@pytest.fixture(scope="module")
+def rig():
+    with SecureRig(servers=1, coordinators=1) as rig:
+        yield rig
+
+
+def test_a_daemon_counts_the_items_of_commands_and_operations_before_it_logs_them(rig):
+    parts = [[0, [], [[b"k", [UNFINISHED, bytes(16)]]]]]
+    for group, request in (
+        (rig.group, (Verb.WRITE, [1, UNFINISHED])),
+        (rig.group, (Verb.RESTORE, [UNFINISHED])),
+        (rig.group, rig.write(OPERATE, b"k", UNFINISHED)),
+        (rig.group, read(ReadOp.QUERY, b"k", UNFINISHED)),
+        (rig.group, txn(TXN_COMMIT, rig.txid(), parts)),
+        (rig.group, txn(TXN_VOTE, rig.txid(), 9, 1, [0], parts)),
+        (rig.controllers, (Verb.CONTROL, [UNFINISHED])),
+        (rig.cluster.groups[-1], (Verb.COORDINATE, [CoordinateOp.COMMIT, rig.txid(), parts])),
+    ):
+        error = rig.ask(rig.open(rig.leader(group), KEY), request)
+        assert type(error) is BadRequest and "msgpack items" in str(error), (request[0], error)
+
+
+def test_a_daemon_refuses_an_expensive_handshake(rig):
+    *hello, _, meant = hello_array(Hello())
+    for frame, text in (
+        (LENGTH.pack(len(UNFINISHED)) + UNFINISHED, "msgpack items"),
+        ([*hello, UNFINISHED, meant], "msgpack items"),
+        ([*hello, msgpack.packb([[0], [], [[0, 2**62]]]), meant], "a store ID is not a bin"),
+    ):
+        wire = Wire(rig, rig.leader(rig.group))
+        wire.send(frame)
+        assert type(wire.refusal) is Malformed and text in str(wire.refusal)

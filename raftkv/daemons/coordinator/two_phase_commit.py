@@ -38,7 +38,15 @@ from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.participants import FORGOTTEN, YES
 from raftkv.machines.results import raise_if_refused
 from raftkv.machines.shard_map import ShardMap
-from raftkv.machines.txn_commands import TXN_DECIDE, TXN_PREPARE, TXN_RESOLVE, is_txid, refuse_parts, txid_ms
+from raftkv.machines.txn_commands import (
+    TXN_DECIDE,
+    TXN_PREPARE,
+    TXN_RESOLVE,
+    check_item_counts,
+    is_txid,
+    refuse_parts,
+    txid_ms,
+)
 from raftkv.protocol.errors import Aborted, BadRequest, BadShard, Busy, Expired, RaftKVError, WrongGroup
 from raftkv.protocol.frames import encode_body
 from raftkv.protocol.levels import VOTES_LEVEL
@@ -134,6 +142,7 @@ class TwoPhaseCommit:
         shard_map = self._check_ready()
         _check_txid(txid)
         raise_if_refused(refuse_parts(parts, shard_map.shards, self._machine.level))
+        check_item_counts(parts)
         shards = [part[0] for part in parts]
         _check_shards(shards, shard_map)
         packed = encode_body(parts)

@@ -35,6 +35,7 @@ from raftkv.machines.commands import (
     CLEAR,
     DELETE_IF,
     GROUP_COMMANDS,
+    OPERATE,
     RESTORE_CLOSE,
     RESTORE_FILL,
     RESTORE_PIECES,
@@ -51,6 +52,7 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import messages
 from raftkv.protocol.errors import BadRequest, Busy, Locked, RaftKVError, Unavailable, WrongGroup, WrongType, show
+from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.limits import SCAN_BYTES_MAX
 from raftkv.protocol.messages import (
     FOLLOWER_OK,
@@ -272,6 +274,8 @@ class ShardKvRole:
         _, raw = decode_write_body(body)
         command = client.command(raw)
         self.machine.validate(command)
+        if command[0] == OPERATE:
+            check_item_count(command[-1])
         shard = command[SHARD]
         if not self.machine.serves(shard):
             raise self._elsewhere(shard)

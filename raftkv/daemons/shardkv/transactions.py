@@ -29,6 +29,7 @@ from raftkv.machines.txn_commands import (
     TXN_RESOLVE,
     TXN_SWEEP,
     TXN_VOTE,
+    check_item_counts,
     refuse_txn_shape,
 )
 from raftkv.protocol.errors import BadRequest, Busy, Locked, RaftKVError, Unavailable
@@ -120,6 +121,8 @@ class Transactions:
         raise_if_refused(refuse_txn_shape(command, machine.shard_count, machine.level))
         self._check_served(command)
         number: int = command[0]
+        if number in (TXN_COMMIT, TXN_PREPARE, TXN_VOTE):
+            check_item_counts(command[-1])
         if number in machine.above:  # a new group serves for a moment before it has the cluster's level
             raise Busy(machine.too_early(number)[1])
         request = Request(client, request_id, raw, command)
