@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from raftkv.sim.check.linearizability import check_linearizability
 from raftkv.sim.main import explanation
 from raftkv.sim.run import Report, run_seed
 from raftkv.sim.scenario import load, names
@@ -79,3 +80,14 @@ def test_coordinators_are_there_if_a_scenario_says_so() -> None:
 def test_more_seeds_pass(name: str) -> None:
     for seed in some(range(1000, 1000 + LONG_SEEDS.get(name, LONG_SEEDS_OTHERWISE))):
         check(name, seed)
+
+
+@pytest.mark.long
+def test_redis_writes_that_share_a_version_pass():
+    calm = load("calm").with_seconds(2.5)
+    workload = replace(calm.workload, redis=0.7, keys=2, clients=3, workers=2, think_s=(0.01, 0.01))
+    cluster = replace(calm.cluster, groups=1, replicas=1, controllers=1)
+    report = run_seed(1, replace(calm, operations_min=0, cluster=cluster, workload=workload))
+    assert report.passed, report.violations
+    unmarked = [replace(each, batched=False) for each in report.history.operations]
+    assert not check_linearizability(unmarked, explain=False).passed
