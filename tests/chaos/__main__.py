@@ -13,7 +13,7 @@ from pathlib import Path
 
 from raftkv.sim.scenario import load
 from tests.chaos.releases import old_release
-from tests.chaos.run import OPTIONS, Plan, run
+from tests.chaos.run import OPTIONS, Plan, run, with_everything
 from tests.chaos.scenario import plan_of
 
 
@@ -26,10 +26,15 @@ def main() -> int:
     parser.add_argument("--spares", default="3", help="replicas of the groups that join later; '' for none")
     parser.add_argument("--clients", type=int, default=4)
     parser.add_argument("--reads", choices=["readindex", "lease"], default="readindex", help="as for the daemons")
+    parser.add_argument(
+        "--election-timeout", type=float, metavar="S", help="of the daemons; raise it on a busy machine"
+    )
     parser.add_argument("--folder", type=Path, default=None, help="for data, logs and history")
     parser.add_argument("--scenario", metavar="FILE", help="one of the simulator's, by name or as a TOML file")
-    parser.add_argument("--exchange", action="store_true", help="exchange daemons of the last release and this one")
-    parser.add_argument("--members", action="store_true", help="replace every replica, and move groups, instead")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--everything", action="store_true", help="use and check all features at once")
+    mode.add_argument("--exchange", action="store_true", help="exchange daemons of the last release and this one")
+    mode.add_argument("--members", action="store_true", help="replace every replica, and move groups, instead")
     options = parser.parse_args()
     seed = options.seed if options.seed is not None else random.SystemRandom().randrange(1_000_000)
     plan = Plan(
@@ -45,10 +50,15 @@ def main() -> int:
         scenario = load(options.scenario)
         plan, missing = plan_of(scenario, minutes=options.minutes, seed=seed, each=options.each)
         print(f"scenario {scenario.name}; only in the simulator: {', '.join(missing) or 'nothing'}")
+    if (timeout_s := options.election_timeout) is not None:
+        timing = ["--election-timeout", f"{timeout_s:g}", "--heartbeat-interval", f"{min(timeout_s / 5, 0.25):g}"]
+        plan = replace(plan, options=[*plan.options, *timing])
     if options.exchange:
         plan = replace(plan, old=old_release())
     if options.members:
         plan = replace(plan, members=True, spares=())
+    if options.everything:
+        plan = with_everything(plan)
     began_s = time.monotonic()
 
     def say(line: str) -> None:

@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from typing import Any
 
-from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
@@ -33,7 +32,7 @@ async def wait_moved(cluster: ChaosCluster, timeout_s: float) -> tuple[list[str]
     """Until every replica has the latest map and serves what that gives it, and nothing is owed to anybody; and how
     long it took."""
     start_s = time.monotonic()
-    async with Controllers(cluster.controller_addresses, timeout_s=timeout_s) as controllers:
+    async with cluster.operator(timeout_s) as controllers:
         latest = await controllers.query()
     while True:
         problems: list[str] = []
@@ -120,7 +119,7 @@ async def wait_served(cluster: ChaosCluster, timeout_s: float) -> tuple[list[str
         except RaftKVError as error:
             problems.append(f"{show(key)} is not served: {error}")
 
-    async with RaftKV(cluster.controller_addresses, timeout_s=timeout_s) as kv, asyncio.TaskGroup() as group:
+    async with cluster.kv(timeout_s) as kv, asyncio.TaskGroup() as group:
         for number in range(4 * cluster.shards):
             group.create_task(one(kv, number))
     return problems, time.monotonic() - start_s
@@ -153,7 +152,7 @@ async def replicas_differ(cluster: ChaosCluster) -> tuple[list[str], int]:
 async def engines_differ(cluster: ChaosCluster, told: Mapping[bytes, bool]) -> tuple[list[str], int]:
     """Stop everything gracefully, and look into the engines: problems, and how many rows the shards have. `told`: by
     txid, whether a client heard that it is committed."""
-    async with Controllers(cluster.controller_addresses, timeout_s=30.0) as controllers:
+    async with cluster.operator(30.0) as controllers:
         latest = await controllers.query()
     await asyncio.gather(*(daemon.stop_gracefully() for daemon in cluster.daemons))
     groups = {gid: [daemon.data_dir for daemon in group] for gid, group in cluster.groups.items()}
@@ -197,7 +196,7 @@ async def content_of(daemon: Daemon, shards: int) -> tuple[list[int], Content]:
     """The shards that the replica serves, and what is in them, by its own reads."""
     content: Content = {}
     served: list[int] = []
-    channel = await Channel.open(daemon.address, Hello.of_client(), timeout_s=10)
+    channel = await Channel.open(daemon.address, Hello.of_client(credentials=daemon.key), timeout_s=10)
     try:
         for shard in range(shards):
             after: bytes | None = None

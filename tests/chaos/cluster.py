@@ -23,7 +23,9 @@ from typing import Any
 
 from raftkv import __version__
 from raftkv.client.controllers import Controllers
+from raftkv.client.kv import RaftKV
 from raftkv.protocol.channel import Channel
+from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello, Verb
 from tests.chaos.proxy import Network
@@ -36,7 +38,7 @@ COORDINATORS = -1
 READY_TIMEOUT_S = 90.0
 STOP_TIMEOUT_S = 60.0
 """A graceful stop promises about 5 s; the machine may be much too busy."""
-COMMAND_TIMEOUT_S = 60.0
+COMMAND_TIMEOUT_S = 300.0
 POLL_S = 0.05
 PR_SET_PDEATHSIG = 1
 
@@ -64,6 +66,7 @@ class Daemon(Process):
     def __init__(self, name: str, arguments: Sequence[str], address: str, public: str, folder: Path) -> None:
         super().__init__(name, arguments, address, folder)
         self.public = public
+        self.key: ClusterKey | None = None
         self.release = PRESENT
         self.wanted = False
         self.paused = False
@@ -74,6 +77,8 @@ class Daemon(Process):
         assert not self.running, self.name
         self._ready_from = self.log_path.stat().st_size if self.log_path.exists() else 0
         self.wanted = True
+        if self.redis_port:
+            extra = [*extra, "--redis-listen", f"127.0.0.1:{self.redis_port}"]
         with self.log_path.open("ab") as log:
             self.popen = subprocess.Popen(
                 [sys.executable, "-m", "raftkv", *self.arguments, "--data-dir", str(self.data_dir), *extra],
@@ -129,7 +134,7 @@ class Daemon(Process):
             return None
         try:
             async with asyncio.timeout(timeout_s):
-                channel = await Channel.open(self.address, Hello.of_client())
+                channel = await Channel.open(self.address, Hello.of_client(credentials=self.key))
                 try:
                     report: dict[str, Any] = await channel.request(Verb.STATUS, [], timeout_s=timeout_s)
                     return report
@@ -143,7 +148,8 @@ class ChaosCluster:
     """Controllers (group 0), coordinators (group -1) if there are to be any, and groups 1 … N behind the proxy.
 
     `spares` are the sizes of groups that run, and aren't in the map at the start. `others` are daemons that are to take
-    the place of one of the groups' daemons, or have lost it.
+    the place of one of the groups' daemons, or have lost it. With `has_key` the daemons have a cluster key, with which
+    the harness logs in.
     """
 
     def __init__(
@@ -158,11 +164,20 @@ class ChaosCluster:
         shards: int = 10,
         options: Sequence[str] = (),
         group_options: Sequence[str] = (),
+        has_key: bool = False,
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
         self.network = network
         self.shards = shards
+        self.key: ClusterKey | None = None
+        self._key_options: list[str] = []
+        if has_key:
+            path = folder / "cluster.key"
+            path.touch(0o600)
+            path.write_text(os.urandom(32).hex())
+            self.key, self._key_options = ClusterKey.load(path), ["--cluster-key", str(path)]
+        options = [*options, *self._key_options]
         self.others: list[Daemon] = []
         self._links: list[tuple[int, int, str, str | None]] = []
         self.groups: dict[int, list[Daemon]] = {}
@@ -188,6 +203,7 @@ class ChaosCluster:
                 *role, "--id", str(number), "--listen", f"127.0.0.1:{private}", "--peers", peers, *options,
             ]  # fmt: skip
             daemons.append(Daemon(name, arguments, f"127.0.0.1:{private}", f"127.0.0.1:{public}", self.folder))
+            daemons[-1].key = self.key
         return daemons
 
     def _ways_to_controllers(self, source: str) -> str:
@@ -205,9 +221,11 @@ class ChaosCluster:
             word.replace(daemon.public, f"127.0.0.1:{public}").replace(daemon.address, f"127.0.0.1:{private}")
             for word in daemon.arguments
         ]
-        await self.network.listen(public, private, daemon.name.partition("@")[0])
-        name = f"{daemon.name.partition('@')[0]}@{public}"
+        await self.network.listen(public, private, daemon.name)
+        name = f"{daemon.name}@{public}"
         successor = Daemon(name, arguments, f"127.0.0.1:{private}", f"127.0.0.1:{public}", self.folder)
+        successor.name = daemon.name  # network faults find it by this name; only its files have the other
+        successor.key, successor.redis_port = self.key, daemon.redis_port and free_port()
         self.others.append(successor)
         return successor
 
@@ -223,15 +241,23 @@ class ChaosCluster:
         name = {0: "controller", COORDINATORS: "coordinator"}.get(gid, str(gid))
         return f"{name}/{group.index(daemon)}"
 
+    def kv(self, timeout_s: float) -> RaftKV:
+        return RaftKV(self.controller_addresses, timeout_s=timeout_s, cluster_key=self.key)
+
+    def operator(self, timeout_s: float) -> Controllers:
+        return Controllers(self.controller_addresses, timeout_s=timeout_s, cluster_key=self.key)
+
     async def type(self, *words: str) -> tuple[int, str]:
         """Run raftkv-ctl; its exit status, and all that it prints."""
-        command = [sys.executable, "-m", "raftkv", "ctl", "--controllers", ",".join(self.controller_addresses), *words]
+        command = [sys.executable, "-m", "raftkv", "ctl", "--controllers", ",".join(self.controller_addresses)]
         process = await asyncio.create_subprocess_exec(
             *command,
+            *self._key_options,
+            *words,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
-            env={**os.environ, "RAFTKV_CONFIG": ""},
+            env={**os.environ, **PRESENT.environment, "RAFTKV_CONFIG": ""},
         )
         try:
             output, _ = await asyncio.wait_for(process.communicate(), COMMAND_TIMEOUT_S)
@@ -265,7 +291,7 @@ class ChaosCluster:
             daemon.start()
         for daemon in self.daemons:
             await daemon.ready()
-        async with Controllers(self.controller_addresses, timeout_s=60) as controllers:
+        async with self.operator(60) as controllers:
             await controllers.join({gid: self.addresses_of(gid) for gid in self._first})
             async with asyncio.timeout(READY_TIMEOUT_S):
                 while self.coordinators and not await controllers.coordinators():

@@ -44,13 +44,14 @@ AT_A_MOVE_SHARE = 0.6
 @dataclass
 class Scene:
     """What a fault acts on. `full_disk_victim` has a small disk of its own, if that could be mounted. `moving`: the
-    groups that shards are just moving from or to, as far as is known."""
+    groups that shards are just moving from or to, as far as is known. The group `staying` never leaves the map."""
 
     cluster: ChaosCluster
     network: Network
     rng: random.Random
     full_disk_victim: Daemon | None = None
     moving: list[int] = field(default_factory=list)
+    staying: int | None = None
 
     def any_gid(self) -> int:
         if self.moving and self.rng.random() < AT_A_MOVE_SHARE:
@@ -568,7 +569,7 @@ async def _change_map(scene: Scene, change: Change) -> str:
     """Half of the time go on when the shards that it moves have arrived, else at once: so the next change meets them on
     their way. One that is refused, or whose fate nobody knows, is a change too."""
     try:
-        async with Controllers(scene.cluster.controller_addresses, timeout_s=MAP_TIMEOUT_S) as controllers:
+        async with scene.cluster.operator(MAP_TIMEOUT_S) as controllers:
             before = await controllers.query()
             text = await change(scene, controllers, before)
             if not text:
@@ -624,7 +625,9 @@ async def leave(scene: Scene) -> str:
         members = list(latest.groups)
         if len(members) < 2:
             return ""
-        gids = scene.rng.sample(members, scene.rng.randint(1, len(members) - 1))
+        gids = scene.rng.sample(
+            [gid for gid in members if gid != scene.staying], scene.rng.randint(1, len(members) - 1)
+        )
         await controllers.leave(gids)
         return f"of {_groups(gids)}"
 

@@ -13,7 +13,8 @@ import time
 from collections.abc import Sequence
 
 from raftkv.client.kv import RaftKV
-from tests.chaos.cluster import POLL_S, Daemon
+from tests.chaos.cluster import COORDINATORS, POLL_S, Daemon
+from tests.chaos.faults import Scene
 from tests.chaos.nemesis import AFTERMATH_S, Event, Nemesis
 from tests.chaos.workload import Wait
 
@@ -38,7 +39,7 @@ async def change_members(nemesis: Nemesis) -> None:
     await asyncio.sleep(FIRST_S)
     await _elect(nemesis)
     for daemon in cluster.daemons:
-        await nemesis.do(f"replace {cluster.place_of(daemon)}", _replace(nemesis, daemon))
+        await nemesis.do(f"replace {cluster.place_of(daemon)}", _replace(nemesis.scene, daemon))
     served = [gid for gid in cluster.groups if gid]
     for gid in served:
         await nemesis.do(f"{LOST} {_name(nemesis, gid)}", _lose(nemesis, gid))
@@ -48,14 +49,34 @@ async def change_members(nemesis: Nemesis) -> None:
             await sleeper.put(key, key)
         for gid in (1, 0):
             for daemon in list(cluster.groups[gid]):
-                await nemesis.do(f"move {cluster.place_of(daemon)}", _move(nemesis, daemon))
+                await nemesis.do(f"move {cluster.place_of(daemon)}", _move(nemesis.scene, daemon))
             for key in keys:
                 found = await sleeper.get(key)
                 assert found is not None and found.value == key, f"a client that slept meanwhile reads {found}"
     for gid in served:  # these daemons were told of controllers that are gone
         daemon = cluster.groups[gid][0]
-        await nemesis.do(f"replace {cluster.place_of(daemon)}", _replace(nemesis, daemon))
+        await nemesis.do(f"replace {cluster.place_of(daemon)}", _replace(nemesis.scene, daemon))
     await _elect(nemesis)
+
+
+async def new_disk(scene: Scene) -> str:
+    """A process fault. Operators can't name a group that has left, so of the data groups it hits the one that stays."""
+    gid = scene.rng.choice([0, COORDINATORS, scene.staying, scene.staying])
+    return await _replace(scene, scene.rng.choice(scene.cluster.groups[gid]))
+
+
+async def new_machine(scene: Scene) -> str:
+    """A process fault. Afterwards the operator updates the group's `--peers`."""
+    group = scene.cluster.groups[scene.rng.choice([COORDINATORS, scene.staying, scene.staying])]
+    number = scene.rng.randrange(len(group))
+    old = group[number]
+    text = await _move(scene, old)
+    for daemon in group:
+        daemon.arguments = [word.replace(old.public, group[number].public) for word in daemon.arguments]
+    return text
+
+
+REPLACEMENTS = {"new_disk": new_disk, "new_machine": new_machine}
 
 
 def _name(nemesis: Nemesis, gid: int) -> str:
@@ -78,31 +99,31 @@ async def _kill_leader(nemesis: Nemesis, gid: int) -> str:
     return f"SIGKILL {leader.name}"
 
 
-async def _replace(nemesis: Nemesis, daemon: Daemon) -> str:
+async def _replace(scene: Scene, daemon: Daemon) -> str:
     """Kill it, delete its directory, start it, and type the command."""
-    cluster = nemesis.scene.cluster
+    cluster = scene.cluster
     led = await cluster.leader(next(gid for gid, group in cluster.groups.items() if daemon in group)) is daemon
     daemon.kill()
     shutil.rmtree(daemon.data_dir)
     daemon.start()
     await _until_it_waits(daemon, f"`raftkv-ctl replace {cluster.place_of(daemon)}")
-    took_s = await _type(nemesis, "replace", cluster.place_of(daemon))
+    took_s = await _type(scene, "replace", cluster.place_of(daemon))
     return f"{daemon.name}{', the leader,' if led else ''} without its directory; the command took {took_s:.1f} s"
 
 
-async def _move(nemesis: Nemesis, daemon: Daemon) -> str:
+async def _move(scene: Scene, daemon: Daemon) -> str:
     """Start a successor at another address, and type the command. The old one ends by itself."""
-    cluster = nemesis.scene.cluster
+    cluster = scene.cluster
     successor = await cluster.successor(daemon)
     successor.start()
     await successor.ready()
     daemon.wanted = False
     place = cluster.place_of(daemon)
-    took_s = await _type(nemesis, "replace", place, successor.public)
+    took_s = await _type(scene, "replace", place, successor.public)
     cluster.succeed(daemon, successor)
     deadline_s = time.monotonic() + WAITING_TIMEOUT_S
     while daemon.running:
-        assert time.monotonic() < deadline_s, f"{daemon.name} goes on though {successor.name} has taken its place"
+        assert time.monotonic() < deadline_s, f"{daemon.name} goes on though {successor.public} has taken its place"
         await asyncio.sleep(POLL_S)
     assert daemon.popen is not None
     status, log = daemon.popen.returncode, daemon.log_of_this_start()
@@ -144,10 +165,10 @@ async def _until_it_waits(daemon: Daemon, advice: str) -> None:
     assert advice in daemon.log_of_this_start(), daemon.log_of_this_start()
 
 
-async def _type(nemesis: Nemesis, *words: str) -> float:
+async def _type(scene: Scene, *words: str) -> float:
     """Type a command, which must succeed; how long that took."""
     start_s = time.monotonic()
-    status, output = await nemesis.scene.cluster.type(*words)
+    status, output = await scene.cluster.type("--timeout", f"{WAITING_TIMEOUT_S:g}", *words)
     assert status == 0, f"{' '.join(words)} exits {status}: {output}"
     return time.monotonic() - start_s
 

@@ -14,11 +14,10 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
-from raftkv.client.kv import RaftKV
 from raftkv.sim.check.appends import check_appends
 from raftkv.sim.check.history import History, Kind, Status
 from raftkv.sim.check.linearizability import check_linearizability
@@ -28,6 +27,7 @@ from raftkv.sim.txn_workload import TxnRecorder
 from raftkv.sim.workload import read_all_transactions
 from tests.chaos import checks
 from tests.chaos.cluster import ChaosCluster, Release
+from tests.chaos.everything.features import Features
 from tests.chaos.faults import (
     MAP,
     NEED_COORDINATORS,
@@ -38,7 +38,7 @@ from tests.chaos.faults import (
     mount_small_disk,
     unmount_small_disk,
 )
-from tests.chaos.members import change_members, longer_than_elections
+from tests.chaos.members import REPLACEMENTS, change_members, longer_than_elections
 from tests.chaos.nemesis import AFTERMATH_S, Event, Nemesis, Track
 from tests.chaos.proxy import Network
 from tests.chaos.releases import PAUSE_S, Exchange
@@ -46,6 +46,8 @@ from tests.chaos.upgrade import choose_last, upgrade
 from tests.chaos.workload import Ballast, Recorder, Wait, Workload, visit_all
 
 SMALL_DISK_MB = 64
+BACKUP_DISK_MB = 256
+"""The size of the small disk if there are backups, which need 128 MiB free."""
 SETTLE_TIMEOUT_S = 120.0
 SERVED_TIMEOUT_S = 120.0
 UNLOCKED_TIMEOUT_S = 120.0
@@ -96,8 +98,16 @@ class Plan:
     ends: Sequence[Literal["back", "upgrade"]] = ("back", "upgrade")
     """Of an exchange, in this order: every daemon goes back to the old release; the cluster's level is raised."""
     members: bool = False
+    everything: bool = False
     operations_min: int = 0
     committed_min: int = 0
+
+
+def with_everything(plan: Plan) -> Plan:
+    """Add all other features, and slow the plain load and the transactions down to make room for them."""
+    transactions = replace(plan.transactions, users=1)
+    process = (*plan.process, *REPLACEMENTS)
+    return replace(plan, everything=True, think_s=0.3, transactions=transactions, process=process)
 
 
 @dataclass
@@ -137,36 +147,41 @@ async def run(plan: Plan, say: Callable[[str], None] = print, folder: Path | Non
         shards=plan.shards,
         options=plan.options,
         group_options=["--move-bytes-per-s", str(plan.move_bytes_per_s)],
+        has_key=plan.everything,
     )
     scene = Scene(cluster, network, random.Random(rng.getrandbits(64)))
     nemesis = Nemesis(scene, random.Random(rng.getrandbits(64)), say)
     recorder = Recorder()
     transactions = TxnRecorder(recorder, plan.transactions, report.problems.append)
     exchange = Exchange(plan.old, cluster) if plan.old is not None else None
+    ballast = Ballast(random.Random(rng.getrandbits(64)))
+    features = Features(nemesis, transactions, ballast, plan.minutes) if plan.everything else None
     small = cluster.groups[max(cluster.groups)][-1]
     if exchange is not None:
         report.full_disk_skipped = "daemons were exchanged instead"
     elif plan.members:
         report.full_disk_skipped = "members were changed instead"
     else:
-        report.full_disk_skipped = mount_small_disk(small, SMALL_DISK_MB)
+        report.full_disk_skipped = mount_small_disk(small, BACKUP_DISK_MB if plan.everything else SMALL_DISK_MB)
     scene.full_disk_victim = None if report.full_disk_skipped else small
     complaints: Counter[str] = Counter()
     asyncio.get_running_loop().set_exception_handler(lambda _, about: complaints.update([_complaint(about)]))
     start_s = time.monotonic()
     try:
         await cluster.start()
-        ballast = Ballast(random.Random(rng.getrandbits(64)))
-        await ballast.load(cluster.controller_addresses)
+        async with cluster.kv(SERVED_TIMEOUT_S) as kv:
+            await ballast.load(kv)
+        if features is not None:
+            await features.set_up()
         say(f"started {len(cluster.daemons)} daemons and loaded them in {time.monotonic() - start_s:.1f} s")
         start_s = time.monotonic()
         if plan.members:
             await _under_load(plan, scene, recorder, transactions, rng, change_members(nemesis))
         else:
-            await _safety(plan, scene, nemesis, recorder, transactions, rng, exchange)
+            await _safety(plan, scene, nemesis, recorder, transactions, rng, exchange, features)
         took_s = time.monotonic() - start_s
         report.lines.append(f"{len(cluster.daemons)} daemons, {took_s / 60:.1f} minutes of load and faults")
-        report.lines += await _liveness(scene, recorder, transactions, ballast, report, say)
+        report.lines += await _liveness(scene, recorder, transactions, ballast, report, say, features)
         if exchange is not None and "back" in plan.ends:
             report.lines.append(exchange.take_all_back())
             report.lines += await _liveness(scene, recorder, transactions, ballast, report, say)
@@ -198,6 +213,8 @@ async def run(plan: Plan, say: Callable[[str], None] = print, folder: Path | Non
     report.faults = nemesis.counts
     report.lines += verdict_lines(recorder, report, say)
     report.lines += transaction_lines(recorder, transactions)
+    if features is not None:
+        report.lines += features.summarize()
     report.lines.append(f"connections and pieces: {dict(sorted(network.counts.items()))}")
     report.lines += stalls(recorder.waits, nemesis.events)
     if plan.members:
@@ -226,6 +243,7 @@ async def _safety(
     transactions: TxnRecorder,
     rng: random.Random,
     exchange: Exchange | None,
+    features: Features | None,
 ) -> None:
     """Load and faults at once, then no faults any more. Raise what a fault or the watch found."""
     missing = set() if scene.cluster.coordinators else {*NEED_COORDINATORS}
@@ -235,7 +253,7 @@ async def _safety(
     def chosen(faults: Mapping[str, Fault], kinds: Sequence[str]) -> dict[str, Fault]:
         return {kind: faults[kind] for kind in kinds if kind not in missing}
 
-    processes = Track(chosen(PROCESS, plan.process), plan.each, (0.5, 3.0))
+    processes = Track(chosen(PROCESS | REPLACEMENTS, plan.process), plan.each, (0.5, 3.0))
     if exchange is not None:
         processes = Track(exchange.faults, plan.each, PAUSE_S)
     plan_of_faults = [
@@ -243,7 +261,10 @@ async def _safety(
         Track(chosen(NETWORK, plan.network), 1, (0.5, 6.0)),
         Track(chosen(MAP, plan.map_changes), plan.each, (0.2, 3.0)),
     ]
-    await _under_load(plan, scene, recorder, transactions, rng, nemesis.run(plan_of_faults, 60 * plan.minutes))
+    events, login = nemesis.run(plan_of_faults, 60 * plan.minutes), None
+    if features is not None:
+        events, login = features.during(events), features.stage.login
+    await _under_load(plan, scene, recorder, transactions, rng, events, login=login)
 
 
 async def _under_load(
@@ -254,6 +275,7 @@ async def _under_load(
     rng: random.Random,
     events: Coroutine[Any, Any, Outcome],
     name: str = "",
+    login: Mapping[str, str] | None = None,
 ) -> Outcome:
     """Have clients work until `events` is over; its outcome. `name` is in the names of this load's keys."""
     cluster = scene.cluster
@@ -267,6 +289,7 @@ async def _under_load(
         think_s=plan.think_s,
         name=name,
         lone=plan.members,
+        login=login,
     )
 
     async def until_enough() -> Outcome:
@@ -316,6 +339,7 @@ async def _liveness(
     ballast: Ballast,
     report: Report,
     say: Callable[[str], None],
+    features: Features | None = None,
 ) -> list[str]:
     """A last blow to everything at once; then it must be well again, without help."""
     cluster = scene.cluster
@@ -326,12 +350,14 @@ async def _liveness(
     report.problems += problems
     problems, unlocked_s = await checks.wait_unlocked(cluster, UNLOCKED_TIMEOUT_S)
     report.problems += problems
-    unserved = await visit_all(cluster.controller_addresses, recorder, SERVED_TIMEOUT_S)
-    if transactions.plan.users:
-        async with RaftKV(cluster.controller_addresses, timeout_s=SERVED_TIMEOUT_S) as kv:
+    async with cluster.kv(SERVED_TIMEOUT_S) as kv:
+        unserved = await visit_all(kv, recorder)
+        if transactions.plan.users:
             unserved += await read_all_transactions(kv, transactions, "final")
+        report.problems += await ballast.lost(kv)
+        if features is not None:
+            await features.check(kv)
     report.problems += [f"not served after healing: {what}" for what in unserved[:10]]
-    report.problems += await ballast.lost(cluster.controller_addresses)
     problems, settled_s = await checks.wait_settled(cluster, SETTLE_TIMEOUT_S)
     report.problems += problems
     problems, keys = await checks.replicas_differ(cluster)

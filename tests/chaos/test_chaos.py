@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.chaos.run import Plan, run
+from tests.chaos.run import Plan, run, with_everything
 from tests.seeds import BASE_SEED
 
 pytestmark = pytest.mark.timeout(1_800)
@@ -41,6 +41,13 @@ def test_chaos(plan, tmp_path):
         if kind != "full_disk" or not report.full_disk_skipped:
             assert report.faults[kind] >= plan.each, kind
     assert all(report.faults[kind] for kind in plan.network)
+
+
+@pytest.mark.release
+def test_all_features_together(tmp_path):
+    """The run itself reports a feature that did nothing."""
+    report = run_clean(with_everything(SHORT), tmp_path)
+    assert report.faults["new_disk"] and report.faults["new_machine"]
 
 
 @pytest.mark.release

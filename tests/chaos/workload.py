@@ -11,7 +11,7 @@ import asyncio
 import random
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -202,7 +202,7 @@ class User:
 class Workload:
     """`clients` SDK clients with `users` users each, over `slots` keys at a time, and beside them those users of
     transactions that their plan wants. `name` is in the names of keys and users, for a store that others have used.
-    With `lone` each client is told of one controller only."""
+    With `lone` each client is told of one controller only. `login` is for a cluster with authentication."""
 
     def __init__(
         self,
@@ -217,6 +217,7 @@ class Workload:
         think_s: float = 0.05,
         name: str = "",
         lone: bool = False,
+        login: Mapping[str, str] | None = None,
     ) -> None:
         self.recorder = recorder
         self.stop = asyncio.Event()
@@ -228,7 +229,7 @@ class Workload:
         for client in range(clients):
             reads: Literal["leader", "follower"] = "follower" if client % 2 else "leader"
             known = [self._controllers[client % len(self._controllers)]] if lone else self._controllers
-            kv = RaftKV(known, timeout_s=rng.choice([3.0, 6.0, 12.0]), reads=reads)
+            kv = RaftKV(known, timeout_s=rng.choice([3.0, 6.0, 12.0]), reads=reads, **(login or {}))
             self._clients.append(kv)
             for user in range(users):
                 self._users.append(User(f"{name}c{client}u{user}", kv, recorder, random.Random(rng.getrandbits(64))))
@@ -266,17 +267,16 @@ class Ballast:
     """Values that nobody changes, so that shards have a weight when they move."""
 
     def __init__(self, rng: random.Random) -> None:
-        self._values = {b"ballast-%d" % number: rng.randbytes(BALLAST_VALUE_BYTES) for number in range(BALLAST_KEYS)}
+        self.values = {b"ballast-%d" % number: rng.randbytes(BALLAST_VALUE_BYTES) for number in range(BALLAST_KEYS)}
 
-    async def load(self, controllers: Sequence[str]) -> None:
-        async with RaftKV(controllers, timeout_s=60) as kv:
-            await gather_ordered([kv.put(key, value) for key, value in self._values.items()], BALLAST_AT_ONCE)
+    async def load(self, kv: RaftKV) -> None:
+        await gather_ordered([kv.put(key, value) for key, value in self.values.items()], BALLAST_AT_ONCE)
 
-    async def lost(self, controllers: Sequence[str]) -> list[str]:
+    async def lost(self, kv: RaftKV) -> list[str]:
         """What isn't as it was written, as text."""
         problems: list[str] = []
 
-        async def look(kv: RaftKV, key: bytes, value: bytes) -> None:
+        async def look(key: bytes, value: bytes) -> None:
             try:
                 found = await kv.get(key)
             except RaftKVError as error:
@@ -285,12 +285,11 @@ class Ballast:
             if found is None or found.value != value:
                 problems.append(f"{key.decode()} is {'lost' if found is None else 'another one'}")
 
-        async with RaftKV(controllers, timeout_s=60) as kv:
-            await gather_ordered([look(kv, key, value) for key, value in self._values.items()], BALLAST_AT_ONCE)
+        await gather_ordered([look(key, value) for key, value in self.values.items()], BALLAST_AT_ONCE)
         return [f"{len(problems)} values that nobody touched: {', '.join(problems[:5])}"] if problems else []
 
 
-async def visit_all(controllers: Sequence[str], recorder: Recorder, timeout_s: float) -> list[str]:
+async def visit_all(kv: RaftKV, recorder: Recorder) -> list[str]:
     """Read every key, write some, read them again, all in the history: what was not served."""
     refused: list[str] = []
     keys = list(recorder.keys)
@@ -304,7 +303,7 @@ async def visit_all(controllers: Sequence[str], recorder: Recorder, timeout_s: f
                 if not await user.act(key, kind):
                     refused.append(f"{kind} {key.decode()}")
 
-    async with RaftKV(controllers, timeout_s=timeout_s) as kv, asyncio.TaskGroup() as group:
+    async with asyncio.TaskGroup() as group:
         for number in range(FINAL_READS_AT_ONCE):
             user = User(f"final{number}", kv, recorder, random.Random(number))
             group.create_task(visit(user, keys[number::FINAL_READS_AT_ONCE]))

@@ -54,8 +54,8 @@ async def main(name: str, transactors: int) -> None:
         print(len(recorder.waits), file=sys.stderr, flush=True)
     workload.stop.set()
     await work
-    refused = await visit_all(controllers, recorder, FINAL_TIMEOUT_S)
     async with RaftKV(controllers, timeout_s=FINAL_TIMEOUT_S) as kv:
+        refused = await visit_all(kv, recorder)
         refused += await read_all_transactions(kv, transactions, "final")
     transactions.close()
     problems += [f"not served at the end: {what}" for what in refused]

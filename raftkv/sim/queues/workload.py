@@ -73,27 +73,7 @@ class QueueWorkload:
             await asyncio.sleep(rng.random())
 
     def backed_up(self, contents: Contents, began_ns: int, ended_ns: int) -> None:
-        """Record a backup as an atomic read of all collections."""
-        operation = Operation("the backup", began_ns / 1e9, ended_ns / 1e9, Status.OK)
-        history, strings = self._records.queues, {}
-        elements: dict[bytes, list[Any]] = defaultdict(list)
-        for _, saved in contents.pairs():
-            if isinstance(saved, SavedCollection):
-                elements[saved.key] = [element for chunk in saved.chunks() for element in chunk]
-                self._cluster.probes.hit("backup of a collection" + " with pages" * any(saved.pages()))
-            else:
-                strings[saved.key] = saved.value
-        if contents.requeued():
-            self._cluster.probes.hit("backup requeues an element")
-        numbers = {key: int([strings.get(key, 0), *elements[key]][-1]) for key in ACCOUNTS + COUNTERS}
-        if sum(numbers[key] for key in ACCOUNTS):
-            self._cluster.violate(f"BankKeepsItsMoney: {operation} has {numbers}")
-        for key, counter in self._records.counters.items():
-            counter.reads.append(Observation(numbers[key], began_ns, ended_ns))
-        entries = [fields[1] for _, fields in elements[STREAM] if fields is not None]
-        history.stream_reads.append(StreamRead(operation, 0, entries))
-        queues = {key: elements[key][:: 2 if key in history.sorted_keys else 1] for key in QUEUES}
-        history.backups.append(Backup(operation, queues, frozenset(strings)))
+        record_backup(self._cluster, self._records, contents, began_ns, ended_ns)
 
     def trouble(self) -> str | None:
         """Say what is still wrong after the faults; None if nothing is. Call this whenever the cluster has settled."""
@@ -146,6 +126,30 @@ class QueueWorkload:
                 problems.append((found := counter.problem()) and f"IncrementsApplyOnce: {found}: key {key.decode()}")
             for problem in filter(None, problems):
                 self._cluster.violate(problem)
+
+
+def record_backup(cluster: Cluster, records: Records, contents: Contents, began_ns: int, ended_ns: int) -> None:
+    """Record a backup as an atomic read of all collections."""
+    operation = Operation("the backup", began_ns / 1e9, ended_ns / 1e9, Status.OK)
+    history, strings = records.queues, {}
+    elements: dict[bytes, list[Any]] = defaultdict(list)
+    for _, saved in contents.pairs():
+        if isinstance(saved, SavedCollection):
+            elements[saved.key] = [element for chunk in saved.chunks() for element in chunk]
+            cluster.probes.hit("backup of a collection" + " with pages" * any(saved.pages()))
+        else:
+            strings[saved.key] = saved.value
+    if contents.requeued():
+        cluster.probes.hit("backup requeues an element")
+    numbers = {key: int([strings.get(key, 0), *elements[key]][-1]) for key in ACCOUNTS + COUNTERS}
+    if sum(numbers[key] for key in ACCOUNTS):
+        cluster.violate(f"BankKeepsItsMoney: {operation} has {numbers}")
+    for key, counter in records.counters.items():
+        counter.reads.append(Observation(numbers[key], began_ns, ended_ns))
+    entries = [fields[1] for _, fields in elements[STREAM] if fields is not None]
+    history.stream_reads.append(StreamRead(operation, 0, entries))
+    queues = {key: elements[key][:: 2 if key in history.sorted_keys else 1] for key in QUEUES}
+    history.backups.append(Backup(operation, queues, frozenset(strings)))
 
 
 async def _until_done(user: User, work: Callable[[], Awaitable[bool]]) -> None:
