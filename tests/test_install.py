@@ -140,6 +140,7 @@ def test_a_failure_falls_back_with_one_line(project: Project, fault: str) -> Non
 
 
 @pytest.mark.parametrize("fault", ["broken compiler", "type check", "unloadable"])
+@pytest.mark.long
 def test_a_failure_is_an_error_if_compilation_is_required(project: Project, fault: str) -> None:
     done = project.build(fault, RAFTKV_COMPILE="1")
     assert done.returncode != 0 and FAULTS[fault] in done.stdout + done.stderr

@@ -80,6 +80,8 @@ def findings(path: Path) -> Iterator[str]:
     name = path.relative_to(ROOT).as_posix()
     layer = layer_of(path)
     tree = ast.parse(path.read_text(encoding="utf-8"))
+    if not ast.get_docstring(tree):
+        yield f"{name}: no module docstring"
     if layer is not None:
         assert layer in LAYERS, f"{name}: a layer that this test and docs/ARCHITECTURE.md don't know"
         yield from wrong_imports(name, layer, tree)
@@ -117,15 +119,6 @@ def called(node: ast.Call) -> str:
 def test_the_source_keeps_to_the_architecture() -> None:
     problems = [problem for path in modules() for problem in findings(path)]
     assert problems == []
-
-
-def test_every_module_says_what_it_is_for() -> None:
-    silent = [
-        path.relative_to(ROOT).as_posix()
-        for path in modules()
-        if not ast.get_docstring(ast.parse(path.read_text(encoding="utf-8")))
-    ]
-    assert silent == []
 
 
 @pytest.mark.parametrize(

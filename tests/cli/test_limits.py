@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,13 @@ def test_the_page_is_what_is_generated() -> None:
     assert (ROOT / "docs" / "limits.md").read_text(encoding="utf-8") == page(), f"run `{command}`"
 
 
+@cache
+def sources() -> list[str]:
+    """The modules but the table itself, with adjacent string literals joined."""
+    paths = [path for path in SOURCE.rglob("*.py") if path != SOURCE / "cli" / "limits.py"]
+    return [re.sub(r'"\s+f?"', "", path.read_text(encoding="utf-8")) for path in paths]
+
+
 @pytest.mark.parametrize("limit", LIMITS, ids=lambda limit: limit.constant)
 def test_something_says_the_refusal(limit: Limit) -> None:
     assert number(limit) > 0
@@ -29,8 +37,7 @@ def test_something_says_the_refusal(limit: Limit) -> None:
     words = limit.refusal.removeprefix("*busy:* ")
     if words.endswith(" is larger than"):
         words = f'"{words.removesuffix(" is larger than")}"'
-    texts = [path.read_text(encoding="utf-8") for path in SOURCE.rglob("*.py") if path != SOURCE / "cli" / "limits.py"]
-    assert any(words in re.sub(r'"\s+f?"', "", text) for text in texts), words
+    assert any(words in text for text in sources()), words
 
 
 def test_levels_are_those_of_the_formats() -> None:

@@ -31,6 +31,13 @@ CHILD_S = int(HANG_S)
 """Then a child that hangs is killed."""
 
 
+@pytest.fixture(autouse=True, scope="module")
+def frozen_heap() -> None:
+    """Otherwise each child's garbage collection would traverse, and so copy, all that earlier tests have left."""
+    gc.collect()
+    gc.freeze()
+
+
 def fork_without_python() -> int:
     """As uWSGI does it: no hook of Python's is called."""
     pid: int = ctypes.PyDLL(None).fork()

@@ -23,7 +23,6 @@ from raftkv.storage.disk import BULK_LANE, Done, Job
 from raftkv.storage.identity import Identity
 from raftkv.storage.memory import MemoryEngine
 from raftkv.storage.store import Store
-from raftkv.storage.wal import SEGMENT_BYTES
 from tests.storage.fake_disk import FakeDisk
 
 CLIENT = b"c" * 16
@@ -62,7 +61,7 @@ class Rig:
         snapshot_bytes: int = 1 << 20,
         snapshot_entries: int = 100_000,
         pin_log_bytes_max: int = 1 << 26,
-        segment_bytes: int = SEGMENT_BYTES,
+        segment_bytes: int = 1 << 18,
     ) -> None:
         self.disk = HeldDisk()
         self.sent: list[tuple[int, Message]] = []

@@ -39,6 +39,8 @@ WHOLE_SHARDS = {"imports._write", "shards.leave"}
 def names_in(source: str) -> set[str]:
     """Return the ROW_NAMES that a module mentions, and the COUNTERS that it assigns on a shard."""
     found = set()
+    if not any(name in source for name in (*ROW_NAMES, *COUNTERS)):
+        return found
     for node in ast.walk(ast.parse(source)):
         found |= {getattr(node, field, None) for field in ("id", "attr", "name")} & ROW_NAMES
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and node.attr in COUNTERS:

@@ -59,7 +59,9 @@ class Simulated:
         self.world = SmallWorld()
         self.daemons: dict[str, DaemonProcess] = {}
         self._level = level
-        common = DaemonOptions("controller", 0, "c0:7000", {0: "c0:7000"}, "data", shards=4, **WITH_KEY)
+        common = DaemonOptions(
+            "controller", 0, "c0:7000", {0: "c0:7000"}, "data", shards=4, wal_segment_bytes=1 << 16, **WITH_KEY
+        )
         self.start(common)
         for role, gid, hosts in (("coordinator", 1, "t0"), ("shardkv", 1, "g1r0 g1r1 g1r2"), ("shardkv", 2, "g2r0")):
             peers = {number: f"{host}:7000" for number, host in enumerate(hosts.split())}

@@ -161,6 +161,7 @@ def test_rotation_and_removal(cluster: Simulated) -> None:
 
 
 @pytest.mark.parametrize("fault", ["kill", "pause", "isolate"])
+@pytest.mark.long
 def test_a_replica_that_does_not_confirm(cluster: Simulated, fault: str) -> None:
     cluster.user("app")
     host = cluster.follower()

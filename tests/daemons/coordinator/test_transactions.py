@@ -209,6 +209,7 @@ GROUP_STEPS = ("group got prepare", "group logged prepare", "group got decision"
 
 
 @at_each_step
+@pytest.mark.long
 def test_the_coordinators_leader_dies(level: int, step: str) -> None:
     with TxnRig(3, level=level) as rig:
         client = TxnClient(rig)
@@ -240,6 +241,7 @@ def test_the_coordinators_leader_dies_and_so_does_the_next_one(level: int, step:
 
 @pytest.mark.parametrize("step", GROUP_STEPS)
 @both_levels
+@pytest.mark.long
 def test_a_groups_leader_dies(step: str, level: int) -> None:
     with TxnRig(5, level=level) as rig:
         client = TxnClient(rig)
