@@ -96,7 +96,11 @@ def run_seed(
         except (InvariantViolation, VirtualTimeStandsStill) as violation:
             cluster.violations.append(f"{type(violation).__name__}: {violation}")
         run.finish()
-        _clear_away(cluster)
+        with _quietly():
+            cluster.dispose()
+            probes.on_audit = lambda record: None
+            del cluster, run
+            gc.collect(0)  # the collector was off, so all objects of the run are in the youngest generation
     checking = time.perf_counter()
     if judge is not None and not report.violations:
         verdict = judge(report.history)
@@ -245,14 +249,14 @@ class _Run:
         report.timeline = sorted(self.nemesis.timeline + cluster.events, key=lambda item: item[0])
 
 
-def _clear_away(cluster: Cluster) -> None:
-    """Dispose of the simulated processes in order, and hide Python's complaints about coroutines that never ended."""
+@contextmanager
+def _quietly() -> Iterator[None]:
+    """Hide Python's complaints about coroutines that never ended."""
     complain, sys.unraisablehook = sys.unraisablehook, lambda unraisable: None
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", RuntimeWarning)  # for coroutines that were never awaited
-            cluster.dispose()
-            gc.collect()
+            yield
     finally:
         sys.unraisablehook = complain
 
