@@ -9,7 +9,7 @@ from functools import partial
 
 import hiredis
 
-from raftkv.protocol.errors import Denied, NotAuthenticated, OutcomeUnknown, RaftKVError, Unavailable
+from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, OutcomeUnknown, RaftKVError, Unavailable
 from raftkv.protocol.levels import PRESENT
 from raftkv.sim.auth.revocations import ANONYMOUS, PROBER, Revocations
 from raftkv.sim.redis_user import ERRORS
@@ -68,7 +68,7 @@ class Users:
                 (["write"], partial(admin.deny, PROBER, "write", PREFIX)),
                 (PERMISSIONS, partial(admin.deny, PROBER, PERMISSIONS, PREFIX)),
                 ([secret], partial(admin.new_secret, PROBER)),
-                ([secret], partial(admin.remove_user, PROBER)),
+                ([secret], partial(_remove_prober, admin)),
             ]
         )
         prober = Prober(stage, revocations, secret)
@@ -92,6 +92,13 @@ class Users:
         for daemon in self._stage.cluster.daemons + self._stage.cluster.others:
             for line in refusals_of_worker(daemon.log()):
                 self._stage.violate(f"AllowedIsNeverRefused: {line}")
+
+
+async def _remove_prober(admin):
+    try:
+        await admin.remove_user(PROBER)
+    except BadRequest:  # an earlier attempt was committed, but not confirmed
+        await admin.confirm_users()
 
 
 def refusals_of_worker(log):
