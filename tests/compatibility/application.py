@@ -1,0 +1,170 @@
+"""An application that sends requests continuously and records them. It runs on the SDK of 0.2.0 and on today's.
+
+    python application.py NAME CONTROLLERS REDIS_PORTS HISTORY_FILE
+
+Each line of standard input has the connection settings as JSON; if they differ, the clients reconnect. The reply is one
+line about the time since the previous reply, sent once every client has completed a further request. At the end of
+the input, the history is written. A failed request ends the process. All instances use the same keys.
+"""
+
+import itertools
+import json
+import os
+import random
+import sys
+import threading
+import time
+import traceback
+from contextlib import closing
+from functools import partial
+
+import redis
+
+import raftkv
+from raftkv.client.sync import SyncRaftKV
+from raftkv.protocol.tls import client_context
+from raftkv.sim.check.history import History, Kind, Operation, Output, Step
+
+HANG_S = 120
+THINK_S = 0.1
+KEY_LIFETIME_S = 10
+"""Keys are retired, so that their values stay short."""
+
+
+def connect(controllers, ca=None, cert=None, key=None, **login):
+    return SyncRaftKV(controllers, timeout_s=HANG_S, ssl=ca and client_context(cert, key, ca), **login)
+
+
+def output_of(found):
+    return Output.read(None) if found is None else Output.read(found.value, found.version)
+
+
+def read_list(reader, key):
+    found = reader.get(key)
+    return Step.read(key, found.value.split() if found else [])
+
+
+def some_keys(kind, count):
+    """Conflicts are rare enough that a long request shows a pause of the cluster."""
+    generation = time.monotonic() // KEY_LIFETIME_S
+    return [b"app/%s%d.%d" % (kind, number, generation) for number in random.sample(range(12 * count), count)]
+
+
+class Application:
+    """Each client is a generator that yields after each request, and runs in a thread."""
+
+    def __init__(self, name, controllers, redis_ports):
+        self.history = History()
+        self._name = name
+        self._connect = partial(connect, controllers)
+        self._redis_ports = itertools.cycle(redis_ports)
+        self._numbers = itertools.count()
+        self._increments = itertools.count(1)
+        self._settings = None
+        self._pauses_s, self._redis_errors = {}, []
+        clients = [self._registers, self._transactions, self._redis]
+        clients += [self._counter] if hasattr(SyncRaftKV, "incr") else []
+        self._progress = {client: threading.Event() for client in clients}
+
+    def serve(self, lines):
+        threads = []
+        for line in lines:
+            self._settings = json.loads(line)
+            self._progress = {client: threading.Event() for client in self._progress}
+            if not threads:
+                threads = [threading.Thread(target=self._run, args=(client,)) for client in self._progress]
+                for thread in threads:
+                    thread.start()
+            for progress in self._progress.values():
+                progress.wait()
+            pauses_s, errors, self._pauses_s, self._redis_errors = self._pauses_s, self._redis_errors, {}, []
+            print(json.dumps([raftkv.__version__, pauses_s, errors]), flush=True)
+        self._settings = None
+        for thread in threads:
+            thread.join()
+
+    def _run(self, client):
+        name = f"{self._name} {client.__name__[1:]}"
+        try:
+            while (settings := self._settings) is not None:
+                with closing(client(**settings)) as requests:
+                    while (progress := self._progress[client]) and settings == self._settings:
+                        start_s = time.monotonic()
+                        next(requests)
+                        self._pauses_s[name] = max(time.monotonic() - start_s, self._pauses_s.get(name, 0))
+                        progress.set()
+                        time.sleep(THINK_S)
+        except Exception:
+            traceback.print_exc()
+            os._exit(1)
+
+    def _unique(self):
+        return f"{self._name}-{next(self._numbers)};"
+
+    def _get(self, get):
+        [key], call_ns = some_keys(b"register", 1), time.monotonic_ns()
+        self.history.add(Operation.get(self._unique(), key, get(key), call_ns, time.monotonic_ns()))
+
+    def _write(self, kind, write):
+        [key], token, call_ns = some_keys(b"register", 1), self._unique(), time.monotonic_ns()
+        output = return_ns = None
+        try:
+            output, return_ns = Output.written(write(key, token.encode())), time.monotonic_ns()
+        finally:
+            self.history.add(Operation.write(token, kind, key, token.encode(), output, call_ns, return_ns))
+
+    def _registers(self, **settings):
+        with self._connect(**settings) as kv:
+            for kind, write in itertools.cycle([(Kind.PUT, kv.put), (Kind.APPEND, kv.append)]):
+                yield self._write(kind, write)
+                yield self._get(lambda key: output_of(kv.get(key)))
+
+    def _transactions(self, **settings):
+        def read_three_and_append_to_two(keys, txn):
+            reads, token = [read_list(txn, key) for key in keys], self._unique().encode()
+            for read in reads[:2]:
+                txn.put(read.key, b" ".join([*read.elements, token]))
+            return reads + [Step.append(key, token) for key in keys[:2]]
+
+        with self._connect(**settings) as kv:
+            while True:
+                call_ns = time.monotonic_ns()
+                steps = kv.run_transaction(partial(read_three_and_append_to_two, some_keys(b"list", 3)))
+                yield self.history.add(Operation.txn(self._unique(), steps, call_ns, time.monotonic_ns()))
+
+    def _counter(self, **settings):
+        """`incr` changes from a transaction to a command when the cluster version rises."""
+        with self._connect(**settings) as kv:
+            for expected in self._increments:
+                assert kv.incr(f"app/counter-{self._name}") == expected
+                yield
+
+    def _redis(self, ca=None, cert=None, key=None, user=None, password=None):
+        """Move to the next node after an error, and report it. The caller knows whether that node was restarting."""
+
+        def put(key, value):
+            assert node.set(key, value)
+
+        def get(key):
+            return Output.read(node.get(key))
+
+        options = {"username": user, "password": password, "socket_timeout": HANG_S, "retry": None}
+        options |= {"ssl": True, "ssl_ca_certs": ca, "ssl_certfile": cert, "ssl_keyfile": key} if ca else {}
+        for port in self._redis_ports:
+            try:
+                with redis.Redis("127.0.0.1", port, **options) as node:
+                    while True:
+                        yield self._write(Kind.PUT, put)
+                        yield self._get(get)
+            except redis.RedisError as error:
+                if isinstance(error, redis.AuthenticationError) or port in dict(self._redis_errors):
+                    raise
+                self._redis_errors.append((port, f"{type(error).__name__}: {error}"))
+
+
+if __name__ == "__main__":
+    os.environ["SSL_CERT_FILE"] = os.devnull  # redis-py parses the system's CAs for each connection, which is slow
+    name, controllers, redis_ports, history_file = sys.argv[1:]
+    application = Application(name, controllers.split(","), map(int, redis_ports.split(",")))
+    application.serve(sys.stdin)
+    application.history.write(history_file)
