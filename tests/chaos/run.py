@@ -18,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
+from raftkv.protocol import descriptors
 from raftkv.sim.check.appends import check_appends
 from raftkv.sim.check.history import History, Kind, Status
 from raftkv.sim.check.linearizability import check_linearizability
@@ -133,6 +134,7 @@ class Report:
 
 async def run(plan: Plan, say: Callable[[str], None] = print, folder: Path | None = None) -> Report:
     """Do it all. `say` gets the progress, a line at a time."""
+    descriptors.raise_limit()  # the proxy needs two for each connection, about 1,000 in all
     report = Report(plan.seed)
     rng = random.Random(plan.seed)
     given, folder = folder, folder if folder is not None else Path(tempfile.mkdtemp(prefix="raftkv-chaos-"))
@@ -376,7 +378,7 @@ async def _liveness(
 
 def _elections(cluster: ChaosCluster) -> str:
     """From the logs, which outlive the processes. Old releases word some of these lines differently."""
-    logs = [daemon.log() for daemon in cluster.daemons]
+    logs = [daemon.log() for daemon in cluster.daemons + cluster.others]
     starts = sum(log.count(" is ready on ") for log in logs)
     won = sum(log.count(": leader in term ") for log in logs)
     installed = sum(

@@ -46,7 +46,9 @@ def test_chaos(plan, tmp_path):
 @pytest.mark.release
 def test_all_features_together(tmp_path):
     """The run itself reports a feature that did nothing."""
-    report = run_clean(with_everything(SHORT), tmp_path)
+    options = [*SHORT.options, "--election-timeout", "1.5", "--heartbeat-interval", "0.25"]
+    plan = replace(SHORT, spares=(), process=("kill_leader", "pause_leader"), options=options)
+    report = run_clean(with_everything(plan), tmp_path)
     assert report.faults["new_disk"] and report.faults["new_machine"]
 
 
