@@ -36,7 +36,7 @@ class _Bar(AbstractContextManager[Show]):
                 return False
 
         columns = (
-            TextColumn("{task.description}"),
+            TextColumn("{task.description}", markup=False),
             BarColumn(),
             MofNCompleteColumn() if counted else TaskProgressColumn(),
             TextColumn("{task.fields[text]}", markup=False),
