@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.sim.run import run_seed
 from raftkv.sim.watch import writers
-from tests.sim.queue_ablations import REQUEUED, WATCHED, WATCHES, many_requeues
+from tests.sim.queue_ablations import BACKED_UP, REQUEUED, WATCHED, WATCHES, many_requeues
 
 
 @pytest.mark.release
@@ -25,3 +25,11 @@ def test_a_large_flush_may_abort_an_exec_after_watch(monkeypatch):
     report = run_seed(1, scenario.with_seconds(5))
     assert report.passed, report.violations
     assert report.probes["watch reset by a flush"] > 0
+
+
+@pytest.mark.release
+def test_a_backup_of_a_corrupt_checkpoint_is_rejected():
+    nemesis = replace(BACKED_UP.nemesis, faults={"flipped_snapshot": 1}, every_s=(0.05, 0.05))
+    report = run_seed(1, replace(BACKED_UP, nemesis=nemesis))
+    assert report.passed, report.violations
+    assert report.probes["corrupt backup rejected"] > 0
