@@ -178,6 +178,7 @@ _REDIS = (
         "keys scanned by KEYS or DBSIZE",
         "keys to examine; use SCAN",
     ),
+    Limit("daemons.redis.execution.scanning.KEYS_BYTES_MAX", "the reply to KEYS", "the matching keys exceed"),
     Limit("daemons.redis.session.multi.QUEUED_MAX", "commands in a MULTI", "a MULTI holds at most"),
     Limit("daemons.redis.session.multi.QUEUED_ARGUMENTS_MAX", "arguments in a MULTI", "a MULTI holds at most"),
     Limit("daemons.redis.session.multi.QUEUED_BYTES_MAX", "total size of a MULTI", "a MULTI holds at most"),

@@ -111,8 +111,9 @@ def test_keys_and_dbsize_are_of_one_moment(monkeypatch: pytest.MonkeyPatch) -> N
         run(scanner.count())
 
 
-def test_keys_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scanning, "KEYS_MAX", 8)
+@pytest.mark.parametrize(("limit", "cause"), [("KEYS_MAX", "keys to examine"), ("KEYS_BYTES_MAX", "exceed 8 bytes")])
+def test_keys_has_a_bound(monkeypatch: pytest.MonkeyPatch, limit: str, cause: str) -> None:
+    monkeypatch.setattr(scanning, limit, 8)
     scanner = Scanner(Shards(), random.Random(1), None)  # type: ignore[arg-type]
-    with pytest.raises(Refusal, match="use SCAN"):
+    with pytest.raises(Refusal, match=f"{cause}; use SCAN"):
         run(scanner.keys(b"*"))

@@ -159,7 +159,7 @@ class Scanner:
                     found.append(key)
                     found_bytes += len(key)
                     if found_bytes > KEYS_BYTES_MAX:
-                        raise Refusal(_TOO_MANY)
+                        raise Refusal(f"ERR the matching keys exceed {KEYS_BYTES_MAX} bytes; use SCAN")
             return found
 
         return await self._of_one_moment(matching)
