@@ -183,7 +183,7 @@ def _replicas(now: Sample, speed: Mapping[Group, float], view: View) -> Table:
         cells: list[str | Text] = [
             _name(replica),
             _number(replica.replica),
-            replica.address,
+            Text(replica.address),  # rich would parse "[fd00::1]" as markup
             Text(replica.state, _state_colour(replica.state)),
             _number(replica.term),
             _number(replica.commit_index),

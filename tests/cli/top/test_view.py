@@ -91,6 +91,12 @@ def test_an_unhealthy_one() -> None:
     agrees("top-unhealthy.txt", screen(None, unwell(), View(sort="lag", paused=True), lines=30))
 
 
+def test_an_ipv6_address_is_not_markup() -> None:
+    now = sample()
+    replicas = [replace(each, address="[fd00::1]:7000") for each in now.health.replicas]
+    assert "[fd00::1]:7000" in screen(None, replace(now, health=replace(now.health, replicas=replicas)), View())
+
+
 def test_long_texts_give_way() -> None:
     now = unwell()
     move = replace(now.health.moves[0], waits_for="group 2 has no leader that answers, and it is the third time today")
