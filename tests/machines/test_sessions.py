@@ -220,6 +220,7 @@ def test_memory_per_client() -> None:
     """100,000 clients with one put each: the process grows by ≤ 300 bytes a client and shard, engine in
     memory included; 1 MiB values leave nothing behind in the sessions."""
     replica = kv_replica()
+    replica.machine.shards.history.bytes_max = 64 * 1024  # its default of 32 MiB is per replica, not per client
     big = Client(2**30)
     for _ in range(4):
         assert replica.run_one(big.command(PUT, KEY, b"v" * 2**20, None))[0] == 0
