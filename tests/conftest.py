@@ -7,7 +7,9 @@ import re
 import signal
 import subprocess
 from collections.abc import Generator, Iterator
+from contextlib import suppress
 from functools import cache
+from importlib import import_module
 from types import ModuleType
 from typing import Any
 from unittest.mock import patch
@@ -63,11 +65,26 @@ def starts_daemons(module: ModuleType) -> bool:
     )
 
 
+def import_own_share(config: pytest.Config) -> None:
+    """Import this worker's share of the test files first, so that the other workers find them in the bytecode cache.
+
+    Otherwise, in a new checkout, all workers rewrite the assertions of each file at the same time.
+    """
+    worker = getattr(config, "workerinput", None)
+    if worker is None or config.args_source is not pytest.Config.ArgsSource.TESTPATHS:
+        return
+    paths = sorted(path.relative_to(config.rootpath) for path in config.rootpath.glob("tests/**/test_*.py"))
+    for path in paths[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
+        with suppress(Exception, pytest.skip.Exception):  # the collection reports it
+            import_module(".".join(path.with_suffix("").parts))
+
+
 @pytest.hookimpl(wrapper=True)
-def pytest_collection():
+def pytest_collection(session: pytest.Session):
     """What the collection creates lives until the end, so no garbage collection needs to look at it."""
     gc.disable()
     try:
+        import_own_share(session.config)
         return (yield)
     finally:
         gc.freeze()

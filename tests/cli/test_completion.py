@@ -12,6 +12,8 @@ from raftkv.cli.completion import SHELLS, script
 from tests.cli.clusters import BIN, run
 from tests.cli.screen import Screen
 
+pytestmark = pytest.mark.long
+
 PROMPT = "READY>"
 
 
@@ -138,7 +140,6 @@ def test_words_of_commands(typing: Typing) -> None:
     typing.offers_nothing("raftkv-kv get pai")  # a key, which nobody asks a server for
 
 
-@pytest.mark.long
 def test_the_command_prints_the_scripts_and_needs_no_server() -> None:
     for shell in SHELLS:
         ran = run("raftkv", "completion", shell)

@@ -20,6 +20,8 @@ from raftkv.protocol.errors import Locked
 from tests.acceptance.kv_rig import Clerk
 from tests.client.contention import ContentionRig, increment
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def rig() -> Iterator[ContentionRig]:

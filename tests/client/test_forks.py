@@ -27,6 +27,8 @@ from tests.client.test_threads import start
 from tests.client.txn_fakes import TxnCluster, key_at
 from tests.waiting import HANG_S, wait_until
 
+pytestmark = pytest.mark.long
+
 CHILD_S = int(HANG_S)
 """Then a child that hangs is killed."""
 

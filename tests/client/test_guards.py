@@ -15,6 +15,8 @@ from tests.client.lock_rig import TTL_S, Holder, replicated, rig, spy  # noqa: F
 from tests.nobody import NOBODY
 from tests.virtual import now
 
+pytestmark = pytest.mark.long
+
 # ruff: noqa: F811
 
 SHAPES = {"nothing": "", "read-only": "", "single-group": "a", "cross-group": "ab", "explicit locks": "ab"}
@@ -171,7 +173,6 @@ def test_a_stuck_commit_does_not_cost_the_lock(rig):
     holder.release()
 
 
-@pytest.mark.long
 def test_a_leader_that_hangs_during_a_commit_does_not_cost_the_lock(replicated):
     """The prepared transaction blocks renewals until the coordinator has found the new leader."""
     rig = replicated
@@ -189,7 +190,6 @@ def test_a_leader_that_hangs_during_a_commit_does_not_cost_the_lock(replicated):
     holder.release()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("groups", [1, 2])
 def test_concurrent_commits_neither_conflict_nor_starve_renewals(rig, groups):
     holder = rig.holder(ttl_s=0.3)

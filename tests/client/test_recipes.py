@@ -16,6 +16,8 @@ from tests.acceptance.kv_rig import Rig
 from tests.client.lock_rig import TTL_S, Holder, replicated, rig, spy  # noqa: F401
 from tests.virtual import now
 
+pytestmark = pytest.mark.long
+
 # ruff: noqa: F811
 
 

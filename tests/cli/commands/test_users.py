@@ -34,6 +34,8 @@ from raftkv.protocol.messages import Hello, Verb
 from tests.cli.commands.secured import CONTROLLERS, WITH_KEY, Login, Simulated, command
 from tests.virtual import run_virtual
 
+pytestmark = pytest.mark.long
+
 SECRET = re.compile(r"rkv_[0-9a-f]{64}\n")
 A_SECRET = "rkv_" + "ab" * 32
 
@@ -161,7 +163,6 @@ def test_rotation_and_removal(cluster: Simulated) -> None:
 
 
 @pytest.mark.parametrize("fault", ["kill", "pause", "isolate"])
-@pytest.mark.long
 def test_a_replica_that_does_not_confirm(cluster: Simulated, fault: str) -> None:
     cluster.user("app")
     host = cluster.follower()

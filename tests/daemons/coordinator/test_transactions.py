@@ -36,6 +36,8 @@ from raftkv.sim.cluster import COORDINATORS_GID, shards_of
 from tests.acceptance.rigs import Raw, Task
 from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig, both_levels, check_outcome
 
+pytestmark = pytest.mark.long
+
 BOGUS = 77
 """The gid of a group of coordinators that doesn't exist."""
 
@@ -209,7 +211,6 @@ GROUP_STEPS = ("group got prepare", "group logged prepare", "group got decision"
 
 
 @at_each_step
-@pytest.mark.long
 def test_the_coordinators_leader_dies(level: int, step: str) -> None:
     with TxnRig(3, level=level) as rig:
         client = TxnClient(rig)
@@ -224,7 +225,6 @@ def test_the_coordinators_leader_dies(level: int, step: str) -> None:
         assert client.do(client.commit(client.txid(), rig.part(other))) is State.COMMITTED, "and it goes on"
 
 
-@pytest.mark.long
 @at_each_step
 def test_the_coordinators_leader_dies_and_so_does_the_next_one(level: int, step: str) -> None:
     with TxnRig(4, level=level) as rig:
@@ -241,7 +241,6 @@ def test_the_coordinators_leader_dies_and_so_does_the_next_one(level: int, step:
 
 @pytest.mark.parametrize("step", GROUP_STEPS)
 @both_levels
-@pytest.mark.long
 def test_a_groups_leader_dies(step: str, level: int) -> None:
     with TxnRig(5, level=level) as rig:
         client = TxnClient(rig)
@@ -357,7 +356,6 @@ def test_resolve_finds_what_went_to_one_group(level: int) -> None:
         rig.wait_clean(2.0)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("step", ["coordinator logged fence", "coordinator got all outcomes", "coordinator answered"])
 @pytest.mark.parametrize("committed", [False, True])
 def test_the_leader_dies_while_it_resolves(step: str, committed: bool) -> None:
@@ -574,7 +572,6 @@ def test_a_new_leader_knows_nobody_who_waits() -> None:
 # ---- explicit locks
 
 
-@pytest.mark.long
 def test_an_explicit_lock_ends_some_seconds_after_its_client() -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
@@ -597,7 +594,6 @@ def test_an_explicit_lock_ends_some_seconds_after_its_client() -> None:
         assert shards_of(leader).participants.explicit_locks == 0
 
 
-@pytest.mark.long
 def test_a_new_leader_gives_locks_when_it_knows_the_time() -> None:
     """Else they would end at once when it hears it: what the group has logged of it is old."""
     with TxnRig() as rig:
@@ -762,7 +758,6 @@ def test_a_bound_on_what_is_in_progress(monkeypatch: pytest.MonkeyPatch, level: 
         assert all(task.result is State.COMMITTED for task in tasks), "the others were told to come again"
 
 
-@pytest.mark.long
 @both_levels
 def test_nothing_is_left_of_a_thousand_transactions(level: int) -> None:
     with TxnRig(level=level) as rig:
