@@ -427,7 +427,7 @@ def test_the_general_path_retries_the_same_command(served: Served, rule: Any) ->
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("changed", ["broken", f'controllers = "{NOBODY}"\nuser = "other"'])
+@pytest.mark.parametrize("changed", ["broken", f'controllers = "{NOBODY}"\nuser = "other"'], ids=["broken", "changed"])
 def test_a_retry_uses_the_settings_of_the_first_attempt(served, tmp_path, changed):
     cluster, path = served.cluster, tmp_path / "config.toml"
     path.write_text(f'controllers = {json.dumps(cluster.addresses)}\noutput = "json"')
