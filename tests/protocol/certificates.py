@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
 
@@ -54,9 +55,17 @@ class Authority:
         openssl("req", "-new", *NEW_KEY, "-subj", f"/CN={name}", *extensions, "-keyout", key, "-out", request)
         openssl(
             "x509", "-req", "-in", request, "-CA", self.cert, "-CAkey", self._key, "-CAcreateserial",
-            "-copy_extensions", "copy", "-days", str(days), "-out", cert,
+            "-copy_extensions", "copy", *validity(days), "-out", cert,
         )  # fmt: skip
         return Files(str(cert), str(key), str(self.cert))
+
+
+def validity(days: int) -> list[str]:
+    """Return the options of `openssl x509`. Versions that accept explicit dates refuse negative days."""
+    if days >= 0 or "-not_after" not in subprocess.getoutput("openssl x509 -help"):
+        return ["-days", str(days)]
+    start, end = (f"{datetime.now(UTC) + timedelta(each):%Y%m%d%H%M%SZ}" for each in (days - 1, days))
+    return ["-not_before", start, "-not_after", end]
 
 
 def openssl(*arguments: str | Path) -> None:

@@ -133,6 +133,11 @@ def test_generated_structs(port: int) -> None:
     compare(port, scripts)
 
 
+def test_a_signalling_nan_becomes_quiet_only_in_a_conversion(port: int) -> None:
+    nans = {"f": literal(bytes.fromhex("7fa00001")), "d": literal(bytes.fromhex("7ff4000000000001"))}
+    compare(port, (f"return struct.pack('>{to}', (struct.unpack('>{of}', {nans[of]})))" for of in nans for to in nans))
+
+
 def test_generated_bit_operations(port: int) -> None:
     random = Random(4)
     names = ["tobit", "bnot", "band", "bor", "bxor", "lshift", "rshift", "arshift", "rol", "ror", "bswap"]

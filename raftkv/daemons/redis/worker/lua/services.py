@@ -26,18 +26,23 @@ def _random_48_bits() -> int:
     return int.from_bytes(os.urandom(6))
 
 
+def _converted(number: float, size_bytes: int) -> float:
+    """Quiet a signalling NaN, as C does between float and double. From Python 3.14 on, `struct` preserves it."""
+    return number * 1.0 if size_bytes == 4 else number
+
+
 def _pack_float(number: float, negative: bool, size_bytes: int) -> bytes:
     """Return a number in big-endian IEEE 754. Its sign comes separately, because lupa turns -0.0 into the integer 0."""
     if number == 0 and negative:
         number = -0.0
     try:
-        return struct.pack(_FLOAT_FORMATS[size_bytes], number)
+        return struct.pack(_FLOAT_FORMATS[size_bytes], _converted(number, size_bytes))
     except OverflowError:
         return struct.pack(_FLOAT_FORMATS[size_bytes], math.copysign(math.inf, number))
 
 
 def _unpack_float(data: bytes) -> float:
-    return float(struct.unpack(_FLOAT_FORMATS[len(data)], data)[0])
+    return _converted(struct.unpack(_FLOAT_FORMATS[len(data)], data)[0], len(data))
 
 
 def _out_of_memory() -> NoReturn:
