@@ -213,6 +213,9 @@ class Command:
                 yield f"to set an expiry, use --ttl {found[2]}{'ms' if found[1] == 'px' and not found[4] else ''}"
                 if found[1]:
                     return
+        for argument in self.arguments:
+            if argument.name.endswith(",…"):
+                yield f"write {argument.name} with commas and without spaces"
         if any(argument.is_value for argument in self.arguments):
             yield "quote a value that contains spaces"
         elif self.arguments and self.arguments[-1].name == "PREFIX":  # the user's shell may have expanded a *

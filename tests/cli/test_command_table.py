@@ -195,3 +195,9 @@ def test_too_many_arguments_names_the_likely_cause(line: str, hints: str) -> Non
     with pytest.raises(UsageError) as refused:
         parse_line(line).call()
     assert f" got too many arguments{hints}: usage: " in str(refused.value)
+
+
+@pytest.mark.parametrize("line", ["allow app read write app/", "deny app read, write app/"])
+def test_a_list_with_spaces_gets_a_hint(line: str) -> None:
+    with pytest.raises(UsageError, match="write PERMISSION,… with commas and without spaces"):
+        parse_line(line, CTL).call()
