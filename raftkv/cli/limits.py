@@ -116,6 +116,7 @@ _DAEMON = (
         "client buffer limit exceeded",
     ),
     Limit("protocol.limits.FRAME_BYTES_MAX", "size of a protocol message", "exceeds the limit of"),
+    Limit("protocol.item_count.ITEMS_MAX", "msgpack items per request", "a request is limited to"),
     Limit(
         "daemons.replica.writes.PENDING_COMMANDS_MAX",
         "pending writes (commands waiting for the Raft log)",

@@ -54,7 +54,7 @@ def connect(
 
     Without a target, the client locates the cluster as `raftkv-kv` does: from RAFTKV_CONTROLLERS, the settings file, or
     `raftkv local up`. The timeout, TLS files and credentials in the environment and the settings file apply only in
-    this case. On a secure local cluster, the client is `admin` unless an argument or a variable names a user or key.
+    this case. On a secure local cluster, credentials in the environment always apply, and the default user is `admin`.
 
     The other arguments are passed to `SyncRaftKV`, and take precedence. Raise BadRequest or BadTls.
     """
