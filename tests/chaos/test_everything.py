@@ -9,7 +9,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftkv.client.kv import Value
 from raftkv.client.watch.events import Change, Changes, Progress, Reset, Synced
 from raftkv.daemons.shardkv.role import _REQUEUED
 from raftkv.protocol.errors import Denied, OutcomeUnknown, show
@@ -72,22 +71,20 @@ def test_watches(stage, problems, events, violated):
     assert invariants(problems) == violated
 
 
-FIRST, SECOND = RESOURCES[0] + b"1", RESOURCES[0] + b"2"
-
-
 @pytest.mark.parametrize(
-    ("history", "second_fence", "violated"),
+    ("history", "stored", "violated"),
     [
-        (LockHistory([Observation(6, 0, 3), Observation(5, 1, 4)], {FIRST}, {b"absent"}), b"6", ""),
-        (LockHistory([Observation(5, 0, 3), Observation(5, 1, 4)]), b"6", "FencesRise"),
-        (LockHistory([Observation(7, 0, 1), Observation(6, 0, 9), Observation(5, 2, 3)]), b"6", "FencesRise"),
-        (LockHistory(), b"4", "NoStaleWriteCommits"),
-        (LockHistory(forbidden={SECOND}), b"6", "NoStaleWriteCommits"),
-        (LockHistory(acknowledged={b"absent"}), b"6", "WriteIsStored"),
+        (LockHistory([Observation(6, 0, 3), Observation(5, 1, 4)], {b"5:a"}, {b"7:c"}), b"5:a 6:b ", ""),
+        (LockHistory([Observation(5, 0, 3), Observation(5, 1, 4)]), b"", "FencesRise"),
+        (LockHistory([Observation(7, 0, 1), Observation(6, 0, 9), Observation(5, 2, 3)]), b"", "FencesRise"),
+        (LockHistory(), b"10:a 9:b ", "NoStaleWriteCommits"),
+        (LockHistory(forbidden={b"6:b"}), b"5:a 6:b ", "NoStaleWriteCommits"),
+        (LockHistory(acknowledged={b"6:b"}), b"5:a ", "WriteIsStored"),
+        (LockHistory(acknowledged={b"5:a"}), b"5:a 5:a ", "WriteIsStored"),
     ],
 )
-def test_locks(history, second_fence, violated):
-    assert invariants(history.problems({FIRST: Value(b"5", 1), SECOND: Value(second_fence, 2)})) == violated
+def test_locks(history, stored, violated):
+    assert invariants(history.problems({RESOURCES[0]: stored})) == violated
 
 
 @pytest.mark.parametrize(

@@ -81,6 +81,16 @@ def test_a_yes_locks_the_keys_until_the_commit(group: Group) -> None:
     assert states(group, probe(S1)) == states(group, [TXN_ABORT, A, [S1]]) == [YES]
 
 
+def test_a_late_decision_gets_a_later_revision_but_allows_no_stale_read(group: Group) -> None:
+    neighbour = b"{%s}2" % ONE
+    group.run(vote(FIRST), [TXN_COMMIT, B, [part(neighbour, b"b")]])
+    assert value(group, neighbour) == (b"b", 1)
+    with pytest.raises(Locked):
+        value(group, ONE)
+    group.run_one([TXN_DECIDE, A, True, [S1]])
+    assert value(group, ONE) == (b"a", 2)
+
+
 def test_a_no_leaves_a_tombstone_in_each_shard(group: Group) -> None:
     group.run_one(prepare(B, FIRST))
     assert group.run_one(vote(FIRST, SECOND)) == [CONFLICT, [ONE]]

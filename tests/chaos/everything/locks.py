@@ -1,12 +1,15 @@
-"""Contenders for one named lock. Each guarded write creates a key, so a shard's versions give the commit order.
+"""Contenders for one named lock. Each guarded write appends to a key, whose value gives the commit order.
+
+The versions of different keys would not: a shard may apply decisions on disjoint keys in any order.
 
 FencesRise            tokens are unique, and exceed those of the acquisitions that had returned before the call
 NoStaleWriteCommits   a guarded write never commits after the lock was deleted, or after a later holder's write
-WriteIsStored         an acknowledged guarded write is stored at the end
+WriteIsStored         an acknowledged guarded write is stored at the end, exactly once
 """
 
 import asyncio
 import time
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,7 +20,7 @@ from raftkv.sim.counter_workload import Observation
 
 LOCK = b"g/{l}"
 RESOURCES = (b"g/{l}/", b"g/{m}/", b"g/{n}/")
-"""Prefixes in the lock's shard, and in others."""
+"""Keys in the lock's shard, and in others."""
 CONTENDERS = 3
 THINK_S = 0.5
 TTL_S = (1.0, 4.0)
@@ -31,24 +34,25 @@ class LockHistory:
     fences: list[Observation] = field(default_factory=list)
     acknowledged: set[bytes] = field(default_factory=set)
     forbidden: set[bytes] = field(default_factory=set)
-    """The keys of writes that were refused, or whose commit began after their lock was deleted."""
+    """The writes that were refused, or whose commit began after their lock was deleted."""
 
     def problems(self, stored):
-        """`stored` has the final `Value` by key."""
+        """`stored` has the final value by key: a word `FENCE:ID` for each write."""
         latest = Observation(0, 0, 0)  # of the lower tokens, the one that was requested last
         for lower, higher in pairwise(sorted(self.fences)):
             latest = max(latest, lower, key=lambda each: each.called_ns)
             if lower.value == higher.value or higher.returned_ns < latest.called_ns:
                 yield f"FencesRise: token {higher}, although there were {lower} and {latest}"
-        for key in self.acknowledged - stored.keys():
-            yield f"WriteIsStored: the guarded write of {key} is missing"
-        for key in self.forbidden & stored.keys():
-            yield f"NoStaleWriteCommits: {key} was written without the lock"
-        for prefix in RESOURCES:
-            writes = sorted((each.version, int(each.value)) for key, each in stored.items() if key.startswith(prefix))
-            for (_, earlier), (_, later) in pairwise(writes):
+        copies = Counter(write for value in stored.values() for write in value.split())
+        for write in self.acknowledged:
+            if copies[write] != 1:
+                yield f"WriteIsStored: the guarded write {write} is stored {copies[write]} times"
+        for write in self.forbidden & copies.keys():
+            yield f"NoStaleWriteCommits: {write} was written without the lock"
+        for key, value in stored.items():
+            for earlier, later in pairwise(int(write.partition(b":")[0]) for write in value.split()):
                 if later < earlier:
-                    yield f"NoStaleWriteCommits: the holder of token {later} wrote to {prefix} after that of {earlier}"
+                    yield f"NoStaleWriteCommits: the holder of token {later} wrote to {key} after that of {earlier}"
 
 
 class Locks:
@@ -73,23 +77,24 @@ class Locks:
 
     async def _write(self, kv, held):
         stage, history = self._stage, self._history
-        key = stage.rng.choice(RESOURCES) + stage.recorder.token()
+        write = b"%d:%s" % (held.fence, stage.recorder.token())
         try:
             async with kv.transaction() as txn:
                 txn.guard(held)
-                await txn.put(key, b"%d" % held.fence)
                 await asyncio.sleep(stage.rng.uniform(0, HOLD_S))
+                # An earlier read would conflict with the next holder's write, and so hide a broken guard.
+                await txn.append(stage.rng.choice(RESOURCES), write + b" ")
                 if stage.rng.random() < DELETED_SHARE:
                     await kv.delete(LOCK)
-                    history.forbidden.add(key)
+                    history.forbidden.add(write)
         except (Conflict, LockLost):
-            stage.probes.hit("stale writes refused" if key in history.forbidden else "other guarded writes refused")
-            history.forbidden.add(key)
+            stage.probes.hit("stale writes refused" if write in history.forbidden else "other guarded writes refused")
+            history.forbidden.add(write)
         else:
-            history.acknowledged.add(key)
+            history.acknowledged.add(write)
             stage.probes.hit("guarded writes")
 
     async def check(self, kv):
-        stored = {key: found for prefix in RESOURCES async for key, found in kv.scan(prefix)}
+        stored = {key: found.value for key in RESOURCES if (found := await kv.get(key)) is not None}
         for problem in self._history.problems(stored):
             self._stage.violate(problem)
