@@ -28,6 +28,7 @@ class Connection(asyncio.Protocol):
         self._expected = 0
         self._on_written: Callable[[list[Any]], None] = lambda replies: None
         self._unread_bytes = 0
+        self._was_served = False
         self._received: asyncio.Future[bool] | None = None
 
     @property
@@ -83,6 +84,10 @@ class Connection(asyncio.Protocol):
         self._unread_bytes += len(data)
         self._reader.feed(data)
         while (reply := self._reader.gets()) is not False:
+            if not isinstance(reply, hiredis.ReplyError):
+                self._was_served = True
+            elif not self._was_served and str(reply).startswith("NOAUTH Authentication required within"):
+                continue  # the login timeout, which answers no command; the gateway then closes the connection
             self._replies.append(reply)
             assert len(self._replies) <= self._expected, f"a reply without a command: {reply!r}"
             if len(self._replies) == self._expected:
