@@ -37,7 +37,7 @@ class Typing:
 
     def line(self) -> str:
         """The line that is being typed."""
-        lines = self._screen.lines
+        lines = self._screen.lines or [""]  # blank between `clear` and the next prompt
         shown = max((n for n, line in enumerate(lines) if line.startswith(PROMPT)), default=0)
         return lines[shown].removeprefix(PROMPT).strip()
 
