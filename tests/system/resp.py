@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import subprocess
 import time
@@ -15,6 +16,11 @@ import hiredis
 
 from tests.ports import free_port
 from tests.waiting import HANG_S
+
+TOO_LATE = re.compile(
+    "LOADING nothing was applied.*(timed out in the queue|past its client's deadline|processes .* in use)"
+)
+"""The reply to a script that missed the gateway's deadline, as any may on a busy machine."""
 
 
 class Resp:
@@ -37,7 +43,15 @@ class Resp:
         return value
 
     def ask(self, *words: bytes | str | int) -> Any:
-        """The reply to one command."""
+        """Return the reply to one command. Retry a script that timed out without effect, as client libraries do."""
+        deadline_s = time.monotonic() + HANG_S
+        while True:
+            reply = self.ask_once(*words)
+            is_late = isinstance(reply, hiredis.ReplyError) and TOO_LATE.match(str(reply))
+            if not (is_late and "eval" in str(words[0]).lower()) or time.monotonic() > deadline_s:
+                return reply
+
+    def ask_once(self, *words: bytes | str | int) -> Any:
         self.send(packed(*words))
         return self.reply()
 

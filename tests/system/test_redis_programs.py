@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
 import select
 import signal
 from collections.abc import Callable, Iterator
@@ -17,15 +16,12 @@ import pytest
 import redis
 
 from tests.system.cluster import Cluster, Process, running
-from tests.system.resp import Resp, packed
+from tests.system.resp import TOO_LATE, Resp, packed
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
 
 Connect = Callable[[int], Resp]
-TOO_LATE = re.compile(
-    "LOADING nothing was applied.*(timed out in the queue|past its client's deadline|processes .* in use)"
-)
 INCR = "return redis.call('incr', KEYS[1])"
 ENDLESS = "redis.call('set', KEYS[1], 'spoilt') while true do pcall(function() while true do end end) end"
 
@@ -180,7 +176,7 @@ def test_a_worker_that_gets_no_processor_is_not_taken_for_a_group_without_leader
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     try:
-        assert "past its client's deadline" in str(at(1).ask("eval", INCR, 2, *keys))
+        assert "past its client's deadline" in str(at(1).ask_once("eval", INCR, 2, *keys))
     finally:
         for pid in pids:
             with suppress(ProcessLookupError):

@@ -16,8 +16,8 @@ import pytest
 from raftkv.daemons.redis import collection_table
 from tests.system.cluster import Cluster
 from tests.system.redis_commands import SAMPLES, UNORDERED, CollectionCommands, Commands, LargeCommands
-from tests.system.resp import Resp, packed, redis_server
-from tests.waiting import HANG_S
+from tests.system.resp import TOO_LATE, Resp, packed, redis_server
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = [
     pytest.mark.long,
@@ -559,7 +559,10 @@ def comparable(name: str, reply: tuple[bytes, Any], queued: list[str]) -> Any:
 
 
 def compare_random(real_port: int, port: int, protocol: int, commands: Commands, pipelines: int) -> int:
-    """Send the same random pipelines to both, assert that the replies are the same, and return their number."""
+    """Send the same random pipelines to both, assert that the replies are the same, and return their number.
+
+    Return 0 if a command has timed out, after which the two stores differ.
+    """
     count = 0
     queued: list[str] = []
     with Resp(real_port) as real, Resp(port) as ours:
@@ -571,8 +574,10 @@ def compare_random(real_port: int, port: int, protocol: int, commands: Commands,
                 pipeline = [words for _ in range(commands.rng.choice(commands.depths)) for words in commands.take()]
                 for resp in (real, ours):
                     resp.send(b"".join(packed(*words) for words in pipeline))
-                for words in pipeline:
-                    mine, theirs = typed_reply(from_ours), typed_reply(from_real)
+                replies = [(typed_reply(from_ours), typed_reply(from_real)) for _ in pipeline]
+                for words, (mine, theirs) in zip(pipeline, replies, strict=True):
+                    if mine[0] == b"-" and TOO_LATE.match(mine[1].decode("latin-1")):
+                        return 0
                     assert comparable(words[0], mine, queued) == comparable(words[0], theirs, queued), (words, queued)
                     queued = [*queued, words[0]] if theirs == (b"+", b"QUEUED") else queued * (words[0] != "multi")
                 count += len(pipeline)
@@ -590,7 +595,7 @@ def compare_random(real_port: int, port: int, protocol: int, commands: Commands,
     ],
 )
 def test_random_commands_and_scripts(ports: Ports, kind: type[Commands], pipelines: int, seed: int) -> None:
-    compare_random(ports[0], ports[1][seed % 3], 2 + seed % 2, kind(random.Random(seed)), pipelines)
+    wait_until(lambda: compare_random(ports[0], ports[1][seed % 3], 2 + seed % 2, kind(random.Random(seed)), pipelines))
 
 
 @pytest.mark.parametrize(
@@ -623,12 +628,12 @@ def test_a_collection_cannot_be_dumped_but_a_restore_replaces_it(ports: Ports) -
 
 
 def test_approximate_trimming_is_limited_by_default(ports: Ports) -> None:
-    script = "for _ = 1, 1010 do redis.call('xadd', KEYS[1], '*', 'field', 'value') end"
+    script = "for _ = 1, 101 do redis.call('xadd', KEYS[1], '*', 'field', 'value') end"
     for port in (ports[0], ports[1][0]):
         with Resp(port) as resp:
             resp.ask("del", "long")
-            for _ in range(10):
-                resp.ask("eval", script, 1, "long")
+            for _ in range(100):
+                assert resp.ask("eval", script, 1, "long") is None
             assert [resp.ask("xtrim", "long", "maxlen", "~", 0) for _ in range(2)] == [10_000, 100]
 
 

@@ -36,8 +36,8 @@ from raftkv.protocol.limits import TXN_BYTES_MAX, TXN_KEYS_MAX
 
 PROCESS_BYTES_MAX = 4 * MEMORY_BYTES_MAX
 """How much memory the process may take, with the copies of values that are made outside of Lua."""
-NICENESS = 10
-"""How far the process stands back when it competes with daemons for a processor."""
+NICENESS = 5
+"""On a saturated core, a worker gets a third of a daemon's CPU share. With much less, short scripts time out."""
 BATCH_S = 0.25
 """No further job of a batch is begun after so much processor time."""
 LOG_LINES_MAX = 100
