@@ -90,6 +90,8 @@ class Router:
         self._controllers = Route(LATEST, Replicas("controller", 0, self._given, rng))
         self._controllers_now: tuple[str, ...] = ()
         """Where the controllers live, as the one that answered last has said."""
+        self.more_controllers: Callable[[], Sequence[str]] = lambda: ()
+        """Returns further controller addresses. A daemon sets it, because its client may be idle while they change."""
         self._groups: dict[int, Replicas] = {}
         self._departed: dict[int, Replicas] = {}
         """Groups that have left the map, and may still hold shards that it gives to others."""
@@ -273,14 +275,15 @@ class Router:
         await self._fetch(call, NO_WAIT, 0)
 
     async def controllers_route(self, call: Call) -> Route:
-        """Return the route to the controllers: at the given addresses, and if all are silent also where they live now.
+        """Return the route to the controllers: at the given addresses, and if all are gone also where they live now.
 
         The given ones may be published ports, and then the others can't be reached from here.
         """
-        if call.unreached.issuperset(self._controllers.replicas.addresses):
-            addresses = tuple(dict.fromkeys((*self._given, *self._controllers_now)))
-            if addresses != self._controllers.replicas.addresses:
-                self._controllers = Route(LATEST, self._controllers.replicas.at(addresses))
+        replicas, more = self._controllers.replicas, self.more_controllers()
+        if _all_gone(call, replicas) or not set(more).issubset(replicas.addresses):
+            addresses = tuple(dict.fromkeys((*self._given, *self._controllers_now, *more)))
+            if addresses != replicas.addresses:
+                self._controllers = Route(LATEST, replicas.at(addresses))
         return self._controllers
 
     async def fetch(self, call: Call, num: int) -> Fetched:

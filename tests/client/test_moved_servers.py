@@ -100,3 +100,24 @@ def test_controllers_that_move_one_by_one_are_followed() -> None:
             await kv.put(KEY, b"2")
 
     with_cluster(run, MovingCluster)
+
+
+@pytest.mark.parametrize(("reused", "is_of_a_daemon"), [(1, False), (3, True)])
+def test_controllers_are_found_although_other_servers_have_their_addresses(reused, is_of_a_daemon):
+    async def run(cluster):
+        async with client(cluster) as kv:
+            router, former = kv._cluster.router, list(cluster.controllers)
+            if is_of_a_daemon:
+                router.more_controllers = lambda: cluster.addresses
+            for replica in range(3):
+                if not is_of_a_daemon:
+                    await router.renew_map_time(kv._cluster.call("look"))
+                await cluster.move_controller(replica)
+                cluster.leaders[0] = cluster.controllers[2 if replica < 2 else 0]
+            for server in former[:reused]:
+                server.hello = Hello(role="shardkv", gid=9, replica=0)
+                await server.start()
+            await router.renew_map_time(kv._cluster.call("look"))
+            assert any(server.asked(Verb.CONFIG) for server in cluster.controllers)
+
+    with_cluster(run, MovingCluster)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import itertools
 from collections.abc import Coroutine
@@ -18,8 +19,10 @@ from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.raft.membership import FIRST_GIVEN
-from raftkv.sim.cluster import shards_of
+from raftkv.sim.cluster import redis_address, shards_of
 from raftkv.sim.process import DaemonProcess
+from raftkv.sim.queues.connection import Connection
+from raftkv.sim.redis_user import REDIS_PORT
 from raftkv.storage.disk import Disk
 from raftkv.storage.identity import Identity, mint
 from tests.acceptance.kv_rig import Rig
@@ -82,17 +85,40 @@ def test_groups_and_clients_follow_a_group_whose_members_have_all_moved() -> Non
         assert controllers_of(rig).latest != controllers_of(rig).present
 
 
+def move_controller(rig: Rig, process: DaemonProcess) -> None:
+    moved = move(rig, process)
+    rig.wait_until(
+        lambda: all(moved in shards_of(server).shards.addresses.controllers for server in rig.servers),
+        "word of the move in the group's log",
+    )
+
+
+def test_a_gateway_that_was_idle_while_all_controllers_moved_finds_them() -> None:
+    with Rig(3, 2, controllers=3) as rig:
+        for server in rig.servers:
+            server.kill()
+            server.options = dataclasses.replace(server.options, redis_listen=redis_address(server.options.address))
+            server.start()
+        rig.wait_until(lambda: all(server.daemon for server in rig.servers), "the gateways start")
+        for process in rig.cluster.groups[0].processes:
+            move_controller(rig, process)
+        replies = []
+
+        async def increment_at_each_node():
+            for server in rig.servers:
+                _, connection = await asyncio.get_running_loop().create_connection(Connection, server.host, REDIS_PORT)
+                await connection.ask([[b"INCR", b"n"]], replies.extend, 10.0)
+
+        rig.clerk().do(increment_at_each_node())
+        assert replies == [1, 2, 3]
+
+
 def test_a_group_and_a_client_go_on_when_all_controllers_have_moved() -> None:
     with Rig(3, 2, controllers=3, groups=2) as rig:
         clerk = rig.clerk()
         clerk.do(clerk.put(b"k", b"1"))
-
-        def is_remembered(moved: str) -> bool:
-            return all(moved in shards_of(server).shards.addresses.controllers for server in rig.servers)
-
         for process in rig.cluster.groups[0].processes:
-            moved = move(rig, process)
-            rig.wait_until(partial(is_remembered, moved), "word of the move in the group's log")
+            move_controller(rig, process)
             clerk.do(clerk.controllers.query())
         for server in rig.servers:  # their options name only addresses at which nobody is any more
             server.kill()

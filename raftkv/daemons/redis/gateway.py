@@ -96,6 +96,7 @@ class Gateway:
             rng=rng,
             cluster_key=logins.forwarding_key,
         )
+        kv._cluster.router.more_controllers = lambda: role.machine.shards.addresses.controllers
         self.pool = Pool(launch_worker, tasks)
         serves = (lambda key: local.shard_here(key) >= 0) if self.is_cluster else None
         self.runner = Runner(
