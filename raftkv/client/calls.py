@@ -157,8 +157,8 @@ class Caller:
             except RaftKVError as error:
                 self._learn(replicas, address, error, loop.time(), relayed=relayed)
                 step = call.judge(error, address)
-                if call.login_refusal is not None and address in call.unreached:
-                    _end_if_hopeless(call, replicas, call.login_refusal)
+                if call.denial is not None and address in call.unreached:
+                    _end_if_hopeless(call, replicas, call.denial)
             else:
                 call.in_flight = False
                 if not any_replica and not relayed:
@@ -217,8 +217,8 @@ class Caller:
         call.note_tried(address, error)
         call.refused.add(address)
         replicas.failed(address, now, silent=False)
-        if isinstance(error, NotAuthenticated):
-            call.login_refusal = error
+        if isinstance(error, (TlsRefused, NotAuthenticated)):
+            call.denial = error
         _end_if_hopeless(call, replicas, error)
 
     async def _pause(self, call: Call, replicas: Replicas, address: str, step: Step, any_replica: bool) -> None:
@@ -244,13 +244,15 @@ class Caller:
 def _end_if_hopeless(call: Call, replicas: Replicas, error: HandshakeRefused) -> None:
     """If all replicas refuse, the group may have moved: have its route fetched once more. Then raise `error`.
 
-    Controllers get no second round. After a refusal of our TLS or login, unreachable replicas count as refusing.
+    After a refusal of our TLS or login, unreachable replicas count as refusing, and controllers get no second round.
     """
-    hopeless = call.refused | call.unreached if isinstance(error, (TlsRefused, NotAuthenticated)) else call.refused
+    is_denied = isinstance(error, (TlsRefused, NotAuthenticated))
+    hopeless = call.refused | call.unreached if is_denied else call.refused
     if hopeless.issuperset(replicas.addresses) and not call.refused.isdisjoint(replicas.addresses):
-        if call.is_lost or replicas.role == "controller":
+        if call.is_lost or (is_denied and replicas.role == "controller"):
             raise call.judge_final(error)
         call.is_lost = True
+        call.visited.clear()  # the second round needs no backoff
 
 
 def _outcome_of(first: FirstAttempt) -> Any:

@@ -17,9 +17,9 @@ from raftkv.protocol.error_details import Details, Tried
 from raftkv.protocol.errors import (
     Busy,
     ConnectFailed,
+    HandshakeRefused,
     Locked,
     NoAnswer,
-    NotAuthenticated,
     NotLeader,
     OutcomeUnknown,
     RaftKVError,
@@ -95,7 +95,7 @@ class Call:
     which addresses and connections to leave out:
 
         visited      they were asked since the last pause
-        refused      they answered that they aren't whom we mean, or with `login_refusal`
+        refused      they answered that they aren't whom we mean, or with `denial`, a refusal of our TLS or login
         is_lost      all known addresses of a group have refused so; it may live elsewhere by now
         unreached    they gave no sign of life when they were asked last
         mute_s       when a connection was last given up because nothing at all came back on it
@@ -114,13 +114,13 @@ class Call:
         "backoff_s",
         "command",
         "deadline",
+        "denial",
         "first",
         "in_flight",
         "is_lost",
         "is_write",
         "key",
         "last_error",
-        "login_refusal",
         "mute_s",
         "name",
         "patience",
@@ -159,7 +159,7 @@ class Call:
         self.tried: dict[str, Tried] = {}
         self.visited: set[str] = set()
         self.refused: set[str] = set()
-        self.login_refusal: NotAuthenticated | None = None
+        self.denial: HandshakeRefused | None = None
         self.is_lost = False
         self.unreached: set[str] = set()
         self.silences = 0

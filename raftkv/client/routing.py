@@ -279,9 +279,9 @@ class Router:
 
         The given ones may be published ports, and then the others can't be reached from here.
         """
-        replicas, more = self._controllers.replicas, self.more_controllers()
-        if _all_gone(call, replicas) or not set(more).issubset(replicas.addresses):
-            addresses = tuple(dict.fromkeys((*self._given, *self._controllers_now, *more)))
+        replicas = self._controllers.replicas
+        if _all_gone(call, replicas):
+            addresses = tuple(dict.fromkeys((*self._given, *self._controllers_now, *self.more_controllers())))
             if addresses != replicas.addresses:
                 self._controllers = Route(LATEST, replicas.at(addresses))
         return self._controllers

@@ -102,7 +102,7 @@ def test_controllers_that_move_one_by_one_are_followed() -> None:
     with_cluster(run, MovingCluster)
 
 
-@pytest.mark.parametrize(("reused", "is_of_a_daemon"), [(1, False), (3, True)])
+@pytest.mark.parametrize(("reused", "is_of_a_daemon"), [(1, False), (3, False), (3, True)])
 def test_controllers_are_found_although_other_servers_have_their_addresses(reused, is_of_a_daemon):
     async def run(cluster):
         async with client(cluster) as kv:

@@ -181,6 +181,7 @@ def test_a_worker_that_gets_no_processor_is_not_taken_for_a_group_without_leader
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGCONT)
+    assert at(1).ask("eval", INCR, 2, *keys) == 1, "the script that timed out had no effect"
 
 
 def test_a_script_reads_the_keys_that_it_has_listed(at: Connect) -> None:
