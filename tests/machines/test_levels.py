@@ -105,7 +105,7 @@ map_time_ms clock_ms
 2 COORDINATOR 86 UNFENCE txid
 """
 """Level, machine, number, name (a ? for each field at the end that may be missing) and fields; … are a client's first.
-Lines are only ever added, and for the last level they may still change."""
+The lines of a released level never change."""
 
 STATES = {
     0: "ce67b97687b38ddada3101079d7ed4804070232d1684a5be46637bcce6c9abb3",
