@@ -13,7 +13,7 @@ import pytest
 import raftkv
 from tests.cli.clusters import clean_environment, run, until_measured
 from tests.cli.test_quick import ALLOWED, ENTRY_POINT, LIST_IMPORTS, PATIENT
-from tests.waiting import HANG_S
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("credentials")]
 
@@ -40,9 +40,14 @@ def world(tmp_path_factory):
 def test_the_fast_path_logs_in_without_slow_imports(world):
     program = f"import os, sys\n{LIST_IMPORTS.format(parser='os')}{PATIENT}{ENTRY_POINT}"
     command = [sys.executable, "-c", program, "--password-file", world.file, "put", "app/k", "v"]
-    done = subprocess.run(command, env=clean_environment(**world.variables), capture_output=True, text=True)
-    assert (done.returncode, done.stdout) == (0, "OK\n")
-    assert {"raftkv.cli.quick"} <= set(done.stderr.split()) <= ALLOWED
+
+    def imports():
+        """Empty if the cluster refused the first attempt, and the general path retried it."""
+        done = subprocess.run(command, env=clean_environment(**world.variables), capture_output=True, text=True)
+        assert (done.returncode, done.stdout) == (0, "OK\n")
+        return set(done.stderr.split())
+
+    assert {"raftkv.cli.quick"} <= wait_until(imports, lambda: "the fast path never succeeds") <= ALLOWED
 
 
 @pytest.mark.parametrize(
