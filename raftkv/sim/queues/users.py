@@ -258,9 +258,10 @@ class User:
         helper = self._helper = self._helper or User(self._cluster, self._records, self._rng, self._timeout_s)
         other = key if self._rng.random() < 0.4 else _neighbor(key)
         create = Operation("create", status=Status.FAIL)
+        valid_errors: list[str] = []
         if await helper.connect():
             command = self._rng.choice(([b"SET", other, b""], [b"SADD", other, b"x"]))
-            if await helper._run(create, [command], uses_collections=False):
+            if await helper._run(create, [command], uses_collections=False, valid_errors=valid_errors):
                 await helper._run(Operation("DEL"), [[b"DEL", other]], uses_collections=False)
         must_abort = other == key and create.status is Status.OK
         operation = Operation("EXEC after WATCH", mark=key + b"mark")
@@ -277,6 +278,8 @@ class User:
 
         push = self._push(operation, self._rng.choice(FAMILIES[2]), 1)
         commands = [[b"PSETEX", key, b"3000", b"job"], [b"APPEND", operation.mark, b"x"], push]
+        if other == key:
+            valid_errors.append("WRONGTYPE")  # a SADD that has timed out may still arrive after this PSETEX
         await self._run(operation, multi(commands), note)
 
     # ---- the end
@@ -320,6 +323,7 @@ class User:
         timeout_s: float = 0.0,
         *,
         uses_collections: bool = True,
+        valid_errors: Sequence[str] = (),
     ) -> bool:
         """Record an operation, and return whether the client saw it succeed. `note` gets the last command's reply."""
         if not self._connection.is_open:
@@ -343,7 +347,7 @@ class User:
                 note(replies[-1])
             elif "below cluster version" in error and (operation.name == "EVAL" or _has_old_group(cluster)):
                 cluster.probes.hit("gateway without the cluster version")
-            elif not error.startswith("LOADING" if uses_collections else TRANSIENT):
+            elif not error.startswith("LOADING" if uses_collections else (*TRANSIENT, *valid_errors)):
                 cluster.violate(f"OnlyRetryableErrors: {operation} got {error}")
 
         limit_s = None if timeout_s == float("inf") else timeout_s or self._timeout_s
