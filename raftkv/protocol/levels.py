@@ -31,8 +31,8 @@ class Release(NamedTuple):
         return Level(number, self.first[number])
 
 
-PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0"))
-"""The release of this program. A level must never change once its release is published."""
+PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0", "0.4.0"))
+"""The release of this program. Its last level may still change until the release is published; the others must not."""
 
 GROUND: Final[Level] = PRESENT.level(0)
 """Level 0: that of a group whose log has no LEVEL entry, and the only one that a daemon of release 0.1.0 knows."""
@@ -66,6 +66,10 @@ FENCES_LEVEL: Final = 2
 
 COLLECTIONS_LEVEL: Final = 2
 """From this level on a key may hold a hash, list, set, sorted set or stream, and deletes leave marks for WATCH."""
+
+INTEGRITY_LEVEL: Final = 3
+"""A daemon that supports this version understands doubtful votes, checks its tables before it copies them, and
+computes digests."""
 
 
 def too_old(who: str, release: str, needed: Level) -> str:

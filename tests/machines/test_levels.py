@@ -111,6 +111,7 @@ STATES = {
     0: "ce67b97687b38ddada3101079d7ed4804070232d1684a5be46637bcce6c9abb3",
     1: "7e3684f29ef949b1ee91e3c080b04b5ae8f273977b90b8e2ec67d271b294e362",
     2: "12bd65f112198ead279c755ae7d42cf383cfbf6c61d7be5d0dcc74f5e56ac873",
+    3: "12bd65f112198ead279c755ae7d42cf383cfbf6c61d7be5d0dcc74f5e56ac873",
 }
 """What a stream of commands of all kinds leaves in the engine, by level."""
 STREAM = 4
