@@ -13,13 +13,14 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, final
 
-from raftkv.machines.collections.editor import ABSENT, DAMAGED, IS_DAMAGED, Editor, generation_of
+from raftkv.machines.collections.editor import ABSENT, DAMAGED, Editor, generation_of
 from raftkv.machines.collections.operations import OPERATIONS, STRING, Operation
 from raftkv.machines.collections.pages import PAGE_WORK_BYTES, WORK_BYTES_MAX, Budget
 from raftkv.machines.records import Found, Root
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import KIND_OWNER, KIND_PAGE, owner_id, pack_u64, prefix_end
 from raftkv.protocol import errors
+from raftkv.protocol.error_texts import IS_DAMAGED
 from raftkv.protocol.limits import SCAN_BYTES_MAX
 
 if TYPE_CHECKING:

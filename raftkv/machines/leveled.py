@@ -15,6 +15,7 @@ from typing import Any
 
 from raftkv.machines.commands import CommandTable, above
 from raftkv.machines.results import Result, bad_request
+from raftkv.protocol.error_texts import REQUIRES_CLUSTER_VERSION
 
 
 class UnknownCommand(Exception):
@@ -46,7 +47,7 @@ class Leveled:
         """Return the refusal of a command that the group's level doesn't have yet (its number is in `above`)."""
         needed = self.table[number]
         return bad_request(
-            f"{needed.name} requires cluster version {needed.level}, but this group is at version {self.level}; "
+            f"{needed.name} {REQUIRES_CLUSTER_VERSION} {needed.level}, but this group is at version {self.level}; "
             "run `raftkv-ctl upgrade` once all daemons run a release that supports it"
         )
 

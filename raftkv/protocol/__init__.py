@@ -17,6 +17,7 @@ Messages:
     losses            groups and shards that were declared lost
     errors            the error hierarchy, with wire codes and retry policies
     error_details     client-side context attached to an error
+    error_texts       the error texts that daemons match in each other's replies
     limits            all protocol limits, each with its reason
     levels            the cluster versions that this release supports
 

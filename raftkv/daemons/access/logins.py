@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.access.audit import AuditLog
 from raftkv.daemons.access.node import ForwardingKey
+from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, Unavailable, show
 from raftkv.protocol.users import (
     ADMIN,
@@ -37,7 +38,6 @@ log = logging.getLogger("raftkv.daemons.access")
 
 WRONG_SECRET = "wrong user name or secret"
 NO_CREDENTIALS = "the cluster requires a user and a secret; set RAFTKV_USER and RAFTKV_PASSWORD"
-STALE_FORWARDER = "the daemon that forwards this request has not received the latest user table yet"
 SUBJECT_BYTES_MAX = 128
 """How much of a key or channel an audit record has."""
 

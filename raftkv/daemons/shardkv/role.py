@@ -16,7 +16,6 @@ from typing import Any
 
 import msgpack
 
-from raftkv.daemons.access.logins import STALE_FORWARDER
 from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.map_follower import MapFollower
@@ -51,6 +50,7 @@ from raftkv.machines.results import LOCKED, raise_if_refused
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import messages
+from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import BadRequest, Busy, Locked, RaftKVError, Unavailable, WrongGroup, WrongType, show
 from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.limits import SCAN_BYTES_MAX

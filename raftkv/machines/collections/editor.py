@@ -27,7 +27,6 @@ ABSENT: Final = -1
 """In place of a type: the key doesn't exist."""
 DAMAGED: Final = (ValueError, TypeError, IndexError, KeyError, OverflowError, msgpack.UnpackException)
 """What an editor may raise if it gets a value or page that no editor has written."""
-IS_DAMAGED: Final = "the collection is damaged; delete the key, or restore it"
 _GENERATION: Final = 8
 
 

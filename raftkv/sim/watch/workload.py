@@ -20,6 +20,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.machines.records import Pair
 from raftkv.machines.slots import shard_of
+from raftkv.protocol.error_texts import REQUIRES_CLUSTER_VERSION
 from raftkv.protocol.errors import (
     Aborted,
     BadRequest,
@@ -90,7 +91,7 @@ class WatchWorkload:
             except (Unavailable, OutcomeUnknown, Busy, Locked, Conflict, Aborted, WrongPeer):
                 pass
             except BadRequest as error:
-                if "requires cluster version" not in str(error):
+                if REQUIRES_CLUSTER_VERSION not in str(error):
                     raise
                 await self._upgrade(rng)
             await asyncio.sleep(rng.expovariate(1 / think_s))

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.access.freshness import warn_if_exposed
-from raftkv.daemons.access.logins import STALE_FORWARDER
 from raftkv.daemons.options import DaemonOptions
 from raftkv.machines.commands import AUTH, PUT, SECRET, TXN_LOCK
 from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.credentials import ClusterKey, Password, hash_secret
+from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import BadRequest, Denied, Locked, NotAuthenticated, Unavailable, Unconfirmed
 from raftkv.protocol.levels import USERS_LEVEL
 from raftkv.protocol.messages import FOLLOWER_OK, ReadOp, Verb

@@ -10,8 +10,8 @@ import pytest
 from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.daemons.redis.wire.errors import DISCONNECT, can_forward, like_a_restart, refusal_of, timed_out
 from raftkv.daemons.redis.wire.replies import OK, Refusal, encode
-from raftkv.machines.collections.editor import IS_DAMAGED
 from raftkv.protocol import errors
+from raftkv.protocol.error_texts import IS_DAMAGED
 from raftkv.protocol.errors import Busy, NotLeader, RaftKVError
 from tests.daemons.redis.rig import RedisRig, on_a_leader
 

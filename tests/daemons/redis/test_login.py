@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons.access.logins import STALE_FORWARDER
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.redis.connection import LOGIN_EXTENSION_S_MAX, RedisConnection
 from raftkv.daemons.redis.pipeline import HOLD_S
 from raftkv.daemons.redis.pubsub.bus import Link
 from raftkv.daemons.redis.session.login import LOADING, WRONGPASS
+from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import Unavailable
 from raftkv.protocol.limits import HELLO_BYTES_MAX, LOGIN_TIMEOUT_S
 from raftkv.protocol.strangers import Strangers

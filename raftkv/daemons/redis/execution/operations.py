@@ -17,6 +17,7 @@ from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.wire.errors import timed_out
 from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE
+from raftkv.protocol.error_texts import REQUIRES_CLUSTER_VERSION
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, TooLarge
 
 
@@ -84,7 +85,7 @@ class OperationStore:
 
     def _finish(self, token: tuple[Batch, list[OperationJob]], replies: Any) -> None:
         batch, jobs = token
-        if isinstance(replies, BadRequest) and "requires cluster version" in str(replies):
+        if isinstance(replies, BadRequest) and REQUIRES_CLUSTER_VERSION in str(replies):
             replies = Busy("the key's group doesn't have this node's cluster version yet")
         if isinstance(replies, Exception):
             batch.done(batch, replies)

@@ -7,8 +7,8 @@ from inspect import isawaitable
 from typing import Any, Final
 
 from raftkv.daemons.redis.wire.replies import WRONG_TYPE, Refusal
-from raftkv.machines.collections.editor import IS_DAMAGED
 from raftkv.protocol import errors
+from raftkv.protocol.error_texts import IS_DAMAGED
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import DATABASES_PREFIX
 

@@ -1,0 +1,18 @@
+"""Error texts that daemons match in each other's replies.
+
+These errors have no wire code of their own, and daemons of release 0.3.0 recognize them by their text. The texts are
+therefore part of the protocol, and must never change.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+IS_DAMAGED: Final = "the collection is damaged; delete the key, or restore it"
+"""The reason of a `BadRequest`. A Redis gateway reports it as a permanent error, instead of asking for a retry."""
+
+STALE_FORWARDER: Final = "the daemon that forwards this request has not received the latest user table yet"
+"""The whole reason of an `Unavailable`. A Redis gateway resends the Pub/Sub request that was refused with it."""
+
+REQUIRES_CLUSTER_VERSION: Final = "requires cluster version"
+"""Part of the `BadRequest` for a command above the group's version. A Redis gateway reports it as a transient error."""
