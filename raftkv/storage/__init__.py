@@ -5,6 +5,7 @@
     kept_log       compacted log entries that are retained for lagging followers
     engine         the storage engine interface; `Overlay`, which buffers the changes of one entry
     rocks, memory  the two engines, which pass the same tests
+    rocks_manifest lists RocksDB's tables without opening it
     deleted_rows   tracks large deleted rows to trigger RocksDB compactions
     boot           reconciles the engine and the log after a crash (a pure function)
     checkpoint     snapshots as byte streams

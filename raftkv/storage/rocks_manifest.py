@@ -1,0 +1,179 @@
+"""Reads RocksDB's CURRENT and MANIFEST without RocksDB, which refuses to open a directory with a damaged table.
+
+A MANIFEST is a log (RocksDB's db/log_format.h) of edits (db/version_edit.h) that add and delete tables. This module
+must never write.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+from raftkv.storage.engine import TABLE_SUFFIX
+from raftkv.storage.errors import Corruption
+
+_BLOCK_BYTES = 32 << 10
+_HEADER = struct.Struct("<IHB")
+"""A fragment's masked checksum, length and type."""
+_FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
+
+_COMPARATOR, _DELETED_FILE, _NEW_FILE = 1, 6, 103
+_NUMBER_TAGS = frozenset({2, 3, 4, 9, 10, 200, 203, 300})
+"""The tags of the fields that consist of one number: counters, the column family and the size of an atomic group."""
+_IGNORABLE = 1 << 13
+"""A tag with this bit is followed by the length of its field."""
+_END_OF_FILE_FIELDS = 1
+KEY_TRAILER_BYTES = 8
+"""RocksDB appends a sequence number and a type to each key."""
+
+
+class LiveTable(NamedTuple):
+    """A table that is part of the engine's state. Both ranges are inclusive, and cover its range deletes too."""
+
+    name: str
+    size_bytes: int
+    level: int
+    first_key: bytes
+    last_key: bytes
+    first_sequence: int
+    last_sequence: int
+
+
+class Fields:
+    """Decodes RocksDB's variable-length fields in order. Raises IndexError beyond the end of `data`."""
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+        self.position = 0
+
+    def number(self) -> int:
+        value = shift = 0
+        while True:
+            byte = self.data[self.position]
+            self.position += 1
+            value |= (byte & 0x7F) << shift
+            if byte < 0x80:
+                return value
+            shift += 7
+
+    def take(self, size: int) -> bytes:
+        self.position += size
+        if self.position > len(self.data):
+            raise IndexError("incomplete field")
+        return self.data[self.position - size : self.position]
+
+    def string(self) -> bytes:
+        return self.take(self.number())
+
+
+def read_tables(directory: str) -> list[LiveTable]:
+    """Return the tables of the engine in `directory`, ordered by name. Raise Corruption and OSError.
+
+    An incomplete last record is ignored, as RocksDB ignores it. So a truncated MANIFEST may describe an earlier state.
+    """
+    current = Path(directory, "CURRENT")
+    try:
+        name = re.fullmatch(rb"(MANIFEST-\d+)\n", current.read_bytes())
+        if name is None:
+            raise Corruption(str(current), 0, "it does not name a MANIFEST")
+        return read_manifest(Path(directory, name[1].decode()))
+    except FileNotFoundError as error:
+        raise Corruption(str(error.filename), 0, "the file is missing") from None
+
+
+def read_manifest(path: Path) -> list[LiveTable]:
+    """Like `read_tables`, for a given MANIFEST."""
+    tables: dict[int, LiveTable] = {}
+    offset = None
+    for offset, record in _records(path):
+        try:
+            _apply_edit(Fields(record), tables)
+        except (LookupError, ValueError):
+            raise Corruption(str(path), offset, "a record can't be decoded") from None
+    if offset is None:
+        raise Corruption(str(path), 0, "it has no complete record")
+    return [tables[number] for number in sorted(tables)]
+
+
+def _apply_edit(fields: Fields, tables: dict[int, LiveTable]) -> None:
+    """An edit that moves a table to another level deletes it first."""
+    while fields.position < len(fields.data):
+        tag = fields.number()
+        if tag == _NEW_FILE:
+            level, number, size_bytes = fields.number(), fields.number(), fields.number()
+            first, last = fields.string()[:-KEY_TRAILER_BYTES], fields.string()[:-KEY_TRAILER_BYTES]
+            name = f"{number:06}{TABLE_SUFFIX}"
+            tables[number] = LiveTable(name, size_bytes, level, first, last, fields.number(), fields.number())
+            while fields.number() != _END_OF_FILE_FIELDS:
+                fields.string()
+        elif tag == _DELETED_FILE:
+            fields.number()
+            del tables[fields.number()]
+        elif tag in _NUMBER_TAGS:
+            fields.number()
+        elif tag == _COMPARATOR or tag & _IGNORABLE:
+            fields.string()
+        else:
+            raise ValueError(f"unknown tag {tag}")
+
+
+def _records(path: Path) -> Iterator[tuple[int, bytes]]:
+    """Yield each record, with the offset of its last fragment."""
+    parts: list[bytes] = []
+    for offset, kind, data in _fragments(path):
+        if kind not in ((_MIDDLE, _LAST) if parts else (_FULL, _FIRST)):
+            raise Corruption(str(path), offset, "a record's fragments are out of order")
+        parts.append(data)
+        if kind in (_FULL, _LAST):
+            yield offset, b"".join(parts)
+            parts = []
+
+
+def _fragments(path: Path) -> Iterator[tuple[int, int, bytes]]:
+    """Yield (offset, type, data). No fragment crosses the end of a block."""
+    with path.open("rb") as file:
+        blocks = iter(lambda: file.read(_BLOCK_BYTES), b"")
+        for number, block in enumerate(blocks):
+            position = 0
+            while position + _HEADER.size <= len(block):
+                offset, start = number * _BLOCK_BYTES + position, position + _HEADER.size
+                checksum, size, kind = _HEADER.unpack_from(block, position)
+                if len(block) < start + size <= _BLOCK_BYTES:
+                    # A damaged length also points beyond the end of the file, but then the data is all there.
+                    if _unmasked(checksum) in _running_crc32c(block[start - 1 :]):
+                        raise Corruption(str(path), offset, "a record has a wrong length")
+                    return
+                if _running_crc32c(block[start - 1 : start + size])[-1] != _unmasked(checksum):
+                    if not any(block[position:]) and not any(map(any, blocks)):
+                        return  # after a crash, a file system may have extended the file without its data
+                    raise Corruption(str(path), offset, "checksum mismatch")
+                position = start + size
+                if position > _BLOCK_BYTES:
+                    raise Corruption(str(path), offset, "a record has a wrong length")
+                yield offset, kind, block[start:position]
+            if len(block) < _BLOCK_BYTES:
+                return  # a running engine may have appended more, which would not be aligned
+
+
+def _unmasked(checksum: int) -> int:
+    """Return the CRC register for a stored checksum, which is inverted, rotated and offset (util/crc32c.h)."""
+    rotated = (checksum - 0xA282EAD8) & 0xFFFFFFFF
+    return ~(rotated >> 17 | rotated << 15) & 0xFFFFFFFF
+
+
+def _running_crc32c(data: bytes) -> list[int]:
+    """Return the CRC register after each byte."""
+    table, crc = _crc32c_table(), 0xFFFFFFFF
+    return [crc := table[(crc ^ byte) & 0xFF] ^ crc >> 8 for byte in data]
+
+
+@cache
+def _crc32c_table() -> list[int]:
+    table = list(range(256))
+    for _ in range(8):
+        table = [crc >> 1 ^ (0x82F63B78 if crc & 1 else 0) for crc in table]
+    return table
