@@ -45,7 +45,6 @@ THREAD_MAKERS = {"Thread", "ThreadPoolExecutor", "Timer", "run_in_executor", "to
 THREADS_ALLOWED = {
     "storage/disk.py",
     "storage/rocks.py",
-    "storage/rocks_manifest.py",
     "protocol/lookup.py",
     "daemons/log_writer.py",
     "client/direct.py",
