@@ -133,6 +133,11 @@ def _replica_options(function: F) -> F:
             "timeout if that is less.",
         ),
         option(
+            "--accept-log-tail",
+            is_flag=True,
+            help="Vote normally although the end of the log was damaged. This may lose the last writes.",
+        ),
+        option(
             "--log-level",
             type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False),
             default="info",

@@ -31,7 +31,7 @@ from raftkv.daemons.replica.backups import Backups
 from raftkv.daemons.replica.lag_probe import LagProbe
 from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers.peers import Peers
-from raftkv.daemons.replica.readiness import Check, readiness
+from raftkv.daemons.replica.readiness import DOUBTFUL, Check, readiness
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.service import Service
 from raftkv.daemons.shardkv.role import ShardKvRole
@@ -67,6 +67,8 @@ HANDOVER_TIMEOUT_S = 2.0
 """How long a leader that stops waits for its successor."""
 DRAIN_TIMEOUT_S = 3.0
 """How long a daemon that stops waits for requests in flight."""
+MARK_TIMEOUT_S = 2.0
+"""How long a daemon that stops waits for the disk to record where its log ends."""
 INTRODUCTION_S_MAX = 0.5
 """How long a daemon that starts waits for the first answers of the other replicas."""
 POLL_S = 0.005
@@ -147,6 +149,12 @@ class Daemon:
             await asyncio.sleep(ELECTION_TIMEOUT_MS_FOR_LEASES / 1000)
         self._store = store
         store.wal.on_failure = self._wal_failed
+        if options.accept_log_tail:
+            log.warning("%s: --accept-log-tail can lose acknowledged writes; remove it after this start", options.name)
+            store.wal.is_doubtful = False
+        elif store.wal.is_doubtful:
+            log.warning("%s: %s", options.name, DOUBTFUL)
+        store.wal.save_mark_now()
         if store.is_fresh:
             store.require_key(options.cluster_key is not None)
         elif store.identity.requires_key and options.cluster_key is None:
@@ -282,6 +290,7 @@ class Daemon:
             entries=store.entries,
             applied_index=store.applied.index,
             stamp_ms=store.applied.stamp_ms,
+            is_doubtful=store.wal.is_doubtful,
         )
         store.entries = []
         replica = Replica(
@@ -303,12 +312,14 @@ class Daemon:
         replica.on_applied = self._applied
         replica.on_regressed = self._peers.inbound.regressed
         replica.known_by_all = self._peers.versions.known_by_all
+        replica.peer_supports = self._peers.versions.supports
         self.replica = replica
         self._members.replica = self._relay.replica = self._backups.replica = replica
         self._peers.attach(replica)
         self._role.attach(replica)
         self.logins.applied()
         replica.start()
+        self._tasks.start(store.wal.keep_marking(), "log-mark")
         if options.cluster_key is not None:
             self._tasks.start(self._confirm_users(replica), "confirm-users")
         if self._probes_lag:
@@ -349,10 +360,20 @@ class Daemon:
             await self._hand_over(replica)
             replica.begin_close()
             await self._until(lambda: replica.idle, DRAIN_TIMEOUT_S)
-        await self.abandon()
+        await self._disconnect()
+        if self._store is not None:
+            wal = self._store.wal
+            wal.save_mark()
+            await self._until(lambda: not wal.is_marking, MARK_TIMEOUT_S)
+            self._store.close()
 
     async def abandon(self) -> None:
         """Close everything at once. What the engine hasn't flushed is in the log, and is replayed at the next start."""
+        await self._disconnect()
+        if self._store is not None:
+            self._store.close()
+
+    async def _disconnect(self) -> None:
         self._stopping = True
         replica = self.replica
         if self._server is not None:
@@ -369,8 +390,6 @@ class Daemon:
                 replica.snapshots.close()
             self._server.close()
             await asyncio.sleep(0)  # let the farewells leave
-        if self._store is not None:
-            self._store.close()
 
     async def _hand_over(self, replica: Replica) -> None:
         if not replica.is_leader or len(replica.raft.membership.voters) == 1:

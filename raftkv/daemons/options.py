@@ -72,6 +72,7 @@ class DaemonOptions:
       certificate.
     - With `cluster_key` the daemon proves to others that it belongs to the cluster. With `auth` "on", controllers
       create a new cluster with authentication on. `audit_log` is the file for audit records.
+    - With `accept_log_tail` a replica whose log is doubtful votes like any other.
     - `code` says whether the daemon's code is compiled or interpreted, for the log and the status.
     """
 
@@ -108,6 +109,7 @@ class DaemonOptions:
     watch_history_bytes: int = WATCH_HISTORY_BYTES_DEFAULT
     notify_keyspace_events: str | None = None
     redis_errors: str = "detailed"
+    accept_log_tail: bool = False
 
     def __post_init__(self) -> None:
         if self.role not in ("controller", "shardkv", "coordinator"):

@@ -1,4 +1,4 @@
-"""Wire encoding of Raft messages: [kind, term, source, …], with one kind for each class in `raft.messages`.
+"""Wire encoding of Raft messages: [kind, term, source, …], with a kind for each class in `raft.messages`.
 
 `decode_raft` validates all input: it returns a message that satisfies every assertion the core makes about a single
 message, or raises Malformed. The leader encodes each entry once (`Entry.encoded`), and entries are sent in that form.
@@ -46,8 +46,10 @@ SNAPSHOT_REPLY: Final = 25
 TIMEOUT_NOW: Final = 26
 READ_INDEX_REQUEST: Final = 27
 READ_INDEX_REPLY: Final = 28
+DOUBTFUL_VOTE_REPLY: Final = 29
+"""Only for peers that support cluster version 3. It is a separate kind because decoders reject appended fields."""
 
-RAFT_KINDS: Final = range(REQUEST_VOTE, READ_INDEX_REPLY + 1)
+RAFT_KINDS: Final = range(REQUEST_VOTE, DOUBTFUL_VOTE_REPLY + 1)
 
 
 def encode_raft(message: Message) -> bytes:
@@ -100,7 +102,7 @@ _TO_ARRAY: dict[type, Callable[[Any], list[Any]]] = {
     RequestVote: lambda m: [
         REQUEST_VOTE, m.term, m.source, m.last_index, m.last_term, m.pre, m.transfer,
     ],
-    VoteReply: lambda m: [VOTE_REPLY, m.term, m.source, m.granted, m.pre],
+    VoteReply: lambda m: [DOUBTFUL_VOTE_REPLY if m.doubtful else VOTE_REPLY, m.term, m.source, m.granted, m.pre],
     AppendReply: _append_reply_array,
     InstallSnapshot: _install_snapshot_array,
     SnapshotReply: _snapshot_reply_array,
@@ -193,7 +195,7 @@ def _request_vote(a: list[Any]) -> Message:
 def _vote_reply(a: list[Any]) -> Message:
     _header(a, 5)
     _flags(a, 3, 5)
-    return VoteReply(a[1], a[2], a[3], a[4])
+    return VoteReply(a[1], a[2], a[3], a[4], a[0] == DOUBTFUL_VOTE_REPLY)
 
 
 def _append_entries(a: list[Any]) -> Message:
@@ -265,6 +267,7 @@ def _read_index_reply(a: list[Any]) -> Message:
 _FROM_ARRAY: dict[int, Callable[[list[Any]], Message]] = {
     REQUEST_VOTE: _request_vote,
     VOTE_REPLY: _vote_reply,
+    DOUBTFUL_VOTE_REPLY: _vote_reply,
     APPEND_ENTRIES: _append_entries,
     APPEND_REPLY: _append_reply,
     INSTALL_SNAPSHOT: _install_snapshot,

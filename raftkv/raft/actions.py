@@ -205,6 +205,11 @@ class TransferEnded:
     target: int
 
 
+@dataclass(slots=True)
+class DoubtEnded:
+    """A doubtful log durably has all committed entries that it may have lost. The driver clears its flag on disk."""
+
+
 Action = (
     Persist
     | Send
@@ -222,4 +227,5 @@ Action = (
     | EntriesWanted
     | PeerRegressed
     | TransferEnded
+    | DoubtEnded
 )

@@ -67,16 +67,19 @@ class Raft:
         entries: Sequence[Entry],
         applied_index: int,
         stamp_ms: int,
+        is_doubtful: bool = False,
     ) -> None:
         """Continue with what the shell has read from its disk.
 
         `entries` are the log, without a gap. Just before them comes entry (`start_index`, `start_term`), where
         `start_membership` was in force. `applied_index` ≥ `start_index` is the last entry that the state machine has
         applied, and `stamp_ms` the greatest replicated time (the group's own clock) known at the log's start.
+        `is_doubtful` means that the log may have lost acknowledged entries at its end.
         """
         log = Log(start_index, start_term, stamp_ms, entries)
         assert hard_state.term >= log.last_term, (hard_state, log.last_term)
         node = self.node = Node(config, rng, now_ms, hard_state, log, start_membership, applied_index)
+        node.is_doubtful = is_doubtful
         node.changes = Changes(node, start_membership)
         node.role = "follower" if node.is_voter else "learner"
         node.election = Election(node)
@@ -210,6 +213,11 @@ class Raft:
     def transfer(self, target: int | None, now_ms: int) -> None:
         """Hand leadership to `target` (None: the most up-to-date voter). Raise NotLeader or ChangeRefused."""
         self._at(now_ms).transfer.start(target)
+
+    def set_damaged(self, is_damaged: bool) -> None:
+        """Report whether this replica has a damaged file. If so, it still votes, but avoids leading."""
+        self.node.is_damaged = is_damaged
+        self.node.election.restart_timer()
 
     def compact(self, index: int) -> None:
         """Forget entries up to `index`, all of which the state machine has applied and flushed."""

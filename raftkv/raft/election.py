@@ -2,6 +2,9 @@
 
 A replica votes once per term, and only for a candidate whose log is at least as up to date as its own. A vote is sent,
 and a candidate counts its own vote, only once it is on disk. A pre-vote changes no replica's term or vote.
+
+A replica whose log is *doubtful* may have lost acknowledged entries at its end. It still votes and campaigns, but its
+vote counts only in a unanimous election (docs/decisions/0028-integrity.md).
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ class Election:
         "contact_ms",
         "counted",
         "deadline_ms",
+        "doubtful",
         "node",
         "own_counts",
         "own_vote_seq",
@@ -32,6 +36,8 @@ class Election:
     def __init__(self, node: Node) -> None:
         self.node = node
         self.votes: dict[int, bool] = {}
+        self.doubtful: set[int] = set()
+        """The voters in `votes` whose logs are doubtful."""
         self.own_vote_seq = 0
         """The number of the Persist that writes the candidate's vote for itself, which counts only once it is durable;
         0 if nothing has to be waited for."""
@@ -58,6 +64,8 @@ class Election:
         config = self.node.config
         spread = config.election_timeout_ms_max - config.election_timeout_ms_min
         self.timeout_ms = config.election_timeout_ms_min + int(self.node.rng.random() * (spread + 1))
+        if self.node.is_damaged:
+            self.timeout_ms += config.election_timeout_ms_max  # intact replicas campaign first
         self.deadline_ms = self.node.now_ms + self.timeout_ms
 
     def heard_leader(self) -> None:
@@ -126,6 +134,7 @@ class Election:
         """
         node = self.node
         self.votes = {}
+        self.doubtful = {node.replica} if node.is_doubtful else set()
         if pre:
             self.own_vote_seq = 0
             self.votes[node.replica] = True
@@ -162,11 +171,13 @@ class Election:
         elif node.role != CANDIDATE or message.pre:
             return
         self.votes.setdefault(message.source, message.granted)
+        if message.doubtful:
+            self.doubtful.add(message.source)
         self._count()
 
     def _count(self) -> None:
         node = self.node
-        result = vote_result(node.membership.voters, self.votes)
+        result = vote_result(node.membership.voters, self.votes, self.doubtful)
         if result is VoteResult.WON:
             if node.role == PRECANDIDATE:
                 self.campaign(pre=False, transfer=False)
@@ -179,6 +190,7 @@ class Election:
         """Begin to lead, with a no-op entry (Raft §8). Entries of earlier terms get committed together with it."""
         node = self.node
         assert node.role == CANDIDATE and node.is_voter
+        node.end_doubt()  # the election has shown that no committed entry is missing
         node.progress = {}
         node.set_role(LEADER, node.replica)
         for member in node.membership.members:
@@ -220,7 +232,7 @@ class Election:
             )
             if free and up_to_date:
                 # Echoes the request's term, which is not ours: nothing has to be on disk for it.
-                node.send(message.source, VoteReply(message.term, node.replica, True, True))
+                node.send(message.source, VoteReply(message.term, node.replica, True, True, node.is_doubtful))
             else:
                 node.send(message.source, VoteReply(node.term, node.replica, False, True))
             return
@@ -229,7 +241,7 @@ class Election:
             if node.vote is None:
                 node.set_hard_state(node.term, message.source)
             self.restart_timer()
-        node.send(message.source, VoteReply(node.term, node.replica, granted, False))
+        node.send(message.source, VoteReply(node.term, node.replica, granted, False, node.is_doubtful))
 
     def refuse_old(self, message: RequestVote) -> None:
         """Refuse a vote in an older term, so that the candidate learns the newer one (thesis §4.2.3)."""

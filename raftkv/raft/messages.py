@@ -34,12 +34,16 @@ class RequestVote:
 
 @dataclass(slots=True)
 class VoteReply:
-    """The answer to RequestVote. If a pre-vote is granted, `term` is that of the request, else the voter's own."""
+    """The answer to RequestVote. If a pre-vote is granted, `term` is that of the request, else the voter's own.
+
+    A `doubtful` voter may have lost entries that it had acknowledged, so its comparison of the logs proves nothing.
+    """
 
     term: int
     source: int
     granted: bool
     pre: bool
+    doubtful: bool = False
 
 
 @dataclass(slots=True)

@@ -29,17 +29,17 @@ class VoteResult(Enum):
     PENDING = "pending"
 
 
-def vote_result(voters: Collection[int], votes: Mapping[int, bool]) -> VoteResult:
-    """Return whether an election is won, lost or undecided. Votes of replicas that aren't voters don't count."""
+def vote_result(voters: Collection[int], votes: Mapping[int, bool], doubtful: Collection[int] = ()) -> VoteResult:
+    """Return whether an election is won, lost or undecided. Votes of replicas that aren't voters don't count.
+
+    The winner needs the vote of a replica that still has each committed entry. A majority guarantees that only without
+    the `doubtful` voters. A unanimous vote guarantees it if any replica has the entry.
+    """
     quorum = quorum_size(len(voters))
-    granted = refused = 0
-    for voter in voters:
-        vote = votes.get(voter)
-        if vote is True:
-            granted += 1
-        elif vote is False:
-            refused += 1
-    if voters and granted >= quorum:
+    granted = [voter for voter in voters if votes.get(voter) is True]
+    refused = len([voter for voter in voters if votes.get(voter) is False])
+    trusted = [voter for voter in granted if voter not in doubtful]
+    if voters and (len(trusted) >= quorum or len(granted) == len(voters)):
         return VoteResult.WON
     if len(voters) - refused < quorum:
         return VoteResult.LOST

@@ -262,9 +262,10 @@ class Replication:
         has lost entries that it had acknowledged, it counts for no quorum any more.
         """
         node = self.node
-        if message.last_index < p.match and message.round > p.match_round and not p.regressed:
+        kept = min(message.last_index, message.match_index - 1)  # a lost batch may uncover a longer, older log
+        if 0 <= kept < p.match and message.round > p.match_round and not p.regressed:
             # A reply to a round begun after the acknowledgement came in: no reordering explains it.
-            node.out.append(PeerRegressed(p.replica, p.match, message.last_index))
+            node.out.append(PeerRegressed(p.replica, p.match, kept))
             p.regressed = True
             p.match = 0
             node.election.recount()

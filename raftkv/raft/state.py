@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Final
 
-from raftkv.raft.actions import Action, HardState, RoleChanged, Send
+from raftkv.raft.actions import Action, DoubtEnded, HardState, RoleChanged, Send
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.log import Log
 from raftkv.raft.membership import Membership
@@ -51,6 +51,8 @@ class Node:
         "hard_state_dirty",
         "hard_state_seq",
         "installing",
+        "is_damaged",
+        "is_doubtful",
         "leader",
         "log",
         "membership",
@@ -119,6 +121,10 @@ class Node:
         The engine and the log are replaced together, and a term or vote written meanwhile could be lost with the old
         log. Messages that depend on one are emitted, and wait for the first Persist afterwards.
         """
+        self.is_doubtful = False
+        """Whether the log may have lost entries that this replica acknowledged before its restart."""
+        self.is_damaged = False
+        """Whether the driver has found a damaged file. The replica then leads only if no other can."""
         self.out: list[Action] = []
         self.next_seq = 1
         self.persisted_seq = 0
@@ -155,6 +161,11 @@ class Node:
         self.term = term
         self.vote = vote
         self.hard_state_dirty = True
+
+    def end_doubt(self) -> None:
+        if self.is_doubtful:
+            self.is_doubtful = False
+            self.out.append(DoubtEnded())
 
     # ---- roles
 

@@ -2,9 +2,13 @@
 
 The leader rejects proposals during the transfer. After an election timeout it cancels the transfer and accepts them
 again. Its read lease ends when it tells the target to campaign.
+
+A damaged leader starts a transfer itself, as soon as another voter is up to date.
 """
 
 from __future__ import annotations
+
+from typing import Final
 
 from raftkv.raft.actions import TransferEnded
 from raftkv.raft.errors import ChangeRefused, NotLeader
@@ -12,16 +16,22 @@ from raftkv.raft.messages import TimeoutNow
 from raftkv.raft.progress import Progress
 from raftkv.raft.state import FOLLOWER, LEADER, NEVER_MS, Node
 
+RETIRE_BACKOFF_MS_MAX: Final = 60_000
+"""A damaged leader's transfers back off exponentially, because the other replicas may be damaged too."""
+
 
 class Transfer:
     """A transfer of leadership. `target` is the next leader, or None when no transfer is under way."""
 
-    __slots__ = ("deadline_ms", "node", "target")
+    __slots__ = ("deadline_ms", "node", "retire_backoff_ms", "retire_ms", "target")
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self.target: int | None = None
         self.deadline_ms = NEVER_MS
+        self.retire_ms = -NEVER_MS
+        """The earliest time for the next transfer because of damage."""
+        self.retire_backoff_ms = node.config.election_timeout_ms_max
 
     def start(self, target: int | None) -> None:
         node = self.node
@@ -64,6 +74,23 @@ class Transfer:
         p = self.node.progress.get(self.target) if self.target is not None else None
         if p is not None:
             self.progressed(p)
+        elif self.node.is_damaged and self.node.now_ms >= self.retire_ms:
+            self._retire()
+
+    def _retire(self) -> None:
+        """Transfer leadership to a random voter that responds and keeps up, if there is one."""
+        node = self.node
+        recent_ms = node.config.election_timeout_ms_min
+        able = [
+            p.replica
+            for p in node.election.counted
+            if p.match >= node.replication.term_start
+            and max(node.now_ms - p.last_heard_ms, p.behind_ms(node.now_ms)) < recent_ms
+        ]
+        if able:
+            self.retire_backoff_ms = min(2 * self.retire_backoff_ms, RETIRE_BACKOFF_MS_MAX)
+            self.retire_ms = node.now_ms + self.retire_backoff_ms
+            self.start(able[int(node.rng.random() * len(able))])
 
     def tick(self) -> None:
         if self.target is not None and self.node.now_ms >= self.deadline_ms:

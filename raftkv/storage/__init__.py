@@ -2,6 +2,8 @@
 
     store          combines the parts, and keeps them crash-consistent
     wal            the WAL; wal_format defines its format, and wal_recovery reads it after a crash
+    wal_tail       distinguishes a torn last write from a damaged one
+    wal_mark       records how far the log was durable, and whether its end is doubtful
     kept_log       compacted log entries that are retained for lagging followers
     engine         the storage engine interface; `Overlay`, which buffers the changes of one entry
     rocks, memory  the two engines, which pass the same tests

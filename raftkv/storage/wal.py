@@ -6,6 +6,9 @@ segment only if it grows faster than the disk can zero-fill one. A segment gets 
 durable. During a bulk load, segments are only preallocated: zero-filling would double the bytes written, and large
 batches gain little from it.
 
+Recovery may have to truncate a damaged last batch. The group can restore entries, but not a term or a vote, so these
+count as durable only when another batch follows them.
+
 The WAL must never call `done` before the data is durable, retry a failed write or sync (the disk's contents are then
 unknown, so `on_failure` terminates the process), write to a sector that contains older batches (a power failure could
 destroy them), or drop a segment that the log start still needs. See also `wal_format` and `wal_recovery`.
@@ -13,6 +16,8 @@ destroy them), or drop a segment that the log start still needs. See also `wal_f
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -22,7 +27,7 @@ from typing import Any
 from raftkv.raft.actions import HardState
 from raftkv.raft.entry import Entry
 from raftkv.raft.membership import Membership
-from raftkv.storage.disk import TEMPORARY_SUFFIX, WAL_LANE, Disk, DiskFile, Job, join
+from raftkv.storage.disk import BULK_LANE, TEMPORARY_SUFFIX, WAL_LANE, Disk, DiskFile, Job, join
 from raftkv.storage.errors import Corruption, DiskFailed
 from raftkv.storage.wal_format import (
     BATCH_HEADER_BYTES,
@@ -38,12 +43,16 @@ from raftkv.storage.wal_format import (
     encode_hard_state,
     encode_start,
 )
+from raftkv.storage.wal_mark import MARK_FILE, Mark
 from raftkv.storage.wal_recovery import Segment, recover, segment_name
+
+log = logging.getLogger("raftkv.storage.wal")
 
 SEGMENT_BYTES = 16 << 20
 BATCH_BYTES_MAX = 1 << 19
 """A batch that has grown beyond this takes no more appends. That bounds the size of one write, and so the time for
 which its sync holds up others on the same device."""
+MARK_INTERVAL_S = 5.0
 
 
 @dataclass
@@ -95,7 +104,11 @@ class Wal:
         """Called with segments that the log has no use for any more, oldest first. It has to remove or move them."""
         self.is_loading = False
         """Whether throughput matters more than the latency of a sync, so that new segments aren't zero-filled."""
+        self.is_doubtful = False
+        """Whether the log may have lost entries that this replica acknowledged."""
         self.directory = directory
+        self._mark: Mark | None = None
+        self._marks_in_flight = 0
         self._disk = disk
         self._segment_bytes = segment_bytes
         self._batch_bytes_max = min(BATCH_BYTES_MAX, segment_bytes // 4)
@@ -153,6 +166,7 @@ class Wal:
         start = replay.start
         state = WalState(replay.hard_state, start.index, start.term, start.membership, replay.entries)
         wal = cls(disk, directory, segment_bytes, state, found.sealed, found.active, found.file, found.position)
+        wal.is_doubtful = found.is_doubtful
         return wal, state
 
     # -- what the shell calls -----------------------------------------------------------------
@@ -189,6 +203,8 @@ class Wal:
             self._last_index = last_index = entry.index
             if last_index > batch.last_index:
                 batch.last_index = last_index
+        if hard_state is not None:
+            batch = self._batch_after(batch)
         batch.done.append(done)
         if self._in_flight is None:
             self._submit_next()
@@ -243,6 +259,11 @@ class Wal:
         return self._last_index
 
     @property
+    def durable_offset(self) -> int:
+        """The global offset up to which the log is durable."""
+        return self._durable
+
+    @property
     def bytes_on_disk(self) -> int:
         following = self._next[0].header.size_bytes if self._next is not None else 0
         return sum(segment.header.size_bytes for segment in (*self._sealed, self._active)) + following
@@ -284,12 +305,61 @@ class Wal:
         self._latest_hard_state = hard_state
         self._start_index = self._last_index = index
 
+    # -- the mark -----------------------------------------------------------------------------
+
+    def save_mark_now(self) -> None:
+        """Write the mark at start-up, and block meanwhile. Raises DiskFailed.
+
+        The replica will act on a term or vote in the last batch, although no batch follows that one.
+        """
+        self._mark = Mark(self._durable, self._last_index, self.is_doubtful)
+        try:
+            self._disk.write_durably(join(self.directory, MARK_FILE), self._mark.encode())
+        except OSError as error:
+            raise DiskFailed.of(error, self.directory) from error
+
+    async def keep_marking(self) -> None:
+        """Save the mark periodically, until cancelled."""
+        while True:
+            await asyncio.sleep(MARK_INTERVAL_S)
+            if not self.is_marking:
+                self.save_mark()
+
+    def end_doubt(self) -> None:
+        self.is_doubtful = False
+        self.save_mark()
+
+    def save_mark(self) -> None:
+        """Write the mark in the background, if it has changed. An outdated mark is safe, but detects less."""
+        is_idle = self._in_flight is None and not self._pending
+        mark = Mark(self._durable, self._last_index if is_idle else 0, self.is_doubtful)
+        if mark != self._mark and not self._ended:
+            self._mark = mark
+            self._marks_in_flight += 1
+            job = Job("write_durably", (join(self.directory, MARK_FILE), mark.encode()))
+            self._disk.submit(BULK_LANE, job, self._marked)
+
+    @property
+    def is_marking(self) -> bool:
+        return self._marks_in_flight > 0
+
+    def _marked(self, result: Any, error: Exception | None) -> None:
+        self._marks_in_flight -= 1
+        if error is not None:
+            self._mark = None
+            log.warning("%s can't be written: %s; check the disk", join(self.directory, MARK_FILE), error)
+
     # -- batches ------------------------------------------------------------------------------
 
     def _new_batch(self) -> _Batch:
         batch = _Batch()
         self._pending.append(batch)
         return batch
+
+    def _batch_after(self, batch: _Batch) -> _Batch:
+        """Return a new batch, whose header will prove that the term and vote in `batch` were durable."""
+        assert batch is self._pending[-1]
+        return self._new_batch()
 
     def _append_start(
         self, hard_state: HardState | None, start: LogStart, resets: bool, done: Callable[[], None]
@@ -298,6 +368,8 @@ class Wal:
             return
         batch = self._new_batch()
         self._fill_start(batch, hard_state, start, resets)
+        if hard_state is not None:
+            batch = self._batch_after(batch)
         batch.done.append(done)
         if self._in_flight is None:
             self._submit_next()

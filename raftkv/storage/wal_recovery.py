@@ -3,17 +3,19 @@
 Batches are replayed in order until one can't be read, at global offset *here*. Then:
 
 * If the next segment begins with a batch whose `durable` is *here*, nothing is missing, and replay continues there.
-* Otherwise recovery searches the rest of the log, including later segments, for batch headers. If one has a `durable`
-  beyond *here*, durable data has been lost, and recovery raises `Corruption` with the file and offset. If none has,
-  the last write was torn at *here*, and everything after it is truncated and overwritten with zeros.
+* If the mark (`wal_mark`) or any later batch header shows that the log was durable beyond *here*, the log is *corrupt*,
+  and recovery raises `Corruption` with the file and offset.
+* Otherwise the log is truncated at *here*, and the rest is overwritten with zeros. A *torn* batch (`wal_tail`) was
+  never acknowledged. Any other may have been, so the log becomes *doubtful*, and the group decides
+  (`raft/election.py`).
 
-Entries in a torn write were never acknowledged. Corrupt entries may have been, so they are never truncated. Neither is
-a record that has a valid checksum but that this release can't read. Retained batches are never rewritten, because a
-power failure during the rewrite could destroy them.
+A record that has a valid checksum but that this release can't read is never truncated. Retained batches are never
+rewritten, because a power failure during the rewrite could destroy them.
 """
 
 from __future__ import annotations
 
+import logging
 import re
 from dataclasses import dataclass, field
 
@@ -35,6 +37,10 @@ from raftkv.storage.wal_format import (
     decode_batch_header,
     decode_segment_header,
 )
+from raftkv.storage.wal_mark import MARK_FILE, Mark, read_mark
+from raftkv.storage.wal_tail import is_torn
+
+log = logging.getLogger("raftkv.storage.wal")
 
 _ZEROS = bytes(1 << 16)
 _NAME = re.compile(r"^([0-9]{12})\.wal$")
@@ -73,6 +79,11 @@ class Replay:
     entries: list[Entry] = field(default_factory=list)
     segments: list[Segment] = field(default_factory=list, compare=False)
     """The segments whose records were taken."""
+
+    @property
+    def last_index(self) -> int:
+        assert self.start is not None
+        return self.entries[-1].index if self.entries else self.start.index
 
     def take(self, batch: Batch, segment: Segment) -> None:
         if not self.segments or self.segments[-1] is not segment:
@@ -136,6 +147,7 @@ class Recovered:
     active: Segment
     file: DiskFile
     position: int
+    is_doubtful: bool
 
 
 def recover(disk: Disk, directory: str) -> Recovered | None:
@@ -147,6 +159,7 @@ def recover(disk: Disk, directory: str) -> Recovered | None:
     if not segments:
         return None
     _forget_unwritten(disk, segments[-2:])
+    mark = read_mark(disk, directory)
     replay = Replay()
     last: Batch | None = None
     current, position = 0, BLOCK_BYTES
@@ -168,6 +181,10 @@ def recover(disk: Disk, directory: str) -> Recovered | None:
                     current, position, data = current + 1, BLOCK_BYTES, following
                     continue
             _refuse_if_durable(disk, segments[current:], data, position, here, bad)
+            if mark.offset > here:
+                reason = f"{bad.reason}, but the log had {mark.offset - here} more durable bytes"
+                raise Corruption(segment.path, bad.position, reason) from None
+            is_garbled = _report_tail(disk, segments[current:], data, position, bad)
             break
     if last is None:
         if segments[0].header.number == 1:  # the crash came before the first batch was durable
@@ -175,12 +192,16 @@ def recover(disk: Disk, directory: str) -> Recovered | None:
             return None
         raise Corruption(segments[0].path, BLOCK_BYTES, "the log's first batch can't be read")
     if position == BLOCK_BYTES:
-        # The batch that rolled the log was torn. Its segment goes; the one before it is still the last.
+        # The batch that rolled the log is unreadable. Its segment goes; the one before it is still the last.
         current -= 1
         segment = segments[current]
         data = segment.read(disk)
         position = last.end
     replay.finish(segment, position)
+    if mark.offset == segment.header.base + position and mark.last_index > replay.last_index:
+        raise Corruption(segment.path, position, f"entries {replay.last_index + 1} to {mark.last_index} are missing")
+    if is_garbled and not mark.is_doubtful:
+        _record_doubt(disk, directory, mark)
     for path in dropped:
         disk.remove(path)
     _remove_backwards(disk, directory, segments[current + 1 :])
@@ -188,7 +209,37 @@ def recover(disk: Disk, directory: str) -> Recovered | None:
     file = disk.open(segment.path)
     if position % SECTOR_BYTES == 0:  # otherwise nothing more is written to this segment
         _clear_tail(file, data, position)
-    return Recovered(replay, segments[:current], segment, file, position)
+    return Recovered(replay, segments[:current], segment, file, position, is_garbled or mark.is_doubtful)
+
+
+def _report_tail(disk: Disk, segments: list[Segment], data: bytes, position: int, bad: Bad) -> bool:
+    """Log what will be truncated from `position` of the first segment on. Return whether it may be acknowledged."""
+    segment = segments[0]
+    # A segment gets its name only when its first batch is durable, so that batch is never torn. Release 0.1.0 also
+    # named empty segments.
+    later = [each for each in segments[1:] if disk.read(each.path)[BLOCK_BYTES:] != _empty_body(each)]
+    is_garbled = bool(later) or position == BLOCK_BYTES
+    is_garbled |= not is_torn(data, segment.header, position, bad.position, disk.size(segment.path))
+    if is_garbled or _without_zeros(data) > position:
+        log.warning(
+            "%s: truncating the log at byte %d (%s): %s",
+            segment.path,
+            position,
+            f"the first batch of {later[0].path} can't be read" if later else bad.reason,
+            "the last write is damaged, and may have been acknowledged"
+            if is_garbled
+            else "a crash tore the last write",
+        )
+    return is_garbled
+
+
+def _empty_body(segment: Segment) -> bytes:
+    return bytes(segment.header.size_bytes - BLOCK_BYTES)
+
+
+def _record_doubt(disk: Disk, directory: str, mark: Mark) -> None:
+    """Make the doubt durable before the truncation removes the evidence."""
+    disk.write_durably(join(directory, MARK_FILE), mark._replace(is_doubtful=True).encode())
 
 
 def _remove_backwards(disk: Disk, directory: str, segments: list[Segment]) -> None:

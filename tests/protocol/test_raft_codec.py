@@ -38,6 +38,7 @@ ENTRIES = (
 GOLDEN: list[tuple[Message, str]] = [
     (RequestVote(5, 1, 10, 4, True, False), "00000008 97 14 05 01 0a 04 c3 c2"),
     (VoteReply(5, 2, True, False), "00000006 95 15 05 02 c3 c2"),
+    (VoteReply(5, 2, True, False, doubtful=True), "00000006 95 1d 05 02 c3 c2"),
     (AppendEntries(5, 1, 8, 4, (), 7, 33), "00000009 98 16 05 01 08 04 07 21 90"),
     (
         AppendEntries(5, 1, 8, 4, ENTRIES, 7, 33),
@@ -73,7 +74,7 @@ def test_every_message_class_has_golden_bytes_and_a_kind() -> None:
     classes = set(get_args(Message))
     assert {type(message) for message, _ in GOLDEN} == classes
     assert {array_of(message)[0] for message, _ in GOLDEN} == set(RAFT_KINDS)
-    assert len(RAFT_KINDS) == len(classes)
+    assert len(RAFT_KINDS) == len(classes) + 1  # a vote has two kinds
 
 
 def test_an_append_is_encoded_once() -> None:

@@ -44,13 +44,13 @@ FIRST = f"{DIRECTORY}/000000000001.wal"
 SECOND = f"{DIRECTORY}/000000000002.wal"
 
 
-def written(disk: FakeDisk, *batches: list[int], segment_bytes: int = SEGMENT_BYTES) -> None:
+def written(disk: FakeDisk, *batches: list[int], segment_bytes: int = SEGMENT_BYTES, votes: bool = False) -> None:
     """A closed log with one sync batch for each list of indices, after the one that begins it."""
 
     async def scenario() -> None:
         wal, _ = open_wal(disk, segment_bytes=segment_bytes)
         for indices in batches:
-            await append(wal, HardState(indices[-1], 1), [entry(index) for index in indices])
+            await append(wal, HardState(indices[-1], 1) if votes else None, [entry(index) for index in indices])
         await settle()
         wal.close()
 
@@ -81,7 +81,7 @@ def put(disk: FakeDisk, path: str, data: bytes) -> None:
 def test_the_last_batch_cut_at_every_byte(tail: str) -> None:
     """All earlier batches come back, the cut one is gone whole, and the log goes on."""
     disk = FakeDisk(random.Random(3))
-    written(disk, [1], [2, 3], [4, 5, 6])
+    written(disk, [1], [2, 3], [4, 5, 6], votes=True)
     image = disk.read(FIRST)
     start, end = batch_positions(image)[-1]
     for cut in range(start, end):
@@ -159,7 +159,7 @@ def test_a_refusal_changes_nothing_on_the_disk() -> None:
 
 
 def test_every_bit_of_the_last_batch_is_guarded() -> None:
-    """A flip beyond the durable offset can't be told from a torn write: that batch goes, no other does."""
+    """A flip beyond the durable offset truncates that batch, and no other."""
     disk = FakeDisk(random.Random(6))
     written(disk, [1], [2, 3], [4, 5])
     image = disk.read(FIRST)

@@ -17,6 +17,10 @@ CAUGHT_UP = "caught_up"
 CONFIGURATION = "configuration"
 """The name of the check that a group fails until it is joined to the cluster. A container that waits for that is well,
 so `raftkv health` lets it pass."""
+DOUBTFUL = (
+    "the end of its log was damaged, so its vote counts only in a unanimous election; start the other replicas, or if "
+    "one is lost permanently, restart this one with --accept-log-tail, which may lose the last writes"
+)
 
 
 class Check(NamedTuple):
@@ -48,7 +52,7 @@ def readiness(
     checks = [
         Check("formed", None),
         Check("leader", None if replica.raft.leader is not None else "no leader of the group is known"),
-        Check("disk", _why_hung(replica)),
+        Check("disk", _why_hung(replica) or _why_damaged(replica)),
         Check("applied", _why_behind(replica, now_s)),
     ]
     if probe is not None and replica.raft.leader is not None:
@@ -63,6 +67,12 @@ def _why_hung(replica: Replica) -> str | None:
     if not raft.disk_hangs:
         return None
     return f"the disk has been at one write of the log for {raft.write_age_ms / 1000:.0f} s; replace it if that goes on"
+
+
+def _why_damaged(replica: Replica) -> str | None:
+    if not replica.store.wal.is_doubtful:
+        return None
+    return DOUBTFUL if replica.raft.leader is None else "the leader is restoring the damaged end of its log"
 
 
 def _why_behind(replica: Replica, now_s: float) -> str | None:

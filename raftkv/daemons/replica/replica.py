@@ -32,14 +32,14 @@ from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.machine import Machine
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, RaftKVError, ShuttingDown, Unavailable
-from raftkv.protocol.levels import too_old
+from raftkv.protocol.levels import INTEGRITY_LEVEL, too_old
 from raftkv.protocol.messages import encode_raft
 from raftkv.raft import actions as act
 from raftkv.raft import errors as refusal
 from raftkv.raft.core import Raft
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.level import Level
-from raftkv.raft.messages import AppendEntries, Message
+from raftkv.raft.messages import AppendEntries, Message, VoteReply
 from raftkv.storage.errors import StorageError
 from raftkv.storage.store import Store
 
@@ -86,6 +86,7 @@ class Replica:
         self.on_membership: Callable[[], None] = lambda: None
         self.known_by_all: Callable[[], int | None] = lambda: None
         """Returns the highest level that every replica of the group knows; None until each has said what it knows."""
+        self.peer_supports: Callable[[int, int], bool] = lambda peer, version: True
         self._loop = asyncio.get_running_loop()
         self._leases = lease_reads
         self._send = send
@@ -143,6 +144,7 @@ class Replica:
             act.EntriesWanted: self.catch_up.entries_wanted,
             act.PeerRegressed: self._peer_regressed,
             act.TransferEnded: self._transfer_ended,
+            act.DoubtEnded: self._doubt_ended,
         }
 
     # ---- life
@@ -430,6 +432,8 @@ class Replica:
             frame = message.frame
             if frame is None:
                 frame = message.frame = encode_raft(message)
+        elif type(message) is VoteReply and not self.peer_supports(action.to, INTEGRITY_LEVEL):
+            frame = encode_raft(VoteReply(message.term, message.source, message.granted, message.pre))
         else:
             frame = encode_raft(message)
         self._send(action.to, frame)
@@ -533,6 +537,13 @@ class Replica:
 
     def _transfer_ended(self, action: act.TransferEnded) -> None:
         log.warning("%s: the leadership transfer to %d timed out", self.name, self.place_of(action.target))
+
+    def _doubt_ended(self, action: act.DoubtEnded) -> None:
+        if len(self.raft.membership.voters) == 1 and self.is_leader:
+            log.warning("%s: no other replica can restore the end of the log; the last writes may be lost", self.name)
+        else:
+            log.info("%s: the group has confirmed the end of the log", self.name)
+        self.store.wal.end_doubt()
 
     # ---- snapshots
 

@@ -38,6 +38,10 @@ class Versions:
             return None
         return min([self._store.release.highest, *(hellos[member].highest for member in others)])
 
+    def supports(self, peer: int, version: int) -> bool:
+        hello = self._directory.hellos.get(peer)
+        return hello is not None and hello.highest >= version
+
     def lagging(self, version: Level) -> str | None:
         """Return a message that names a member that is silent or doesn't support `version`; None if there is none."""
         directory = self._directory
