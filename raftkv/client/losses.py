@@ -11,7 +11,7 @@ applied the latest configuration: a shard can then move only to its owner, or in
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from raftkv.client.tasks import gather_ordered
@@ -136,10 +136,20 @@ async def foresee_coordinators(client: Asked, gids: Sequence[int]) -> Forecast:
             return None
 
     answers = await gather_ordered([status(at) for group in latest.groups.values() for at in group], ASKED_AT_ONCE)
-    leading = {answer["gid"]: answer for answer in answers if answer is not None and answer["state"] == "leader"}
+    leading = {gid: leader for gid in latest.groups if (leader := current_leader(gid, answers)) is not None}
     in_doubt = sum(count for answer in leading.values() for gid, count in answer.get("in_doubt", ()) if gid in gids)
     silent = tuple(sorted(latest.groups.keys() - leading.keys()))
     return Forecast("coordinator", tuple(gids), latest.num, silent=silent, in_doubt=in_doubt)
+
+
+def current_leader(gid: int, answers: Iterable[Mapping[str, Any] | None]) -> Mapping[str, Any] | None:
+    """Return the status of shardkv group `gid`'s leader, or None if no leader of the highest reported term answered.
+
+    A deposed leader calls itself leader until it learns of the new term, and lacks the latest transactions.
+    """
+    group = [answer for answer in answers if answer and (answer["role"], answer["gid"]) == ("shardkv", gid)]
+    term = max((answer["term"] for answer in group), default=0)
+    return next((answer for answer in group if answer["state"] == "leader" and answer["term"] == term), None)
 
 
 def divide(

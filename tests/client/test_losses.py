@@ -166,6 +166,24 @@ def test_groups_that_can_not_count_their_transactions_in_doubt_are_named() -> No
     assert run_virtual(foresee_coordinators(client, [1])).silent == (1, 2, 3)
 
 
+@pytest.mark.parametrize("addresses", [("old:1", "new:1"), ("new:1", "old:1")])
+@pytest.mark.parametrize(("state", "in_doubt", "silent"), [("leader", 2, ()), ("follower", 0, (1,))])
+def test_stale_leader_is_ignored(addresses: tuple[str, ...], state: str, in_doubt: int, silent: Any) -> None:
+    statuses = {
+        "old:1": {"role": "shardkv", "gid": 1, "state": "leader", "term": 4, "in_doubt": []},
+        "new:1": {"role": "shardkv", "gid": 1, "state": state, "term": 5, "in_doubt": [[1, 2]]},
+    }
+
+    class Partitioned(Answers):
+        async def status_of(self, address: str) -> Mapping[str, Any]:
+            return statuses.get(address) or await super().status_of(address)
+
+    client = Partitioned([])
+    client.maps.append(ShardMap(4, (1, 1, 1), {1: addresses}))
+    found = run_virtual(foresee_coordinators(client, [1]))
+    assert (found.in_doubt, found.silent) == (in_doubt, silent)
+
+
 def test_a_group_says_which_shards_it_has() -> None:
     async def run(cluster: FakeCluster) -> None:
         answers: list[Any] = [[7, [[3, 3, 2, 6], [4, 2, 0, 0]]], [7, [[3, 99, 2, 6]]]]

@@ -11,7 +11,8 @@ import pytest
 from raftkv.machines.slots import shard_of
 from tests.cli.clusters import BIN, Ran, clean_environment, run
 from tests.system.cluster import Cluster, running
-from tests.waiting import HANG_S
+from tests.system.undelivered import UNDELIVERED_DECISIONS, commit
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
 
@@ -72,3 +73,28 @@ def test_a_lost_group_is_given_up_and_founded_anew(folder: Path) -> None:
         for key in KEYS:
             found = client.get(key)
             assert found is not None and found.value == b"new"
+
+
+def test_acknowledged_transaction_is_listed_before_it_is_aborted(folder: Path) -> None:
+    """The coordinator dies before it sends any decision, and group 2 is lost with its vote."""
+    cluster = Cluster(folder, groups=3, replicas=1, controllers=1, coordinators=1)
+    with running(cluster, environment=UNDELIVERED_DECISIONS), cluster.client() as client:
+        doomed, safe = commit(cluster, "line\nbreak", 1, 2), commit(cluster, "safe", 1, 3)
+        [coordinator], [lost] = cluster.coordinators, cluster.groups[2]
+        coordinator.kill()
+        lost.kill()
+
+        def warning() -> Ran | None:
+            ran = cluster.ctl("Leave", "2", "--lost")
+            return None if "no leader of group" in ran.err else ran  # a busy machine can exceed the status timeout
+
+        warned = wait_until(warning)
+        assert (warned.code, warned.out) == (2, b"")
+        assert "may be aborted, even if acknowledged as committed" in warned.err
+        assert (
+            f'transaction {doomed.txid.hex()} locks "line\\nbreak' in warned.err and safe.txid.hex() not in warned.err
+        )
+        done = cluster.ctl("Leave", "2", "--lost", "--yes")
+        assert (done.code, done.out) == (0, b"OK\n") and "may be aborted" in done.err
+        coordinator.start()
+        assert client.get(doomed.keys[0]) is None and client.get(safe.keys[0]) is not None

@@ -12,9 +12,11 @@
     ctl                Join, Leave, Move, Query and the other administrative commands
     arrival            waits for shard migrations to finish
     join_check         validates the addresses of a Join before it is sent
+    verify             Verify
     backups            Backup and Restore; backing_up and restoring implement them
     health             Status; past_owners finds former owners that still hold a shard's data
     losses             Leave --lost
+    endangered         the transactions that Leave --lost may abort
     members            Replace, Add, Remove and Lead
     open_transactions  Txns
     upgrading          Upgrade

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.ctl import parse_gids
+from raftkv.cli.commands.endangered import find_endangered, warning_lines
 from raftkv.cli.exit_codes import LocalFailure, UsageError
 from raftkv.cli.forms import ranges
 from raftkv.cli.printers import note
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 async def show_loss(session: Session, call: Call) -> Result:
     """Tell the user what the call would lose, before it is confirmed."""
     session.forecast = await _foresee(session, call)
-    _tell(session, session.forecast)
+    await _tell(session, call, session.forecast)
     return Nothing()
 
 
@@ -34,7 +35,7 @@ async def give_up(session: Session, call: Call) -> tuple[int, list[int] | None]:
     seen = None if call.options.get("yes") else session.forecast
     forecast = await _foresee(session, call)
     if seen is None:
-        _tell(session, forecast)
+        await _tell(session, call, forecast)
     elif seen._replace(in_doubt=0) != forecast._replace(in_doubt=0):
         raise LocalFailure(
             f"{call}: the expected loss has changed since it was shown; nothing was declared lost; run the command "
@@ -74,8 +75,9 @@ async def _coordinators(client: ControllersClient, names: Sequence[str]) -> list
     return gids
 
 
-def _tell(session: Session, forecast: Forecast) -> None:
-    for line in lines_of(forecast):
+async def _tell(session: Session, call: Call, forecast: Forecast) -> None:
+    endangered = await find_endangered(session.controllers(call.options), forecast)
+    for line in (*lines_of(forecast), *warning_lines(endangered, forecast)):
         note(f"{session.settings.program}: {line}")
 
 

@@ -178,6 +178,7 @@ class ShardKvRole:
                     "kind": kind,
                     "keys": keys if shows_secrets else [],
                     "age_ms": max(0, now_ms - since_ms),
+                    "voters": machine.participants.voters(shard, txid),
                 }
                 for txid, shard, kind, keys, since_ms in machine.participants.held_locks(LOCKS_SHOWN_MAX)
             ],

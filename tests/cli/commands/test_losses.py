@@ -27,7 +27,8 @@ DOUBTFUL = Forecast("coordinator", (1,), 3, in_doubt=2)
 def shell_with(*forecasts: Forecast) -> Shell:
     shell = Shell("raftkv-ctl")
     latest = ShardMap(3, (1, 1, 2, 2), {1: ("h:1",), 2: ("h:2",)})
-    shell.fakes.controllers_client = FakeControllers(latest, forecasts=list(forecasts))
+    leader = {"role": "shardkv", "gid": 1, "state": "leader", "term": 1}
+    shell.fakes.controllers_client = FakeControllers(latest, {"h:1": leader}, forecasts=list(forecasts))
     return shell
 
 
@@ -81,7 +82,8 @@ def test_coordinators_by_their_names(word: str, registered: dict[int, list[str]]
     client = shell.fakes.controllers_client
     client.coordinator_groups = dict(registered)
     assert run(shell, call_of(shell, f"leave {word} --lost --yes")) is ExitCode.DONE
-    assert client.calls == [("foresee", ("coordinator", [gid])), ("give up", DOUBTFUL)], "there is nothing to wait for"
+    maps = [("query", num) for num in (None, 2, 1, 0)]
+    assert client.calls == [("foresee", ("coordinator", [gid])), *maps, ("give up", DOUBTFUL)], "nothing to wait for"
 
 
 @pytest.mark.parametrize(
