@@ -23,7 +23,9 @@ import raftkv
 from tests.compatibility.archives import unpack_all
 
 VERSION = "0.1.0"
-COMMITS = {"0.1.0": "7e34237", "0.2.0": "da6b9bd"}
+COMMITS = {"0.1.0": "7e34237", "0.2.0": "da6b9bd", "0.3.0": "20f8883"}
+LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2}
+"""The highest cluster version of each release."""
 ROOT = Path(__file__).parents[2]
 
 

@@ -37,7 +37,18 @@ PUBLIC: dict[str, tuple[str, ...]] = {
 }
 """The names of each module that are for users; () stands for all of its classes. docs/python.md says the same."""
 
-ONLY_GIVEN = ("Transaction", "SyncTransaction", "Attempts")
+ONLY_GIVEN = (
+    "Transaction",
+    "SyncTransaction",
+    "Attempts",
+    "Cluster",
+    "Watch",
+    "SyncWatch",
+    "Lock",
+    "SyncLock",
+    "KeptKey",
+    "SyncKeptKey",
+)
 """Classes of which a client makes objects; how is its own affair."""
 
 CONTEXTS = ("__enter__", "__exit__", "__aenter__", "__aexit__")

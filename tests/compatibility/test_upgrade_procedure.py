@@ -16,14 +16,14 @@ import pytest
 import redis
 
 import raftkv
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.levels import PRESENT, USERS_LEVEL
 from raftkv.sim.check.file import check_history
 from raftkv.sim.check.history import History, Kind, Operation
 from tests import manual
 from tests.cli.clusters import run
 from tests.compatibility import application
 from tests.compatibility.new_calls import check_new_calls
-from tests.compatibility.old_release import COMMITS, old_environment
+from tests.compatibility.old_release import COMMITS, LEVELS, old_environment
 from tests.system.cluster import Cluster, running
 from tests.waiting import HANG_S, wait_until
 
@@ -211,7 +211,8 @@ def upgrade(operator):
         assert {daemon.status()["level"] for daemon in cluster.processes} == {1}
         [screen] = manual.blocks("docs/operations.md", "text", "Upgrades")
         for command, shown in manual.steps(screen):
-            assert operator.type(command).splitlines()[-1] == shown.splitlines()[-1]
+            expected = shown.splitlines()[-1].replace(f"from level {PRESENT.highest - 1} ", "from level 1 ")
+            assert operator.type(command).splitlines()[-1] == expected
         assert {daemon.status()["level"] for daemon in cluster.processes} == {PRESENT.highest}
     with operator.step("new SDK calls"):
         check_new_calls(cluster, level=PRESENT.highest)
@@ -284,7 +285,8 @@ def check_refusals(operator, old_pki, old_secret):
         assert operator.type("raftkv-kv get app/data/007", version) == DATA["app/data/007"]
         refused = operator.attempt("raftkv-kv put other v", version)
         assert "'legacy' has no write permission" in refused.err, refused
-        assert refused.code == 6, "an error code that a client doesn't know means an unknown outcome"
+        code = 1 if LEVELS[version] >= USERS_LEVEL else 6
+        assert refused.code == code, "an error code that a client doesn't know means an unknown outcome"
     refused = operator.attempt(f"raftkv-ctl users --cluster-key {old_pki}/cluster.key")
     assert refused.code == 1 and "cluster key" in refused.err, refused
 

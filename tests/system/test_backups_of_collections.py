@@ -44,6 +44,18 @@ def collections(cluster: Cluster, prefix: str = "c:") -> dict[str, Any]:
         return found
 
 
+def write_collections(client: Resp) -> None:
+    for size, count in SIZES.items():
+        names = [b"%03d" % number * 10 for number in range(count)]
+        assert client.ask("HSET", f"c:hash:{size}", *(item for name in names for item in (name, name[:3]))) == count
+        assert client.ask("LPUSH", f"c:list:{size}", *names) == client.ask("SADD", f"c:set:{size}", *names) == count
+        assert client.ask("ZADD", f"c:zset:{size}", *(item for name in names for item in (name[2:3], name))) == count
+        for name in names[:50]:
+            client.ask("XADD", f"c:stream:{size}", "*", "field", name)
+    assert client.ask("RPUSH", "c:jobs", *JOBS) == len(JOBS)
+    assert client.ask("EXPIRE", "c:hash:small", 3_600) == client.ask("EXPIRE", "c:zset:paged", 3_600) == 1
+
+
 def small_cluster(folder: Path, groups: int, shards: int) -> Cluster:
     return Cluster(folder, groups=groups, replicas=1, controllers=1, shards=shards, redis="plain")
 
@@ -53,17 +65,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]
     """A folder with `data` and `backup` of a cluster that has stopped, and its collections."""
     folder = tmp_path_factory.mktemp("source")
     with running(small_cluster(folder / "data", 1, 10)) as cluster, redis(cluster) as client:
-        for size, count in SIZES.items():
-            names = [b"%03d" % number * 10 for number in range(count)]
-            assert client.ask("HSET", f"c:hash:{size}", *(item for name in names for item in (name, name[:3]))) == count
-            assert client.ask("LPUSH", f"c:list:{size}", *names) == client.ask("SADD", f"c:set:{size}", *names) == count
-            assert (
-                client.ask("ZADD", f"c:zset:{size}", *(item for name in names for item in (name[2:3], name))) == count
-            )
-            for name in names[:50]:
-                client.ask("XADD", f"c:stream:{size}", "*", "field", name)
-        assert client.ask("RPUSH", "c:jobs", *JOBS) == len(JOBS)
-        assert client.ask("EXPIRE", "c:hash:small", 3_600) == client.ask("EXPIRE", "c:zset:paged", 3_600) == 1
+        write_collections(client)
         client.ask("SET", "string", "value")
         expected = collections(cluster)
         assert expected["jobs"] == JOBS
