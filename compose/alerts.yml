@@ -32,6 +32,22 @@ groups:
           summary: "{{ $labels.instance }} ({{ $labels.role }}, group {{ $labels.gid }}) is not ready"
           action: "Request /readyz?verbose from the daemon to see which check fails"
 
+      - alert: RaftKVReplicaDamaged
+        expr: raftkv_storage_damaged == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has a damaged file"
+          action: "Run raftkv-ctl verify to check the other replicas, then replace this one, preferably on another disk"
+
+      - alert: RaftKVScrubOverdue
+        expr: raftkv_scrub_age_seconds > 7 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not completed a scrub for a week"
+          action: "Search the daemon's log for 'scrub', or raise --scrub-bytes-per-s"
+
       - alert: RaftKVCertificateExpiring
         expr: raftkv_tls_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         for: 5m

@@ -16,6 +16,8 @@ from raftkv.daemons.options import (
     ELECTION_TIMEOUT_MS_DEFAULT,
     HEARTBEAT_MS_DEFAULT,
     MOVE_BYTES_PER_S_DEFAULT,
+    SCRUB_BYTES_PER_S_DEFAULT,
+    SCRUB_INTERVAL_S_DEFAULT,
     SNAPSHOT_BYTES_DEFAULT,
     SNAPSHOT_BYTES_PER_S_DEFAULT,
     SNAPSHOT_ENTRIES_DEFAULT,
@@ -132,6 +134,14 @@ def _replica_options(function: F) -> F:
             help=f"Time between a leader's heartbeats: by default {HEARTBEAT_MS_DEFAULT}ms, or a fifth of the election "
             "timeout if that is less.",
         ),
+        option(
+            "--scrub-interval",
+            "scrub_interval_s",
+            type=Seconds(),
+            default=f"{SCRUB_INTERVAL_S_DEFAULT:g}",
+            help="Pause between scrubs, which check the data directory for damage.",
+        ),
+        option("--scrub-bytes-per-s", type=int, default=SCRUB_BYTES_PER_S_DEFAULT, help="Rate limit for scrubs."),
         option(
             "--accept-log-tail",
             is_flag=True,

@@ -33,6 +33,7 @@ from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.replica.readiness import DOUBTFUL, Check, readiness
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.replica.scrub import Scrub
 from raftkv.daemons.service import Service
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.status import PUBLIC_STATUS, StatusReporter
@@ -101,7 +102,9 @@ class Daemon:
         launch_worker: Launch | None = None,
         probes_lag: bool = True,
         strangers: Strangers | None = None,
+        open_read_only: EngineFactory | None = None,
     ) -> None:
+        self._open_read_only = open_read_only
         self.strangers = strangers
         self._probes_lag = probes_lag
         self._lag_probe: LagProbe | None = None
@@ -126,6 +129,7 @@ class Daemon:
         self._redis: RedisListener | None = None
         self._stopping = False
         self.replica: Replica | None = None
+        self.scrub: Scrub | None = None
 
     # ---- start
 
@@ -143,6 +147,7 @@ class Daemon:
             Identity(options.role, options.gid, options.replica, tuple(sorted(options.peers))),
             wal_segment_bytes=options.wal_segment_bytes,
             release=self._release,
+            open_read_only=self._open_read_only,
         )
         if options.breaks_leases and not store.is_fresh:
             # Before the restart it may have had a longer election timeout, and a leader's lease may still rest on that.
@@ -320,6 +325,8 @@ class Daemon:
         self.logins.applied()
         replica.start()
         self._tasks.start(store.wal.keep_marking(), "log-mark")
+        self.scrub = Scrub(replica, options.scrub_interval_s, options.scrub_bytes_per_s)
+        self._tasks.start(self.scrub.run(), "scrub")
         if options.cluster_key is not None:
             self._tasks.start(self._confirm_users(replica), "confirm-users")
         if self._probes_lag:
@@ -499,8 +506,14 @@ class Daemon:
             "no acknowledged write is lost; free disk space or replace the disk, then restart the daemon"
         )
 
+    def storage_failed(self, error: StorageError) -> None:
+        """End the process. If a supervisor restarts it anyway, it remembers any damage, and doesn't lead again."""
+        if self._store is not None:
+            self._store.note_failure(error)
+        self._fatal(last_words(self.options.name, error))
+
     def _task_crashed(self, name: str, error: BaseException) -> None:
         if isinstance(error, StorageError):
-            self._fatal(last_words(self.options.name, error))
+            self.storage_failed(error)
         log.error("%s: task %s failed", self.options.name, name, exc_info=error)
         self._fatal(f"{self.options.name}: task {name} failed: {error!r}; this is a bug in raftkv")

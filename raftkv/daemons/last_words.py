@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.raft.errors import SafetyViolation
 from raftkv.storage.errors import StorageError
 
 
@@ -14,7 +15,13 @@ class ForGood(str):
     __slots__ = ()
 
 
-def last_words(who: str, error: StorageError) -> str:
-    """Return the line with which the daemon called `who` ends because of a storage error."""
+def last_words(who: str, error: StorageError | SafetyViolation) -> str:
+    """Return the line with which the daemon called `who` ends because of its own or its group's data."""
+    if isinstance(error, SafetyViolation):
+        return ForGood(
+            f"{who}: the group contradicts this replica's log ({error}); another replica's disk probably lost data or "
+            "was rolled back; keep this data directory, which may hold the only copy of acknowledged writes, and see "
+            "docs/integrity.md"
+        )
     text = f"{who}: {error}"
     return ForGood(text) if error.is_for_good else text

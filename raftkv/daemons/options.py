@@ -32,6 +32,8 @@ SNAPSHOT_BYTES_PER_S_DEFAULT = 64 * 1024 * 1024
 """About half of what a cheap disk reads."""
 SNAPSHOT_BYTES_PER_S_MIN = 1024 * 1024
 """With less, the leader would take a part of a snapshot for lost, and send it again, while it is still on its way."""
+SCRUB_INTERVAL_S_DEFAULT = 24 * 3600.0
+SCRUB_BYTES_PER_S_DEFAULT = 8 * 1024 * 1024
 ELECTION_TIMEOUT_MS_DEFAULT = 500
 ELECTION_TIMEOUT_MS_MIN, ELECTION_TIMEOUT_MS_MAX = 100, 5_000
 ELECTION_TIMEOUT_MS_FOR_LEASES = LEASE_MS_MAX * 4 // 3
@@ -110,6 +112,8 @@ class DaemonOptions:
     notify_keyspace_events: str | None = None
     redis_errors: str = "detailed"
     accept_log_tail: bool = False
+    scrub_interval_s: float = SCRUB_INTERVAL_S_DEFAULT
+    scrub_bytes_per_s: int = SCRUB_BYTES_PER_S_DEFAULT
 
     def __post_init__(self) -> None:
         if self.role not in ("controller", "shardkv", "coordinator"):
@@ -157,6 +161,8 @@ class DaemonOptions:
             raise BadOptions("--snapshot-entries and --snapshot-bytes must be at least 1")
         if self.snapshot_bytes_per_s < SNAPSHOT_BYTES_PER_S_MIN:
             raise BadOptions(f"--snapshot-bytes-per-s must be at least {SNAPSHOT_BYTES_PER_S_MIN}")
+        if self.scrub_interval_s < 1 or self.scrub_bytes_per_s < 1:
+            raise BadOptions("--scrub-interval must be at least 1s, and --scrub-bytes-per-s at least 1")
         if self.move_bytes_per_s < 1:
             raise BadOptions("--move-bytes-per-s must be at least 1")
         if self.watch_history_bytes < WATCH_HISTORY_BYTES_MIN:

@@ -37,6 +37,7 @@ from raftkv.daemons.service_manager import ServiceManager
 from raftkv.protocol.descriptors import raise_limit
 from raftkv.protocol.strangers import Strangers
 from raftkv.raft import core
+from raftkv.raft.errors import SafetyViolation
 from raftkv.storage.disk import OsDisk, Worker
 from raftkv.storage.errors import StorageError
 from raftkv.storage.rocks import RocksEngine
@@ -102,7 +103,6 @@ def _kind_of_code() -> str:
 
 
 async def _main(options: DaemonOptions, on_ready: Callable[[str], None]) -> int:
-    asyncio.get_running_loop().set_exception_handler(partial(_unexpected, options.name))
     options = replace(options, code=_kind_of_code())
     try:
         await _serve(options, on_ready)
@@ -134,7 +134,9 @@ async def _serve(options: DaemonOptions, on_ready: Callable[[str], None]) -> NoR
         failpoints,
         ClientConnection if meters is None else meters.requests.client,
         strangers=None if options.tls is None and options.cluster_key is None else Strangers(time.perf_counter),
+        open_read_only=partial(RocksEngine, read_only=True),
     )
+    asyncio.get_running_loop().set_exception_handler(partial(_unexpected, daemon))
     metrics: MetricsServer | None = None
     if meters is not None and options.metrics_listen is not None:
         from raftkv.daemons.metrics.collector import MetricsServer
@@ -207,14 +209,16 @@ def _cant_listen(name: str, where: str, error: OSError) -> NoReturn:
     _end(f"{name}: can't listen on {where}: {error.strerror or error}")
 
 
-def _unexpected(name: str, loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
+def _unexpected(daemon: Daemon, loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
     """Handle an exception in a callback.
 
     An OSError comes from the network, and is only logged. Any other exception ends the process: state may be half
     changed, and nothing may go on from it.
     """
-    error = context.get("exception")
+    name, error = daemon.options.name, context.get("exception")
     if isinstance(error, StorageError):
+        daemon.storage_failed(error)
+    if isinstance(error, SafetyViolation):
         _end(last_words(name, error))
     if isinstance(error, OSError) and str(context.get("message")).startswith("Future exception was never"):
         # uvloop goes on looking up a host's name after the dial has timed out. The dial has reported its error itself.

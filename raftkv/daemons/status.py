@@ -54,6 +54,8 @@ class StatusReporter:
             "foreign": self.service.foreign(),
             "doubles": list(peers.inbound.claims.doubles(now_s).values()),
             "not_ready": [[name, problem] for name, problem in checks if problem is not None],
+            "damaged": store.integrity.damage and store.integrity.damage.file,
+            "checked_bytes": store.integrity.read_bytes,
             "auth": self.logins.status(),
             **of_role,
         }
@@ -136,6 +138,13 @@ def _membership(replica: Replica, peers: Peers) -> dict[str, Any]:
             }
             for member in membership.members
         ],
-        "plan": None if plan is None else {**plan._asdict(), "waits_for": raft.plan_waits_for},
+        "plan": None if plan is None else {**plan._asdict(), "waits_for": _plan_waits_for(replica)},
         "waiting": [{"place": each.replica_id, "address": each.address} for each in peers.join_requests.pending()],
     }
+
+
+def _plan_waits_for(replica: Replica) -> str:
+    """Clients of all releases time out unless this text keeps changing, so it must show the progress of long steps."""
+    if replica.is_leader and replica.snapshots.verified_bytes:
+        return f"the leader verifies its snapshot: {replica.snapshots.verified_bytes >> 20} MiB read"
+    return replica.raft.plan_waits_for

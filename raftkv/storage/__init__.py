@@ -11,6 +11,9 @@
     deleted_rows   tracks large deleted rows to trigger RocksDB compactions
     boot           reconciles the engine and the log after a crash (a pure function)
     checkpoint     snapshots as byte streams
+    integrity      finds and remembers damage, and keeps it out of copies
+    inspection     the interface for checking and hashing an engine's files; rocks_inspector runs table_check for that
+    children       starts child processes
     identity       records which replica owns the data directory
     disk           the interface for all file access, which the simulator replaces
     direct_writes  asynchronous WAL writes without a thread

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import re
 import zlib
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -22,6 +23,7 @@ from raftkv.raft.membership import Membership
 from raftkv.storage.boot import Applied
 from raftkv.storage.disk import Disk, DiskFile, join
 from raftkv.storage.errors import SnapshotDamaged
+from raftkv.storage.inspection import OnRead
 
 MAGIC = b"RKVSNAP\x01"
 _PREFIX_BYTES = len(MAGIC) + 8
@@ -90,7 +92,7 @@ class Checkpoint:
         self.stamp_ms = manifest.applied.stamp_ms
         self.membership = manifest.membership
         self._disk = disk
-        self._directory = directory
+        self.directory = directory
         self._head = manifest.encode()
         self.parts = manifest.parts
         self.total_bytes = len(self._head) + manifest.files_bytes
@@ -123,7 +125,7 @@ class Checkpoint:
 
     async def _file(self, name: str) -> DiskFile:
         if self._open is None or self._open[0] != name:
-            file = await self._disk.run("open", join(self._directory, name))
+            file = await self._disk.run("open", join(self.directory, name))
             if self._open is not None:
                 self._open[1].close()
             self._open = name, file
@@ -137,10 +139,10 @@ class Checkpoint:
         if self._open is not None:
             self._open[1].close()
             self._open = None
-        self._disk.discard([self._directory])
+        self._disk.discard([self.directory])
 
 
-async def describe(disk: Disk, directory: str) -> tuple[Part, ...]:
+async def describe(disk: Disk, directory: str, on_read: OnRead = lambda _: None) -> tuple[Part, ...]:
     """Return name, size and checksum of each file in a checkpoint's directory. Raises OSError.
 
     This reads all files, at the rate CHECKSUM_BYTES_PER_S.
@@ -150,6 +152,7 @@ async def describe(disk: Disk, directory: str) -> tuple[Part, ...]:
         if not _LEFT_OUT.match(name):
             size_bytes, crc = await disk.run("checksum", join(directory, name))
             parts.append(Part(name, size_bytes, crc))
+            on_read(size_bytes)
             await asyncio.sleep(size_bytes / CHECKSUM_BYTES_PER_S)
     return tuple(parts)
 
@@ -166,6 +169,8 @@ class Receiver:
         self.total_bytes = total_bytes
         self.next_offset = 0
         self.manifest: Manifest | None = None
+        self.check: Callable[[str, str], Awaitable[None]] | None = None
+        """Checks each complete file, given its directory and name. One check at the end would stall the transfer."""
         self._disk = disk
         self._head = bytearray()
         self._part = -1
@@ -247,6 +252,8 @@ class Receiver:
         await self._disk.sync_async(self._file)
         self._file.close()
         self._file = None
+        if self.check is not None:
+            await self.check(self.directory, part.name)
 
     async def _finish(self) -> None:
         """After the last chunk: make everything durable.

@@ -269,6 +269,14 @@ class Disk(ABC):
             file.close()
         return size, crc
 
+    def drop_cache(self, path: str) -> None:
+        """Make the next read of a file come from the device."""
+        file = self._open_for_reading(path)
+        try:
+            file.drop_cache()
+        finally:
+            file.close()
+
     def _open_for_reading(self, path: str) -> DiskFile:
         return self.open_file(path, new=False)
 

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from raftkv.storage.errors import WriteStall
+from raftkv.storage.inspection import Inspector
 
 Changes = dict[bytes, bytes | None]
 """The new value of each changed key; None stands for a deletion."""
@@ -68,6 +69,13 @@ class StorageEngine(Protocol):
         Return the values that `keys` have *in the copy*. Raises EngineFailed.
         """
         ...
+
+    def tables(self) -> dict[str, int]:
+        """Return the size of each table file that is in use, by its name."""
+        ...
+
+    @property
+    def inspector(self) -> Inspector: ...
 
     @property
     def deleted_bytes(self) -> int:

@@ -14,6 +14,8 @@ The hierarchy:
     ├── LevelTooHigh          this release doesn't support the group's cluster version
     ├── WrittenLater          a log record has a valid checksum, but only a later release can read it
     ├── Corruption            a file has lost durable bytes at a known offset
+    ├── Damaged               a check has found a damaged file in the engine or in a copy of it
+    ├── CheckFailed           a check could not reach a verdict
     ├── StateLost             entries are missing between the engine's state and the start of the log
     ├── EngineUnreadable      the engine can't be opened
     ├── EngineFailed          the engine failed while in use
@@ -127,6 +129,18 @@ class Corruption(StorageError):
         super().__init__(f"{path} is corrupt at byte {offset}: {reason}; the replica must be replaced")
 
 
+class Damaged(StorageError):
+    def __init__(self, path: str, reason: str) -> None:
+        super().__init__(f"{path} is damaged: {reason}")
+
+
+class CheckFailed(StorageError):
+    is_for_good = False
+
+    def __init__(self, path: str, reason: str) -> None:
+        super().__init__(f"{path} can't be checked: {reason}")
+
+
 class StateLost(StorageError):
     def __init__(self, path: str, start_index: int, applied_index: int) -> None:
         self.path = path
@@ -141,6 +155,8 @@ PASSING = (
     errno.EAGAIN, errno.EIO, errno.ESTALE, errno.ETIMEDOUT,
 )  # fmt: skip
 """Errors of system calls that may go away, and don't mean that a file is damaged."""
+UNREADABLE = (errno.ENOENT, errno.EIO, errno.EBADMSG)
+"""The errors that a check counts as damage: a missing file, a bad sector, and a checksum error of the file system."""
 
 
 class EngineUnreadable(StorageError):
@@ -153,13 +169,15 @@ class EngineUnreadable(StorageError):
 
 
 class EngineFailed(StorageError):
-    is_for_good = False
+    """Permanent only if a file is corrupt or missing. Other causes, such as a full disk, say nothing about the data."""
 
     def __init__(self, path: str, reason: str) -> None:
         self.path = path
         self.reason = reason
-        advice = "free some disk space" if "No space left" in reason else "check the disk"
-        super().__init__(f"engine {path} failed: {reason}; {advice}, then restart the daemon")
+        self.is_for_good = "Corruption:" in reason or os.strerror(errno.ENOENT) in reason
+        remedy = "free some disk space" if "No space left" in reason else "check the disk"
+        advice = "the replica must be replaced" if self.is_for_good else f"{remedy}, then restart the daemon"
+        super().__init__(f"engine {path} failed: {reason}; {advice}")
 
 
 class DiskFailed(StorageError, OSError):

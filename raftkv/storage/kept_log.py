@@ -20,7 +20,14 @@ from raftkv.raft.entry import Entry
 from raftkv.storage.disk import BULK_LANE, Disk, Job, join, name_of
 from raftkv.storage.errors import Corruption
 from raftkv.storage.wal import Wal
-from raftkv.storage.wal_format import BATCH_HEADER_BYTES, BLOCK_BYTES, Bad, decode_batch, decode_batch_header
+from raftkv.storage.wal_format import (
+    BATCH_HEADER_BYTES,
+    BLOCK_BYTES,
+    Bad,
+    decode_batch,
+    decode_batch_header,
+    decode_segment_header,
+)
 from raftkv.storage.wal_recovery import Replay, Segment
 
 PIECE_BYTES = 1 << 18
@@ -87,7 +94,7 @@ class KeptLog:
                 last = min(last, segment.first_index - 1)
         if found is None or found is self._wal.active:
             return []
-        entries = await self._replay(found)
+        entries = await read_segment(self._disk, found)
         skipped = first - entries[0].index if entries else 0
         return entries[skipped : skipped + last - first + 1] if skipped >= 0 else []
 
@@ -118,35 +125,39 @@ class KeptLog:
         if error is not None:
             self._disk.discard(paths)  # they can't be read then, and a follower that needs them gets a snapshot
 
-    async def _replay(self, segment: Segment) -> list[Entry]:
-        """Return the entries of a whole segment, without those that it replaces itself.
 
-        Raises Corruption if a part can't be read: it might have replaced the others.
-        """
-        disk = self._disk
-        replay, seen = Replay(), replace(segment)
-        file = await disk.run("open", segment.path)
-        position, length = BLOCK_BYTES, PIECE_BYTES
-        try:
-            while position < segment.end:
-                data = await disk.read_async(file, position, length)
-                # The decoders take positions in `data` for positions in the segment.
-                header = segment.header._replace(base=segment.header.base + position)
-                at = 0
-                try:
-                    while position + at < segment.end:
-                        batch = decode_batch(data, at, header)
-                        replay.take(batch, seen)
-                        at = batch.end
-                except Bad:
-                    if at == 0:
-                        length = BATCH_HEADER_BYTES + decode_batch_header(data, 0, header)[1]
-                        if length <= len(data):
-                            raise
-                        continue  # the batch is longer than a piece
-                position, length = position + at, PIECE_BYTES
-        except Bad as bad:
-            raise Corruption(segment.path, position + bad.position, bad.reason) from bad
-        finally:
-            file.close()
-        return replay.entries
+async def read_segment(disk: Disk, segment: Segment) -> list[Entry]:
+    """Return the entries of a whole segment, without those that it replaces itself.
+
+    Raises Corruption if a part can't be read: it might have replaced the others.
+    """
+    replay, seen = Replay(), replace(segment)
+    file = await disk.run("open", segment.path)
+    position, length = 0, PIECE_BYTES
+    try:
+        if decode_segment_header(await disk.read_async(file, 0, BLOCK_BYTES)) != segment.header:
+            raise Bad(0, "the header belongs to another segment")
+        position = BLOCK_BYTES
+        while position < segment.end:
+            data = await disk.read_async(file, position, length)
+            # The decoders take positions in `data` for positions in the segment.
+            header = segment.header._replace(base=segment.header.base + position)
+            at = 0
+            try:
+                while position + at < segment.end:
+                    batch = decode_batch(data, at, header)
+                    replay.take(batch, seen)
+                    at = batch.end
+            except Bad:
+                if at == 0:
+                    is_at_end = len(data) < length
+                    length = BATCH_HEADER_BYTES + decode_batch_header(data, 0, header)[1]
+                    if is_at_end or length <= len(data):
+                        raise
+                    continue  # the batch is longer than a piece
+            position, length = position + at, PIECE_BYTES
+    except Bad as bad:
+        raise Corruption(segment.path, position + bad.position, bad.reason) from bad
+    finally:
+        file.close()
+    return replay.entries

@@ -18,6 +18,7 @@ from sortedcontainers import SortedDict
 from raftkv.storage.disk import Disk, join
 from raftkv.storage.engine import Range, Waste
 from raftkv.storage.errors import EngineFailed, EngineUnreadable
+from raftkv.storage.inspection import STATE_ROWS, Damage, Inspector, OnRead, Section, sections_of
 
 STATE_FILE = "STATE"
 MAGIC = b"RKVMEM\x00\x01"
@@ -107,6 +108,13 @@ class MemoryEngine:
             raise EngineFailed(self._directory, error.strerror or str(error)) from error
         return values
 
+    def tables(self) -> dict[str, int]:
+        return {STATE_FILE: self._disk.size(self._path)} if self._disk.exists(self._path) else {}
+
+    @property
+    def inspector(self) -> Inspector:
+        return MemoryInspector(self._disk)
+
     @property
     def deleted_bytes(self) -> int:
         return 0
@@ -142,6 +150,32 @@ class MemoryEngine:
         pairs = sorted(dict.items(self._state))  # in C: SortedDict's own items() are made one by one in Python
         body: bytes = msgpack.packb([self._number, pairs])
         return MAGIC + zlib.crc32(body).to_bytes(4, "big") + body
+
+
+class MemoryInspector:
+    """The `Inspector` for `MemoryEngine`, whose only table is its state file."""
+
+    def __init__(self, disk: Disk) -> None:
+        self._disk = disk
+
+    def is_table(self, name: str) -> bool:
+        return name == STATE_FILE
+
+    async def check_tables(self, directory: str, names: Sequence[str], scratch: str) -> list[Damage]:
+        path = join(directory, STATE_FILE)
+        try:
+            _decode(path, await self._disk.run("read", path))
+        except EngineUnreadable as error:
+            return [Damage(STATE_FILE, error.reason)]
+        except FileNotFoundError:
+            return [Damage(STATE_FILE, "the file is missing")]
+        return []
+
+    async def listed_tables(self, directory: str) -> set[str] | Damage:
+        return {STATE_FILE}
+
+    async def digest(self, directory: str, prefix_bytes: Mapping[bytes, int], on_read: OnRead) -> list[Section]:
+        return sections_of(MemoryEngine(self._disk, directory).scan(*STATE_ROWS), prefix_bytes, on_read)
 
 
 def _decode(path: str, data: bytes) -> tuple[int, SortedDict]:

@@ -31,6 +31,8 @@ from raftkv.storage.deleted_rows import ROW_BYTES_MIN, DeletedRows, Table
 from raftkv.storage.disk import Worker
 from raftkv.storage.engine import STALL_PAUSE_S, TABLE_SUFFIX, Changes, Range, Waste, changes_in, merged
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
+from raftkv.storage.inspection import Inspector
+from raftkv.storage.rocks_inspector import RocksInspector
 
 BLOOM_BITS_PER_KEY: Final = 10
 TABLE_FORMAT_VERSION: Final = 6
@@ -56,7 +58,7 @@ DELETED_SHARE: Final = 0.25
 """RocksDB soon compacts a table in which a larger share of the rows are deletions, without waiting for later writes."""
 LOG_FILE_BYTES_MAX: Final = 1 << 20
 READ_ONLY_FILES_MAX: Final = 32
-"""How many files an engine keeps open that is only read. A restore has one such engine for each group."""
+"""How many files a read-only engine, or a salvage's working copy, keeps open. A restore has one for each group."""
 READ_AHEAD_BYTES: Final = 256 << 10
 """The size of a scan's reads in a read-only engine, whose scans are long."""
 RECENT_ROWS_MAX: Final = 256
@@ -111,8 +113,9 @@ class RocksEngine:
             # If its file CURRENT is lost, RocksDB would begin a new database and delete the tables of the old one.
             options.create_if_missing(not _has_tables(directory))
             options.set_disable_auto_compactions(not compacts)
-            if read_only:
+            if read_only or not compacts:
                 options.set_max_open_files(READ_ONLY_FILES_MAX)
+                options.set_table_cache_num_shard_bits(0)  # each of the default 64 shards would keep a file open
             self._db = _open(directory, options, AccessType.read_only(False) if read_only else AccessType.read_write())
             self._db.set_write_options(write_options)
         except Exception as error:  # rocksdict raises bare Exception
@@ -273,6 +276,13 @@ class RocksEngine:
         await self._slow(self._db.flush, True)
         values: list[bytes | None] = await self._slow(_checkpoint, self._db, directory, tuple(keys))
         return values
+
+    def tables(self) -> dict[str, int]:
+        return {file["name"].lstrip("/"): file["size"] for file in self._db.live_files()}
+
+    @property
+    def inspector(self) -> Inspector:
+        return RocksInspector()
 
     @property
     def deleted_bytes(self) -> int:

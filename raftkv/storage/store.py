@@ -3,7 +3,8 @@
     LOCK          held for the lifetime of the process
     identity      the directory's owner; written last at creation, to mark the directory as complete
     CURRENT       the name of the active engine directory; replacing this file swaps engines atomically
-    wal/          the log segments
+    DAMAGED       present if a check has found damage
+    wal/          the log segments, and their mark
     engine/N/     the engine's files; start-up removes every N but the current one
     incoming/     a snapshot being received; start-up removes it
     checkpoints/  snapshots being sent, and the log that follows them (checkpoints/log); start-up removes all
@@ -21,8 +22,9 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from raftkv.protocol.levels import GROUND, MEMBERS_LEVEL, PRESENT, Release
@@ -32,10 +34,12 @@ from raftkv.raft.halt import Halt
 from raftkv.raft.level import Level
 from raftkv.raft.membership import FIRST_GIVEN, NOBODY, Membership
 from raftkv.storage.boot import Applied, reconcile
-from raftkv.storage.checkpoint import SNAPSHOT_ID_BYTES, Checkpoint, Manifest, Receiver, describe
+from raftkv.storage.checkpoint import CHECKSUM_BYTES_PER_S, SNAPSHOT_ID_BYTES, Checkpoint, Manifest, Receiver, describe
 from raftkv.storage.disk import TEMPORARY_SUFFIX, Disk, join, parent_of
 from raftkv.storage.engine import TABLE_SUFFIX, Changes, EngineFactory, StorageEngine
 from raftkv.storage.errors import (
+    UNREADABLE,
+    CheckFailed,
     Corruption,
     DirectoryDamaged,
     DiskFailed,
@@ -48,6 +52,8 @@ from raftkv.storage.errors import (
     StorageError,
 )
 from raftkv.storage.identity import Identity, check_identity, mint
+from raftkv.storage.inspection import Damage, OnRead
+from raftkv.storage.integrity import DAMAGED_FILE, ENGINES, Integrity, LiveEngine
 from raftkv.storage.kept_log import KeptLog
 from raftkv.storage.wal import SEGMENT_BYTES, Wal, WalState
 from raftkv.storage.wal_format import LogStart
@@ -112,6 +118,7 @@ class Store:
         """The last entry whose effect is durable in the engine. At first that is all the engine contains, because an
         engine without a log of its own opens with durable data only."""
         self._checkpoints = 0
+        self.integrity = Integrity(disk, directory, wal, self._live_engine)
 
     @classmethod
     def open(
@@ -123,8 +130,12 @@ class Store:
         *,
         wal_segment_bytes: int = SEGMENT_BYTES,
         release: Release = PRESENT,
+        open_read_only: EngineFactory | None = None,
     ) -> Store:
         """Lock, check and recover the directory, or make a new one. This blocks.
+
+        RocksDB deletes the tables that a truncated MANIFEST has lost when it is opened for writing. `open_read_only`
+        detects the loss before that, so that the tables remain for a salvage.
 
         Raises DirectoryInUse, NotADataDirectory, OtherReplica, PeersChanged, OtherCluster, LevelTooHigh,
         DirectoryDamaged, Corruption, FormatTooNew, WrittenLater, StateLost, EngineUnreadable, DiskFailed.
@@ -135,7 +146,9 @@ class Store:
         except OSError as error:
             raise DiskFailed.of(error, directory) from error
         try:
-            return cls._open_locked(disk, directory, engine_factory, expected_identity, wal_segment_bytes, release)
+            return cls._open_locked(
+                disk, directory, engine_factory, expected_identity, wal_segment_bytes, release, open_read_only
+            )
         except BaseException as problem:
             disk.unlock(join(directory, "LOCK"))
             if isinstance(problem, OSError) and not isinstance(problem, StorageError):
@@ -151,6 +164,7 @@ class Store:
         expected: Identity,
         segment_bytes: int,
         release: Release,
+        open_read_only: EngineFactory | None,
     ) -> Store:
         identity_path = join(directory, "identity")
         if disk.exists(identity_path):
@@ -174,7 +188,11 @@ class Store:
         wal, log = Wal.open(disk, join(directory, "wal"), segment_bytes=segment_bytes, may_create=is_new)
         engine = None
         try:
-            engine = engine_factory(join(directory, "engine", str(engine_number)))
+            path = join(directory, "engine", str(engine_number))
+            if open_read_only is not None and log.start_index:
+                with closing(open_read_only(path)) as preview:
+                    reconcile(directory, read_applied(directory, preview), None, log)
+            engine = engine_factory(path)
             log = _agree(directory, engine, wal, log)
             if is_new:
                 disk.sync_directory(join(directory, "engine"))  # the engine has made its own folder there
@@ -312,34 +330,80 @@ class Store:
         assert index <= self._flushed.index, (index, self._flushed)
         self.wal.compact(index, term, membership)
 
+    # -- integrity ----------------------------------------------------------------------------
+
+    def _live_engine(self) -> LiveEngine:
+        return LiveEngine(self.engine, join(ENGINES, str(self._engine_number)))
+
+    async def scrub(self, bytes_per_s: float) -> None:
+        """Check all files in use, and record the verdict. Raises CheckFailed, OSError."""
+        integrity = self.integrity
+        before = integrity.damage
+        found = await integrity.scrub_engine(bytes_per_s) or await self.check_beside_engine(bytes_per_s)
+        if integrity.damage == before:  # a finding from during the scrub may concern a newer file
+            integrity.record(found)
+
+    async def check_beside_engine(self, bytes_per_s: float) -> Damage | None:
+        """Check the files that a copy of the engine doesn't cover. Raises OSError."""
+        integrity = self.integrity
+        found = await integrity.scrub_log(bytes_per_s) or await integrity.check_file("identity", self._is_own_identity)
+        async with self._receiving:
+            return found or await integrity.check_file("CURRENT", self._is_own_engine)
+
+    def _is_own_identity(self, data: bytes) -> bool:
+        return Identity.decode("identity", data).store_id == self.identity.store_id
+
+    def _is_own_engine(self, data: bytes) -> bool:
+        return data.strip() == b"%d" % self._engine_number
+
+    def note_failure(self, error: BaseException) -> None:
+        """Record the damage, if any, that an error of the engine shows."""
+        if isinstance(error, EngineFailed) and error.is_for_good:
+            self.integrity.record(Damage(self._live_engine().folder, error.reason))
+
     # -- snapshots, sending -------------------------------------------------------------------
 
-    async def make_checkpoint(self) -> Checkpoint:
-        """Make a snapshot of the present state, to be sent to another replica.
+    async def make_checkpoint(self, on_read: OnRead | None = None) -> Checkpoint:
+        """Make a verified snapshot of the present state, to be sent to another replica.
 
-        Raises EngineFailed, DiskFailed, after removing what there is of it.
+        Raises Damaged, CheckFailed, EngineFailed, DiskFailed, after removing what there is of it.
         """
-        return await self.checkpoint_of(await self.copy_engine())
+        return await self.checkpoint_of(await self.copy_engine(), on_read)
 
     async def copy_engine(self) -> EngineCopy:
         """Copy the engine as it is at some moment of this call, and read from the copy which state it has. Raises as
         `make_checkpoint`."""
+        self.integrity.require_intact_engine()
         self._checkpoints += 1
         directory = join(self._directory, "checkpoints", str(self._checkpoints))
         with self._removed_on_error(directory):
             await self.flush()
             rows = await self.engine.checkpoint(directory, (APPLIED_KEY, MEMBERSHIP_KEY, HALT_KEY))
             membership = _decode_membership(directory, rows[1])
-            assert membership is not None, "a group that was never formed has nothing to send"
+            if membership is None:  # only the members of a group make copies
+                raise EngineFailed(directory, "Corruption: the copy lacks the membership row")
             return EngineCopy(
                 directory, _decode_applied(directory, rows[0]), membership, _decode_halt(directory, rows[2])
             )
 
-    async def checkpoint_of(self, copy: EngineCopy) -> Checkpoint:
-        """Make a snapshot of a copy of the engine, all of which this reads. Raises as `make_checkpoint`."""
+    async def checkpoint_of(self, copy: EngineCopy, on_read: OnRead | None = None) -> Checkpoint:
+        """Make a snapshot of a copy of the engine, which this reads and verifies. Raises as `make_checkpoint`."""
+        count = partial(self._count_read, on_read)
         with self._removed_on_error(copy.directory):
-            manifest = Manifest(copy.applied, copy.membership, await describe(self._disk, copy.directory))
+            try:
+                parts = await describe(self._disk, copy.directory, count)
+            except OSError as error:
+                if error.errno in UNREADABLE:  # the copy shares its tables with the engine
+                    await self.scrub(CHECKSUM_BYTES_PER_S)
+                raise
+            await self.integrity.check_copy(copy.directory, parts, count)
+        manifest = Manifest(copy.applied, copy.membership, parts)
         return Checkpoint(self._disk, copy.directory, self._disk.entropy(SNAPSHOT_ID_BYTES), manifest)
+
+    def _count_read(self, on_read: OnRead | None, size_bytes: int) -> None:
+        self.integrity.read_bytes += size_bytes
+        if on_read is not None:
+            on_read(size_bytes)
 
     def remove_copy(self, copy: EngineCopy) -> None:
         """Remove a copy of the engine from which no snapshot was made."""
@@ -351,17 +415,21 @@ class Store:
             yield
         except BaseException as error:
             self._disk.discard([directory, directory + TEMPORARY_SUFFIX])  # RocksDB makes it under that name
+            self.note_failure(error)
             if isinstance(error, OSError) and not isinstance(error, StorageError):
                 raise DiskFailed.of(error, directory) from error
             raise
 
     # -- snapshots, receiving -----------------------------------------------------------------
 
-    async def receive_chunk(self, snapshot_id: bytes, total_bytes: int, offset: int, chunk: bytes) -> int:
+    async def receive_chunk(
+        self, snapshot_id: bytes, total_bytes: int, offset: int, chunk: bytes, *, is_verified: bool = True
+    ) -> int:
         """Store a chunk of a snapshot, and return the offset of the next chunk that is needed.
 
         The first chunk of another snapshot drops the one before. A chunk out of order isn't stored. Raises
-        SnapshotDamaged, also for a full disk: the sender must then begin again with another snapshot.
+        SnapshotDamaged, also for a full disk: the sender must then begin again with another snapshot. Tables are
+        checked here unless the snapshot `is_verified` by its sender.
         """
         async with self._receiving:
             receiver = self._receiver
@@ -373,6 +441,7 @@ class Store:
                     raise SnapshotDamaged(f"it needs {total_bytes} bytes, but the disk has only {free_bytes} free")
                 directory = join(self._directory, "incoming", snapshot_id.hex())
                 self._receiver = receiver = Receiver(self._disk, directory, snapshot_id, total_bytes)
+                receiver.check = None if is_verified else self.integrity.check_received
             elif receiver is None or not is_this:
                 return 0
             elif offset != receiver.next_offset or receiver.complete:
@@ -382,7 +451,7 @@ class Store:
             except OSError as error:
                 self._drop_incoming()
                 raise SnapshotDamaged(f"{error.filename or receiver.directory}: {error.strerror}") from error
-            except SnapshotDamaged:
+            except (SnapshotDamaged, CheckFailed):
                 self._drop_incoming()
                 raise
             return receiver.next_offset
@@ -538,7 +607,8 @@ def _clear_unfinished(disk: Disk, directory: str, engine_factory: EngineFactory)
     must have lost its identity.
     """
     names = set(disk.list(directory)) - {"LOCK", "lost+found"}
-    strange = sorted(names - {"CURRENT", "CURRENT.tmp", "checkpoints", "engine", "identity.tmp", "incoming", "wal"})
+    own = {"CURRENT", DAMAGED_FILE, "checkpoints", "engine", "identity", "incoming", "wal"}
+    strange = sorted(name for name in names if name.removesuffix(TEMPORARY_SUFFIX) not in own)
     if strange:
         raise NotADataDirectory(directory, strange[0])
     if _holds_data(disk, directory, engine_factory):

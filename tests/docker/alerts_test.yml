@@ -257,3 +257,26 @@ tests:
               action: "Search the group's logs for 'dropped' to see the keys, and find the client that overwrote them"
       - {eval_time: 35m, alertname: RaftKVJobsRequeued}
       - {eval_time: 35m, alertname: RaftKVJobsDropped}
+
+  - interval: 1m
+    name: a damaged replica, and a scrub that never completes
+    input_series:
+      - {series: 'raftkv_storage_damaged{instance="a:9000"}', values: 0x10 1x30}
+      - {series: 'raftkv_scrub_age_seconds{instance="a:9000"}', values: 604200+60x40}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: RaftKVReplicaDamaged}
+      - eval_time: 20m
+        alertname: RaftKVReplicaDamaged
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: "a:9000"}
+            exp_annotations:
+              summary: "a:9000 has a damaged file"
+              action: "Run raftkv-ctl verify to check the other replicas, then replace this one, preferably on another disk"
+      - {eval_time: 9m, alertname: RaftKVScrubOverdue}
+      - eval_time: 20m
+        alertname: RaftKVScrubOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "a:9000"}
+            exp_annotations:
+              summary: "a:9000 has not completed a scrub for a week"
+              action: "Search the daemon's log for 'scrub', or raise --scrub-bytes-per-s"

@@ -171,7 +171,7 @@ class DaemonCollector(Collector):
         store, meters = self._daemon.store, self._meters
         engine = store.engine
         assert isinstance(engine, MeteredEngine)
-        replica = self._daemon.replica
+        replica, scrub = self._daemon.replica, self._daemon.scrub
         return {
             "raftkv_wal_fsync_duration_seconds": meters.disk.syncs,
             "raftkv_wal_append_bytes_total": meters.disk.appended_bytes,
@@ -180,6 +180,11 @@ class DaemonCollector(Collector):
             "raftkv_engine_checkpoint_duration_seconds": meters.engine.checkpoints,
             "raftkv_engine_keys": engine.estimated_keys,
             "raftkv_engine_table_bytes": engine.table_bytes,
+            "raftkv_storage_damaged": store.integrity.damage is not None,
+            "raftkv_storage_checked_bytes_total": store.integrity.read_bytes,
+            "raftkv_wal_doubtful": store.wal.is_doubtful,
+            "raftkv_scrubs_total": 0 if scrub is None else scrub.passes,
+            "raftkv_scrub_age_seconds": 0 if scrub is None else scrub.age_s,
             "raftkv_snapshots_sent_total": 0 if replica is None else replica.snapshots.sent,
             "raftkv_snapshots_installed_total": 0 if replica is None else replica.snapshots.installed,
         }

@@ -14,6 +14,7 @@
     snapshots     sends and installs snapshots for replicas that are far behind
     catch_up      reads entries from disk for a follower that received a snapshot
     compaction    log compaction, and reclaiming the disk space of deleted data
+    scrub         checks the data directory in the background, and reacts to damage
     lag_probe     checks whether the replica has caught up with its group
     readiness     readiness checks, for probes and for STATUS
 

@@ -70,6 +70,9 @@ def _why_hung(replica: Replica) -> str | None:
 
 
 def _why_damaged(replica: Replica) -> str | None:
+    damage = replica.store.integrity.damage
+    if damage is not None:  # the reason is only in the log, because this text needs no login
+        return f"{damage.file} in its data directory is damaged; the replica must be replaced (see docs/integrity.md)"
     if not replica.store.wal.is_doubtful:
         return None
     return DOUBTFUL if replica.raft.leader is None else "the leader is restoring the damaged end of its log"

@@ -12,10 +12,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raftkv.daemons.last_words import last_words
 from raftkv.daemons.tasks import Tasks
+from raftkv.protocol.levels import INTEGRITY_LEVEL
 from raftkv.raft import actions as act
 from raftkv.raft.actions import HardState
 from raftkv.storage.checkpoint import Checkpoint
@@ -59,6 +61,9 @@ class SnapshotTransfers:
         self.installing = False
         self.sent = 0
         self.installed = 0
+        self.on_installed: Callable[[], None] = lambda: None
+        self.verified_bytes = 0
+        """How much has been read to verify the snapshot that is being made; 0 if there is none."""
 
     # ---- sending
 
@@ -112,8 +117,14 @@ class SnapshotTransfers:
                 # Transfers of the old checkpoint end at their next chunk, and the core asks for a new one for each.
                 self._users.clear()
             self._drop_checkpoint()
-        self._checkpoint = await self._replica.store.make_checkpoint()
+        try:
+            self._checkpoint = await self._replica.store.make_checkpoint(self._count_verified)
+        finally:
+            self.verified_bytes = 0
         return self._checkpoint
+
+    def _count_verified(self, size_bytes: int) -> None:
+        self.verified_bytes += size_bytes
 
     def chunk_wanted(self, action: act.SnapshotChunkWanted) -> None:
         """Send a chunk, unless it is queued already.
@@ -217,9 +228,10 @@ class SnapshotTransfers:
     async def _store_chunk(self, action: act.SnapshotChunkReceived) -> None:
         replica = self._replica
         message = action.message
+        is_verified = replica.peer_supports(message.source, INTEGRITY_LEVEL)
         try:
             next_offset = await replica.store.receive_chunk(
-                message.snapshot_id, message.total_bytes, message.offset, message.chunk
+                message.snapshot_id, message.total_bytes, message.offset, message.chunk, is_verified=is_verified
             )
         except (StorageError, OSError) as error:
             place = replica.place_of(message.source)
@@ -248,6 +260,7 @@ class SnapshotTransfers:
             stamp_ms = replica.store.applied.stamp_ms
             replica.raft.snapshot_installed(action.snapshot_id, replica.now_ms(), stamp_ms=stamp_ms)
             self.installed += 1
+            self.on_installed()
             log.info("%s: installed snapshot at index %d", replica.name, action.index)
         finally:
             self.installing = False

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import pickle
 import signal
 import socket
 import subprocess
-import sys
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
@@ -16,6 +14,7 @@ from typing import Any, Protocol
 from raftkv.daemons.redis.scripting.messages import CPU_S_MAX, LENGTH_BYTES, Failed, framed
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import Busy
+from raftkv.storage.children import kill_and_reap, spawn_module
 
 WORKERS_MAX = 8
 """How many scripts run at one node at the same time. Further ones wait."""
@@ -48,17 +47,7 @@ Launch = Callable[[], Awaitable[Worker]]
 
 def spawn() -> tuple[subprocess.Popen[bytes], socket.socket]:
     """Start a worker's process with the modules of this one. Return it, and the socket that leads to it."""
-    ours, theirs = socket.socketpair()
-    with theirs:
-        process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "raftkv.daemons.redis.worker.process"],
-            stdin=theirs.fileno(),
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
-            process_group=0,  # a Ctrl-C is for the daemon, which lets running scripts end
-        )
-    return process, ours
+    return spawn_module("raftkv.daemons.redis.worker.process")
 
 
 class ProcessWorker:
@@ -100,13 +89,8 @@ class ProcessWorker:
             return Failed(f"its worker process exited with status {status}", is_transient=-status in EXTERNAL_SIGNALS)
 
     def kill(self) -> None:
-        self._process.kill()
+        kill_and_reap(self._process)
         self._writer.close()
-        self._reap()
-
-    def _reap(self) -> None:
-        if self._process.poll() is None:
-            asyncio.get_running_loop().call_later(POLL_S, self._reap)
 
 
 class Pool:

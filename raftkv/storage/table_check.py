@@ -1,0 +1,118 @@
+"""The child process that verifies and hashes RocksDB's files for `rocks_inspector`. It must never modify a table.
+
+rocksdict has no VerifyChecksum, and a scan skips blocks that are cached or covered by a range delete. So each table is
+linked into an empty directory, where RocksDB's repair reads all of it, and keeps the link only if the rows are intact.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import sys
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+
+import msgpack
+import rocksdict
+
+from raftkv.storage.disk import FILL_BYTES
+from raftkv.storage.errors import UNREADABLE, Corruption
+from raftkv.storage.inspection import STATE_ROWS, Damage, OnRead, Section, sections_of
+from raftkv.storage.rocks import BLOOM_BITS_PER_KEY, RocksEngine
+from raftkv.storage.rocks_inspector import FAILURE, PROGRESS, RESULT
+from raftkv.storage.rocks_manifest import read_tables
+
+NICENESS = 5
+"""Clients come first, but a snapshot must not starve on a busy machine."""
+
+
+def check_tables(directory: str, names: Sequence[str], scratch: str) -> list[Damage]:
+    Path(scratch).mkdir(exist_ok=True)
+    found = []
+    for name in names:
+        path = Path(directory, name).absolute()
+        if reason := _read_from_device(path) or _repair_alone(path, scratch):
+            found.append(Damage(name, reason))
+    return found
+
+
+def _read_from_device(path: Path) -> str | None:
+    """Replace the file's cached pages with what the device holds. Return the reason if it is unreadable."""
+    try:
+        with path.open("rb", buffering=0) as file:
+            if sys.platform == "linux":
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            while file.read(FILL_BYTES):
+                pass
+    except OSError as error:
+        if error.errno not in UNREADABLE:
+            raise
+        return error.strerror
+    return None
+
+
+def _repair_alone(table: Path, scratch: str) -> str | None:
+    """Return why a table is damaged, or None if it is intact."""
+    options, blocks = rocksdict.Options(raw_mode=True), rocksdict.BlockBasedOptions()
+    blocks.set_bloom_filter(BLOOM_BITS_PER_KEY, False)  # or the filter block isn't read
+    options.set_block_based_table_factory(blocks)
+    options.enable_statistics()
+    with tempfile.TemporaryDirectory(dir=scratch) as directory:
+        link = Path(directory, table.name)
+        link.symlink_to(table)
+        rocksdict.Rdict.repair(directory, options)
+        # Repair keeps a table whose filter is damaged. Only this counter shows it.
+        if re.search(r"checksum\.mismatch\.count COUNT : [1-9]", options.get_statistics() or ""):
+            return "block checksum mismatch"
+        if link.is_symlink():
+            return None
+        report = Path(directory, "LOG").read_text(errors="replace")
+    if corruption := re.search(r"Corruption: ([^:/\n]+)", report):
+        return corruption[1].removesuffix(" in ").strip()
+    if reason := _read_from_device(table):  # a compaction may have deleted it meanwhile
+        return reason
+    raise OSError(f"RocksDB can't read {table.name}: {' '.join(re.findall(r'ignoring (.*)', report))}")
+
+
+def listed_tables(directory: str) -> tuple[list[str], Damage | None]:
+    for path in (Path(directory, "CURRENT"), *Path(directory).glob("MANIFEST-*")):
+        if reason := _read_from_device(path):
+            return [], Damage(path.name, reason)
+    try:
+        return [table.name for table in read_tables(directory)], None
+    except Corruption as error:
+        return [], Damage(Path(error.path).name, error.reason)
+
+
+def digest(on_read: OnRead, directory: str, prefix_bytes: Mapping[bytes, int]) -> list[Section]:
+    with closing(RocksEngine(directory, read_only=True)) as engine:
+        return sections_of(engine.scan(*STATE_ROWS), prefix_bytes, on_read)
+
+
+def main() -> None:
+    """Serve one request. If the daemon has exited, the next reply fails, which ends this process too."""
+    with suppress(OSError):
+        os.nice(NICENESS)
+    channel = socket.socket(fileno=0)
+
+    def reply(kind: int, value: object) -> None:
+        channel.sendall(msgpack.packb([kind, value], unicode_errors="surrogateescape"))
+
+    functions: dict[str, Callable[..., object]] = {
+        "check_tables": check_tables,
+        "listed_tables": listed_tables,
+        "digest": partial(digest, partial(reply, PROGRESS)),
+    }
+    name, *arguments = next(msgpack.Unpacker(channel.makefile("rb", buffering=0), unicode_errors="surrogateescape"))
+    try:
+        reply(RESULT, functions[name](*arguments))
+    except Exception as error:  # rocksdict raises bare Exception
+        reply(FAILURE, " ".join(str(error).split()))
+
+
+if __name__ == "__main__":
+    main()
