@@ -4,6 +4,7 @@ Talking to the cluster:
 
     requests    the backup and restore requests sent to daemons
     instant     takes a consistent snapshot: a write barrier on all groups, and a checkpoint of each
+    comparing   `verify`: takes a checkpoint on all replicas of a group, and compares their digests
     fetching    downloads the checkpoint files
     restoring   a full restore into an empty cluster, or a partial one into a live cluster
     rebuilding  restores collections into a live cluster

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import GroupFiles, Manifest, parts_of
-from raftkv.backup.requests import BackupClient
+from raftkv.backup.requests import ANSWER_S, BackupClient
 from raftkv.client.cluster import bad_reply
 from raftkv.client.members import Group, View, groups_of, look
 from raftkv.client.past_owners import look_back
@@ -31,12 +31,10 @@ TRIES_MAX = 5
 REST = 10
 """Before another try, applications work for at least so many times as long as they have been held up."""
 REST_S_MIN = 0.5
-ANSWER_S = 0.8
-"""How long a leader may take to halt its group, or to let it go on. The others wait meanwhile."""
 BEHIND_S_MAX = 0.5
 """A follower that its leader hasn't heard for this time, or that has been behind for so long, makes no copy."""
 MAKING_S_MAX = 3600.0
-"""How long a replica may take to read its copy for the checksums."""
+"""How long a replica may read and verify its copy without reporting progress. Before release 0.4.0 none reports any."""
 
 
 class Copy(NamedTuple):
@@ -164,17 +162,9 @@ class _Attempt:
         known = {group.gid for group in needed if group.role == "shardkv"}
         left = [Group(str(gid), "shardkv", gid, at) for gid, at in sorted(self._left.items()) if gid not in known]
         groups = [*needed, *left]
-        seen = await gather_ordered([look(self._client, group.addresses) for group in groups], len(groups))
+        seen = await gather_ordered([look_at(self._client, group) for group in groups], len(groups))
         views = {}
-        for group, anybody in zip(groups, seen, strict=True):
-            # Another group's daemons may live at the addresses of one that has left.
-            view = View(
-                {
-                    at: said
-                    for at, said in anybody.answers.items()
-                    if (said["role"], said["gid"]) == (group.role, group.gid)
-                }
-            )
+        for group, view in zip(groups, seen, strict=True):
             if view.leader_address is not None:
                 views[group], self._leaders[group] = view, view.leader_address
             elif group in needed:
@@ -216,9 +206,13 @@ class _Attempt:
     async def _described(self, group: Group, view: View) -> Copy:
         """Wait until a group's copy is made."""
         address, deadline_s = self._copiers[group], self._loop.time() + MAKING_S_MAX
+        checked_bytes = view.answers[address].get("checked_bytes")
         while not (answer := await self._ask(address, BackupOp.DESCRIBE)):
             if self._loop.time() > deadline_s:
-                raise Unavailable(f"the checkpoint of {group} at {address} is not ready after {MAKING_S_MAX:g} s")
+                before, checked_bytes = checked_bytes, (await self._client.status_of(address)).get("checked_bytes")
+                if checked_bytes == before:
+                    raise Unavailable(f"the checkpoint of {group} at {address} is not ready after {MAKING_S_MAX:g} s")
+                deadline_s += MAKING_S_MAX
         try:
             held, store_id, total_bytes, rows, *_ = answer
             files = GroupFiles(
@@ -242,23 +236,21 @@ class _Attempt:
         return await self._client.backup(address, op, self._number)
 
     async def _tell(self, addresses: Sequence[str], op: BackupOp) -> list[list[Any] | None]:
-        """Ask all these daemons at once, and return their answers; None for each that refuses or isn't quick."""
+        return await self._client.tell(addresses, op, self._number)
 
-        async def one(address: str) -> list[Any] | None:
-            try:
-                async with asyncio.timeout(ANSWER_S):
-                    return await self._ask(address, op)
-            except (RaftKVError, TimeoutError):
-                return None
 
-        return await gather_ordered(map(one, addresses), len(addresses))
+async def look_at(client: BackupClient, group: Group) -> View:
+    """Ask a group's replicas for their status. Other groups' daemons may run at the addresses of one that has left."""
+    view = await look(client, group.addresses)
+    own = {at: said for at, said in view.answers.items() if (said["role"], said["gid"]) == (group.role, group.gid)}
+    return view._replace(answers=own)
 
 
 def _able_to_copy(view: View, stores: Sequence[str]) -> list[str]:
     """Return the addresses of the replicas that can make a group's copy, the best first.
 
     Best is one of the `stores`, since the backup has most of its files. A follower is better than the leader, whose
-    clients have to wait until the copy is made.
+    clients have to wait until the copy is made. A damaged replica is the last resort: its engine may be intact.
     """
     assert view.leader is not None and view.leader_address is not None
     keeping_up = {
@@ -270,7 +262,9 @@ def _able_to_copy(view: View, stores: Sequence[str]) -> list[str]:
         at for at, said in view.answers.items() if said["state"] == "follower" and said["address"] in keeping_up
     ]
     rank = {store: position for position, store in enumerate(stores)}
-    return sorted([*followers, view.leader_address], key=lambda at: rank.get(view.answers[at]["store_id"], len(rank)))
+    able = [*followers, view.leader_address]
+    intact = [at for at in able if not view.answers[at].get("damaged")]
+    return sorted(intact or able, key=lambda at: rank.get(view.answers[at]["store_id"], len(rank)))
 
 
 def places_of(held: Mapping[int, Mapping[int, tuple[int, int]]]) -> dict[int, int]:

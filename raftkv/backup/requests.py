@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -25,12 +26,14 @@ from raftkv.machines.commands import (
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.backup_messages import BackupOp
-from raftkv.protocol.errors import OutcomeUnknown
+from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import ConfigReply, Verb
 from raftkv.protocol.restores import Restore
 from raftkv.protocol.users import User
 
+ANSWER_S = 0.8
+"""How long a leader may take to halt its group, or to let it go on. The others wait meanwhile."""
 NUMBER_STEP_MAX = 1 << 24
 USERS_AT_ONCE = 64
 
@@ -70,6 +73,18 @@ class BackupClient(Controllers):
         if type(answer) is not list:
             raise bad_reply("a backup request")
         return answer
+
+    async def tell(self, addresses: Sequence[str], op: BackupOp, number: int) -> list[list[Any] | None]:
+        """Send a BACKUP request to several daemons. Return their answers; None for each that refuses or times out."""
+
+        async def one(address: str) -> list[Any] | None:
+            try:
+                async with asyncio.timeout(ANSWER_S):
+                    return await self.backup(address, op, number)
+            except (RaftKVError, TimeoutError):
+                return None
+
+        return await gather_ordered(map(one, addresses), len(addresses))
 
     async def backed_up(self, map_time_ms: int) -> None:
         """Tell the controllers that the backup of this map time is complete."""

@@ -18,11 +18,11 @@ def for_command(call: Call, error: BaseException) -> BaseException:
     """Return the error to report for `call`."""
     match = _WEAKER.fullmatch(error.reason) if isinstance(error, Denied) else None
     name = call.command.name
-    writes = call.command.writes or name in ("Backup", "Delete", "Keep")  # the preview of Delete only reads
+    writes = call.command.writes or name in ("Backup", "Verify", "Delete", "Keep")  # Delete's preview only reads
     if match is None or not writes or name == "Commit" or call.options.get("dry_run"):
         return error
     user, weaker, where = match.groups()
     if name == "Restore" and not call.options.keys() & {"only", "shards"}:
         return Denied(f"{user}admin permission")
-    needed = "write" if weaker == "read" else "backup" if name == "Backup" else "admin"
+    needed = "write" if weaker == "read" else "backup" if name in ("Backup", "Verify") else "admin"
     return Denied(f"{user}{needed} permission{where}")

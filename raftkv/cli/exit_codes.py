@@ -41,7 +41,7 @@ EXIT_CODE_HELP = {
         "unavailable: no server or no leader responded within --timeout, or a replica did not confirm a revocation"
     ),
     ExitCode.NOT_FOUND: "key not found",
-    ExitCode.UNHEALTHY: "unhealthy (Status)",
+    ExitCode.UNHEALTHY: "unhealthy (Status, Verify)",
     ExitCode.OUTCOME_UNKNOWN: (
         "outcome unknown, or request expired after an hour: the write may have been applied; "
         "or it was applied, but its result could not be printed"

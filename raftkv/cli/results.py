@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv.cli.exit_codes import ExitCode
 
 if TYPE_CHECKING:
+    from raftkv.backup.comparing import Finding
     from raftkv.client.upgrade import Releases
     from raftkv.machines.shard_map import ShardMap
 
@@ -239,6 +240,21 @@ class ClusterHealth(Outcome):
 
 
 @dataclass(frozen=True, slots=True)
+class Verification(Outcome):
+    """What Verify returns."""
+
+    replicas: Sequence[Finding]
+
+    @property
+    def problems(self) -> list[Finding]:
+        return [replica for replica in self.replicas if replica.verdict != "ok"]
+
+    @property
+    def exit_code(self) -> ExitCode:
+        return ExitCode.UNHEALTHY if self.problems else ExitCode.DONE
+
+
+@dataclass(frozen=True, slots=True)
 class ClusterReleases(Outcome):
     """What `Upgrade --dry-run` returns: the release of each daemon, and why an upgrade would be refused.
 
@@ -333,8 +349,8 @@ class Text(Outcome):
     text: str
 
 
-Seen = ClusterHealth | ClusterReleases | Transactions
-"""What the commands return that ask all daemons: Status, `Upgrade --dry-run` and Txns."""
+Seen = ClusterHealth | ClusterReleases | Transactions | Verification
+"""What the commands return that ask all daemons: Status, `Upgrade --dry-run`, Txns and Verify."""
 OfKeys = Found | Missing | Values | Existence | Lifetime | Pairs
 """What the commands return that read keys."""
 Result = Done | Nothing | OfKeys | Lines | Feed | Configuration | Moves | Seen | UserList | Text

@@ -41,7 +41,7 @@ Shared modules:
     shapes, moves, txn_commands
                    validate the shape of commands
     results        command results and their codes
-    rows           key and row formats in the storage engine
+    rows           key and row formats in the storage engine; sections divides the rows for `verify`
     formats        the table of all formats and limits
     shard_map      a configuration as an immutable value
     slots          maps a key to its shard

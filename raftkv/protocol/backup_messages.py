@@ -35,6 +35,18 @@ class BackupOp(IntEnum):
     snapshot (`storage/checkpoint.py`), which ends with the files in their order."""
     DROP = 6
     """To that replica: remove the copy. Answer: []. Whoever asks about it afterwards gets `Expired`."""
+    DIGEST = 7
+    """To that replica, if it supports cluster version 3: check all files, and hash the copy. Answer: [a `DigestState`,
+    its value]."""
+
+
+class DigestState(IntEnum):
+    READING = 0
+    """The value is the number of bytes read so far. The client asks again."""
+    DONE = 1
+    """The value is the encoded sections (`storage/inspection.py`), which may be more than an array can hold."""
+    DAMAGED = 2
+    """The value is the name of the damaged file."""
 
 
 class BackupBody(NamedTuple):

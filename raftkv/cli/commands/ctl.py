@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from raftkv.cli.command_table import Argument, Call, Command, Option, parse_count
 from raftkv.cli.commands.backups import BACKUP, RESTORE
 from raftkv.cli.commands.users import USER_COMMANDS
+from raftkv.cli.commands.verify import VERIFY
 from raftkv.cli.exit_codes import LocalFailure, UsageError
 from raftkv.cli.forms import CONFIGURATION, HEALTH, MOVES, RELEASES, TRANSACTIONS, ranges
 from raftkv.cli.printers import note
@@ -455,6 +456,7 @@ COMMANDS = (
         writes=True,
         topic="Maintenance",
     ),
+    VERIFY,
     BACKUP,
     RESTORE,
     Command(

@@ -1,4 +1,4 @@
-"""The replica's side of a cluster backup: copies the engine during the group's write barrier.
+"""The replica's side of `backup` and `verify`: copies the engine during the group's write barrier.
 
 The replica stops applying entries at the barrier until the copy is complete. It keeps appending to its log, so the
 barrier needn't wait for it. A copy is self-verifying: it contains the row that marks the barrier as active, and no
@@ -9,24 +9,28 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
+from raftkv.machines.sections import PREFIX_BYTES
 from raftkv.protocol.backup_messages import (
     DESCRIBE_WAIT_S,
     IDLE_S,
     READ_BYTES_MAX,
     BackupBody,
     BackupOp,
+    DigestState,
     decode_backup_body,
 )
 from raftkv.protocol.errors import Busy, Expired, RaftKVError, Unavailable
 from raftkv.raft.halt import Halt
 from raftkv.storage.checkpoint import Checkpoint
 from raftkv.storage.errors import StorageError
+from raftkv.storage.inspection import encode_sections
 from raftkv.storage.store import EngineCopy, Store
 
 log = logging.getLogger("raftkv.daemons.replica")
@@ -48,6 +52,14 @@ class _Copy:
         self.dropped = asyncio.Event()
         self.reading = asyncio.Lock()
         self.idle: asyncio.TimerHandle | None = None
+        self.digest: asyncio.Future[bytes | RaftKVError] | None = None
+        self.read_bytes = 0
+
+    def count_read(self, size_bytes: int) -> None:
+        """Record the progress of a check or a digest, and cancel it if the copy has been dropped."""
+        if self.dropped.is_set():
+            raise Expired("the copy was dropped")
+        self.read_bytes += size_bytes
 
 
 class Backups:
@@ -90,6 +102,8 @@ class Backups:
                 answer = await self._prepare(replica, request.number)
             elif request.op is BackupOp.DESCRIBE:
                 answer = await self._describe(request.number)
+            elif request.op is BackupOp.DIGEST:
+                answer = await self._digest(request.number)
             else:
                 answer = await self._read(client, request)
         except RaftKVError as error:
@@ -117,7 +131,7 @@ class Backups:
     async def _keep(self, replica: Replica, number: int, copy: _Copy) -> None:
         """Make the copy, and remove it when it has been dropped and nobody reads it."""
         try:
-            checkpoint = await self._store.checkpoint_of(await self._make(replica, number, copy))
+            checkpoint = await self._store.checkpoint_of(await self._make(replica, number, copy), copy.count_read)
         except (RaftKVError, StorageError, OSError) as error:
             copy.outcome.set_result(Unavailable(f"{self._name} failed to make its backup copy: {error}"))
             return
@@ -144,6 +158,36 @@ class Backups:
             return []
         checkpoint = _checkpoint_of(copy)
         return [copy.held, self._store.identity.store_id, checkpoint.total_bytes, checkpoint.parts]
+
+    async def _digest(self, number: int) -> list[int | str | bytes]:
+        copy = self._use(number)
+        if copy.digest is None:
+            copy.digest = asyncio.get_running_loop().create_future()
+            self._tasks.start(self._hash(copy, copy.digest), "digest")
+        await asyncio.wait([copy.digest], timeout=DESCRIBE_WAIT_S)
+        if self._store.integrity.damage is not None:
+            return [int(DigestState.DAMAGED), self._store.integrity.damage.file]
+        if not copy.digest.done():
+            return [int(DigestState.READING), copy.read_bytes]
+        if isinstance(outcome := copy.digest.result(), RaftKVError):
+            raise outcome
+        return [int(DigestState.DONE), outcome]
+
+    async def _hash(self, copy: _Copy, digest: asyncio.Future[bytes | RaftKVError]) -> None:
+        store = self._store
+        try:
+            async with copy.reading:
+                await asyncio.wait([copy.outcome])
+                directory = _checkpoint_of(copy).directory
+                if damage := await store.check_beside_engine(math.inf):
+                    store.integrity.record(store.integrity.damage or damage)
+                sections = await store.engine.inspector.digest(directory, PREFIX_BYTES, copy.count_read)
+        except RaftKVError as error:
+            digest.set_result(error)
+        except (StorageError, OSError) as error:
+            digest.set_result(Unavailable(f"{self._name}: {error}"))
+        else:
+            digest.set_result(encode_sections(sections))
 
     async def _read(self, client: ClientConnection, request: BackupBody) -> list[Any]:
         copy = self._use(request.number)
