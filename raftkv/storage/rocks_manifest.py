@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -22,7 +22,8 @@ _HEADER = struct.Struct("<IHB")
 _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
 
 _COMPARATOR, _DELETED_FILE, _NEW_FILE = 1, 6, 103
-_NUMBER_TAGS = frozenset({2, 3, 4, 9, 10, 200, 203, 300})
+_LOG_NUMBER, _NEXT_FILE, _LAST_SEQUENCE = 2, 3, 4
+_NUMBER_TAGS = frozenset({_LOG_NUMBER, _NEXT_FILE, _LAST_SEQUENCE, 9, 10, 200, 203, 300})
 """The tags of the fields that consist of one number: counters, the column family and the size of an atomic group."""
 _IGNORABLE = 1 << 13
 """A tag with this bit is followed by the length of its field."""
@@ -41,6 +42,8 @@ class LiveTable(NamedTuple):
     last_key: bytes
     first_sequence: int
     last_sequence: int
+    edit: bytes
+    """The encoded edit that adds the table."""
 
 
 class Fields:
@@ -99,17 +102,37 @@ def read_manifest(path: Path) -> list[LiveTable]:
     return [tables[number] for number in sorted(tables)]
 
 
+def encode_manifest(tables: Sequence[LiveTable]) -> bytes:
+    """Return a MANIFEST, to be numbered 1, for an engine that consists of `tables`."""
+    next_file = 1 + max((int(table.name.removesuffix(TABLE_SUFFIX)) for table in tables), default=1)
+    sequence = max((table.last_sequence for table in tables), default=0)
+    counters = map(_varint, (_LOG_NUMBER, 0, _NEXT_FILE, next_file, _LAST_SEQUENCE, sequence))
+    record = b"".join([*counters, *(table.edit for table in tables)])
+    starts = range(0, len(record), _BLOCK_BYTES - _HEADER.size)
+    kinds = [_FULL] if len(starts) == 1 else [_FIRST, *[_MIDDLE] * (len(starts) - 2), _LAST]
+    fragments = []
+    for start, kind in zip(starts, kinds, strict=True):
+        data = record[start : start + starts.step]
+        fragments += [_HEADER.pack(_masked(_running_crc32c(bytes([kind]) + data)[-1]), len(data), kind), data]
+    return b"".join(fragments)
+
+
+def _varint(number: int) -> bytes:
+    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)
+
+
 def _apply_edit(fields: Fields, tables: dict[int, LiveTable]) -> None:
     """An edit that moves a table to another level deletes it first."""
     while fields.position < len(fields.data):
-        tag = fields.number()
+        start, tag = fields.position, fields.number()
         if tag == _NEW_FILE:
             level, number, size_bytes = fields.number(), fields.number(), fields.number()
             first, last = fields.string()[:-KEY_TRAILER_BYTES], fields.string()[:-KEY_TRAILER_BYTES]
-            name = f"{number:06}{TABLE_SUFFIX}"
-            tables[number] = LiveTable(name, size_bytes, level, first, last, fields.number(), fields.number())
+            sequences = fields.number(), fields.number()
             while fields.number() != _END_OF_FILE_FIELDS:
                 fields.string()
+            edit = fields.data[start : fields.position]
+            tables[number] = LiveTable(f"{number:06}{TABLE_SUFFIX}", size_bytes, level, first, last, *sequences, edit)
         elif tag == _DELETED_FILE:
             fields.number()
             del tables[fields.number()]
@@ -144,10 +167,10 @@ def _fragments(path: Path) -> Iterator[tuple[int, int, bytes]]:
                 checksum, size, kind = _HEADER.unpack_from(block, position)
                 if len(block) < start + size <= _BLOCK_BYTES:
                     # A damaged length also points beyond the end of the file, but then the data is all there.
-                    if _unmasked(checksum) in _running_crc32c(block[start - 1 :]):
+                    if checksum in map(_masked, _running_crc32c(block[start - 1 :])):
                         raise Corruption(str(path), offset, "a record has a wrong length")
                     return
-                if _running_crc32c(block[start - 1 : start + size])[-1] != _unmasked(checksum):
+                if _masked(_running_crc32c(block[start - 1 : start + size])[-1]) != checksum:
                     if not any(block[position:]) and not any(map(any, blocks)):
                         return  # after a crash, a file system may have extended the file without its data
                     raise Corruption(str(path), offset, "checksum mismatch")
@@ -159,10 +182,10 @@ def _fragments(path: Path) -> Iterator[tuple[int, int, bytes]]:
                 return  # a running engine may have appended more, which would not be aligned
 
 
-def _unmasked(checksum: int) -> int:
-    """Return the CRC register for a stored checksum, which is inverted, rotated and offset (util/crc32c.h)."""
-    rotated = (checksum - 0xA282EAD8) & 0xFFFFFFFF
-    return ~(rotated >> 17 | rotated << 15) & 0xFFFFFFFF
+def _masked(register: int) -> int:
+    """Return the stored form of a CRC register: inverted, rotated and offset."""
+    crc = register ^ 0xFFFFFFFF
+    return ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF
 
 
 def _running_crc32c(data: bytes) -> list[int]:
