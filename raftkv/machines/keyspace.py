@@ -420,6 +420,11 @@ class Keyspace:
         shard.revision = max(shard.revision, revision)
 
 
+def locate(shard: Shard, key: bytes = b"") -> bytes:
+    """Return a key's position in the engine, so that salvage can tell which keys an unreadable range covers."""
+    return shard.value_prefix + key
+
+
 def has_keys(view: Overlay, shard: Shard) -> bool:
     """Whether the shard has any value row, even an expired one."""
     return next(view.scan(shard.value_prefix, prefix_end(shard.value_prefix)), None) is not None

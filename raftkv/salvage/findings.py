@@ -16,7 +16,8 @@ from raftkv.machines.kv import KvMachine
 from raftkv.salvage.copies import Workspace
 from raftkv.salvage.holders import Condition, Holding, holders_of
 from raftkv.salvage.sources import Source
-from raftkv.salvage.survivors import ROWS_AT_ONCE, Selection, Show, Survivor
+from raftkv.salvage.survivors import Selection, Show, Survivor
+from raftkv.salvage.tables import ROWS_AT_ONCE
 from raftkv.salvage.transactions import Audit, Transaction, Verdict
 from raftkv.storage.checkpoint import describe
 from raftkv.storage.disk import FILL_BYTES, join
@@ -42,6 +43,7 @@ class Findings:
         self.keys = [0] * len(holdings)
         self.transactions: list[Transaction] = []
         self.unlisted = 0
+        self.allows_older = workspace.allows_older
         self._losses = selection.losses
         self._disk = workspace.disk
         self._paths: dict[str, str] = {}
@@ -60,17 +62,21 @@ class Findings:
             made_ms=latest.candidate.source.modified_ms,
             places=places,
             groups=tuple(_files_of(survivor) for survivor in self._included),
-            salvage=Salvaged(*map(self.shards, (Condition.STALE, Condition.MISSING, Condition.OMITTED))),
+            salvage=Salvaged(
+                self.shards(Condition.STALE, Condition.DAMAGED),
+                self.shards(Condition.MISSING),
+                self.shards(Condition.OMITTED),
+            ),
         )
         self.contents = Contents(self.manifest, [survivor.engine for survivor in self._included])
 
-    def shards(self, condition: Condition) -> tuple[int, ...]:
-        return tuple(number for number, holding in enumerate(self.holdings) if holding.condition is condition)
+    def shards(self, *conditions: Condition) -> tuple[int, ...]:
+        return tuple(number for number, holding in enumerate(self.holdings) if holding.condition in conditions)
 
     @property
     def is_complete(self) -> bool:
         """Whether the selected shards certainly have every acknowledged write, and no partial transaction."""
-        is_behind = self.shards(Condition.STALE) or self.shards(Condition.MISSING)
+        is_behind = self.shards(Condition.STALE, Condition.DAMAGED, Condition.MISSING)
         return not (is_behind or self.unlisted or any(each.verdict in _DOUBTFUL for each in self.transactions))
 
     @property
@@ -83,7 +89,9 @@ class Findings:
         show("checking transactions")
         gids = [each.gid for each in self.survivors if each.role == "coordinator" and each.has_majority]
         coordinators = {gid: self._losses.coordinators.get(gid, 0) for gid in gids}
-        audit = Audit(self.contents, coordinators, [survivor.votes for survivor in self.survivors])
+        copies = {each.gid: each.candidate.copy for each in self.survivors if each.role == "shardkv"}
+        holes = {number: copies[self.holdings[number].gid].holes for number in self.shards(Condition.DAMAGED)}
+        audit = Audit(self.contents, coordinators, [survivor.votes for survivor in self.survivors], holes)
         doubtful = 0
         for count, transaction in enumerate(audit.transactions(), 1):
             if transaction is not None:

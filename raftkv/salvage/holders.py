@@ -18,6 +18,7 @@ from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.shards import Shard
 from raftkv.salvage.survivors import Survivor
+from raftkv.salvage.uncertainty import ShardDamage, damage_of
 
 
 class Condition(StrEnum):
@@ -27,6 +28,8 @@ class Condition(StrEnum):
     """It has every acknowledged write. A shard that was never served is complete, and has no holder."""
     STALE = "stale"
     """It may lack the latest writes."""
+    DAMAGED = "damaged"
+    """Some of its rows are lost, and it may lack the latest writes."""
     MISSING = "missing"
     OMITTED = "omitted"
     """The operator has selected other shards."""
@@ -38,6 +41,7 @@ class Holding(NamedTuple):
     condition: Condition
     gid: int = NO_GROUP
     reason: str = ""
+    damage: ShardDamage | None = None
 
 
 class _Held(NamedTuple):
@@ -89,6 +93,15 @@ def _holding(copies: list[_Held], history: _History) -> Holding | None:
     if not whole:
         return None
     survivor, machine, shard = best = max(whole, key=lambda held: held.shard.incarnation)
+    if damage := damage_of(shard, survivor.candidate.copy.holes):
+        # Without its metadata, this copy may be a partial import, which its source still has in full.
+        other = _holding([held for held in whole if held is not best], history) if damage.metadata else None
+        reason = f"the newer copy in group {survivor.gid} is damaged"
+        if other and not other.damage:
+            return Holding(Condition.STALE, other.gid, reason)
+        return Holding(Condition.DAMAGED, survivor.gid, "some rows can't be read", damage)
+    if survivor.candidate.copy.is_unordered:
+        return Holding(Condition.STALE, survivor.gid, "without a MANIFEST, any value may be an older one")
     if shard.state == ShardState.EXPORTING:
         export = machine.exports.lists[shard.number]
         is_waiting = any(

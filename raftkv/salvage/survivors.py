@@ -10,10 +10,11 @@ before the loss must never be selected, however high their terms are.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, TypeVar
 
 from raftkv.backup.errors import BackupError
 from raftkv.machines.commands import CONFIG_LOST
@@ -25,17 +26,21 @@ from raftkv.machines.rows import CONFIG_NUM_KEY, MAP_TIME_KEY, RECORD_PREFIX, co
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.losses import NOTHING_LOST, Losses
 from raftkv.raft.entry import Entry, EntryKind
-from raftkv.salvage.copies import DAMAGE, Copy, Unusable, Workspace, read_identity
+from raftkv.raft.halt import Halt
+from raftkv.salvage import metadata
+from raftkv.salvage.copies import DAMAGE, Copy, Unusable, Workspace, position_of, read_identity
 from raftkv.salvage.sources import Source
+from raftkv.salvage.tables import STALL_S_MAX, read_through
 from raftkv.salvage.transactions import logged_votes
+from raftkv.salvage.uncertainty import UncertainMachine
 from raftkv.storage.disk import join
-from raftkv.storage.engine import StorageEngine
-from raftkv.storage.identity import Identity
-from raftkv.storage.store import read_applied, read_level, read_membership
+from raftkv.storage.engine import Overlay, StorageEngine, write_through_stalls
+from raftkv.storage.identity import STORE_ID_BYTES, Identity, check_identity
+from raftkv.storage.store import Store, read_applied, read_level, read_membership
 
 ROLES = ("controller", "shardkv", "coordinator")
-ROWS_AT_ONCE = 4_096
 
+_T = TypeVar("_T")
 Show = Callable[[str], None]
 """A function that is told which step has begun."""
 AnyMachine = KvMachine | CoordinatorMachine | ShardMapMachine
@@ -62,7 +67,7 @@ class Survivor:
     """The state of a group after the replay of one directory's log.
 
     - `voters` is the size of the group, and `voters_read` counts those whose directories are here and undamaged.
-    - `unreadable` has the shards whose rows are damaged.
+    - `unreadable` has the shards whose rows fail even after a repair.
     - `votes` is the result of `logged_votes`.
     """
 
@@ -86,6 +91,12 @@ class Survivor:
         self.machine.set_level(self.level)
 
     @property
+    def is_whole(self) -> bool:
+        """Whether this is exactly the state that the log leads to."""
+        copy = self.candidate.copy
+        return self.is_replayed and not (self.unreadable or copy.holes or copy.is_unordered)
+
+    @property
     def has_majority(self) -> bool:
         """Whether this state certainly has all that the group has committed."""
         return 2 * self.voters_read > self.voters
@@ -107,16 +118,19 @@ class Selection:
         self._show = show
         self._lost: dict[int, int] = {}
         """The last configuration that declared each group lost, by gid."""
+        self._copies: list[tuple[Identity, Copy]] = []
 
     async def select(self, sources: Sequence[Source]) -> None:
         """Raise BackupError, StorageError and OSError."""
         groups: dict[tuple[int, int], list[Candidate]] = {}
-        for number, (source, identity) in enumerate(self._identify(sources)):
+        identified = self._identify(sources)
+        nameless = [source for source in sources if source.path in self.problems]
+        for source, identity in identified:
             self._show(f"reading {source.path}")
             await asyncio.sleep(0)
-            copy = Copy(self._workspace, join(self._workspace.root, str(number)), source, identity)
+            copy = self._copy(source, identity)
             try:
-                candidate = self._inspect(source, identity, copy)
+                candidate = await _repairing(copy, partial(self._inspect, source, identity, copy))
                 groups.setdefault((ROLES.index(identity.role), identity.gid), []).append(candidate)
             except Unusable as reason:
                 self.problems[source.path] = f"skipped: {reason}"
@@ -127,6 +141,34 @@ class Selection:
                 self.survivors.append(survivor)
                 if isinstance(survivor.machine, ShardMapMachine):
                     self.losses = survivor.machine.losses(0)
+        for source in nameless:
+            with suppress(Unusable):  # it is reported as skipped already
+                await self._adopt(source)
+
+    def _copy(self, source: Source, identity: Identity) -> Copy:
+        copy = Copy(self._workspace, join(self._workspace.root, str(len(self._copies))), source, identity)
+        self._copies.append((identity, copy))
+        return copy
+
+    async def _adopt(self, source: Source) -> None:
+        """Use a directory without an identity, if its rows are those of a shard group that has no other survivor."""
+        identity = Identity("shardkv", 0, 0, (), self.cluster_id, bytes(STORE_ID_BYTES))
+        async with self._copy(source, identity).opened() as store:
+            check_identity(source.path, replace(identity, level=store.level), identity)
+            gid = metadata.gid_of(store.engine)
+            if not gid or not all(
+                (each.role, each.gid) != ("shardkv", gid) and metadata.have_same_configs(store.engine, each.engine)
+                for each in self.survivors
+            ):
+                return
+            identity = replace(identity, gid=gid, level=store.level)
+        reason = self.problems[source.path].removeprefix("skipped: ")
+        candidate = await self._inspect(source, identity, self._copy(source, identity))
+        if survivor := await self._best([candidate]):
+            _count_voters(survivor, [])
+            self.survivors.append(survivor)
+            inferred = f"its rows are those of group {gid}, but its cluster and replica ID are unknown"
+            self.problems[source.path] = f"damaged: {'; '.join([reason, inferred, *candidate.copy.damage])}"
 
     def _identify(self, sources: Sequence[Source]) -> list[tuple[Source, Identity]]:
         found = []
@@ -145,9 +187,9 @@ class Selection:
         self.cluster_id = next(iter(clusters), b"")
         return found
 
-    def _inspect(self, source: Source, identity: Identity, copy: Copy) -> Candidate:
-        with copy.opened() as store:
-            position = store.entries[-1].term if store.entries else store.start_term, store.wal.last_index
+    async def _inspect(self, source: Source, identity: Identity, copy: Copy) -> Candidate:
+        async with copy.opened() as store:
+            position = position_of(store)
             if not position[1]:
                 raise Unusable("; ".join(copy.damage) or "it has no data")
             committed = _number(store.engine, MAP_TIME_KEY), _number(store.engine, CONFIG_NUM_KEY)
@@ -160,37 +202,89 @@ class Selection:
         return Candidate(source, identity, copy, position, *committed)
 
     async def _best(self, candidates: list[Candidate]) -> Survivor | None:
-        """Return the first candidate's state that is readable in full, or else the first that is readable in part."""
-        fallback = None
+        """Replay candidates until one has an intact engine, and return the best state."""
+        found = []
         for candidate in candidates:
             path, copy = candidate.source.path, candidate.copy
             try:
-                survivor = await self._replay(candidate)
-                self._check_not_lost(survivor, candidates)
-                await self._read_all(survivor)
+                survivor = await _repairing(copy, partial(self._examine, candidate, candidates))
             except Unusable as reason:
                 self.problems[path] = f"skipped: {reason}"
                 continue
             if copy.damage:
                 self.problems[path] = f"damaged: {'; '.join(copy.damage)}"
-            if survivor.is_replayed and not survivor.unreadable:
-                _count_voters(survivor, candidates)
-                return survivor
-            _count_voters(survivor, [])
-            fallback = fallback or survivor
-        return fallback
+            found.append(survivor)
+            _count_voters(survivor, candidates if survivor.is_whole else [])
+            if survivor.is_whole and (survivor.has_majority or not copy.is_suspect):
+                break
+        best = max(found, key=self._merit, default=None)
+        for other in found:
+            if best and other is not best:
+                other.engine.close()
+                if other.is_whole and not best.is_whole:
+                    path = other.candidate.source.path
+                    self.problems[path] = f"skipped: it ends at entry {other.applied.index}; --allow-older prefers it"
+        return best
+
+    def _merit(self, survivor: Survivor) -> tuple[int, ...]:
+        """A newer state with holes beats an older one, whose values may have been overwritten."""
+        return (
+            survivor.has_majority,
+            survivor.is_replayed and not survivor.unreadable,
+            survivor.is_whole and self._workspace.allows_older,
+            survivor.applied.term,
+            survivor.applied.index,
+            survivor.is_whole,
+            not survivor.candidate.copy.holes.within(*metadata.METADATA),
+            not survivor.candidate.copy.damage,
+        )
+
+    async def _examine(self, candidate: Candidate, candidates: list[Candidate]) -> Survivor:
+        survivor = await self._replay(candidate)
+        self._check_not_lost(survivor, candidates)
+        await self._read_all(survivor)
+        if candidate.copy.needs_repair:
+            survivor.engine.close()
+        return survivor
 
     async def _replay(self, candidate: Candidate) -> Survivor:
         self._show(f"replaying {candidate.source.path}")
         copy, identity = candidate.copy, candidate.identity
-        with copy.opened() as store:
-            is_replayed = await copy.replay(store, machine_of(identity))
+        async with copy.opened() as store:
+            members = store.engine_membership
+            for each, other in self._copies:  # a member with a damaged engine may have the better log
+                if other.damage and other is not copy and members and members.replica_of(each.store_id) is not None:
+                    other.extend(store)
+            if copy.holes:
+                is_replayed = await self._replay_over_holes(candidate, store)
+            else:
+                is_replayed = await copy.replay(store, machine_of(identity))
             votes = logged_votes(_commands(store.entries)) if identity.role == "shardkv" else []
         try:
             engine = self._cleanup.enter_context(closing(self._workspace.read_engine(copy.engine_directory)))
             return Survivor(candidate, engine, machine_of(identity), votes, is_replayed)
         except DAMAGE as error:
             raise Unusable(copy.explain(error)) from None
+
+    async def _replay_over_holes(self, candidate: Candidate, store: Store) -> bool:
+        copy, identity, engine = candidate.copy, candidate.identity, store.engine
+        if identity.role != "shardkv":
+            raise Unusable("; ".join(copy.damage))
+        if copy.holes.within(*metadata.METADATA):
+            view, others = Overlay(engine), [each.engine for each in self.survivors]
+            store.level, store.halt = identity.level, Halt()
+            if not metadata.reconstruct(view, copy.holes, others, store.level.encode(), store.applied.stamp_ms):
+                raise Unusable("; ".join([*copy.damage, "its shard map is lost, so add a controller's directory"]))
+            engine.write(view.changes, view.range_deletes)
+            if copy.holes.within(*metadata.USERS):
+                copy.damage.append("its copy of the user table is left out")
+        machine = UncertainMachine(identity.gid, engine, copy.holes, self._workspace.allows_older)
+        applied = store.applied.index
+        machine.lose_votes(_commands([entry for entry in copy.last_entries() if entry.index <= applied]))
+        is_replayed = await copy.replay(store, machine)
+        await write_through_stalls(engine, (await machine.settle()).changes, timeout_s=STALL_S_MAX)
+        await store.flush()
+        return is_replayed
 
     def _check_not_lost(self, survivor: Survivor, candidates: list[Candidate]) -> None:
         gid = survivor.gid
@@ -201,7 +295,8 @@ class Selection:
         elif survivor.role == "coordinator" and survivor.map_time_ms < self.losses.coordinators.get(gid, 0):
             raise Unusable(f"coordinator group {gid} was declared lost")
         # Within one bootstrap, the more up-to-date log has all entries that the other has committed.
-        for other in candidates[candidates.index(survivor.candidate) + 1 :] if survivor.is_replayed else ():
+        is_exact = survivor.is_replayed and not survivor.candidate.copy.holes.within(*metadata.METADATA)
+        for other in candidates[candidates.index(survivor.candidate) + 1 :] if is_exact else ():
             if other.committed_ms > survivor.map_time_ms or other.committed_config > survivor.config_num:
                 raise Unusable(f"it is from before its group was bootstrapped again, in {other.source.path}")
 
@@ -221,14 +316,22 @@ class Selection:
         prefixes: dict[int | None, bytes] = {shard.number: shard.prefix for shard in shards}
         for number, prefix in (prefixes or {None: RECORD_PREFIX}).items():
             try:
-                for count, _ in enumerate(survivor.engine.scan(prefix, prefix_end(prefix)), 1):
-                    if count % ROWS_AT_ONCE == 0:
-                        await asyncio.sleep(0)
+                await read_through(survivor.engine, prefix, prefix_end(prefix))
             except DAMAGE as error:
                 if number is None:
                     raise Unusable(copy.explain(error)) from None
                 copy.damage.append(f"shard {number} can't be read ({copy.explain(error)})")
                 survivor.unreadable.add(number)
+
+
+async def _repairing(copy: Copy, step: Callable[[], Awaitable[_T]]) -> _T:
+    """Run a step that opens `copy`. Repeat it if the engine fails for the first time, since it is repaired then."""
+    try:
+        result = await step()
+    except Unusable:
+        if not copy.needs_repair:
+            raise
+    return await step() if copy.needs_repair else result
 
 
 def _rank(candidate: Candidate) -> tuple[tuple[int, int], bool]:

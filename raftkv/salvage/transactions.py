@@ -14,7 +14,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
-from itertools import groupby
+from itertools import groupby, islice
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -29,7 +29,10 @@ from raftkv.machines.shards import Shard
 from raftkv.machines.txn_commands import TXN_COMMIT, TXN_PREPARE, TXN_VOTE, make_txid, refuse_txn_shape, txid_ms
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import ID_BYTES
+from raftkv.salvage.holes import Holes
 from raftkv.storage.engine import StorageEngine
+
+PAGE_ROWS = 256
 
 
 class Verdict(StrEnum):
@@ -82,15 +85,18 @@ class Audit:
     """Examines the transactions in `contents`.
 
     `coordinators` has the coordinator groups with a majority, each with the cluster time since which it has every
-    decision. `votes` has the `logged_votes` of each survivor.
+    decision. `votes` has the `logged_votes` of each survivor, and `holes` the holes of each damaged shard.
     """
 
-    def __init__(self, contents: Contents, coordinators: Mapping[int, int], votes: list[list[bytes]]) -> None:
+    def __init__(
+        self, contents: Contents, coordinators: Mapping[int, int], votes: list[list[bytes]], holes: Mapping[int, Holes]
+    ) -> None:
         manifest = contents.manifest
         assert manifest.salvage is not None
         self._contents = contents
         self._coordinators = coordinators
         self._votes = votes
+        self._holes = holes
         self._omitted = set(manifest.salvage.omitted)
         self._behind = {*manifest.salvage.stale, *manifest.salvage.missing}
         floors = [shard.stamp_floor_ms for shard, _ in contents.shards.values()]
@@ -122,6 +128,10 @@ class Audit:
         present |= {number for number, committed in outcomes.items() if committed}
         record = None if prepared is None else self._record(txid, prepared)
         named.update(record.shards if record and record.digest else ())
+        if prepared is None:  # an unreadable outcome doesn't show that a shard lacks the transaction
+            shards = self._contents.shards
+            hidden = {number for number, holes in self._holes.items() if outcome_key(shards[number][0], txid) in holes}
+            present |= hidden & named if named else hidden
         absent = named - present - self._omitted
         is_recent = txid >= self._oldest
         if prepared is None or self._contents.decision(txid, prepared):
@@ -163,10 +173,14 @@ class Audit:
         return None if known is None else known[0].record(known[1], txid)
 
     def _commits(self, shard: Shard, engine: StorageEngine) -> Iterator[_Trace]:
-        for key, row in engine.scan(outcome_key(shard, self._oldest), prefix_end(outcome_key(shard, b""))):
-            outcome = unpack_outcome(row)
-            if outcome.committed:
-                yield _Trace(key[-ID_BYTES:], shard.number, outcome.by_votes)
+        """Read in pages: all shards are merged, and an open scan keeps tables open."""
+        start, end = outcome_key(shard, self._oldest), prefix_end(outcome_key(shard, b""))
+        while page := list(islice(engine.scan(start, end), PAGE_ROWS)):
+            for key, row in page:
+                outcome = unpack_outcome(row)
+                if outcome.committed:
+                    yield _Trace(key[-ID_BYTES:], shard.number, outcome.by_votes)
+            start = page[-1][0] + b"\0"
 
     def _records(self, machine: CoordinatorMachine, engine: StorageEngine) -> Iterator[_Trace]:
         for key, _ in engine.scan(RECORD_PREFIX + self._oldest, prefix_end(RECORD_PREFIX)):

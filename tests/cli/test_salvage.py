@@ -131,7 +131,8 @@ def test_what_holds_no_data_is_refused(data: Path) -> None:
     refused(data, "is not a data directory", data / "shardkv-1-0/engine")
     refused(data, "no usable directory holds shards: specify", data / "controller-0-0")
     shutil.rmtree(data / "shardkv-1-0/wal")
-    (data / "shardkv-1-0/identity").unlink()
+    for path in (data / "shardkv-1-0/identity", *data.glob("shardkv-1-0/engine/*/*.sst")):
+        path.unlink()
     refused(data, "shardkv-1-0 is skipped: its identity file is missing", data / "shardkv-1-0")
 
 

@@ -100,11 +100,21 @@ def unchanged(folder: Path) -> Iterator[None]:
         assert state() == before
 
 
-def salvage(*sources: Path, to: Path | None = None, shards: set[int] | None = None, allow_missing: bool = False) -> Any:
+def salvage(
+    *sources: Path,
+    to: Path | None = None,
+    shards: set[int] | None = None,
+    allow_missing: bool = False,
+    allow_older: bool = False,
+) -> Any:
     """Return the JSON report. Raise LocalFailure."""
     selected = None if shards is None else frozenset(shards)
     with redirect_stdout(io.TextIOWrapper(io.BytesIO(), "utf-8")) as output:
-        run(Request(tuple(map(str, sources)), to and str(to), allow_missing, selected, as_json=True))
+        run(
+            Request(
+                tuple(map(str, sources)), to and str(to), allow_missing, selected, as_json=True, allow_older=allow_older
+            )
+        )
     output.seek(0)
     return json.load(output)
 

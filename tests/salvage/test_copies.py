@@ -171,17 +171,18 @@ def test_a_log_from_entry_1_replaces_a_damaged_engine(data: Path, whole: dict, p
     assert pairs == whole and "its engine can't be opened" in report["problems"][0]["problem"]
 
 
-def test_a_damaged_block_costs_only_its_shard(data: Path, whole: dict) -> None:
+def test_a_damaged_block_costs_only_its_keys(data: Path, whole: dict) -> None:
     with store_of(data / "shardkv-1-0") as store:
         asyncio.run(apply_all(store))
+    compact(data / "shardkv-1-0")
     key = max(whole)
     [table] = [path for path in data.glob("shardkv-1-0/engine/*/*.sst") if whole[key][:64] in path.read_bytes()]
     content = table.read_bytes()
     values = sorted(offset for value in whole.values() if (offset := content.find(value[:64])) >= 0)
     flip(table, values[len(values) // 4])
     report, pairs = salvaged(data, "0")
-    assert "can't be read" in report["problems"][0]["problem"] and 0 < len(pairs) < len(whole)
-    assert [shard["reason"] for shard in report["shards"]].count("damaged in group 1") == 1
+    assert "can't be read" in report["problems"][0]["problem"] and len(whole) - 3 <= len(pairs) < len(whole)
+    assert [shard["condition"] for shard in report["shards"]].count("damaged") == 1
 
 
 @pytest.mark.parametrize("garbage", [b"", b"\x01\xff\x07"])

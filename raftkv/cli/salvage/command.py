@@ -25,7 +25,8 @@ def _shards(context: click.Context, parameter: click.Parameter, text: str | None
     help="A new directory for the backup, or - for standard output.",
 )
 @click.option("--dry-run", is_flag=True, help="Print the report, and write nothing.")
-@click.option("--allow-missing", is_flag=True, help="Write the backup even if some shards have no copy.")
+@click.option("--allow-missing", is_flag=True, help="Write the backup even if some shards have no copy, or lack keys.")
+@click.option("--allow-older", is_flag=True, help="Keep values that unreadable data may have overwritten or deleted.")
 @click.option("--shards", metavar="3,5-7", callback=_shards, help="Only these shards, for `restore --shards`.")
 @option(
     "-o",
@@ -39,6 +40,7 @@ def salvage(
     target: str | None,
     dry_run: bool,
     allow_missing: bool,
+    allow_older: bool,
     shards: frozenset[int] | None,
     output: str,
 ) -> None:
@@ -62,4 +64,4 @@ def salvage(
         raise click.UsageError("URLs are not supported; specify a directory, or use - and a pipe")
     from raftkv.cli.salvage.running import Request, run
 
-    run(Request(directories, None if dry_run else target, allow_missing, shards, output == "json"))
+    run(Request(directories, None if dry_run else target, allow_missing, shards, output == "json", allow_older))

@@ -14,8 +14,10 @@ from raftkv.salvage.findings import Findings
 from raftkv.salvage.holders import Condition, Holding
 from raftkv.salvage.survivors import Survivor
 from raftkv.salvage.transactions import Transaction, Verdict
+from raftkv.salvage.uncertainty import ShardDamage
 
 TRANSACTIONS_SHOWN = 20
+RANGES_SHOWN = 20
 KEYS_SHOWN = 4
 _MEANINGS = {
     Verdict.PARTIAL: "committed, but absent from some of its shards",
@@ -37,6 +39,19 @@ def fields_of(findings: Findings) -> dict[str, Any]:
             for number, (each, keys) in enumerate(zip(findings.holdings, findings.keys, strict=True))
         ],
         "missing": findings.shards(Condition.MISSING),
+        "damaged": [
+            {
+                "shard": number,
+                "ranges": [
+                    {"from": json_bytes(start), "before": None if end is None else json_bytes(end)}
+                    for start, end in damage.ranges
+                ],
+                "older_values": findings.allows_older,
+                "in_flight": damage.in_flight,
+                "metadata": damage.metadata,
+            }
+            for number, damage in _damages(findings).items()
+        ],
         "transactions": [
             {
                 "txid": each.txid.hex(),
@@ -77,6 +92,7 @@ def lines_of(findings: Findings) -> list[str]:
     sections: list[Sequence[str]] = [
         [f"Cluster {findings.manifest.cluster_id}", *survivors, *problems],
         table(("SHARDS", "FROM", "KEYS", "CONDITION"), _shard_rows(findings)),
+        list(_damage_lines(findings)),
         _transaction_lines(findings),
         list(_conclusion(findings)),
     ]
@@ -100,11 +116,42 @@ def _survivor_row(survivor: Survivor) -> list[str]:
 def _shard_rows(findings: Findings) -> Iterator[list[str]]:
     alike: dict[Holding, list[int]] = {}
     for number, holding in enumerate(findings.holdings):
-        alike.setdefault(holding, []).append(number)
-    for (condition, gid, reason), numbers in alike.items():
+        alike.setdefault(holding._replace(damage=None), []).append(number)
+    for (condition, gid, reason, _), numbers in alike.items():
         keys = str(sum(findings.keys[number] for number in numbers)) if gid else "-"
         word = "may be stale" if condition is Condition.STALE else condition
         yield [ranges(numbers), f"group {gid}" if gid else "-", keys, f"{word}: {reason}" if reason else word]
+
+
+def _damages(findings: Findings) -> dict[int, ShardDamage]:
+    return {number: holding.damage for number, holding in enumerate(findings.holdings) if holding.damage}
+
+
+def _damage_lines(findings: Findings) -> Iterator[str]:
+    damages = _damages(findings)
+    if rows := [[str(number), _range_text(*each)] for number, damage in damages.items() for each in damage.ranges]:
+        yield from table(("SHARD", "UNREADABLE KEYS"), rows[:RANGES_SHOWN])
+        if len(rows) > RANGES_SHOWN:
+            yield f"… and {len(rows) - RANGES_SHOWN} more, which -o json lists"
+        if findings.allows_older:
+            yield "These keys may be missing, have older values, or be back after their deletion."
+        else:
+            yield "These keys are left out unless their last value is known. --allow-older keeps their older values."
+    if numbers := [number for number, damage in damages.items() if damage.in_flight]:
+        yield f"In {shards_text(numbers)}, unlisted keys may lack transactions or blocking pops that were in flight."
+    if numbers := [number for number, damage in damages.items() if damage.metadata]:
+        yield (
+            f"The metadata of {shards_text(numbers)} is assumed: expiry times may be wrong, and a shard that was "
+            "being migrated or restored may be incomplete or outdated."
+        )
+
+
+def _range_text(start: bytes, end: bytes | None) -> str:
+    if end == start + b"\0":
+        return as_typed(start)
+    low = f"after {as_typed(start[:-1])}" if start.endswith(b"\0") else f"from {as_typed(start)}" if start else ""
+    high = "" if end is None else f"up to {as_typed(end[:-1])}" if end.endswith(b"\0") else f"before {as_typed(end)}"
+    return ", ".join(filter(None, (low, high))) or "(all)"
 
 
 def _transaction_lines(findings: Findings) -> list[str]:
@@ -139,7 +186,7 @@ def _conclusion(findings: Findings) -> Iterator[str]:
         yield f"No acknowledged write is missing{' in these shards' if findings.shards(Condition.OMITTED) else ''}."
     if missing := findings.shards(Condition.MISSING):
         yield f"All keys of {shards_text(missing)} are missing."
-    if stale := findings.shards(Condition.STALE):
+    if stale := findings.shards(Condition.STALE, Condition.DAMAGED):
         yield f"In {shards_text(stale)}, the latest writes may be missing, and deleted keys may be back."
         yield "A transaction among those writes may be partial, even if it is not listed."
     if any(each.verdict is Verdict.IN_DOUBT for each in findings.transactions):

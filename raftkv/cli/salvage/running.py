@@ -24,6 +24,7 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.forms import printable, ranges, shards_text
 from raftkv.cli.results import count
 from raftkv.cli.salvage import report
+from raftkv.protocol.descriptors import raise_limit
 from raftkv.salvage import sources, writing
 from raftkv.salvage.copies import Workspace
 from raftkv.salvage.findings import Findings, examine
@@ -45,6 +46,7 @@ class Request(NamedTuple):
     allow_missing: bool
     shards: frozenset[int] | None
     as_json: bool
+    allow_older: bool = False
 
 
 def run(request: Request) -> None:
@@ -52,6 +54,7 @@ def run(request: Request) -> None:
     if request.target == STREAM and (sys.stdout is None or sys.stdout.isatty()):
         raise UsageError("salvage: - (standard output) must be a pipe or a file, not a terminal")
     logging.getLogger("raftkv").addHandler(logging.NullHandler())  # the daemons' code logs
+    raise_limit()
     try:
         interrupts.run(_salvage(request))
     except KeyboardInterrupt:
@@ -91,7 +94,9 @@ async def _salvage(request: Request) -> None:
         found = cleanup.enter_context(sources.locked(disk, directories))
         engine = partial(RocksEngine, cache_bytes=FILL_BYTES)
         root = str(cleanup.enter_context(scratch_directory()))
-        workspace = Workspace(disk, root, partial(engine, compacts=False), partial(engine, read_only=True))
+        workspace = Workspace(
+            disk, root, partial(engine, compacts=False), partial(engine, read_only=True), request.allow_older
+        )
         with progress("Salvage", None, counted=False) as show:
             examining = examine(found, workspace, request.shards, lambda step: show(0, printable(os.fsencode(step))))
             findings = await cleanup.enter_async_context(examining)
@@ -143,6 +148,11 @@ def _check_missing(request: Request, findings: Findings) -> None:
             f"no copy of {shards_text(missing)}: add more data directories, accept the loss with "
             f"--allow-missing, or use --shards {ranges(held)} if the rest of the cluster still runs"
         )
+    if (damaged := findings.shards(Condition.DAMAGED)) and not request.allow_missing:
+        raise BackupError(
+            f"no intact copy of {shards_text(damaged)}: add more data directories, or accept the loss with "
+            "--allow-missing"
+        )
 
 
 def _check_space(target: Path, size_bytes: int) -> None:
@@ -174,7 +184,7 @@ def _closing_lines(findings: Findings, manifest: Path | None) -> list[str]:
     directory = "FILE" if manifest is None else printable(os.fsencode(manifest.parent))
     backup = shlex.quote(f"./{directory}" if directory.startswith("-") else directory)
     users = " --users" if findings.contents.users else ""
-    held = sorted((*findings.shards(Condition.COMPLETE), *findings.shards(Condition.STALE)))
+    held = findings.shards(Condition.COMPLETE, Condition.STALE, Condition.DAMAGED)
     step = f"start a new cluster, join its groups, and run `raftkv-ctl restore {backup}{users}`"
     if findings.shards(Condition.OMITTED):
         step = f"declare the group lost, and run `raftkv-ctl restore {backup} --shards {ranges(held)}`"

@@ -1,0 +1,246 @@
+"""Replays a log over an engine with holes, and removes every key whose value may differ from the real one.
+
+A command is *uncertain* if it reads a row that may be lost. Its keys are then lost too, and so are those of later
+commands that name a lost key. It may also have advanced its shard's revision or not, so later commands that compare
+versions in that shard are uncertain as well. All other commands have the same effect as they had in the cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import msgpack
+
+from raftkv.machines import commands as op
+from raftkv.machines import rows
+from raftkv.machines.clearing import ranges_to_clear
+from raftkv.machines.collections.editor import generation_of
+from raftkv.machines.keyspace import locate
+from raftkv.machines.kv import KvMachine
+from raftkv.machines.locks import outcome_key, pack_prepared, prepared_key
+from raftkv.machines.machine import Command
+from raftkv.machines.records import Root
+from raftkv.machines.results import OK, Result
+from raftkv.machines.rows import prefix_end
+from raftkv.machines.shards import Shard
+from raftkv.protocol.errors import RaftKVError
+from raftkv.raft.entry import Entry
+from raftkv.salvage.holes import Holes, only
+from raftkv.salvage.metadata import METADATA
+from raftkv.salvage.tables import ROWS_AT_ONCE
+from raftkv.storage.engine import Overlay, Range, StorageEngine
+
+_KIND_AT = len(rows.shard_prefix(0, rows.Incarnation(0, 0)))
+_HARMLESS = (rows.KIND_MARKS, rows.KIND_REPLY, rows.KIND_OWNER)
+"""No key's value depends on rows of these kinds."""
+_IN_FLIGHT = (rows.KIND_LOCK, rows.KIND_OUTCOME, rows.KIND_PREPARED, rows.KIND_RECEIPT)
+_CLOSING = (op.STOP_SERVING, op.RESTORE_CLOSE)
+"""These close all shards if they are empty, and so decide whether every later write is accepted."""
+
+
+class ShardDamage(NamedTuple):
+    """What a shard has lost.
+
+    - `ranges` has [first key, end) of the keys that may be absent. An end of None is unbounded.
+    - `in_flight` says that prepared transactions, their outcomes, or the elements of blocking pops may be lost.
+    - `metadata` says that the shard's state and clock are assumed.
+    """
+
+    ranges: list[tuple[bytes, bytes | None]]
+    in_flight: bool
+    metadata: bool
+
+
+def damage_of(shard: Shard, holes: Holes) -> ShardDamage | None:
+    base = locate(shard)
+    ranges = [
+        (start[len(base) :], end[len(base) :] if end.startswith(base) else None)
+        for start, end in holes.within(*_under(base))
+    ]
+    damage = ShardDamage(ranges, _has_holes(shard, holes, _IN_FLIGHT), bool(holes.within(*METADATA)))
+    return damage if any(damage) else None
+
+
+def _has_holes(shard: Shard, holes: Holes, kinds: Sequence[bytes]) -> bool:
+    return any(holes.within(*_under(shard.prefix + kind)) for kind in kinds)
+
+
+class _Watched(Overlay):
+    """The view of one command. It notes the rows that the command reads, and whether one may be lost."""
+
+    def __init__(self, engine: StorageEngine, view: Overlay, holes: Holes, keeps_older: bool) -> None:
+        super().__init__(engine)
+        self.changes, self.range_deletes = view.changes, view.range_deletes
+        self.is_uncertain = False
+        self.read: set[bytes] = set()
+        self._holes = holes
+        self._keeps_older = keeps_older
+
+    def get(self, key: bytes) -> bytes | None:
+        row = super().get(key)
+        self.read.add(key)
+        if (row is None or self._keeps_older) and key[_KIND_AT : _KIND_AT + 1] not in _HARMLESS:
+            self.is_uncertain |= key in self._holes
+        return row
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        self.is_uncertain |= bool(self._holes.within(start, end))
+        return super().scan(start, end)
+
+
+class UncertainMachine(KvMachine):
+    """A group's state machine that adds to `holes` what it can't compute. `settle` must follow the replay.
+
+    Without its metadata it executes nothing, and only notes which keys the commands name.
+    """
+
+    def __init__(self, gid: int, engine: StorageEngine, holes: Holes, keeps_older: bool) -> None:
+        super().__init__(gid)
+        self._engine = engine
+        self._holes = holes
+        self._keeps_older = keeps_older
+        self._executes = not holes.within(*METADATA)
+        self._lost: set[bytes] = set()
+        """The rows to remove after the replay: values, votes and outcomes."""
+        self._shifted: set[int] = set()
+        """The shards whose revision is uncertain."""
+        self._sessions_lost: set[bytes] = set()
+        self._is_work_uncertain = False
+        self.load(engine)
+        for dead in self.dead_ranges():  # a shard that arrives later comes from the log alone
+            holes.remove(*dead)
+        for shard in self.shards.here.values():  # these rows are only read when the machine is loaded
+            if _has_holes(shard, holes, (rows.KIND_EXPIRY, *_IN_FLIGHT)):
+                self._shifted.add(shard.number)
+
+    def lose_votes(self, applied: Iterable[Command]) -> None:
+        """Lose the keys of each vote in a hole that may be undecided. `applied` has the engine's latest commands."""
+        view, here = Overlay(self._engine), self.shards.here
+        votes = {
+            (number, txid): [*vote.reads, *(key for key, _ in vote.writes)]
+            for number, shard in here.items()
+            for txid, vote in shard.locks.prepared.items()
+        }
+        stored = set(votes)
+        for command in applied:
+            if command[0] in (op.TXN_PREPARE, op.TXN_VOTE) and self._refuse_shape(command) is None:
+                for number, reads, writes in command[-1]:
+                    votes[number, command[1]] = [key for key, _ in (*reads, *writes)]
+            elif command[0] == op.TXN_DECIDE and self._refuse_shape(command) is None and command[2]:
+                for decided in {(number, command[1]) for number in command[-1]} - stored:
+                    votes.pop(decided, None)
+        for (number, txid), keys in votes.items():
+            if (shard := here.get(number)) and self._is_unknown(view, prepared_key(shard, txid)):
+                self._lose(view, {}, [shard], {prepared_key(shard, txid), *(locate(shard, key) for key in keys)}, True)
+
+    def apply(self, view: Overlay, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result]:
+        self._is_work_uncertain = False
+        return super().apply(view, entry, commands)
+
+    def _run(self, view: Overlay, command: Command) -> Result:
+        if self._refuse_shape(command) is not None:
+            return super()._run(view, command)
+        fields = dict(zip(self.table[command[0]].fields, command[1:], strict=False))
+        shards, named = self._named(fields)
+        watched = _Watched(self._engine, view, self._holes, self._keeps_older)
+        was_executed, work_bytes = self._executes, self.collections.entry_work_bytes
+        if was_executed:
+            try:
+                super()._run(watched, command)
+            except RaftKVError:  # a commit has needed a lost page, and is applied in part
+                self._executes = False
+        has_worked = self.collections.entry_work_bytes > work_bytes
+        if command[0] == op.PURGE and has_worked:  # it has requeued elements
+            named |= {key for shard in shards for key in watched.read if key.startswith(locate(shard))}
+        sessions = {shard.session_prefix + fields["client_id"] for shard in shards if "client_id" in fields}
+        self._sessions_lost |= {key for key in sessions & watched.read if self._is_unknown(view, key)}
+        compares = fields.get("if_version") or any(reads for _, reads, _ in fields.get("parts", ()))
+        if (
+            watched.is_uncertain
+            or not self._executes
+            or not self._lost.isdisjoint(named | watched.read)
+            or not self._sessions_lost.isdisjoint(sessions)
+            or (compares and any(shard.number in self._shifted for shard in shards))
+            or (has_worked and self._is_work_uncertain)  # an entry refuses operations beyond a limit
+        ):
+            self._lose(view, fields, shards, named, was_executed or not self._keeps_older)
+            self._is_work_uncertain |= has_worked
+            self._executes &= command[0] not in _CLOSING
+        return [OK]
+
+    def _is_unknown(self, view: Overlay, key: bytes) -> bool:
+        return key in self._holes and (self._keeps_older or view.get(key) is None)
+
+    def _named(self, fields: dict[str, Any]) -> tuple[list[Shard], set[bytes]]:
+        """Return the shards of a command, and the rows of the keys and the transaction that it names."""
+        keys: dict[int, list[bytes]] = {number: [] for number in fields.get("shards", ()) if "txid" in fields}
+        for number, reads, writes in fields.get("parts", ()):
+            keys[number] = [key for key, _ in (*reads, *writes)]
+        if "shard" in fields:
+            keys[fields["shard"]] = [fields["key"]] if "key" in fields else list(fields.get("keys", ()))
+        shards = [self.shards.here[number] for number in keys if number in self.shards.here]
+        named: set[bytes] = set()
+        for shard in shards:
+            if txid := fields.get("txid"):
+                named |= {prepared_key(shard, txid), outcome_key(shard, txid)}
+                keys[shard.number] += [key for key, lock in shard.locks.explicit.items() if lock.txid == txid]
+                if prepared := shard.locks.prepared.get(txid):
+                    keys[shard.number] += [key for key, _ in prepared.writes]
+            named.update(locate(shard, key) for key in keys[shard.number])
+        return shards, named
+
+    def _lose(
+        self, view: Overlay, fields: dict[str, Any], shards: list[Shard], named: set[bytes], removes: bool
+    ) -> None:
+        self._shifted.update(shard.number for shard in shards)
+        self._lost.update(named if removes else ())
+        for key in named:
+            self._holes.add(*only(key))
+        for shard in shards if "spared" in fields else ():
+            for cleared in ranges_to_clear(locate(shard), fields["prefix"], fields["spared"], []):
+                self._holes.add(*cleared)
+            if removes:
+                self.keyspace.clear(view, shard, fields["prefix"], fields["spared"], [])
+
+    async def settle(self) -> Overlay:
+        """Return the changes that remove the lost keys, and all that a restore would apply to them."""
+        view = Overlay(self._engine)
+        shards = {locate(shard): shard for shard in self.shards.here.values()}
+        for key in sorted(self._lost):
+            if holder := shards.get(key[: _KIND_AT + 1]):
+                self.keyspace.remove(view, holder, key[_KIND_AT + 1 :])
+            else:
+                view.delete(key)
+        for shard in self.shards.here.values():
+            if self._holes.within(*_under(shard.prefix)):
+                await self._drop_collections(view, shard)
+                self._drop_in_flight(view, shard)
+        return view
+
+    async def _drop_collections(self, view: Overlay, shard: Shard) -> None:
+        """Remove each collection that may lack a page, or whose root may be older than its pages."""
+        for count, root in enumerate(self.keyspace.pairs(self._engine, shard, b"", 0)):
+            if isinstance(root, Root) and (generation := generation_of(root.value)):
+                key = locate(shard, root.key)
+                pages = _under(shard.prefix + rows.KIND_PAGE + rows.owner_id(root.key, generation))
+                if self._holes.within(*pages) or self._is_unknown(view, key):
+                    self._holes.add(*only(key))
+                    self.keyspace.remove(view, shard, root.key)
+            if count % ROWS_AT_ONCE == 0:
+                await asyncio.sleep(0)
+
+    def _drop_in_flight(self, view: Overlay, shard: Shard) -> None:
+        """Operations on a lost collection would create a wrong one."""
+        for txid, prepared in shard.locks.prepared.items():
+            writes = [each for each in prepared.writes if not self._is_unknown(view, locate(shard, each[0]))]
+            if prepared_key(shard, txid) not in self._lost:
+                view.put(prepared_key(shard, txid), pack_prepared(prepared._replace(writes=writes)))
+        for key, row in self._engine.scan(*_under(shard.prefix + rows.KIND_RECEIPT)):
+            if self._is_unknown(view, key) or self._is_unknown(view, locate(shard, msgpack.unpackb(row)[0])):
+                view.delete(key)
+
+
+def _under(prefix: bytes) -> Range:
+    return prefix, prefix_end(prefix)
