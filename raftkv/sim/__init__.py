@@ -20,6 +20,9 @@
     recorder    records the history of client operations
     nemesis/    fault injection
     invariants  safety invariants, checked after every event-loop iteration (also txn_invariants)
+    integrity   invariants about damaged replicas, and a client that runs `verify`
+    damaged_files
+                edits the log and the tables on a simulated disk
     probes      coverage counters for rare states
     scenario    the settings of a run, read from scenarios/*.toml
     run, main   one seed's run, and the `raftkv sim` command; arguments is its argument parser

@@ -18,9 +18,9 @@ from raftkv.backup.instant import Instant, take
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.throttle import Throttle
 from raftkv.machines.shard_states import ShardState
-from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import BACKUP_LEVEL
+from raftkv.raft.invariants import violated
 from raftkv.sim.check.history import Operation, Output, Status, Step
 from raftkv.sim.disk import Media, SimDisk
 from raftkv.sim.process import ClientProcess
@@ -40,7 +40,10 @@ async def download(client: BackupClient, instant: Instant, disk: SimDisk) -> Con
         for part in group.parts:
             chunks = [chunk async for chunk in fetcher.chunks(group.path_of(part))]
             disk.write_durably(join(group.store, part.name), b"".join(chunks))
-    return Contents(instant.manifest, [MemoryEngine(disk, group.store) for group in instant.manifest.groups])
+    engines = [MemoryEngine(disk, group.store) for group in instant.manifest.groups]
+    if any(engine.bad_block for engine in engines):
+        violated("DamageNeverSpreads", "a completed backup has a bad block")
+    return Contents(instant.manifest, engines)
 
 
 class BackupUser:
@@ -52,30 +55,28 @@ class BackupUser:
     def __init__(
         self,
         process: ClientProcess,
-        controllers: Callable[[], Sequence[str]],
+        connect: Callable[[random.Random], BackupClient],
         plan: BackupPlan,
         transactions: TxnRecorder,
         workload: Workload,
         rng: random.Random,
         *,
-        cluster_key: ClusterKey | None = None,
         on_backup: Callable[[Contents, int, int], None] | None = None,
     ) -> None:
         self._process = process
-        self._controllers = controllers
+        self._connect = connect
         self._plan = plan
         self._transactions = transactions
         self._recorder = transactions.recorder
         self._workload = workload
         self._rng = rng
-        self._key = cluster_key
         self._on_backup = on_backup
         self._stores: list[str] = []
 
     async def main(self) -> None:
         while not self._workload.stopping:
             await asyncio.sleep(draw(self._rng, self._plan.every_s))
-            async with BackupClient(self._controllers(), timeout_s=3.0, rng=self._rng, cluster_key=self._key) as client:
+            async with self._connect(self._rng) as client:
                 try:
                     await self._back_up(client)
                 except RaftKVError:

@@ -28,6 +28,7 @@ from raftkv.sim.backup_workload import BackupUser
 from raftkv.sim.counter_workload import CounterRecorder
 from raftkv.sim.disk import DiskProfile
 from raftkv.sim.expiry_workload import ExpiryRecorder
+from raftkv.sim.integrity import IntegrityChecker
 from raftkv.sim.invariants import GroupInvariants, ShardInvariants
 from raftkv.sim.network import Network, NetworkProfile
 from raftkv.sim.next_release import NEXT
@@ -167,8 +168,9 @@ class Cluster:
         self.controllers = tuple(controllers.values())
         self.groups = [Group("the controllers", 0, controllers)]
         for gid in range(1, plan.groups + 1):
+            size = 5 if gid == 1 and self.world.rng("size").random() < plan.five_share else plan.replicas
             self.groups.append(
-                Group(f"group {gid}", gid, {number: f"g{gid}r{number}:{PORT}" for number in range(plan.replicas)})
+                Group(f"group {gid}", gid, {number: f"g{gid}r{number}:{PORT}" for number in range(size)})
             )
         self.coordinators: Group | None = None
         if plan.coordinators:
@@ -263,6 +265,7 @@ class Cluster:
         self.auth = None if self.key is None else AuthWorkload(self)
         self.watch = WatchWorkload(self) if scenario.watch.watchers else None
         self.queues = QueueWorkload(self) if scenario.queues.users else None
+        self.integrity = IntegrityChecker(self)
 
     @property
     def all_hosts(self) -> list[str]:
@@ -301,6 +304,8 @@ class Cluster:
         for process in self.daemons:
             self.world.scheduler.after(rng.random() * 0.2, self._start_first, process)
         self.admin.launch(self._join)
+        if self.scenario.integrity.scrub_interval_s[1]:
+            self.integrity.start()
         if self.scenario.backups.every_s[1]:
             self._start_backups()
 
@@ -325,12 +330,11 @@ class Cluster:
         self._strangers.append(host)
         user = BackupUser(
             host,
-            self.present_controllers,
+            self.integrity.connect,
             self.scenario.backups,
             self.transactions,
             self.workload,
             self.world.rng("backups"),
-            cluster_key=self.key,
             on_backup=None if self.queues is None else self.queues.backed_up,
         )
         host.launch(user.main)
@@ -472,7 +476,7 @@ class Cluster:
             return problem
         if not self.joined:
             return "the groups could not join"
-        problem = self._unsettled()
+        problem = self.integrity.trouble() or self._unsettled()
         for workload in (self.queues, self.watch):  # the watchers must see the last writes to queues
             if problem is None and workload is not None:
                 problem = workload.trouble()

@@ -64,6 +64,10 @@ class MediaFile:
     durable: bytearray = field(default_factory=bytearray)
     unsynced: list[tuple[int, bytes]] = field(default_factory=list)
 
+    def overwrite(self, data: bytes) -> None:
+        """Fault: replace the contents, in the page cache and on the media."""
+        self.content, self.durable, self.unsynced = bytearray(data), bytearray(data), []
+
 
 @dataclass(eq=False)
 class Directory:
@@ -103,6 +107,8 @@ class Media:
         """Fault: the next sync fails with this error number."""
         self.capacity_bytes: int | None = None
         """Fault: the disk is full when its files have so many bytes."""
+        self.garbles = False
+        """Fault: a power failure leaves random bytes in the writes that are in flight."""
         self.on_event: Callable[[str], None] = lambda event: None
         """Called with the name of each rare event, so that the run's `Probes` can count it."""
 
@@ -159,6 +165,17 @@ class Media:
         walk(self.root, "")
         return found
 
+    def delete(self, path: str) -> None:
+        """Fault: remove a file durably."""
+        *folders, name = path.split("/")
+        directory = self.root
+        for folder in folders:
+            child = directory.entries[folder]
+            assert isinstance(child, Directory)
+            directory = child
+        del directory.entries[name]
+        directory.durable.pop(name, None)
+
     def flip(self, file: MediaFile, offset: int, bit: int) -> Flip:
         """Flip a bit of a file, in the page cache and on the media. `undo` sets it right again."""
         flip = Flip(file, offset, 1 << bit)
@@ -185,7 +202,10 @@ class Media:
             elif id(node) not in settled:
                 settled[id(node)] = node
                 for offset, data in node.unsynced:
-                    if keep is not None and tear(node.durable, offset, data, keep, self._sector_bytes, self.rng):
+                    if self.garbles:
+                        intact_bytes = self.rng.randrange(min(len(data), self.rng.choice((64, 1 << 16))))
+                        _write(node.durable, offset, data[:intact_bytes] + self.rng.randbytes(len(data) - intact_bytes))
+                    elif keep is not None and tear(node.durable, offset, data, keep, self._sector_bytes, self.rng):
                         self.on_event("write torn by a crash")
                 if node.unsynced or node.content != node.durable:
                     node.unsynced.clear()
@@ -302,7 +322,7 @@ class SimDisk(Disk):
 
     def _interrupt(self, job: Job) -> None:
         """Do only the first steps of a job, a random number of them, because its process ended meanwhile."""
-        self.power_lasts_steps = self.media.rng.randint(0, 4)
+        self.power_lasts_steps = 1 if self.media.garbles else self.media.rng.randint(0, 4)
         failing, self.media.failing = self.media.failing, None
         try:
             self.perform(job)

@@ -32,6 +32,10 @@ class Promise(NamedTuple):
     last_term: int | None
 
 
+def _holds(raft: Raft, index: int, term: int) -> bool:
+    return raft.start_index >= index or (raft.node.log.stable_index >= index and raft.term_at(index) == term)
+
+
 class GroupInvariants:
     """Checks that one Raft group keeps Raft's rules over a whole run, also when its replicas start again."""
 
@@ -48,6 +52,7 @@ class GroupInvariants:
         self._promises: dict[int, Promise] = {}
         self._seen: dict[int, tuple[object, ...]] = {}
         self._leaderships: dict[int, tuple[tuple[Raft, int] | None, int]] = {}
+        self._doubtful: set[Raft] = set()
         self.elections = 0
         self._voters_min = min(2, len(processes))
 
@@ -57,6 +62,16 @@ class GroupInvariants:
         self._hard_states.pop(replica, None)
         if replica in self._checkers:
             self._former[replica] = self._checkers[replica][0].raft
+
+    def excuse_entries(self, replica: int, first_index: int) -> None:
+        """Allow a replica to restart without its entries from `first_index` on. Its term and vote must remain."""
+        if replica in self._checkers:
+            raft = self._former[replica] = self._checkers[replica][0].raft
+            promise = self._promises.get(replica)
+            if promise is not None and promise.last_index >= first_index:
+                self._promises[replica] = promise._replace(
+                    last_index=first_index - 1, last_term=raft.term_at(first_index - 1)
+                )
 
     def check(self, process: DaemonProcess) -> None:
         """Check a daemon after a turn of its event loop. Raises InvariantViolation."""
@@ -68,6 +83,8 @@ class GroupInvariants:
         raft = replica.raft
         node = raft.node
         number = node.replica
+        if number in self._former:
+            self._check_doubt(number, raft)
         seen = (replica, node.term, node.vote, node.role, node.log.last_index, node.log.stable_index,
                 node.commit_index, node.applied_index, node.persisted_seq, node.log.start_index)  # fmt: skip
         if seen == self._seen.get(number):
@@ -94,6 +111,17 @@ class GroupInvariants:
         self._check_own_term(number, raft)
         self._cluster.check(raft, new, self._is_durable)
         self._note_promise(number, raft)
+
+    def _check_doubt(self, replica: int, raft: Raft) -> None:
+        """Check that a doubt ends only when the committed entries that the replica had are durable there again."""
+        if raft.node.is_doubtful:
+            self._doubtful.add(raft)
+        elif raft in self._doubtful:
+            self._doubtful.remove(raft)
+            index = min(self._former[replica].node.log.stable_index, self._cluster.commit_index)
+            entry = self._cluster.committed.get(index)
+            if entry and _holds(self._former[replica], index, entry.term) and not _holds(raft, index, entry.term):
+                violated("DoubtOutlastsLoss", f"replica {replica} of {self.name} still lacks entry {index}")
 
     def _check_own_term(self, replica: int, raft: Raft) -> None:
         """Check that a leader moves its commit index only to entries of its own term (Raft paper, §5.4.2)."""
@@ -141,10 +169,7 @@ class GroupInvariants:
         rafts = [self._checkers[replica][0].raft] if replica in self._checkers else []
         if replica in self._former:
             rafts.append(self._former[replica])
-        return any(
-            raft.start_index >= index or (raft.node.log.stable_index >= index and raft.term_at(index) == term)
-            for raft in rafts
-        )
+        return any(_holds(raft, index, term) for raft in rafts)
 
     def _note_promise(self, replica: int, raft: Raft) -> None:
         if raft.node.after() == 0:

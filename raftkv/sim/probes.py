@@ -34,6 +34,9 @@ LOGGED = {
     "%s: the controllers are responding again": "controllers back",
     "%s: disk stalled; stepping down so that another replica can lead": "office given up over a disk",
     "%s: the storage engine is stalled (%s); writes are delayed": "engine stalled",
+    "%s: the group has confirmed the end of the log": "doubt ended",
+    "%s: %s is damaged: %s; the replica must be replaced": "damage reported",
+    "%s: the scrub found no damage in %.0f s": "scrub passed",
 }
 """Which probe a log record counts for, by the record's template: its text before the values are filled in."""
 
@@ -123,6 +126,20 @@ NAMED = (
     "EXEC after WATCH aborted",
     "EXEC after WATCH committed",
     "watch got a collection's operations",
+    "committed entry garbled",
+    "vote garbled",
+    "restart while doubtful",
+    "all replicas doubtful",
+    "log end lost below the mark",
+    "bad block on a leader",
+    "bad block on a follower",
+    "bad block in a copy",
+    "bad block read",
+    "damaged leader handed over",
+    "damaged replica replaced",
+    "verify: ok",
+    "verify: damaged",
+    "verify: unverified",
 )
 
 KNOWN = tuple(dict.fromkeys((*LOGGED.values(), *NAMED, *(f"client got {name}" for name in ERRORS))))

@@ -33,7 +33,8 @@ from raftkv.sim.scheduler import Scheduler
 from raftkv.sim.workers import launch_worker
 from raftkv.storage.engine import Overlay, Range, StorageEngine
 from raftkv.storage.errors import StorageError, WriteStall
-from raftkv.storage.memory import MemoryBacking, MemoryEngine
+from raftkv.storage.inspection import Damage, Inspector
+from raftkv.storage.memory import MemoryBacking, MemoryEngine, MemoryInspector
 from raftkv.storage.store import APPLIED_KEY
 
 Observer = Callable[[Any, Overlay, Command], None]
@@ -184,6 +185,13 @@ class ClientProcess(Process):
             self._on_failure(self, message, error)
 
 
+class BlindInspector(MemoryInspector):
+    """Finds no damage, like the releases before 0.4.0."""
+
+    async def check_tables(self, directory: str, names: Sequence[str], scratch: str) -> list[Damage]:
+        return []
+
+
 class SimEngine(MemoryEngine):
     """The storage engine in memory, with two additions.
 
@@ -198,6 +206,10 @@ class SimEngine(MemoryEngine):
         if process.may_meet_later_rows:
             for key, _ in self.scan(DATA_PREFIX, DATA_END):
                 refuse_later_row(key)
+
+    @property
+    def inspector(self) -> Inspector:
+        return MemoryInspector(self._disk) if self._process.checks_tables else BlindInspector(self._disk)
 
     def write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = ()) -> None:
         if self._process.engine_stalls and APPLIED_KEY in changes:
@@ -298,6 +310,7 @@ class DaemonProcess(Process):
         self.power_lasts_steps: int | None = None
         """Fault: after its next start, the machine loses its power when it has changed its disk so many times."""
         self.engine_stalls = False
+        self.checks_tables = True
         self.release = PRESENT
         """The release that the daemon runs unless it `is_next`."""
         self.is_next = False
@@ -330,6 +343,7 @@ class DaemonProcess(Process):
         self.lose_power()
         self.media.replace(None)
         self.backing.unflushed = {}
+        self.exit_text = None
 
     def stop(self) -> None:
         """Ask the daemon to end, as SIGTERM does."""
@@ -381,7 +395,8 @@ class DaemonProcess(Process):
     def _exception(self, message: str, error: BaseException | None) -> None:
         """End the daemon if the disk has failed or the exception is a bug, as daemons/process.py does."""
         if isinstance(error, StorageError):
-            self._fatal(f"{self.options.name}: {error}")
+            assert self.daemon is not None
+            self.daemon.storage_failed(error)
         if isinstance(error, Exception) and not isinstance(error, OSError):
             self._on_failure(self, message, error)
             self.exit(f"{self.options.name}: failed with {error!r}")

@@ -36,7 +36,8 @@ class ClusterPlan:
     the later release of `next_release.py`; at 0 none ever gets it. `level` is the highest that the other daemons
     know, in the share `level_share` of the seeds; in the rest they know all levels of the present release. With
     `probes_lag` the replicas check that they have caught up, as real ones do; only the fault `rolling_restart` needs
-    that. Each replica draws its own `election_timeout_ms`.
+    that. Each replica draws its own `election_timeout_ms`. In the share `five_share` of the seeds, group 1 has five
+    replicas.
     """
 
     controllers: int = 3
@@ -54,6 +55,7 @@ class ClusterPlan:
     level_share: float = 1.0
     probes_lag: bool = False
     election_timeout_ms: Range = (500, 500)
+    five_share: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -144,6 +146,19 @@ class BackupPlan:
     """The cluster begins with the restore of a backup that has so many pairs; at 0 it begins empty."""
     salvage_every_s: Range = (0.0, 0.0)
     """The interval between salvages from images of the disks; at 0 there are none. It excludes backups and expiry."""
+
+
+@dataclass(frozen=True)
+class IntegrityPlan:
+    """The checks of `integrity.py`, which the faults of `nemesis/damage.py` require. A `scrub_interval_s` enables them.
+
+    A client runs `verify` every `verify_every_s`; at 0 it doesn't. With `earlier_release`, the last replica of each
+    group supports only cluster version 2 and checks no tables. That excludes backups and damage to acknowledged writes.
+    """
+
+    scrub_interval_s: Range = (0.0, 0.0)
+    verify_every_s: Range = (0.0, 0.0)
+    earlier_release: bool = False
 
 
 @dataclass(frozen=True)
@@ -252,6 +267,7 @@ class Scenario:
     expiry: ExpiryPlan = field(default_factory=ExpiryPlan)
     counters: CounterPlan = field(default_factory=CounterPlan)
     backups: BackupPlan = field(default_factory=BackupPlan)
+    integrity: IntegrityPlan = field(default_factory=IntegrityPlan)
     auth: AuthPlan = field(default_factory=AuthPlan)
     watch: WatchPlan = field(default_factory=WatchPlan)
     queues: QueuePlan = field(default_factory=QueuePlan)

@@ -3,6 +3,9 @@
 A file in the engine's directory holds the state as of the last flush, and the engine restarts from it after a crash.
 RocksDB may also keep later writes, because it flushes automatically. `MemoryBacking` imitates this: it outlives the
 simulated process, and restores a *random* prefix of the writes since the last flush.
+
+The simulator can give the state a *bad block*. As in a RocksDB table, it goes unnoticed when the engine is opened,
+flushed or copied. Only a check, or a read of its key range, finds it.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import asyncio
 import random
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 import msgpack
 from sortedcontainers import SortedDict
@@ -23,9 +27,18 @@ from raftkv.storage.inspection import STATE_ROWS, Damage, Inspector, OnRead, Sec
 STATE_FILE = "STATE"
 MAGIC = b"RKVMEM\x00\x01"
 """The bytes with which the file of the state begins. The last one is the format's version."""
+BAD_BLOCK = "Corruption: block checksum mismatch"
 
 Write = tuple[int, dict[bytes, bytes | None], tuple[Range, ...]]
 """A write to the engine: (number, changes, range deletes). Numbers begin at 1 and go on after a restart."""
+
+
+class StateFile(NamedTuple):
+    """The decoded state file. `number` is that of the last write that it contains."""
+
+    number: int
+    rows: SortedDict
+    bad_block: Range | None
 
 
 class MemoryBacking:
@@ -53,10 +66,11 @@ class MemoryEngine:
         self._unflushed: list[Write] = []
         self._flushing = asyncio.Lock()
         self._closed = False
+        self.bad_block: Range | None = None
         try:
             disk.make_directory(directory)
             if disk.exists(self._path):
-                self._number, self._state = _decode(self._path, disk.read(self._path))
+                self._number, self._state, self.bad_block = _decode(self._path, disk.read(self._path))
         except OSError as error:
             raise EngineUnreadable(directory, error.strerror or str(error)) from error
         if backing is not None:
@@ -70,12 +84,19 @@ class MemoryEngine:
             backing.unflushed[directory] = self._unflushed
 
     def get(self, key: bytes) -> bytes | None:
+        if self.bad_block is not None:
+            self._check_readable(key, key + b"\0")
         value: bytes | None = self._state.get(key)
         return value
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        self._check_readable(start, end)
         state = self._state
         return iter([(key, state[key]) for key in state.irange(start, end, inclusive=(True, False))])
+
+    def _check_readable(self, start: bytes, end: bytes) -> None:
+        if self.bad_block is not None and start < self.bad_block[1] and self.bad_block[0] < end:
+            raise EngineFailed(self._directory, BAD_BLOCK)
 
     def write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = ()) -> None:
         assert not self._closed
@@ -132,7 +153,7 @@ class MemoryEngine:
         self.close()
 
     def approximate_bytes(self, start: bytes, end: bytes) -> int:
-        return sum(len(key) + len(value) for key, value in self.scan(start, end))
+        return sum(len(key) + len(self._state[key]) for key in self._state.irange(start, end, inclusive=(True, False)))
 
     def _apply(self, write: Write) -> None:
         self._number, changes, range_deletes = write
@@ -147,9 +168,7 @@ class MemoryEngine:
                 state[key] = value
 
     def _encoded(self) -> bytes:
-        pairs = sorted(dict.items(self._state))  # in C: SortedDict's own items() are made one by one in Python
-        body: bytes = msgpack.packb([self._number, pairs])
-        return MAGIC + zlib.crc32(body).to_bytes(4, "big") + body
+        return _encode(StateFile(self._number, self._state, self.bad_block))
 
 
 class MemoryInspector:
@@ -164,12 +183,12 @@ class MemoryInspector:
     async def check_tables(self, directory: str, names: Sequence[str], scratch: str) -> list[Damage]:
         path = join(directory, STATE_FILE)
         try:
-            _decode(path, await self._disk.run("read", path))
+            state = _decode(path, await self._disk.run("read", path))
         except EngineUnreadable as error:
             return [Damage(STATE_FILE, error.reason)]
         except FileNotFoundError:
             return [Damage(STATE_FILE, "the file is missing")]
-        return []
+        return [] if state.bad_block is None else [Damage(STATE_FILE, BAD_BLOCK)]
 
     async def listed_tables(self, directory: str) -> set[str] | Damage:
         return {STATE_FILE}
@@ -178,11 +197,26 @@ class MemoryInspector:
         return sections_of(MemoryEngine(self._disk, directory).scan(*STATE_ROWS), prefix_bytes, on_read)
 
 
-def _decode(path: str, data: bytes) -> tuple[int, SortedDict]:
+def with_bad_block(data: bytes, bad_block: Range) -> bytes:
+    """Return the state file `data` with a bad block. Raises EngineUnreadable."""
+    state = _decode(STATE_FILE, data)
+    return _encode(StateFile(state.number, state.rows, bad_block))
+
+
+def _encode(state: StateFile) -> bytes:
+    pairs = sorted(dict.items(state.rows))  # in C: SortedDict's own items() are made one by one in Python
+    fields: list[object] = [state.number, pairs]
+    if state.bad_block is not None:
+        fields.extend(state.bad_block)
+    body: bytes = msgpack.packb(fields)
+    return MAGIC + zlib.crc32(body).to_bytes(4, "big") + body
+
+
+def _decode(path: str, data: bytes) -> StateFile:
     body = data[len(MAGIC) + 4 :]
     if data[: len(MAGIC)] != MAGIC:
         raise EngineUnreadable(path, "not a state file of this version")
     if zlib.crc32(body) != int.from_bytes(data[len(MAGIC) : len(MAGIC) + 4], "big"):
         raise EngineUnreadable(path, "checksum mismatch")
-    number, pairs = msgpack.unpackb(body)
-    return number, SortedDict(dict(pairs))
+    number, pairs, *bounds = msgpack.unpackb(body)
+    return StateFile(number, SortedDict(dict(pairs)), (bounds[0], bounds[1]) if bounds else None)

@@ -30,14 +30,16 @@ class Mark(NamedTuple):
         body = _BODY.pack(*self)
         return zlib.crc32(body).to_bytes(4, "big") + body
 
+    @classmethod
+    def decode(cls, data: bytes) -> Mark:
+        """A damaged mark is doubtful, because its flag may have been set."""
+        crc, body = data[:4], data[4:]
+        if len(body) < _BODY.size or zlib.crc32(body) != int.from_bytes(crc, "big"):
+            return cls(is_doubtful=True)
+        return cls(*_BODY.unpack_from(body))
+
 
 def read_mark(disk: Disk, directory: str) -> Mark:
-    """Return the mark of the log in `directory`. A damaged mark is doubtful, because its flag may have been set."""
+    """Return the mark of the log in `directory`."""
     path = join(directory, MARK_FILE)
-    if not disk.exists(path):
-        return Mark()
-    data = disk.read(path)
-    crc, body = data[:4], data[4:]
-    if len(body) < _BODY.size or zlib.crc32(body) != int.from_bytes(crc, "big"):
-        return Mark(is_doubtful=True)
-    return Mark(*_BODY.unpack_from(body))
+    return Mark.decode(disk.read(path)) if disk.exists(path) else Mark()

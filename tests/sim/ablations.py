@@ -265,7 +265,7 @@ def snapshot_with_a_remembered_label(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Store, "_open_received", lambda self, directory, manifest: self._engine_factory(directory))
 
 
-async def mislabelled_checkpoint(self: Store) -> Checkpoint:
+async def mislabelled_checkpoint(self: Store, on_read: object) -> Checkpoint:
     self._checkpoints += 1
     directory = f"{self._directory}/checkpoints/{self._checkpoints}"
     await self.flush()

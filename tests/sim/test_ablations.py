@@ -11,6 +11,7 @@ from tests.sim.auth_ablations import AUTH_ABLATIONS
 from tests.sim.backup_ablations import BACKUP_ABLATIONS
 from tests.sim.counter_ablations import COUNTER_ABLATIONS
 from tests.sim.expiry_ablations import EXPIRY_ABLATIONS
+from tests.sim.integrity_ablations import INTEGRITY_ABLATIONS
 from tests.sim.level_ablations import LEVEL_ABLATIONS
 from tests.sim.member_ablations import MEMBER_ABLATIONS
 from tests.sim.move_ablations import MOVE_ABLATIONS
@@ -36,6 +37,7 @@ ABLATIONS = (
     | WATCH_ABLATIONS
     | SALVAGE_ABLATIONS
     | QUEUE_ABLATIONS
+    | INTEGRITY_ABLATIONS
 )
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")
@@ -75,6 +77,12 @@ LIKELY_SEEDS = {
     "backup aborts all prepared transactions": 3,
     "no forwarding fence": 3,
     "configuration logged before the user table": 2,
+    "doubtful voter counted": 3,
+    "no batch after a vote": 3,
+    "mark not saved at startup": 2,
+    "doubt forgotten by a restart": 2,
+    "log truncated before the doubt is durable": 13,
+    "tables checked before their checksums are taken": 7,
 }
 """Seeds that are tried first, which saves minutes. When a change gives them other histories, the rest is searched."""
 

@@ -9,6 +9,7 @@ functions that inject faults are grouped by kind:
     connections  slow, lossy, reset and half-open connections; garbage input
     disks        slow, stalled, failing and full disks
     corruption   wiped disks, stale data, flipped bits
+    damage       permanent damage to logs and tables, and the operator who replaces the replica
     members      permanent disk failures and membership changes (replace, add, remove)
     moves        shard map changes, and faults during a shard migration
     failpoints   crashes and stalls at specific steps of a transaction
@@ -28,6 +29,7 @@ from raftkv.sim.nemesis import (
     clocks,
     connections,
     corruption,
+    damage,
     disks,
     failpoints,
     halts,
@@ -52,6 +54,7 @@ __all__ = [
     "clocks",
     "connections",
     "corruption",
+    "damage",
     "disks",
     "failpoints",
     "fault",

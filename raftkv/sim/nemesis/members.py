@@ -100,7 +100,7 @@ class Operator:
         return True
 
 
-def _is_open_to_change(nemesis: Nemesis, group: Group) -> bool:
+def is_open_to_change(nemesis: Nemesis, group: Group) -> bool:
     """Whether operators can find the group, and its log has reached the level at which it admits members."""
     stores = [process.daemon._store for process in group.processes if process.daemon is not None]
     levels = [store.level.number for store in stores if store is not None]
@@ -120,8 +120,13 @@ def operate(nemesis: Nemesis, group: Group, work: Callable[[Operator], Awaitable
 def new_disk(nemesis: Nemesis) -> Undo | None:
     """A disk dies for good. The daemon starts again with an empty one, and an operator has the group admit it."""
     process = nemesis.undamaged_victim()
-    if process is None or not _is_open_to_change(nemesis, nemesis.cluster.group_of(process)):
+    if process is None or not is_open_to_change(nemesis, nemesis.cluster.group_of(process)):
         return None
+    replace_disk(nemesis, process)
+    return nothing
+
+
+def replace_disk(nemesis: Nemesis, process: DaemonProcess) -> None:
     nemesis.say(f"the disk of {process.host} dies, and it gets an empty one")
     nemesis.damage(process)
     process.lose_disk()
@@ -137,7 +142,6 @@ def new_disk(nemesis: Nemesis) -> Undo | None:
         nemesis.repaired(process)
 
     operate(nemesis, group, replace)
-    return nothing
 
 
 @fault
@@ -203,8 +207,13 @@ def replace_unreachable(nemesis: Nemesis) -> Undo | None:
 
 def _move_replica(nemesis: Nemesis, *, is_cut_off: bool) -> Undo | None:
     process = nemesis.undamaged_victim()
-    if process is None or not _is_open_to_change(nemesis, nemesis.cluster.group_of(process)):
+    if process is None or not is_open_to_change(nemesis, nemesis.cluster.group_of(process)):
         return None
+    replace_machine(nemesis, process, is_cut_off=is_cut_off)
+    return nothing
+
+
+def replace_machine(nemesis: Nemesis, process: DaemonProcess, *, is_cut_off: bool = False) -> None:
     cluster = nemesis.cluster
     group = cluster.group_of(process)
     nemesis.damage(process)
@@ -217,7 +226,7 @@ def _move_replica(nemesis: Nemesis, *, is_cut_off: bool) -> Undo | None:
         cut_between(cluster.world.network, [process.host], group.hosts)
 
     async def replace(operator: Operator) -> None:
-        successor.start()
+        nemesis.start_process(successor)
         await operator.until_done(MemberOp.REPLACE, process.options.replica, successor.options.address)
         nemesis.say(f"{successor.host} has taken the place of {process.host}")
         cluster.probes.hit("machine replaced")
@@ -231,7 +240,6 @@ def _move_replica(nemesis: Nemesis, *, is_cut_off: bool) -> Undo | None:
         nemesis.repaired(successor)
 
     operate(nemesis, group, replace)
-    return nothing
 
 
 @lasting(an_instant)
@@ -241,7 +249,7 @@ def come_and_go(nemesis: Nemesis) -> Undo | None:
     if not groups:
         return None
     group = nemesis.rng.choice(groups)
-    if not _is_open_to_change(nemesis, group) or any(process in nemesis.damaged for process in group.processes):
+    if not is_open_to_change(nemesis, group) or any(process in nemesis.damaged for process in group.processes):
         return None
     victims = nemesis.rng.sample(group.processes, 2)
     nemesis.say(f"two operators remove {victims[0].host} and {victims[1].host}")

@@ -1,0 +1,158 @@
+"""Rules that contain the damage to one replica's disk, each with a way to switch it off."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftkv.backup import instant
+from raftkv.client.members import View
+from raftkv.daemons.replica.peers.versions import Versions
+from raftkv.daemons.replica.scrub import Scrub
+from raftkv.raft import election, quorum
+from raftkv.raft.election import Election
+from raftkv.raft.following import Following
+from raftkv.raft.messages import AppendEntries, VoteReply
+from raftkv.raft.transfer import Transfer
+from raftkv.sim.scenario import Scenario
+from raftkv.storage import wal_mark, wal_recovery
+from raftkv.storage.checkpoint import SNAPSHOT_ID_BYTES, Checkpoint, Manifest, describe
+from raftkv.storage.errors import EngineFailed
+from raftkv.storage.integrity import Integrity
+from raftkv.storage.store import EngineCopy, Store
+from raftkv.storage.wal import Wal
+from tests.sim.ablations import Ablation, Patch, scenario
+
+
+def damaging(name: str, fault: str, *, earlier_release: bool = False, **settings: Any) -> Scenario:
+    return scenario(
+        name,
+        {fault: 1},
+        virtual_seconds=15,
+        cluster={"controllers": 1, "shards": 2, "snapshot_entries": [4, 20]},
+        workload={"clients": 2, "workers": 1, "keys": 8, "think_s": 0.1},
+        integrity={"scrub_interval_s": 4, "earlier_release": earlier_release},
+        **settings,
+    )
+
+
+TAILS = damaging("garbled tails", "garbled_tail")
+VOTES = damaging("garbled votes", "garbled_vote")
+LOST_ENDS = damaging("lost log ends", "lost_log_end")
+POWER = damaging("garbling power failures", "garbling_power_failure")
+POWER_MIXED = damaging("garbling power failures, two releases", "garbling_power_failure", earlier_release=True)
+BLOCKS = damaging("bad blocks", "bad_block")
+BLOCKS_MIXED = damaging("bad blocks, two releases", "bad_block", earlier_release=True)
+BACKED_UP = damaging("bad blocks, backups", "bad_block", backups={"every_s": 0.3})
+FULL = damaging("full disks, backups", "full_disk", backups={"every_s": 0.3})
+
+
+def replacing(owner: object, name: str, value: object) -> Patch:
+    return lambda patch: patch.setattr(owner, name, value)
+
+
+async def skip(*_: object) -> None:
+    pass
+
+
+def voters_doubt_ignored(patch: pytest.MonkeyPatch) -> None:
+    on_reply = Election.on_reply
+    patch.setattr(Election, "on_reply", lambda self, m: on_reply(self, VoteReply(m.term, m.source, m.granted, m.pre)))
+
+
+def own_doubt_ignored(patch: pytest.MonkeyPatch) -> None:
+    count = Election._count
+
+    def count_own(self: Election) -> None:
+        self.doubtful.discard(self.node.replica)
+        count(self)
+
+    patch.setattr(Election, "_count", count_own)
+
+
+def without_doubtful(voters: tuple[int, ...], votes: dict[int, bool], doubtful: set[int]) -> quorum.VoteResult:
+    ignored = doubtful if len(voters) > 1 else set()
+    return quorum.vote_result(voters, {voter: vote for voter, vote in votes.items() if voter not in ignored})
+
+
+def mark_read_as(**fields: Any) -> Patch:
+    return replacing(wal_recovery, "read_mark", lambda *where: wal_mark.read_mark(*where)._replace(**fields))
+
+
+def doubt_ends_at_first_append(patch: pytest.MonkeyPatch) -> None:
+    on_append = Following.on_append
+
+    def end_doubt(self: Following, message: AppendEntries) -> None:
+        self.node.end_doubt()
+        on_append(self, message)
+
+    patch.setattr(Following, "on_append", end_doubt)
+
+
+def checked_before_checksums(patch: pytest.MonkeyPatch) -> None:
+    checkpoint_of = Store.checkpoint_of
+
+    async def described_again(self: Store, copy: EngineCopy, on_read: Any = None) -> Checkpoint:
+        await checkpoint_of(self, copy, on_read)
+        manifest = Manifest(copy.applied, copy.membership, await describe(self._disk, copy.directory))
+        return Checkpoint(self._disk, copy.directory, self._disk.entropy(SNAPSHOT_ID_BYTES), manifest)
+
+    patch.setattr(Store, "checkpoint_of", described_again)
+
+
+def backup_ignores_damage(patch: pytest.MonkeyPatch) -> None:
+    able_to_copy = instant._able_to_copy
+
+    def all_intact(view: View, stores: list[str]) -> list[str]:
+        answers = {address: {**answer, "damaged": None} for address, answer in view.answers.items()}
+        return able_to_copy(view._replace(answers=answers), stores)
+
+    patch.setattr(instant, "_able_to_copy", all_intact)
+
+
+LOST = ("LeaderCompleteness",)
+FORGOTTEN = ("DurableTermNeverFalls", "DurableVoteNeverChanges")
+SPREAD = ("DamageNeverSpreads",)
+INTEGRITY_ABLATIONS = {
+    "garbled log tail taken for torn": Ablation(replacing(wal_recovery, "is_torn", lambda *_: True), TAILS, LOST),
+    "doubtful voter counted": Ablation(voters_doubt_ignored, TAILS, LOST),
+    "doubtful candidate counts itself": Ablation(own_doubt_ignored, TAILS, ("DoubtOutlastsLoss",)),
+    "unanimous doubtful votes not counted": Ablation(
+        replacing(election, "vote_result", without_doubtful), POWER, ("DoubtEnds",)
+    ),
+    "no batch after a vote": Ablation(replacing(Wal, "_batch_after", lambda self, batch: batch), VOTES, FORGOTTEN),
+    "mark not saved at startup": Ablation(replacing(Wal, "save_mark_now", lambda self: None), VOTES, FORGOTTEN),
+    "doubt forgotten by a restart": Ablation(mark_read_as(is_doubtful=False), TAILS, LOST),
+    "log truncated before the doubt is durable": Ablation(
+        replacing(wal_recovery, "_record_doubt", lambda *_: None), TAILS, LOST
+    ),
+    "doubt ends at the first append": Ablation(doubt_ends_at_first_append, TAILS, ("DoubtOutlastsLoss",)),
+    "doubt ends at an earlier term's commit index": Ablation(
+        replacing(Following, "_covers_lost_entries", lambda self, commit: commit <= self.node.commit_index),
+        TAILS,
+        ("DoubtOutlastsLoss",),
+    ),
+    "a follower's doubt never ends": Ablation(
+        replacing(Following, "_covers_lost_entries", lambda *_: False), POWER, ("DoubtEnds",)
+    ),
+    "mark's offset ignored": Ablation(mark_read_as(offset=0), LOST_ENDS, ("DurableEntriesStay", *FORGOTTEN)),
+    "doubtful vote sent to an earlier release": Ablation(
+        replacing(Versions, "supports", lambda *_: True), POWER_MIXED, ("PeerKnowsEveryMessage",)
+    ),
+    "snapshot's tables not checked": Ablation(replacing(Integrity, "check_copy", skip), BLOCKS, SPREAD),
+    "tables checked before their checksums are taken": Ablation(checked_before_checksums, BACKED_UP, SPREAD),
+    "snapshot from an earlier release not checked": Ablation(
+        replacing(Integrity, "check_received", skip), BLOCKS_MIXED, SPREAD
+    ),
+    "any engine failure counts as damage": Ablation(
+        replacing(EngineFailed, "is_for_good", property(lambda self: True, lambda self, value: None)),
+        FULL,
+        ("IntactIsNotCondemned",),
+    ),
+    "damaged leader keeps leading": Ablation(
+        replacing(Transfer, "_retire", lambda self: None), BLOCKS, ("DamagedLeaderHandsOver",)
+    ),
+    "backup chooses a damaged replica": Ablation(backup_ignores_damage, BACKED_UP, ("BackupAvoidsDamage",)),
+    "no scrub": Ablation(replacing(Scrub, "run", skip), BLOCKS, ("DamageIsReported",)),
+}
