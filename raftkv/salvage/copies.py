@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import re
 import struct
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, closing, suppress
@@ -56,6 +57,8 @@ _NOT_COPIED = (".", "LOG", "LOCK", "OPTIONS", "rocksdict-config")
 """The engine writes these files again when it opens, so damage in them need not matter."""
 
 
+_BLAME = re.compile(r" The file \S+ may be corrupted\.")
+"""RocksDB blames the MANIFEST for any table that it can't open."""
 _REST_LOST, _LOG_LOST = "; later entries are lost", "; only its engine is used"
 
 
@@ -296,7 +299,7 @@ class Copy:
         for table in live:
             if table.name not in self._failures:
                 self._failures[table.name] = await tables.check(source, table, directory)
-        damaged = {name: self.explain(error) for name, error in self._failures.items() if error}
+        damaged = {name: _BLAME.sub("", self.explain(error)) for name, error in self._failures.items() if error}
         self.damage += [f"table {name} can't be read ({reason})" for name, reason in damaged.items()]
         self.holes = await tables.repair(source, live, set(damaged), directory, self._workspace.allows_older)
         applied = tables.applied_index(directory)

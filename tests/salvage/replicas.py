@@ -140,7 +140,7 @@ class Workload:
         rng, machine, number = self._rng, self._replica.machine, shard_of(key, SHARDS)
         value, command = rng.randbytes(100) * rng.randint(1, 3), rng.choice(self._clients).command
         version = machine.keyspace.version(self._replica.view, machine.shards.here[number], key) - (rng.random() < 0.3)
-        parts = {number: [number, [[key, version]], []]}
+        parts: dict[int, list[Any]] = {number: [number, [[key, version]], []]}
         parts.setdefault(shard_of(other, SHARDS), [shard_of(other, SHARDS), [], []])[2].append([other, value])
         txid = make_txid(LOST_MS, rng.randbytes(8))
         match rng.randrange(12):

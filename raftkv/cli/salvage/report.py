@@ -90,7 +90,7 @@ def lines_of(findings: Findings) -> list[str]:
     )
     problems = [_text(f"{path} is {text}") for path, text in findings.problems.items()]
     sections: list[Sequence[str]] = [
-        [f"Cluster {findings.manifest.cluster_id}", *survivors, *problems],
+        [f"Cluster {findings.manifest.cluster_id or 'unknown'}", *survivors, *problems],
         table(("SHARDS", "FROM", "KEYS", "CONDITION"), _shard_rows(findings)),
         list(_damage_lines(findings)),
         _transaction_lines(findings),
