@@ -396,7 +396,7 @@ ABLATIONS: dict[str, Ablation] = {
     "snapshot labelled with a stale index": Ablation(
         snapshot_with_a_remembered_label,
         scenario("catching up", {"isolate": 6, "power_loss": 4, "kill": 4}),
-        ("ReplicasEqual", "RevisionNeverFalls", "UnexpectedException", "UnexpectedExit", *LOG, *NOT_LINEARIZABLE),
+        ("ReplicasEqual", "RevisionNeverFalls", *LOG, *NOT_LINEARIZABLE),
     ),
     "checkpoint released while it is read": Ablation(
         checkpoint_released_while_it_is_read,

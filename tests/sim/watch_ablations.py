@@ -80,9 +80,14 @@ def guard_not_validated(patch: pytest.MonkeyPatch) -> None:
 CALM = only("calm")
 FOLLOWERS = only("followers", isolate_follower=1)
 STEPS = only("stalled commits", groups=2, stall_at_step=1)
+RESUMING = replace(
+    only("resuming after snapshots", isolate_follower=2, pause_client=1, transfer=1),
+    cluster=replace(CALM.cluster, controllers=1, coordinators=1),
+    watch=replace(CALM.watch, watchers=4, session_s=(0.5, 2.0)),
+)
 
 WATCH_ABLATIONS = {
-    "no watch reset after a snapshot install": Ablation(history_outlasts_a_snapshot, FOLLOWERS, COMPLETE),
+    "no watch reset after a snapshot install": Ablation(history_outlasts_a_snapshot, RESUMING, COMPLETE),
     "watch misses a shard's handover": Ablation(
         handover_forgotten, only("moves", groups=2, move=1), PROGRESS + COMPLETE
     ),
