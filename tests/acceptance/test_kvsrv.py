@@ -22,7 +22,7 @@ from raftkv.protocol.limits import WATCH_HISTORY_BYTES_MIN
 from raftkv.protocol.messages import ReadOp, Verb
 from raftkv.raft.entry import EntryKind
 from raftkv.sim.cluster import shards_of
-from raftkv.sim.disk import Media, SimDisk
+from raftkv.sim.disk import Media, MediaFile, SimDisk
 from raftkv.sim.loop import SimLoop
 from raftkv.sim.network import Interface, Network, SimTransport
 from raftkv.sim.process import Process, World
@@ -251,7 +251,7 @@ def test_lock(seed: int, clients: int, unreliable: bool, locks: int, record_prop
 
 OUTSIDE = (
     type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.CodeType, types.FrameType,
-    SimLoop, SimDisk, Media, Interface, Network, SimTransport, Scheduler, Process, World,
+    SimLoop, SimDisk, Media, MediaFile, Interface, Network, SimTransport, Scheduler, Process, World,
 )  # fmt: skip
 """What isn't the daemon's own: code, and the world around it."""
 
