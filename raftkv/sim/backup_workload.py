@@ -28,7 +28,6 @@ from raftkv.sim.scenario import BackupPlan, draw
 from raftkv.sim.txn_workload import START_BALANCE, Recorder, TxnRecorder, elements_of
 from raftkv.sim.workload import Workload
 from raftkv.storage.disk import join
-from raftkv.storage.errors import EngineUnreadable
 from raftkv.storage.memory import MemoryEngine
 
 
@@ -81,11 +80,6 @@ class BackupUser:
                     await self._back_up(client)
                 except RaftKVError:
                     self._recorder.probes.hit("backup failed")
-                except EngineUnreadable:  # `raftkv-ctl backup` rejects such a backup too
-                    probes = self._recorder.probes
-                    probes.hit("corrupt backup rejected")
-                    if probes.hits["corrupt backup rejected"] > probes.hits.get("snapshot damaged", 0):
-                        raise  # no injected bit flip explains it
                 except BackupError:  # the controllers were founded at level 0, since one of them was late
                     with suppress(RaftKVError):
                         await client.raise_level(BACKUP_LEVEL)

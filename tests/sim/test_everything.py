@@ -28,8 +28,9 @@ def test_a_large_flush_may_abort_an_exec_after_watch(monkeypatch):
 
 
 @pytest.mark.release
-def test_a_backup_of_a_corrupt_checkpoint_is_rejected():
+def test_no_backup_contains_a_corrupt_checkpoint():
     nemesis = replace(BACKED_UP.nemesis, faults={"flipped_snapshot": 1}, every_s=(0.05, 0.05))
     report = run_seed(1, replace(BACKED_UP, nemesis=nemesis))
     assert report.passed, report.violations
-    assert report.probes["corrupt backup rejected"] > 0
+    assert report.probes["snapshot damaged"] > 0
+    assert report.probes["backup read"] > 0

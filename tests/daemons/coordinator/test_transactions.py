@@ -780,7 +780,8 @@ def test_nothing_is_left_of_a_thousand_transactions(level: int) -> None:
         assert driver._logged.size_bytes == driver._voted.size_bytes == 0
         lasting = ["take-over"] if level == LOGGED_LEVEL else ["safe point", "take-over"]
         assert sorted(task.get_name() for task in driver._groups._running) == lasting
-        assert len(leader.daemon._tasks._tasks) < 4 + len(lasting)
+        tasks = [task for task in leader.daemon._tasks._tasks if task.get_name() not in ("log-mark", "scrub")]
+        assert len(tasks) < 4 + len(lasting)
 
 
 @both_levels

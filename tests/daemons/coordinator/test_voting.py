@@ -536,8 +536,11 @@ def test_a_fence_does_not_take_a_dropped_outcome_for_an_abort(monkeypatch: pytes
 
 def test_votes_for_an_unreachable_group_are_dropped_with_their_transaction() -> None:
     with TxnRig(servers=1) as rig:
-        client = TxnClient(rig)
+        client = warm_client(rig)
         one, two = rig.keys()
+        network = rig.cluster.world.network
+        for connection in list(network.interfaces[rig.group_of_key(two).hosts[0]].transports):
+            network.reset(connection)  # votes wait in tasks only while there is no connection
         rig.cut(rig.coordinators.hosts, rig.group_of_key(two).hosts)
         for _ in range(5):
             refused = client.do(client.commit(client.txid(), rig.part({two: b"value"}, {one: 999})))
