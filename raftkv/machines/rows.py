@@ -88,6 +88,22 @@ KIND_OWNER: Final = b"y"
 KIND_REPLY: Final = b"r"
 KIND_RECEIPT: Final = b"q"
 KIND_MARKS: Final = b"t"
+NAMES_OF_KINDS: Final = {
+    KIND_VALUE: "values",
+    KIND_SESSION: "sessions",
+    KIND_REPLY: "sessions",
+    KIND_LOCK: "locks",
+    KIND_PREPARED: "transactions",
+    KIND_OUTCOME: "transactions",
+    KIND_FENCE: "transactions",
+    KIND_TOUCHED: "change list",
+    KIND_EXPIRY: "expiry times",
+    KIND_PAGE: "collections",
+    KIND_OWNER: "collections",
+    KIND_RECEIPT: "receipts",
+    KIND_MARKS: "delete marks",
+}
+"""What operators call the rows of each kind."""
 
 CONTROLLER_SHARD: Final = 0xFFFF
 """The shard number under which the controllers keep their sessions. Real shards have numbers below 16384."""

@@ -12,20 +12,8 @@ from raftkv.machines.rows import (
     CONFIG_PREFIX,
     CONTROLLER_SHARD,
     DATA_PREFIX,
-    KIND_EXPIRY,
-    KIND_FENCE,
-    KIND_LOCK,
-    KIND_MARKS,
-    KIND_OUTCOME,
-    KIND_OWNER,
-    KIND_PAGE,
-    KIND_PREPARED,
-    KIND_RECEIPT,
-    KIND_REPLY,
-    KIND_SESSION,
-    KIND_TOUCHED,
-    KIND_VALUE,
     META_PREFIX,
+    NAMES_OF_KINDS,
     OPEN_PREFIX,
     RECORD_PREFIX,
     USER_PREFIX,
@@ -34,21 +22,6 @@ from raftkv.machines.rows import (
 PREFIX_BYTES: Final = {DATA_PREFIX: 16, META_PREFIX: 3, b"g": 2}
 """The length of a section's key prefix, by its first byte. A shard's data ends with the incarnation and the kind."""
 
-_KINDS: Final = {
-    KIND_VALUE: "values",
-    KIND_SESSION: "sessions",
-    KIND_REPLY: "sessions",
-    KIND_LOCK: "locks",
-    KIND_PREPARED: "transactions",
-    KIND_OUTCOME: "transactions",
-    KIND_FENCE: "transactions",
-    KIND_TOUCHED: "change list",
-    KIND_EXPIRY: "expiry times",
-    KIND_PAGE: "collections",
-    KIND_OWNER: "collections",
-    KIND_RECEIPT: "receipts",
-    KIND_MARKS: "delete marks",
-}
 _OF_GROUP: Final = {
     CONFIG_PREFIX: "the configurations",
     USER_PREFIX: "the user table",
@@ -63,5 +36,5 @@ def section_name(prefix: bytes) -> str:
     if prefix[:1] not in (DATA_PREFIX, META_PREFIX):
         return _OF_GROUP.get(prefix, f"the group's metadata (prefix {prefix.hex()})")
     shard = int.from_bytes(prefix[1:3], "big")
-    kind = "metadata" if prefix[:1] == META_PREFIX else _KINDS.get(prefix[-1:], "rows")
+    kind = "metadata" if prefix[:1] == META_PREFIX else NAMES_OF_KINDS.get(prefix[-1:], "rows")
     return f"the {kind}" if shard == CONTROLLER_SHARD else f"the {kind} of shard {shard}"
