@@ -1,0 +1,91 @@
+"""The verdicts of `verify`, with scripted replicas."""
+
+import asyncio
+import itertools
+
+import pytest
+
+from raftkv.backup.comparing import STALL_S, verify
+from raftkv.backup.requests import BackupClient
+from raftkv.machines.rows import KIND_VALUE, Incarnation, shard_prefix
+from raftkv.machines.sections import PREFIX_BYTES
+from raftkv.machines.shard_map import ShardMap
+from raftkv.protocol.backup_messages import BackupOp, DigestState
+from raftkv.protocol.errors import Unavailable
+from raftkv.protocol.levels import PRESENT
+from raftkv.storage.inspection import encode_sections, sections_of
+from tests.virtual import run_virtual
+
+
+def done(value):
+    rows = [(shard_prefix(3, Incarnation(1, 0)) + KIND_VALUE + b"secret", value)]
+    return [DigestState.DONE, encode_sections(sections_of(rows, PREFIX_BYTES, print))]
+
+
+A, B, C = done(b"a"), done(b"b"), done(b"c")
+MISSED = Unavailable("the replica missed the write barrier")
+
+
+class Scripted(BackupClient):
+    """A cluster of only controllers. Each answers DIGEST from its script, and then repeats the last answer."""
+
+    def __init__(self, scripts):
+        self.scripts = {
+            f"host:{at + 1}": itertools.chain(each, itertools.cycle(each[-1:])) for at, each in enumerate(scripts)
+        }
+        super().__init__(list(self.scripts))
+        self.held = set()
+
+    async def query(self):
+        return ShardMap(0, (0,), {})
+
+    async def coordinators(self):
+        return {}
+
+    moved_away = coordinators
+
+    async def status_of(self, address):
+        replica = list(self.scripts).index(address)
+        return {
+            "role": "controller", "gid": 0, "replica": replica, "address": address, "term": 1, "damaged": None,
+            "state": "follower" if replica else "leader", "members": dict(enumerate(self.scripts)),
+            "levels": PRESENT.first,
+        }  # fmt: skip
+
+    async def backup(self, address, op, number):
+        await asyncio.sleep(0.5)
+        if op is not BackupOp.DIGEST:
+            change = self.held.add if op in (BackupOp.HALT, BackupOp.PREPARE) else self.held.discard
+            change((address, number, op in (BackupOp.HALT, BackupOp.GO_ON)))
+            return [0, True]
+        if isinstance(answer := next(self.scripts[address]), Exception):
+            raise answer
+        return answer
+
+
+@pytest.mark.parametrize(
+    ("scripts", "verdicts", "reason"),
+    [
+        ([[A]], "ok", ""),
+        ([[A], [A], [A]], "ok ok ok", ""),
+        ([[B], [A], [A]], "differs ok ok", "differs from the majority in the values of shard 3;"),
+        ([[A], [B], [C]], "differs differs differs", "no majority agrees on the values of shard 3;"),
+        ([[A], [B], [MISSED]], "differs differs unverified", "no majority"),
+        ([[MISSED, MISSED, A], [A], [A]], "ok ok ok", ""),
+        ([[MISSED], [A], [A]], "unverified ok ok", "missed the write barrier"),
+        ([[A], [MISSED], [MISSED]], "unverified unverified unverified", "no other replica"),
+        ([[[DigestState.DAMAGED, "identity"]], [A], [A]], "damaged ok ok", "identity is damaged"),
+        ([[[DigestState.READING, 7]], [A], [A]], "unverified ok ok", "no progress"),
+        ([[*([DigestState.READING, at] for at in range(int(4 * STALL_S))), A], [A], [A]], "ok ok ok", ""),
+        ([[["nonsense"]], [A], [A]], "unverified ok ok", "a digest request"),
+    ],
+)
+def test_verdicts(scripts, verdicts, reason):
+    async def scenario():
+        async with Scripted(scripts) as client:
+            findings = await verify(client)
+        assert [each.verdict for each in findings] == verdicts.split()
+        assert findings[0].name == "controller/0" and reason in findings[0].reason
+        assert not client.held, "a write barrier or a copy was left behind"
+
+    run_virtual(scenario())

@@ -1,0 +1,238 @@
+"""Checks of real RocksDB files: they find all damage, and never condemn an intact replica."""
+
+import asyncio
+import errno
+import math
+import random
+import shutil
+import sys
+from contextlib import asynccontextmanager, closing
+from functools import partial
+
+import pytest
+
+from raftkv.raft.actions import HardState
+from raftkv.storage import table_check
+from raftkv.storage.disk import OsDisk
+from raftkv.storage.errors import CheckFailed, Damaged, EngineFailed, SnapshotDamaged, StateLost
+from raftkv.storage.inspection import Damage, sections_of
+from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks_inspector import RocksInspector
+from raftkv.storage.store import Store
+from tests.storage.helpers import MEMBERS, SEGMENT_BYTES, append, entry, run
+from tests.storage.store_helpers import IDENTITY, Machine
+
+long = pytest.mark.long
+
+
+def flip(path, offset):
+    data = bytearray(path.read_bytes())
+    data[offset] ^= 1
+    path.write_bytes(data)
+
+
+def table_of(directory, rows, range_deletes=()):
+    with closing(RocksEngine(str(directory))) as engine:
+        engine.write(rows, range_deletes)
+        run(engine.flush())
+        [name] = engine.tables()
+    return directory / name
+
+
+def check(table):
+    return table_check.check_tables(str(table.parent), [table.name], str(table.parent / "scratch"))
+
+
+@long
+def test_a_flip_in_any_kind_of_block_is_found(tmp_path):
+    """Data, filter, index, range deletes, properties, metaindex and footer are all longer than the step."""
+    table = table_of(tmp_path, {b"k%d" % number: b"%d" % number for number in range(40)}, [(b"a", b"b")])
+    intact = table.read_bytes()
+    for offset in range(0, len(intact), 17):
+        flip(table, offset)
+        assert [each.file for each in check(table)] == [table.name], offset
+        flip(table, offset)
+    assert check(table) == [] and table.read_bytes() == intact
+
+
+@pytest.mark.parametrize(("rows", "ranges"), [({b"k": None}, ()), ({}, [(b"a", b"b")])])
+def test_a_table_with_only_deletes_is_intact(tmp_path, rows, ranges):
+    assert check(table_of(tmp_path, rows, ranges)) == []
+
+
+@asynccontextmanager
+async def opened(directory):
+    """A store with two tables and two log segments."""
+    with closing(OsDisk()) as disk:
+        options = {"wal_segment_bytes": SEGMENT_BYTES, "open_read_only": partial(RocksEngine, read_only=True)}
+        with closing(Store.open(disk, str(directory), RocksEngine, IDENTITY, **options)) as store:
+            if store.is_fresh:
+                machine = Machine.make()
+                await machine.form(store)
+                for first in (1, 5):
+                    await machine.log_and_apply(store, first, first + 3)
+                    await store.flush()
+            yield store
+
+
+@long
+@pytest.mark.parametrize("how", ["flip", "truncate", "delete"])
+@pytest.mark.parametrize(
+    "pattern",
+    ["engine/1/*.sst", "engine/1/MANIFEST*", "engine/1/CURRENT", "wal/*1.wal", "wal/*2.wal", "identity", "CURRENT"],
+)
+def test_the_scrub_finds_damage_in_an_open_store(tmp_path, pattern, how):
+    async def scenario():
+        async with opened(tmp_path) as store:
+            path = min(tmp_path.glob(pattern))
+            offset = 560 if path.suffix == ".wal" else (path.stat().st_size - 1) // 2
+            if how == "flip":
+                flip(path, offset)
+            elif how == "truncate":
+                path.write_bytes(path.read_bytes()[:offset])
+            else:
+                path.unlink()
+            await store.scrub(math.inf)
+            assert (tmp_path / store.integrity.damage.file).match(pattern)
+
+    run(scenario())
+
+
+@long
+def test_damage_prevents_copies_across_restarts_until_a_clean_scrub(tmp_path):
+    async def scenario():
+        async with opened(tmp_path) as store:
+            store.engine.write({b"y": bytes(9000), b"z": random.Random(1).randbytes(9000)})
+            (await store.make_checkpoint()).release()
+            table = max(tmp_path.glob("engine/1/*.sst"))
+            flip(table, 5000)
+            with pytest.raises(Damaged, match=f"{table} is damaged: block checksum mismatch"):
+                await store.make_checkpoint()
+        assert not list(tmp_path.glob("checkpoints/*"))
+        flip(table, 5000)
+        async with opened(tmp_path) as store:
+            assert store.integrity.damage == Damage(f"engine/1/{table.name}", "block checksum mismatch")
+            with pytest.raises(Damaged):
+                await store.make_checkpoint()
+            await store.scrub(math.inf)
+            (await store.make_checkpoint()).release()
+        assert not (tmp_path / "DAMAGED").exists()
+
+    run(scenario())
+
+
+@long
+def test_a_damaged_log_allows_copies_and_unchanged_tables_are_checked_once(tmp_path):
+    async def scenario():
+        async with opened(tmp_path) as store:
+            store.integrity.record(Damage("wal/000000000001.wal", "no batch header"))
+            first, second = [], []
+            for reads in (first, second):
+                (await store.make_checkpoint(reads.append)).release()
+            assert sum(first) - sum(second) == sum(store.engine.tables().values())
+
+    run(scenario())
+
+
+@long
+def test_a_table_that_is_compacted_away_during_a_scrub_is_no_damage(tmp_path, monkeypatch):
+    async def scenario():
+        async with opened(tmp_path) as store:
+            original = RocksInspector.check_tables
+
+            async def late(*arguments):
+                store.engine.write({}, [(b"k", b"l")])
+                await store.flush()
+                await store.engine.reclaim([(b"k", b"l")])
+                missing.extend(await original(*arguments))
+                return missing
+
+            missing = []
+            monkeypatch.setattr(RocksInspector, "check_tables", late)
+            await store.scrub(math.inf)
+            assert missing and store.integrity.damage is None
+
+    run(scenario())
+
+
+@long
+@pytest.mark.parametrize("python", ["/nonexistent", shutil.which("false")])
+def test_a_check_that_cannot_run_neither_passes_nor_condemns(tmp_path, monkeypatch, python):
+    async def scenario():
+        async with opened(tmp_path) as store:
+            monkeypatch.setattr(sys, "executable", python)
+            for call in (store.make_checkpoint, partial(store.scrub, math.inf)):
+                with pytest.raises(CheckFailed, match="its child process"):
+                    await call()
+            assert store.integrity.damage is None
+
+    run(scenario())
+
+
+@long
+def test_the_receiver_checks_the_tables_of_an_unverified_snapshot(tmp_path):
+    async def scenario():
+        async with opened(tmp_path / "a") as sender, opened(tmp_path / "b") as receiver:
+            sender.integrity.check_copy = lambda *_: asyncio.sleep(0)
+            copy = await sender.copy_engine()
+            flip(min(tmp_path.glob("a/engine/1/*.sst")), 20)
+            snapshot = await sender.checkpoint_of(copy)
+            data = await snapshot.read(0, snapshot.total_bytes)
+            with pytest.raises(SnapshotDamaged, match="replace the sender"):
+                await receiver.receive_chunk(snapshot.id, len(data), 0, data, is_verified=False)
+            assert receiver.integrity.damage is None
+
+    run(scenario())
+
+
+def test_a_truncated_manifest_does_not_cost_the_tables(tmp_path):
+    async def scenario():
+        async with opened(tmp_path) as store:
+            store.compact(8, 1, MEMBERS)
+            await append(store.wal, HardState(2), [entry(9)])
+        [manifest], tables = tmp_path.glob("engine/1/MANIFEST-*"), set(tmp_path.glob("engine/1/*.sst"))
+        manifest.write_bytes(manifest.read_bytes()[:-30])
+        with pytest.raises(StateLost):
+            async with opened(tmp_path):
+                pass
+        assert set(tmp_path.glob("engine/1/*.sst")) == tables
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("number", "is_damage"), [(errno.EIO, True), (errno.EMFILE, False)])
+def test_a_bad_sector_is_damage_but_other_errors_are_not(number, is_damage):
+    async def scenario():
+        machine = Machine.make()
+        store = machine.open()
+
+        def fail(*_):
+            raise OSError(number, "failed")
+
+        machine.disk.file_read = fail
+        [outcome] = await asyncio.gather(store.scrub(math.inf), return_exceptions=True)
+        assert (outcome is None, store.integrity.damage is not None) == (is_damage, is_damage)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_permanent"),
+    [
+        ("Corruption: block checksum mismatch", True),
+        ("IO error: No such file or directory: while link file", True),
+        ("IO error: No space left on device", False),
+        ("IO error: Too many open files", False),
+    ],
+)
+def test_only_corruption_makes_an_engine_failure_permanent(reason, is_permanent):
+    error = EngineFailed("engine/1", reason)
+    assert error.is_for_good == ("must be replaced" in str(error)) == is_permanent
+
+
+def test_the_digest_is_stable_and_separates_keys_from_values():
+    """Replicas of different releases compare these digests."""
+    sections = sections_of([(b"ab", b"c"), (b"ac", b""), (b"g1x", b""), (b"g2x", b"")], {b"g": 2}, print)
+    assert [section[:2] for section in sections] == [(b"a", 2), (b"g1", 1), (b"g2", 1)]
+    assert sections[0].digest.hex() == "64614bd9b24d23552718a2ba76f52c2e"
+    assert sections_of([(b"a", b"bc"), (b"ac", b"")], {}, print) != sections[:1]
