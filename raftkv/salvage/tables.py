@@ -80,9 +80,21 @@ async def repair(source: Path, tables: list[LiveTable], damaged: set[str], direc
         writer = _Writer(engine, holes, keeps_older)
         for table in rewritten:
             older = [_span(each) for each in tables[: tables.index(table)]]
-            await writer.rewrite(TableReader(source / table.name, table.size_bytes), _span(table), older)
+            reader = TableReader(source / table.name, table.size_bytes)
+            if _is_other_table(reader, table):
+                await writer.lose(*_span(table))
+            else:
+                await writer.rewrite(reader, _span(table), older)
         await engine.flush()
     return holes
+
+
+def _is_other_table(reader: TableReader, table: LiveTable) -> bool:
+    """Whether the file has valid rows that don't fit the MANIFEST, for example after fsck has cross-linked files."""
+    rows: list[Row] = next(filter(None, reader.blocks()), [])
+    return any(not table.first_key <= row.key <= table.last_key for row in rows) or any(
+        not table.first_sequence <= row.sequence <= table.last_sequence for row in rows or reader.range_deletes() or ()
+    )
 
 
 class _Writer:
@@ -96,7 +108,7 @@ class _Writer:
         deletes = reader.range_deletes()
         for low, high in older if deletes is None else ():
             # No range delete covers metadata.
-            await self._lose(max(low, start, DATA_PREFIX), min(high, end))
+            await self.lose(max(low, start, DATA_PREFIX), min(high, end))
         for row in deletes or ():  # a compaction may have divided the range among several tables
             deleted = max(row.key, start), min(row.range[1], end)
             self._holes.remove(*deleted)
@@ -105,14 +117,14 @@ class _Writer:
         for rows in reader.blocks():
             if rows:
                 if is_lost:
-                    await self._lose(start, rows[0].key)
+                    await self.lose(start, rows[0].key)
                 await _write(self._engine, rows)
                 start = only(rows[-1].key)[1]
             is_lost = not rows
         if is_lost:
-            await self._lose(start, end)
+            await self.lose(start, end)
 
-    async def _lose(self, start: bytes, end: bytes) -> None:
+    async def lose(self, start: bytes, end: bytes) -> None:
         self._holes.add(start, end)
         if start < end and not self._keeps_older:
             await _write(self._engine, [], [(max(start, DATA_PREFIX), end)])

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +18,8 @@ from raftkv.backup.directory import Directory
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.salvage.running import Request, run
 from raftkv.machines.slots import shard_of
-from raftkv.salvage.tables import oldest_first
+from raftkv.salvage.tables import oldest_first, repair
+from raftkv.storage.rocks import RocksEngine
 from raftkv.storage.rocks_manifest import read_tables
 from raftkv.storage.wal_mark import Mark
 from tests.salvage import replicas
@@ -210,3 +213,16 @@ def test_more_tables_than_file_descriptors(tmp_path: Path) -> None:
     command = ["sh", "-c", script, str(Path(sys.executable).with_name("raftkv"))]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_S, check=False)
     assert done.returncode == 0 and "300 keys" in done.stdout.splitlines()[-1], done.stderr
+
+
+def test_a_table_that_holds_an_older_tables_bytes_is_lost(tmp_path: Path) -> None:
+    source = tmp_path / "engine"
+    with closing(RocksEngine(str(source), compacts=False)) as engine:
+        for value in (b"old", b"new"):
+            engine.write({b"sk": value})
+            asyncio.run(engine.flush())
+    older, newer = oldest_first(read_tables(str(source)))
+    shutil.copy(source / older.name, source / newer.name)
+    holes = asyncio.run(repair(source, [older, newer], {newer.name}, tmp_path / "work", False))
+    with closing(RocksEngine(str(tmp_path / "work"), read_only=True)) as engine:
+        assert engine.get(b"sk") is None and holes.within(b"sk", b"sl")
