@@ -26,11 +26,11 @@ KNOW_EACH_OTHER = {
         "daemons.replica.halts", "daemons.replica.snapshots",
     ),
     "a simulated loop has its network's sockets, and they call back on the loop": ("sim.loop", "sim.network"),
-    "a simulated cluster has its authentication, queue and watch workloads, which inspect its daemons": (
+    "a simulated cluster has its authentication, integrity, queue and watch workloads, which inspect its daemons": (
         "sim.auth.admin", "sim.auth.impostor", "sim.auth.probers", "sim.auth.revocations", "sim.auth.workload",
         "sim.cluster", "sim.watch.contenders", "sim.watch.oracle", "sim.watch.resets", "sim.watch.sequences",
         "sim.watch.watchers", "sim.watch.workload", "sim.watch.writers",
-        "sim.queues.storage", "sim.queues.users", "sim.queues.workload",
+        "sim.integrity", "sim.queues.storage", "sim.queues.users", "sim.queues.workload",
     ),
     "the nemesis picks faults from the table, and each acts on the nemesis": (
         "sim.nemesis.nemesis", "sim.nemesis.table",

@@ -51,7 +51,7 @@ from raftkv.raft.core import Raft
 from raftkv.raft.membership import FIRST_GIVEN
 from raftkv.storage.disk import Disk
 from raftkv.storage.engine import EngineFactory
-from raftkv.storage.errors import StorageError
+from raftkv.storage.errors import EngineFailed, StorageError
 from raftkv.storage.identity import Identity
 from raftkv.storage.store import Store
 
@@ -509,7 +509,10 @@ class Daemon:
     def storage_failed(self, error: StorageError) -> None:
         """End the process. If a supervisor restarts it anyway, it remembers any damage, and doesn't lead again."""
         if self._store is not None:
+            is_repeated = self._store.integrity.damage is not None
             self._store.note_failure(error)
+            if is_repeated and isinstance(error, EngineFailed) and error.is_bad_sector:
+                self._fatal(ForGood(f"{self.options.name}: {error.reason}; the replica must be replaced"))
         self._fatal(last_words(self.options.name, error))
 
     def _task_crashed(self, name: str, error: BaseException) -> None:

@@ -258,10 +258,11 @@ class Disk(ABC):
         self.sync_directory(path)
 
     def checksum(self, path: str) -> tuple[int, int]:
-        """Read a file, and return its size in bytes and its crc32."""
+        """Read a file from the device, and return its size in bytes and its crc32."""
         size = crc = 0
         file = self._open_for_reading(path)
         try:
+            file.drop_cache()
             while piece := file.read(size, FILL_BYTES):
                 crc = zlib.crc32(piece, crc)
                 size += len(piece)

@@ -175,6 +175,8 @@ class EngineFailed(StorageError):
         self.path = path
         self.reason = reason
         self.is_for_good = "Corruption:" in reason or os.strerror(errno.ENOENT) in reason
+        self.is_bad_sector = "pread" in reason and any(os.strerror(number) in reason for number in UNREADABLE)
+        """Whether the device failed to read a file. That may be transient, for example on a network volume."""
         remedy = "free some disk space" if "No space left" in reason else "check the disk"
         advice = "the replica must be replaced" if self.is_for_good else f"{remedy}, then restart the daemon"
         super().__init__(f"engine {path} failed: {reason}; {advice}")

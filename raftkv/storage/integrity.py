@@ -87,7 +87,7 @@ class Integrity:
         inspector = self._live().engine.inspector
         tables = [part for part in parts if inspector.is_table(part.name)]
         if damage := _unlisted(await inspector.listed_tables(directory), [part.name for part in tables]):
-            self._reject(directory, damage, await self._check_metadata())
+            self._reject(directory, damage, await self.check_metadata())
         unverified = {part.name: part.size_bytes for part in tables if part not in self._verified}
         for batch in _batches(unverified):
             if found := await self._check_tables(directory, list(batch)):
@@ -113,7 +113,7 @@ class Integrity:
 
     async def scrub_engine(self, bytes_per_s: float) -> Damage | None:
         """Check the engine's metadata, and the tables that it has now."""
-        if damage := await self._check_metadata():
+        if damage := await self.check_metadata():
             return damage
         for batch in _batches(self._live().engine.tables()):
             if damage := await self._check_live(list(batch)):
@@ -151,7 +151,7 @@ class Integrity:
             return _reason_of(error)
         return None
 
-    async def _check_metadata(self) -> Damage | None:
+    async def check_metadata(self) -> Damage | None:
         live = self._live()
         before = live.engine.tables()
         listed = await live.engine.inspector.listed_tables(join(self._directory, live.folder))

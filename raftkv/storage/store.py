@@ -35,7 +35,7 @@ from raftkv.raft.level import Level
 from raftkv.raft.membership import FIRST_GIVEN, NOBODY, Membership
 from raftkv.storage.boot import Applied, reconcile
 from raftkv.storage.checkpoint import CHECKSUM_BYTES_PER_S, SNAPSHOT_ID_BYTES, Checkpoint, Manifest, Receiver, describe
-from raftkv.storage.disk import TEMPORARY_SUFFIX, Disk, join, parent_of
+from raftkv.storage.disk import TEMPORARY_SUFFIX, Disk, join, name_of, parent_of
 from raftkv.storage.engine import TABLE_SUFFIX, Changes, EngineFactory, StorageEngine
 from raftkv.storage.errors import (
     UNREADABLE,
@@ -357,9 +357,11 @@ class Store:
         return data.strip() == b"%d" % self._engine_number
 
     def note_failure(self, error: BaseException) -> None:
-        """Record the damage, if any, that an error of the engine shows."""
-        if isinstance(error, EngineFailed) and error.is_for_good:
+        """Record the damage, if any, that an error of the engine or the log shows."""
+        if isinstance(error, EngineFailed) and (error.is_for_good or error.is_bad_sector):
             self.integrity.record(Damage(self._live_engine().folder, error.reason))
+        elif isinstance(error, Corruption) and any(segment.path == error.path for segment in self.wal.sealed):
+            self.integrity.record(self.integrity.damage or Damage(join("wal", name_of(error.path)), error.reason))
 
     # -- snapshots, sending -------------------------------------------------------------------
 
@@ -377,6 +379,7 @@ class Store:
         self._checkpoints += 1
         directory = join(self._directory, "checkpoints", str(self._checkpoints))
         with self._removed_on_error(directory):
+            self._disk.make_directory(parent_of(directory))  # an operator may have removed it to free space
             await self.flush()
             rows = await self.engine.checkpoint(directory, (APPLIED_KEY, MEMBERSHIP_KEY, HALT_KEY))
             membership = _decode_membership(directory, rows[1])

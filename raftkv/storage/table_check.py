@@ -31,7 +31,7 @@ NICENESS = 5
 
 
 def check_tables(directory: str, names: Sequence[str], scratch: str) -> list[Damage]:
-    Path(scratch).mkdir(exist_ok=True)
+    Path(scratch).mkdir(parents=True, exist_ok=True)
     found = []
     for name in names:
         path = Path(directory, name).absolute()
@@ -83,9 +83,14 @@ def listed_tables(directory: str) -> tuple[list[str], Damage | None]:
         if reason := _read_from_device(path):
             return [], Damage(path.name, reason)
     try:
-        return [table.name for table in read_tables(directory)], None
+        tables = read_tables(directory)
     except Corruption as error:
         return [], Damage(Path(error.path).name, error.reason)
+    for table in tables:
+        with suppress(FileNotFoundError):  # a compaction may have deleted it; `check_tables` reports missing files
+            if (size_bytes := Path(directory, table.name).stat().st_size) != table.size_bytes:
+                return [], Damage(table.name, f"it has {size_bytes} bytes instead of {table.size_bytes}")
+    return [table.name for table in tables], None
 
 
 def digest(on_read: OnRead, directory: str, prefix_bytes: Mapping[bytes, int]) -> list[Section]:

@@ -8,9 +8,12 @@ import shutil
 import sys
 from contextlib import asynccontextmanager, closing
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
+from raftkv.daemons.daemon import Daemon
+from raftkv.daemons.last_words import ForGood
 from raftkv.raft.actions import HardState
 from raftkv.storage import table_check
 from raftkv.storage.disk import OsDisk
@@ -236,3 +239,37 @@ def test_the_digest_is_stable_and_separates_keys_from_values():
     assert [section[:2] for section in sections] == [(b"a", 2), (b"g1", 1), (b"g2", 1)]
     assert sections[0].digest.hex() == "64614bd9b24d23552718a2ba76f52c2e"
     assert sections_of([(b"a", b"bc"), (b"ac", b"")], {}, print) != sections[:1]
+
+
+@long
+def test_a_removed_checkpoints_folder_is_no_damage_but_a_swapped_table_is(tmp_path):
+    async def scenario():
+        async with opened(tmp_path) as store:
+            (tmp_path / "checkpoints").rmdir()
+            (await store.make_checkpoint()).release()
+            assert store.integrity.damage is None
+            older, newer = sorted(tmp_path.glob("engine/1/*.sst"))
+            shutil.copy(older, newer)
+            await store.scrub(math.inf)
+            assert store.integrity.damage.file == f"engine/1/{newer.name}"
+
+    run(scenario())
+
+
+def test_corruption_found_while_reading_the_log_back_is_recorded(tmp_path):
+    async def scenario():
+        async with opened(tmp_path) as store:
+            flip(tmp_path / "wal/000000000001.wal", 560)
+            store.note_failure(*await asyncio.gather(store.kept_log.read(1, 1), return_exceptions=True))
+            assert store.integrity.damage.file == "wal/000000000001.wal"
+
+    run(scenario())
+
+
+def test_a_repeated_read_error_ends_the_restart_loop():
+    machine, error = Machine.make(), EngineFailed("engine/1", "IO error: While pread offset 0: Input/output error")
+    for is_permanent in (False, True):
+        with closing(machine.open()) as store, pytest.raises(SystemExit) as exited:
+            daemon = SimpleNamespace(_store=store, _fatal=sys.exit, options=SimpleNamespace(name="it"))
+            Daemon.storage_failed(daemon, error)
+        assert isinstance(exited.value.code, ForGood) == is_permanent

@@ -57,6 +57,8 @@ def test_verify_names_a_replica_whose_row_was_changed_with_valid_checksums(tmp_p
         assert ran.code == 5
         assert b"\nDIFFERS: 1/1: it differs from the majority in the values of shard" in ran.out
         assert b"1/0" not in ran.out and b"1/2" not in ran.out
+        (victim.data_dir / "engine/1/CURRENT").unlink()  # a copy has its own
+        assert problems(cluster) == {"1/1": "damaged"}
 
 
 @pytest.mark.parametrize("runs", [2, pytest.param(50, marks=[pytest.mark.release, pytest.mark.timeout(3600)])])

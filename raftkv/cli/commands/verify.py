@@ -35,7 +35,7 @@ def _lines(result: Verification) -> list[str]:
 
 VERIFY = Command(
     "Verify",
-    "check all replicas' files, and compare their contents",
+    "check and compare the replicas' data",
     _verify,
     (),
     (),

@@ -179,7 +179,7 @@ class Backups:
             async with copy.reading:
                 await asyncio.wait([copy.outcome])
                 directory = _checkpoint_of(copy).directory
-                if damage := await store.check_beside_engine(math.inf):
+                if damage := await store.integrity.check_metadata() or await store.check_beside_engine(math.inf):
                     store.integrity.record(store.integrity.damage or damage)
                 sections = await store.engine.inspector.digest(directory, PREFIX_BYTES, copy.count_read)
         except RaftKVError as error:

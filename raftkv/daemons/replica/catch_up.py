@@ -84,6 +84,7 @@ class CatchUp:
             entries = await replica.store.kept_log.read(action.first_index, action.last_index)
         except (StorageError, OSError) as error:
             log.warning("%s: the log for replica %d can't be read: %s", replica.name, place, error)
+            replica.store.note_failure(error)
         if entries:
             self.reads += 1
             log.debug(
