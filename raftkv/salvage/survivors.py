@@ -217,21 +217,26 @@ class Selection:
             _count_voters(survivor, candidates if survivor.is_whole else [])
             if survivor.is_whole and (survivor.has_majority or not copy.is_suspect):
                 break
-        best = max(found, key=self._merit, default=None)
+        prefers_whole = self._workspace.allows_older or not self._workspace.allows_missing
+        best = max(found, key=partial(self._merit, prefers_whole=prefers_whole), default=None)
+        newest = max(found, key=partial(self._merit, prefers_whole=False), default=None)
         for other in found:
             if best and other is not best:
                 other.engine.close()
+                path = other.candidate.source.path
                 if other.is_whole and not best.is_whole:
-                    path = other.candidate.source.path
                     self.problems[path] = f"skipped: it ends at entry {other.applied.index}; --allow-older prefers it"
+                elif path in self.problems and other is newest:
+                    self.problems[path] += "; it is newer, and --allow-missing alone prefers it"
         return best
 
-    def _merit(self, survivor: Survivor) -> tuple[int, ...]:
-        """A newer state with holes beats an older one, whose values may have been overwritten."""
+    @staticmethod
+    def _merit(survivor: Survivor, prefers_whole: bool) -> tuple[int, ...]:
+        """With `prefers_whole`, an older, intact state beats a newer one with holes. Its shards count as stale."""
         return (
             survivor.has_majority,
             survivor.is_replayed and not survivor.unreadable,
-            survivor.is_whole and self._workspace.allows_older,
+            survivor.is_whole and prefers_whole,
             survivor.applied.term,
             survivor.applied.index,
             survivor.is_whole,

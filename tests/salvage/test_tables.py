@@ -171,6 +171,13 @@ def test_older_replica_does_not_replace_a_damaged_one(case: Case) -> None:
     assert case.salvage("replica", "old", allow_older=True)[0]["groups"][0]["replica"] == 1
 
 
+def test_older_intact_replica_needs_no_flag_as_in_release_0_3_0(case: Case) -> None:
+    case.tables()[1].unlink()
+    report = salvage(case.data / "replica", case.data / "old", to=case.backup)
+    assert report["groups"][0]["replica"] == 1 and not report["complete"]
+    assert "it is newer, and --allow-missing alone prefers it" in str(report["problems"])
+
+
 @pytest.mark.parametrize("damage", [flip, Path.unlink, lambda path: os.truncate(path, path.stat().st_size - 60)])
 def test_tables_without_their_manifest_need_allow_older(case: Case, damage: Any) -> None:
     damage(*case.data.glob("replica/engine/1/MANIFEST-*"))

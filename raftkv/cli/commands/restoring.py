@@ -127,6 +127,7 @@ def _check_shards(session: Session, call: Call, manifest: Manifest) -> None:
     remarks = [
         *([f"it lacks {shards_text([*missing, *omitted])}"] if missing or omitted else []),
         *([f"the latest writes to {shards_text(stale)} may be missing"] if stale else []),
+        *(["so may any key ranges that the salvage reported as damaged"] if stale else []),
     ]
     note(f"{session.settings.program}: {call}: {'; '.join(['this backup was salvaged', *remarks])}")
 
