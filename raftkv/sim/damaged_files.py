@@ -106,3 +106,13 @@ def add_bad_block(media: Media, replica: Replica, rng: random.Random) -> bool:
         with suppress(EngineUnreadable):  # another fault has damaged this copy
             file.overwrite(with_bad_block(bytes(file.content), engine.bad_block))
     return True
+
+
+def damage_incoming_table(media: Media) -> bool:
+    """Damage the table of an arriving snapshot between its last write and its sync. Return False if there is none."""
+    for path, file in media.files():
+        if "/incoming/" in path and path.endswith(STATE_FILE) and file.unsynced:
+            with suppress(EngineUnreadable):  # it is incomplete
+                file.overwrite(with_bad_block(bytes(file.content), NO_ROWS))
+                return True
+    return False

@@ -134,6 +134,7 @@ NAMED = (
     "bad block on a leader",
     "bad block on a follower",
     "bad block in a copy",
+    "bad block in an incoming snapshot",
     "bad block read",
     "damaged leader handed over",
     "damaged replica replaced",

@@ -252,8 +252,15 @@ class Receiver:
         await self._disk.sync_async(self._file)
         self._file.close()
         self._file = None
+        await self._read_back(part)
         if self.check is not None:
             await self.check(self.directory, part.name)
+
+    async def _read_back(self, part: Part) -> None:
+        """A replica must not trade its state, or take an intact member's place, for files that its disk has garbled."""
+        path = join(self.directory, part.name)
+        if await self._disk.run("checksum", path) != (part.size_bytes, part.crc):
+            raise SnapshotDamaged(f"{path} differs from what was written; check this replica's disk")
 
     async def _finish(self) -> None:
         """After the last chunk: make everything durable.

@@ -31,6 +31,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 
 from raftkv.raft.level import Level
 
@@ -177,6 +178,8 @@ class EngineFailed(StorageError):
         self.is_for_good = "Corruption:" in reason or os.strerror(errno.ENOENT) in reason
         self.is_bad_sector = "pread" in reason and any(os.strerror(number) in reason for number in UNREADABLE)
         """Whether the device failed to read a file. That may be transient, for example on a network volume."""
+        table = re.search(r"/(\d+\.sst)\b", reason)
+        self.table = table[1] if table else None
         remedy = "free some disk space" if "No space left" in reason else "check the disk"
         advice = "the replica must be replaced" if self.is_for_good else f"{remedy}, then restart the daemon"
         super().__init__(f"engine {path} failed: {reason}; {advice}")

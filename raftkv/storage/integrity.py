@@ -30,7 +30,7 @@ DAMAGED_FILE = "DAMAGED"
 ENGINES = "engine"
 BATCH_BYTES = 16 << 20
 BATCH_TABLES_MAX = 64
-"""Small tables are checked in batches, because each check starts a process."""
+"""Small tables are checked in batches, because each check needs a scratch directory and may start a process."""
 
 
 class LiveEngine(NamedTuple):

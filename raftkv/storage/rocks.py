@@ -103,6 +103,7 @@ class RocksEngine:
         self._deleted = DeletedRows()
         self._worker = Worker("rocksdb")
         self._cleaner = Worker("rocksdb-reclaim")
+        self._inspector = RocksInspector()
         self._cleaning = False
         self._closing = False
         write_options = rocksdict.WriteOptions()
@@ -282,7 +283,7 @@ class RocksEngine:
 
     @property
     def inspector(self) -> Inspector:
-        return RocksInspector()
+        return self._inspector
 
     @property
     def deleted_bytes(self) -> int:
@@ -329,11 +330,13 @@ class RocksEngine:
             self._settle()
         except (WriteStall, EngineFailed):
             pass  # it comes back from the log
+        self._inspector.close()
         self._stop_cleaning()
         self._worker.close()
         self._close_db()
 
     async def abandon(self) -> None:
+        self._inspector.close()
         await self._slow(self._stop_cleaning)
         await self._slow(self._close_db)  # RocksDB flushes when it closes
         self._worker.close()

@@ -1,13 +1,15 @@
-"""The `Inspector` for RocksDB. Each call runs `table_check` in a child process, because rocksdict holds the GIL.
+"""The `Inspector` for RocksDB. It runs `table_check` in child processes, because rocksdict holds the GIL.
 
-The request is a msgpack array: a function's name and its arguments. Each reply is [kind, value].
+A request is a msgpack array: a function's name and its arguments. Each reply is [kind, value].
 """
 
 from __future__ import annotations
 
 import asyncio
+import socket
+import subprocess
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -18,33 +20,24 @@ from raftkv.storage.inspection import Damage, OnRead, Section
 
 PROGRESS, RESULT, FAILURE = range(3)
 RECEIVE_BYTES = 1 << 16
+IDLE_S = 5.0
+"""How long a child is kept for the next request. Starting one costs about 0.2 s of CPU time."""
+REPLY_TIMEOUT_S = 300.0
+"""A child that is silent for so long is killed, because snapshots and backups wait for it."""
 
 
-class RocksInspector:
-    def is_table(self, name: str) -> bool:
-        return name.endswith(TABLE_SUFFIX)
+class _Child(NamedTuple):
+    process: subprocess.Popen[bytes]
+    channel: socket.socket
 
-    async def check_tables(self, directory: str, names: Sequence[str], scratch: str) -> list[Damage]:
-        return [Damage(*each) for each in await _in_child("check_tables", directory, names, scratch)]
-
-    async def listed_tables(self, directory: str) -> set[str] | Damage:
-        names, damage = await _in_child("listed_tables", directory)
-        return set(names) if damage is None else Damage(*damage)
-
-    async def digest(self, directory: str, prefix_bytes: Mapping[bytes, int], on_read: OnRead) -> list[Section]:
-        return [Section(*each) for each in await _in_child("digest", directory, prefix_bytes, on_read=on_read)]
-
-
-async def _in_child(function: str, directory: str, *arguments: object, on_read: OnRead = lambda _: None) -> Any:
-    loop = asyncio.get_running_loop()
-    replies = msgpack.Unpacker(unicode_errors="surrogateescape")
-    request = msgpack.packb([function, directory, *arguments], unicode_errors="surrogateescape")
-    try:
-        process, channel = spawn_module("raftkv.storage.table_check")
-        try:
-            channel.setblocking(False)
-            await loop.sock_sendall(channel, request)
-            while data := await loop.sock_recv(channel, RECEIVE_BYTES):
+    async def call(self, function: str, directory: str, arguments: Sequence[object], on_read: OnRead) -> Any:
+        loop = asyncio.get_running_loop()
+        replies = msgpack.Unpacker(unicode_errors="surrogateescape")
+        request = msgpack.packb([function, directory, *arguments], unicode_errors="surrogateescape")
+        async with asyncio.timeout(REPLY_TIMEOUT_S) as timeout:
+            await loop.sock_sendall(self.channel, request)
+            while data := await loop.sock_recv(self.channel, RECEIVE_BYTES):
+                timeout.reschedule(loop.time() + REPLY_TIMEOUT_S)
                 replies.feed(data)
                 for kind, value in replies:
                     if kind == RESULT:
@@ -52,9 +45,68 @@ async def _in_child(function: str, directory: str, *arguments: object, on_read: 
                     if kind == FAILURE:
                         raise CheckFailed(directory, value)
                     on_read(value)
-        finally:
-            kill_and_reap(process)
-            channel.close()
-    except OSError as error:
-        raise CheckFailed(directory, f"its child process failed: {error}") from error
-    raise CheckFailed(directory, "its child process exited without a result")
+        raise CheckFailed(directory, "its child process exited without a result")
+
+    def kill(self) -> None:
+        kill_and_reap(self.process)
+        self.channel.close()
+
+
+class RocksInspector:
+    """Concurrent calls use separate children, so that a long digest doesn't delay a snapshot."""
+
+    def __init__(self) -> None:
+        self._idle: dict[_Child, asyncio.TimerHandle] = {}
+
+    def is_table(self, name: str) -> bool:
+        return name.endswith(TABLE_SUFFIX)
+
+    async def check_tables(self, directory: str, names: Sequence[str], scratch: str) -> list[Damage]:
+        return [Damage(*each) for each in await self._call("check_tables", directory, names, scratch)]
+
+    async def listed_tables(self, directory: str) -> set[str] | Damage:
+        names, damage = await self._call("listed_tables", directory)
+        return set(names) if damage is None else Damage(*damage)
+
+    async def digest(self, directory: str, prefix_bytes: Mapping[bytes, int], on_read: OnRead) -> list[Section]:
+        return [Section(*each) for each in await self._call("digest", directory, prefix_bytes, on_read=on_read)]
+
+    def close(self) -> None:
+        """End the idle children. This needs no event loop."""
+        for child, timer in self._idle.items():
+            timer.cancel()
+            child.process.kill()
+            child.process.wait()
+            child.channel.close()
+        self._idle.clear()
+
+    async def _call(self, function: str, directory: str, *arguments: object, on_read: OnRead = lambda _: None) -> Any:
+        try:
+            child = self._take()
+            try:
+                result = await child.call(function, directory, arguments, on_read)
+            except BaseException:
+                child.kill()
+                raise
+        except TimeoutError:
+            reason = f"its child process made no progress for {REPLY_TIMEOUT_S:g} s; check the disk"
+            raise CheckFailed(directory, reason) from None
+        except OSError as error:
+            raise CheckFailed(directory, f"its child process failed: {error}") from error
+        self._idle[child] = asyncio.get_running_loop().call_later(IDLE_S, self._expire, child)
+        return result
+
+    def _take(self) -> _Child:
+        while self._idle:
+            child, timer = self._idle.popitem()
+            timer.cancel()
+            if child.process.poll() is None:
+                return child
+            child.channel.close()
+        child = _Child(*spawn_module("raftkv.storage.table_check"))
+        child.channel.setblocking(False)
+        return child
+
+    def _expire(self, child: _Child) -> None:
+        del self._idle[child]
+        child.kill()

@@ -359,7 +359,8 @@ class Store:
     def note_failure(self, error: BaseException) -> None:
         """Record the damage, if any, that an error of the engine or the log shows."""
         if isinstance(error, EngineFailed) and (error.is_for_good or error.is_bad_sector):
-            self.integrity.record(Damage(self._live_engine().folder, error.reason))
+            folder = self._live_engine().folder
+            self.integrity.record(Damage(join(folder, error.table) if error.table else folder, error.reason))
         elif isinstance(error, Corruption) and any(segment.path == error.path for segment in self.wal.sealed):
             self.integrity.record(self.integrity.damage or Damage(join("wal", name_of(error.path)), error.reason))
 

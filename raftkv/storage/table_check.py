@@ -99,7 +99,7 @@ def digest(on_read: OnRead, directory: str, prefix_bytes: Mapping[bytes, int]) -
 
 
 def main() -> None:
-    """Serve one request. If the daemon has exited, the next reply fails, which ends this process too."""
+    """Serve requests. If the daemon has exited, the next read or reply ends this process too."""
     with suppress(OSError):
         os.nice(NICENESS)
     channel = socket.socket(fileno=0)
@@ -112,11 +112,11 @@ def main() -> None:
         "listed_tables": listed_tables,
         "digest": partial(digest, partial(reply, PROGRESS)),
     }
-    name, *arguments = next(msgpack.Unpacker(channel.makefile("rb", buffering=0), unicode_errors="surrogateescape"))
-    try:
-        reply(RESULT, functions[name](*arguments))
-    except Exception as error:  # rocksdict raises bare Exception
-        reply(FAILURE, " ".join(str(error).split()))
+    for name, *arguments in msgpack.Unpacker(channel.makefile("rb", buffering=0), unicode_errors="surrogateescape"):
+        try:
+            reply(RESULT, functions[name](*arguments))
+        except Exception as error:  # rocksdict raises bare Exception
+            reply(FAILURE, " ".join(str(error).split()))
 
 
 if __name__ == "__main__":

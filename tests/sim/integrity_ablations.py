@@ -17,7 +17,7 @@ from raftkv.raft.messages import AppendEntries, VoteReply
 from raftkv.raft.transfer import Transfer
 from raftkv.sim.scenario import Scenario
 from raftkv.storage import wal_mark, wal_recovery
-from raftkv.storage.checkpoint import SNAPSHOT_ID_BYTES, Checkpoint, Manifest, describe
+from raftkv.storage.checkpoint import SNAPSHOT_ID_BYTES, Checkpoint, Manifest, Receiver, describe
 from raftkv.storage.errors import EngineFailed
 from raftkv.storage.integrity import Integrity
 from raftkv.storage.store import EngineCopy, Store
@@ -44,6 +44,7 @@ POWER = damaging("garbling power failures", "garbling_power_failure")
 POWER_MIXED = damaging("garbling power failures, two releases", "garbling_power_failure", earlier_release=True)
 BLOCKS = damaging("bad blocks", "bad_block")
 BLOCKS_MIXED = damaging("bad blocks, two releases", "bad_block", earlier_release=True)
+INCOMING = damaging("garbled snapshots", "garbled_snapshot")
 BACKED_UP = damaging("bad blocks, backups", "bad_block", backups={"every_s": 0.3})
 FULL = damaging("full disks, backups", "full_disk", backups={"every_s": 0.3})
 
@@ -145,6 +146,7 @@ INTEGRITY_ABLATIONS = {
     "snapshot from an earlier release not checked": Ablation(
         replacing(Integrity, "check_received", skip), BLOCKS_MIXED, SPREAD
     ),
+    "received snapshot not read back": Ablation(replacing(Receiver, "_read_back", skip), INCOMING, SPREAD),
     "any engine failure counts as damage": Ablation(
         replacing(EngineFailed, "is_for_good", property(lambda self: True, lambda self, value: None)),
         FULL,

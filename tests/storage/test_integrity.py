@@ -5,6 +5,7 @@ import errno
 import math
 import random
 import shutil
+import signal
 import sys
 from contextlib import asynccontextmanager, closing
 from functools import partial
@@ -15,7 +16,7 @@ import pytest
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.last_words import ForGood
 from raftkv.raft.actions import HardState
-from raftkv.storage import table_check
+from raftkv.storage import rocks_inspector, table_check
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.errors import CheckFailed, Damaged, EngineFailed, SnapshotDamaged, StateLost
 from raftkv.storage.inspection import Damage, sections_of
@@ -24,6 +25,7 @@ from raftkv.storage.rocks_inspector import RocksInspector
 from raftkv.storage.store import Store
 from tests.storage.helpers import MEMBERS, SEGMENT_BYTES, append, entry, run
 from tests.storage.store_helpers import IDENTITY, Machine
+from tests.system.damage import DAMAGES, damage
 
 long = pytest.mark.long
 
@@ -168,6 +170,73 @@ def test_a_check_that_cannot_run_neither_passes_nor_condemns(tmp_path, monkeypat
                 with pytest.raises(CheckFailed, match="its child process"):
                     await call()
             assert store.integrity.damage is None
+
+    run(scenario())
+
+
+@pytest.fixture
+def children(monkeypatch):
+    """The processes that checks have started. They don't expire."""
+    started, spawn = [], rocks_inspector.spawn_module
+
+    def record(module):
+        process, channel = spawn(module)
+        started.append(process)
+        return process, channel
+
+    monkeypatch.setattr(rocks_inspector, "spawn_module", record)
+    monkeypatch.setattr(rocks_inspector, "IDLE_S", 3600)
+    return started
+
+
+@long
+def test_checks_share_a_child_until_it_dies_or_expires_or_the_store_closes(tmp_path, monkeypatch, children):
+    async def scenario():
+        async with opened(tmp_path) as store:
+            await store.scrub(math.inf)
+            (await store.make_checkpoint()).release()
+            [first] = children
+            first.kill()
+            first.wait()
+            with monkeypatch.context() as patch:
+                patch.setattr(rocks_inspector, "IDLE_S", 0)
+                assert await store.integrity.check_metadata() is None
+                await asyncio.to_thread(children[1].wait)
+            await store.scrub(math.inf)
+        assert [child.returncode for child in children] == [-signal.SIGKILL] * 3
+
+    run(scenario())
+
+
+@long
+def test_a_hung_check_times_out_and_the_next_one_succeeds(tmp_path, monkeypatch, children):
+    async def scenario():
+        async with opened(tmp_path) as store:
+            await store.scrub(math.inf)
+            children[0].send_signal(signal.SIGSTOP)
+            with monkeypatch.context() as patch, pytest.raises(CheckFailed, match="made no progress"):
+                patch.setattr(rocks_inspector, "REPLY_TIMEOUT_S", 0.05)
+                await store.make_checkpoint()
+            (await store.make_checkpoint()).release()
+            assert children[0].wait() == -signal.SIGKILL and store.integrity.damage is None
+
+    run(scenario())
+
+
+@long
+@pytest.mark.parametrize("how", DAMAGES)
+def test_a_snapshot_that_is_damaged_on_the_receivers_disk_is_rejected(tmp_path, how):
+    async def scenario():
+        async with opened(tmp_path / "a") as sender, opened(tmp_path / "b") as receiver:
+            snapshot = await sender.make_checkpoint()
+            data = await snapshot.read(0, snapshot.total_bytes)
+            receive = partial(receiver.receive_chunk, snapshot.id, len(data))
+            cut = data.index(min(tmp_path.glob("a/engine/1/*.sst")).read_bytes()) + 600
+            await receive(0, data[:cut])
+            damage(*tmp_path.glob("b/incoming/*/*.sst"), how, 20)
+            with pytest.raises(SnapshotDamaged, match=f"{tmp_path}/b/incoming/"):
+                await receive(cut, data[cut:])
+            assert await receive(0, data) == len(data)
 
     run(scenario())
 

@@ -11,7 +11,16 @@ from functools import wraps
 from typing import TYPE_CHECKING
 
 from raftkv.raft.quorum import quorum_size
-from raftkv.sim.damaged_files import add_bad_block, copied_tables, engine_of, erase_from, garble, log_writes, mark_of
+from raftkv.sim.damaged_files import (
+    add_bad_block,
+    copied_tables,
+    damage_incoming_table,
+    engine_of,
+    erase_from,
+    garble,
+    log_writes,
+    mark_of,
+)
 from raftkv.sim.integrity import POLL_S, Harm, asks_for_replacement, live_replica
 from raftkv.sim.nemesis.members import is_open_to_change, replace_disk, replace_machine
 from raftkv.sim.nemesis.nemesis import Nemesis
@@ -269,6 +278,25 @@ def _damage_table(nemesis: Nemesis, victim: DaemonProcess) -> Script:
     yield from _until(nemesis, damage)
 
 
+def _force_snapshot(nemesis: Nemesis, follower: DaemonProcess, leader: DaemonProcess) -> Script:
+    """Keep a follower down until the leader has compacted the entries that it needs."""
+    assert leader.replica is not None
+    raft = leader.replica.raft
+    last_index = raft.last_index
+    follower.kill()
+    yield from _until(nemesis, lambda: raft.start_index > last_index)
+    nemesis.start_process(follower)
+
+
+@_harming(Harm.UNACKNOWLEDGED_WRITE)
+def garbled_snapshot(nemesis: Nemesis, victim: DaemonProcess, leader: DaemonProcess) -> Script:
+    """A follower's disk damages a snapshot while it is written."""
+    if victim is not leader:
+        yield from _force_snapshot(nemesis, victim, leader)
+        if (yield from _until(nemesis, lambda: damage_incoming_table(victim.media))):
+            nemesis.cluster.probes.hit("bad block in an incoming snapshot")
+
+
 @_harming(Harm.TABLE)
 def bad_block(nemesis: Nemesis, victim: DaemonProcess, leader: DaemonProcess) -> Script:
     """A table gets a bad block. If the victim leads, a follower first falls behind, so that it needs a snapshot.
@@ -277,12 +305,8 @@ def bad_block(nemesis: Nemesis, victim: DaemonProcess, leader: DaemonProcess) ->
     """
     rng, group = nemesis.rng, nemesis.cluster.group_of(victim)
     if victim is leader:
-        assert leader.replica is not None
-        raft = leader.replica.raft
-        follower, last_index = rng.choice([each for each in group.processes if each is not leader]), raft.last_index
-        follower.kill()
-        yield from _until(nemesis, lambda: raft.start_index > last_index)
-        nemesis.start_process(follower)
+        follower = rng.choice([each for each in group.processes if each is not leader])
+        yield from _force_snapshot(nemesis, follower, leader)
     if rng.random() < 0.5:
         earlier = set(copied_tables(victim.media))
         yield from _until(nemesis, lambda: not earlier.issuperset(copied_tables(victim.media)))
