@@ -108,12 +108,16 @@ def test_the_scrub_finds_cold_damage_and_the_leader_steps_aside(tmp_path):
         ran = cluster.ctl("status")
         assert ran.code == 5 and f"{table.name} in its data directory is damaged" in ran.out.decode()
         assert cluster.ctl("backup", str(tmp_path / "backup")).code == 0
+        for command in (["lead", "1/0"], ["replace", "1/0"], ["replace", "1/0", victim.address]):
+            ran = cluster.ctl(*command)
+            assert ran.code == 1 and "1/0 is running with a damaged file" in ran.err
 
         cluster.groups[1][1].kill()  # the damaged replica still counts towards the majority
         assert cluster.kv("put", "{k}zz", "v").code == 0
         start(cluster.groups[1][1])
         cluster.kv("append", "{k}cold", "x")
         assert victim.wait() == os.EX_CONFIG and "must be replaced" in victim.last_words()
+        assert (victim.data_dir / "DAMAGED").read_text().startswith(f"engine/1/{table.name}: Corruption")
 
 
 def test_a_group_recovers_when_a_power_failure_garbles_every_log(tmp_path):

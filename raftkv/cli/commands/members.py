@@ -111,6 +111,7 @@ async def _lead(session: Session, what: str, place: Place, options: Mapping[str,
         while True:
             view = await look(client, group.addresses)
             leader = view.leader
+            _check_intact(what, place, view)
             if leader is not None and leader["replica"] == place.id:
                 return Done({"replica": str(place), "addr": str(leader["address"])})
             if view.members is not None and not view.members.at(place.id):
@@ -152,6 +153,8 @@ async def change(
     _check_release(what, op, group, place, view, leader)
     if op is MemberOp.REPLACE and address is None:
         address = _who_waits(what, place, view, members)
+    if op is not MemberOp.REMOVE:
+        _check_intact(what, place, view, address)
     note(f"{session.settings.program}: {_announcement(op, group, place, address, view, members)}")
     session.go_on = (
         "if the membership change has started, it continues automatically: `raftkv-ctl Status` shows its progress, "
@@ -325,6 +328,20 @@ def _announcement(op: MemberOp, group: Group, place: Place, address: str | None,
         mistake = f"; {mistake_text(old.address)}" if old.address in view.mistaken else ""
         return f"{place} at {old.address} is already a member of {group}{mistake}"
     return f"the daemon at {old.address}, whose data directory is empty, replaces {place}"
+
+
+def _check_intact(what: str, place: Place, view: View, address: str | None = None) -> None:
+    """Raise LocalFailure if the replica reports damage, unless `address` is that of another daemon.
+
+    Such a replica hands its leadership back at once, and replacing it with itself succeeds without doing anything.
+    """
+    present = () if view.members is None else view.members.at(place.id)
+    answer = view.answer_of(present[-1]) if present and address in (None, present[-1].address) else None
+    if answer is not None and answer.get("damaged"):
+        raise LocalFailure(
+            f"{what}: {place} is running with a damaged file, {answer['damaged']}: stop it, move its data directory "
+            f"aside, start it with an empty one, and run `raftkv-ctl Replace {place}`"
+        )
 
 
 def _check_release(what: str, op: MemberOp, group: Group, place: Place, view: View, leader: Answer) -> None:
