@@ -102,6 +102,7 @@ def _raft_state(replica: Replica, peers: Peers) -> dict[str, Any]:
         "voters": sorted({place_of(voter) for voter in raft.membership.voters}),
         "membership": _membership(replica, peers),
         "snapshots_installed": replica.snapshots.installed,
+        "snapshot_rejections": replica.snapshots.rejections,
         "peers": followers,
     }
 

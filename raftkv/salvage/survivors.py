@@ -227,7 +227,10 @@ class Selection:
                 if other.is_whole and not best.is_whole:
                     self.problems[path] = f"skipped: it ends at entry {other.applied.index}; --allow-older prefers it"
                 elif path in self.problems and other is newest:
-                    self.problems[path] += "; it is newer, and --allow-missing alone prefers it"
+                    self.problems[path] += (
+                        f"; it reaches entry {other.applied.index}, but the intact replica that is used ends at "
+                        f"{best.applied.index} and may have outdated values; compare with --allow-missing alone"
+                    )
         return best
 
     @staticmethod

@@ -175,7 +175,7 @@ def test_older_intact_replica_needs_no_flag_as_in_release_0_3_0(case: Case) -> N
     case.tables()[1].unlink()
     report = salvage(case.data / "replica", case.data / "old", to=case.backup)
     assert report["groups"][0]["replica"] == 1 and not report["complete"]
-    assert "it is newer, and --allow-missing alone prefers it" in str(report["problems"])
+    assert "may have outdated values; compare with --allow-missing" in str(report["problems"])
 
 
 @pytest.mark.parametrize("damage", [flip, Path.unlink, lambda path: os.truncate(path, path.stat().st_size - 60)])

@@ -113,11 +113,30 @@ def test_the_scrub_finds_cold_damage_and_the_leader_steps_aside(tmp_path):
             assert ran.code == 1 and "1/0 is running with a damaged file" in ran.err
 
         cluster.groups[1][1].kill()  # the damaged replica still counts towards the majority
+        assert "its group needs it for a majority" in cluster.ctl("replace", "1/0").err
         assert cluster.kv("put", "{k}zz", "v").code == 0
         start(cluster.groups[1][1])
         cluster.kv("append", "{k}cold", "x")
         assert victim.wait() == os.EX_CONFIG and "must be replaced" in victim.last_words()
         assert (victim.data_dir / "DAMAGED").read_text().startswith(f"engine/1/{table.name}: Corruption")
+
+
+def test_replace_times_out_and_status_warns_if_the_new_replica_rejects_every_snapshot(tmp_path):
+    with running(Cluster(tmp_path, controllers=1, options=["--snapshot-entries", "1"])) as cluster:
+        write_everywhere(cluster)
+        victim = cluster.groups[1][0]
+        victim.terminate()
+        shutil.rmtree(victim.data_dir)
+        start(victim)
+        incoming = victim.data_dir / "incoming"
+        incoming.rmdir()
+        incoming.touch()
+        assert cluster.ctl("replace", "1/0", "--no-wait").code == 0
+        wait_until(lambda: b"snapshots in a row" in cluster.ctl("status").out)
+        assert cluster.ctl("--timeout", "3", "replace", "1/0").code == 3
+        incoming.unlink()
+        assert cluster.ctl("replace", "1/0").code == 0
+        assert victim.status()["snapshot_rejections"] == 0
 
 
 def test_a_group_recovers_when_a_power_failure_garbles_every_log(tmp_path):

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 POLL_S = 0.2
 HANDOVER_S = 3.0
 """How long a leader may take to hand over before it is asked again."""
+REJECTIONS_MAX = 3
+"""After the new replica has rejected so many snapshots during a wait, further transfers don't count as progress."""
 
 
 class Place(NamedTuple):
@@ -199,6 +201,7 @@ async def _wait(
     """
     loop = asyncio.get_running_loop()
     deadline_s, before = loop.time() + timeout_s, None
+    earlier_rejections: int | None = None
     with progress(what, None) as show:
         while True:
             view = await look(client, group.addresses)
@@ -214,9 +217,14 @@ async def _wait(
                         raise LocalFailure(
                             f"{what}: another command cancelled the membership change; {_roll(group, members)}"
                         )
-            show(0, reason)
             joining = members.numbered(number) if members is not None else None
             newest = view.answer_of(joining) if joining is not None else None
+            if newest is not None:
+                rejections = int(newest.get("snapshot_rejections", 0))
+                earlier_rejections = rejections if earlier_rejections is None else earlier_rejections
+                if rejections >= earlier_rejections + REJECTIONS_MAX:
+                    reason = "the new replica keeps rejecting snapshots, so check its log and its disk"
+            show(0, reason)
             state = (members and members.index, reason, newest and newest.get("last_index"))
             if state != before:
                 deadline_s, before = loop.time() + timeout_s, state
@@ -335,13 +343,22 @@ def _check_intact(what: str, place: Place, view: View, address: str | None = Non
 
     Such a replica hands its leadership back at once, and replacing it with itself succeeds without doing anything.
     """
-    present = () if view.members is None else view.members.at(place.id)
-    answer = view.answer_of(present[-1]) if present and address in (None, present[-1].address) else None
-    if answer is not None and answer.get("damaged"):
-        raise LocalFailure(
-            f"{what}: {place} is running with a damaged file, {answer['damaged']}: stop it, move its data directory "
-            f"aside, start it with an empty one, and run `raftkv-ctl Replace {place}`"
+    members = view.members
+    if members is None or not (present := members.at(place.id)) or address not in (None, present[-1].address):
+        return
+    answer = view.answer_of(present[-1])
+    if answer is None or not answer.get("damaged"):
+        return
+    if members.voters == 1:
+        advice = "it has the only copy, so keep its data directory, and see docs/recovery.md"
+    elif len(set(view.living) - {present[-1]}) < members.quorum:
+        advice = (
+            "its group needs it for a majority, so start a daemon with an empty data directory at another address, "
+            f"and run `raftkv-ctl Replace {place} HOST:PORT`"
         )
+    else:
+        advice = f"restart it with an empty data directory, and run `raftkv-ctl Replace {place}`"
+    raise LocalFailure(f"{what}: {place} is running with a damaged file, {answer['damaged']}: {advice}")
 
 
 def _check_release(what: str, op: MemberOp, group: Group, place: Place, view: View, leader: Answer) -> None:

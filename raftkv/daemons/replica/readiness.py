@@ -52,7 +52,7 @@ def readiness(
     checks = [
         Check("formed", None),
         Check("leader", None if replica.raft.leader is not None else "no leader of the group is known"),
-        Check("disk", _why_hung(replica) or _why_damaged(replica)),
+        Check("disk", _why_hung(replica) or _why_damaged(replica) or _why_rejecting(replica)),
         Check("applied", _why_behind(replica, now_s)),
     ]
     if probe is not None and replica.raft.leader is not None:
@@ -76,6 +76,11 @@ def _why_damaged(replica: Replica) -> str | None:
     if not replica.store.wal.is_doubtful:
         return None
     return DOUBTFUL if replica.raft.leader is None else "the leader is restoring the damaged end of its log"
+
+
+def _why_rejecting(replica: Replica) -> str | None:
+    rejections = replica.snapshots.rejections
+    return f"it has rejected {rejections} snapshots in a row; check its log and its disk" if rejections > 1 else None
 
 
 def _why_behind(replica: Replica, now_s: float) -> str | None:

@@ -64,6 +64,13 @@ class SnapshotTransfers:
         self.on_installed: Callable[[], None] = lambda: None
         self.verified_bytes = 0
         """How much has been read to verify the snapshot that is being made; 0 if there is none."""
+        self._rejections = 0
+        self._rejected_at_index = 0
+
+    @property
+    def rejections(self) -> int:
+        """How many snapshots this replica has rejected since it last applied anything."""
+        return self._rejections if self._rejected_at_index == self._replica.applied_index else 0
 
     # ---- sending
 
@@ -236,9 +243,14 @@ class SnapshotTransfers:
         except (StorageError, OSError) as error:
             place = replica.place_of(message.source)
             log.warning("%s: rejected snapshot from replica %d: %s", replica.name, place, error)
-            replica.raft.snapshot_failed(message.snapshot_id, replica.now_ms())
+            self._reject(message.snapshot_id)
         else:
             replica.raft.snapshot_stored(message.snapshot_id, next_offset, replica.now_ms())
+
+    def _reject(self, snapshot_id: bytes) -> None:
+        replica = self._replica
+        self._rejections, self._rejected_at_index = self.rejections + 1, replica.applied_index
+        replica.raft.snapshot_failed(snapshot_id, replica.now_ms())
 
     async def _install(self, action: act.SnapshotComplete) -> None:
         replica = self._replica
@@ -251,7 +263,7 @@ class SnapshotTransfers:
                 )
             except SnapshotDamaged as error:
                 log.warning("%s: rejected snapshot at index %d: %s", replica.name, action.index, error)
-                replica.raft.snapshot_failed(action.snapshot_id, replica.now_ms())
+                self._reject(action.snapshot_id)
                 return
             except StorageError as error:
                 replica.fatal(last_words(f"{replica.name}: a snapshot could not be installed", error))

@@ -205,6 +205,37 @@ def test_a_change_that_somebody_ends() -> None:
     )
 
 
+def test_transfers_that_are_rejected_repeatedly_are_no_progress() -> None:
+    world = World()
+    world.waits(2, "new:1")
+    begin = world.change_members
+
+    def reject(rejections: int = 10) -> None:
+        world.plan["waits_for"] = f"transfer {rejections}"
+        world.statuses["new:1"] |= {"state": "follower", "snapshot_rejections": rejections}
+        world.steps = [lambda: reject(rejections + 1)]
+
+    async def begin_rejecting(*args: Any, **kwargs: Any) -> MemberChange:
+        begun = await begin(*args, **kwargs)
+        reject()
+        return begun
+
+    world.change_members = begin_rejecting
+    with pytest.raises(LocalFailure, match="keeps rejecting snapshots"):
+        run(shell_on(world), "replace 1/2 --timeout 0.3")
+    assert world.statuses["new:1"]["snapshot_rejections"] > 13, "earlier rejections don't count"
+
+
+@pytest.mark.parametrize(("voters", "advice"), [(1, "only copy"), (2, "at another address"), (3, "restart it")])
+def test_a_damaged_replica_is_to_be_stopped_only_if_a_majority_remains(voters: int, advice: str) -> None:
+    world = World()
+    world.change(members=world.members[:voters])
+    world.statuses["g1:1"]["damaged"] = "identity"
+    with pytest.raises(LocalFailure, match=advice):
+        run(shell_on(world), "replace 1/0")
+    assert changes(world) == []
+
+
 def test_a_change_that_makes_no_progress() -> None:
     world = World()
     world.waits(2, "new:1")
