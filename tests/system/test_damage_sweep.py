@@ -7,6 +7,7 @@ SAMPLE, and `make test-release` every combination. RAFTKV_SEED selects other off
 import asyncio
 import os
 import random
+import signal
 from contextlib import suppress
 from itertools import product
 
@@ -112,6 +113,15 @@ class Trial:
         print(f"{self.how} {path} at {offset}")
         damage(path, self.how, offset, self.rng.randrange(8))
 
+    def pause_and_damage(self):
+        """Without the pause, a compaction could delete the file between its selection and the damage."""
+        self.victim.signal(signal.SIGSTOP)
+        try:
+            os.waitpid(self.victim.pid, os.WUNTRACED)
+            self.damage()
+        finally:
+            self.victim.signal(signal.SIGCONT)
+
     def crash_and_damage(self):
         """The victim restarts with only a replica that lacks the last write."""
         self.lagging.kill()
@@ -155,7 +165,7 @@ def test_damage_stays_on_its_replica(tmp_path, record_property, kind, how, role,
         trial = Trial(cluster, kv, kind, how, role, rng)
         victim = trial.victim
         trial.load()
-        trial.damage() if moment == "running" else trial.crash_and_damage()
+        trial.pause_and_damage() if moment == "running" else trial.crash_and_damage()
         if victim.running and moment == "crashed" and role == "leader":
             cluster.ctl("--timeout", "3", "lead", trial.name)  # a replica that knows of its damage declines
 
