@@ -65,7 +65,7 @@ _REST_LOST, _LOG_LOST = "; later entries are lost", "; only its engine is used"
 class Workspace(NamedTuple):
     """Where working copies are made. `open_engine` must not compact, or it would rewrite the linked tables here.
 
-    `allows_older` accepts values that unreadable data may have superseded. `allows_missing` accepts a state with holes.
+    `allows_older` accepts values that unreadable data may have superseded.
     """
 
     disk: Disk
@@ -73,7 +73,6 @@ class Workspace(NamedTuple):
     open_engine: EngineFactory
     read_engine: EngineFactory
     allows_older: bool = False
-    allows_missing: bool = False
 
 
 class Unusable(Exception):

@@ -217,35 +217,18 @@ class Selection:
             _count_voters(survivor, candidates if survivor.is_whole else [])
             if survivor.is_whole and (survivor.has_majority or not copy.is_suspect):
                 break
-        prefers_whole = self._workspace.allows_older or not self._workspace.allows_missing
-        best = max(found, key=partial(self._merit, prefers_whole=prefers_whole), default=None)
-        newest = max(found, key=partial(self._merit, prefers_whole=False), default=None)
+        best = max(found, key=_merit, default=None)
         for other in found:
             if best and other is not best:
                 other.engine.close()
                 path = other.candidate.source.path
-                if other.is_whole and not best.is_whole:
-                    self.problems[path] = f"skipped: it ends at entry {other.applied.index}; --allow-older prefers it"
-                elif path in self.problems and other is newest:
+                is_newer = (other.applied.term, other.applied.index) > (best.applied.term, best.applied.index)
+                if is_newer and not best.has_majority and path in self.problems:
                     self.problems[path] += (
-                        f"; it reaches entry {other.applied.index}, but the intact replica that is used ends at "
-                        f"{best.applied.index} and may have outdated values; compare with --allow-missing alone"
+                        f"; it reaches entry {other.applied.index}, but {best.candidate.source.path} is used, which "
+                        f"ends at {best.applied.index} and may have outdated values; omit that to salvage this one"
                     )
         return best
-
-    @staticmethod
-    def _merit(survivor: Survivor, prefers_whole: bool) -> tuple[int, ...]:
-        """With `prefers_whole`, an older, intact state beats a newer one with holes. Its shards count as stale."""
-        return (
-            survivor.has_majority,
-            survivor.is_replayed and not survivor.unreadable,
-            survivor.is_whole and prefers_whole,
-            survivor.applied.term,
-            survivor.applied.index,
-            survivor.is_whole,
-            not survivor.candidate.copy.holes.within(*metadata.METADATA),
-            not survivor.candidate.copy.damage,
-        )
 
     async def _examine(self, candidate: Candidate, candidates: list[Candidate]) -> Survivor:
         survivor = await self._replay(candidate)
@@ -344,6 +327,19 @@ async def _repairing(copy: Copy, step: Callable[[], Awaitable[_T]]) -> _T:
 
 def _rank(candidate: Candidate) -> tuple[tuple[int, int], bool]:
     return candidate.position, not candidate.copy.damage
+
+
+def _merit(survivor: Survivor) -> tuple[int, ...]:
+    """An older, intact state is reported as stale, but beats a newer one with holes, which may cover all its keys."""
+    return (
+        survivor.has_majority,
+        survivor.is_whole,
+        survivor.is_replayed and not survivor.unreadable,
+        survivor.applied.term,
+        survivor.applied.index,
+        not survivor.candidate.copy.holes.within(*metadata.METADATA),
+        not survivor.candidate.copy.damage,
+    )
 
 
 def _count_voters(survivor: Survivor, candidates: list[Candidate]) -> None:

@@ -165,17 +165,14 @@ def test_log_of_a_damaged_replica_continues_an_intact_one(case: Case, pattern: s
     assert case.check("replica", "lagging") == case.model
 
 
-def test_older_replica_does_not_replace_a_damaged_one(case: Case) -> None:
+@pytest.mark.parametrize("allow_missing", [False, True])
+def test_older_intact_replica_is_used_and_reported_as_stale(case: Case, allow_missing: bool) -> None:
     case.tables()[1].unlink()
-    assert len(case.check("replica", "old")) > len(case.model) * 0.7
-    assert case.salvage("replica", "old", allow_older=True)[0]["groups"][0]["replica"] == 1
-
-
-def test_older_intact_replica_needs_no_flag_as_in_release_0_3_0(case: Case) -> None:
-    case.tables()[1].unlink()
-    report = salvage(case.data / "replica", case.data / "old", to=case.backup)
+    report = salvage(case.data / "replica", case.data / "old", to=case.backup, allow_missing=allow_missing)
     assert report["groups"][0]["replica"] == 1 and not report["complete"]
-    assert "may have outdated values; compare with --allow-missing" in str(report["problems"])
+    assert Directory(case.backup).latest().salvage.stale == tuple(range(SHARDS))
+    assert "may have outdated values; omit that to salvage this one" in str(report["problems"])
+    assert len(case.check("replica")) > len(case.model) * 0.7
 
 
 @pytest.mark.parametrize("damage", [flip, Path.unlink, lambda path: os.truncate(path, path.stat().st_size - 60)])

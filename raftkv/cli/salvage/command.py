@@ -25,11 +25,7 @@ def _shards(context: click.Context, parameter: click.Parameter, text: str | None
     help="A new directory for the backup, or - for standard output.",
 )
 @click.option("--dry-run", is_flag=True, help="Print the report, and write nothing.")
-@click.option(
-    "--allow-missing",
-    is_flag=True,
-    help="Write the backup even if some shards have no copy, or lack keys. Prefer a damaged replica to a stale one.",
-)
+@click.option("--allow-missing", is_flag=True, help="Write the backup even if some shards have no copy, or lack keys.")
 @click.option("--allow-older", is_flag=True, help="Keep values that unreadable data may have overwritten or deleted.")
 @click.option("--shards", metavar="3,5-7", callback=_shards, help="Only these shards, for `restore --shards`.")
 @option(

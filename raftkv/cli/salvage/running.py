@@ -94,8 +94,9 @@ async def _salvage(request: Request) -> None:
         found = cleanup.enter_context(sources.locked(disk, directories))
         engine = partial(RocksEngine, cache_bytes=FILL_BYTES)
         root = str(cleanup.enter_context(scratch_directory()))
-        writable, read_only = partial(engine, compacts=False), partial(engine, read_only=True)
-        workspace = Workspace(disk, root, writable, read_only, request.allow_older, request.allow_missing)
+        workspace = Workspace(
+            disk, root, partial(engine, compacts=False), partial(engine, read_only=True), request.allow_older
+        )
         with progress("Salvage", None, counted=False) as show:
             examining = examine(found, workspace, request.shards, lambda step: show(0, printable(os.fsencode(step))))
             findings = await cleanup.enter_async_context(examining)
