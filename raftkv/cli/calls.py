@@ -13,11 +13,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Call, InTransaction
+from raftkv.cli.commands.key_hints import hint_at_absent_key
 from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.results import Missing, Result
 from raftkv.cli.words import show_word
 
 if TYPE_CHECKING:
-    from raftkv.cli.results import Result
     from raftkv.cli.session import Session
 
 
@@ -32,7 +33,10 @@ async def carry_out(session: Session, call: Call) -> Result:
     if not session.in_transaction and place is InTransaction.NEEDED:
         where = "; one-shot commands can't use one" if session.one_shot else "; Begin opens one"
         raise UsageError(f"{name}: no transaction is open{where}")
-    return await call.command.run(session, call)
+    result = await call.command.run(session, call)
+    if isinstance(result, Missing):
+        hint_at_absent_key(session.settings.program, result.key)
+    return result
 
 
 def with_values(call: Call, *, on_a_line: bool) -> Call:

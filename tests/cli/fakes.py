@@ -104,8 +104,11 @@ class FakeKv:
         found = self.data.get(key)
         return self._store(key, (found.value if found else b"") + suffix)
 
-    async def delete(self, key: bytes) -> bool:
+    async def delete(self, key: bytes, *, if_version: int | None = None) -> bool:
         await self._enter("delete", key)
+        version = self.data[key].version if key in self.data else 0
+        if if_version not in (None, version):
+            raise VersionMismatch(version)
         return self.data.pop(key, None) is not None
 
     async def cas(self, key: bytes, expected: bytes, new: bytes) -> int:
