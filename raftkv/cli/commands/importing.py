@@ -17,7 +17,16 @@ from contextlib import asynccontextmanager, closing
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_choice, parse_count
+from raftkv.cli.command_table import (
+    Argument,
+    Call,
+    Command,
+    InTransaction,
+    Option,
+    parse_bytes,
+    parse_choice,
+    parse_count,
+)
 from raftkv.cli.commands.bulk_writes import BulkWrites
 from raftkv.cli.commands.progress import Show, progress
 from raftkv.cli.denials import for_command
@@ -53,13 +62,16 @@ class Unsupported(Unreadable):
 class Import:
     """Stores the pairs of one file. `writes` knows what is stored, and `remarks` what is not."""
 
-    def __init__(self, file: PairFile, writes: BulkWrites, remarks: Remarks, from_line: int, show: Show) -> None:
+    def __init__(
+        self, file: PairFile, writes: BulkWrites, remarks: Remarks, from_line: int, show: Show, prefix: bytes = b""
+    ) -> None:
         self.writes = writes
         self.remarks = remarks
         self.has_begun = False
         self._file = file
         self._from_line = from_line
         self._show = show
+        self._prefix = prefix
 
     async def run(self) -> None:
         """Store the pairs of the file, which is open.
@@ -69,7 +81,7 @@ class Import:
         """
         try:
             while (records := await self._more()) is not None:
-                for record in filter(self.remarks.admit, records):
+                for record in _to_store(records, self.remarks, self._prefix):
                     if record.part is not None and not await self.writes.collections.are_supported():
                         raise Unsupported(NEEDS_UPGRADE, record.line)
                     self.has_begun = True
@@ -110,6 +122,12 @@ class Import:
             await asyncio.gather(reading, return_exceptions=True)
 
 
+def _to_store(records: Iterator[Record], remarks: Remarks, prefix: bytes) -> Iterator[Record]:
+    """Yield the records that are not skipped, with `prefix` before their keys."""
+    for record in filter(remarks.admit, records):
+        yield record._replace(key=prefix + record.key, size_bytes=len(prefix) + record.size_bytes) if prefix else record
+
+
 async def import_file(session: Session, call: Call) -> Result:
     """Store the pairs in a file, or in standard input, and return how many there were."""
     if call.options.get("dry_run"):
@@ -119,7 +137,7 @@ async def import_file(session: Session, call: Call) -> Result:
     async with _opened(session, call) as (file, remarks):
         with progress(str(call), file.size_bytes, counted=False) as show:
             writes = BulkWrites(client, session.collections(call.options), await client.shard_count(), from_line - 1)
-            run = Import(file, writes, remarks, from_line, show)
+            run = Import(file, writes, remarks, from_line, show, call.options.get("prefix", b""))
             try:
                 await run.run()
             except asyncio.CancelledError:
@@ -139,7 +157,7 @@ async def _first_pairs(session: Session, call: Call) -> AsyncIterator[tuple[byte
     async with _opened(session, call) as (file, remarks):
         try:
             while (records := await file.more()) is not None:
-                for record in filter(remarks.admit, records):
+                for record in _to_store(records, remarks, call.options.get("prefix", b"")):
                     assert record.value is not None
                     number += not record.is_continuation
                     if number <= SHOWN_PAIRS and not record.is_continuation:
@@ -164,7 +182,8 @@ async def _opened(session: Session, call: Call) -> AsyncIterator[tuple[PairFile,
             except (Unreadable, OSError) as error:
                 raise _unreadable(call, error, "nothing was stored") from None
             tell(file.how)
-            with closing(Remarks(tell)) as remarks:
+            is_id = call.options.get("key", "") not in ("", "key")  # the "key" of an export may be empty
+            with closing(Remarks(tell, skips_blank_keys=is_id)) as remarks:
                 yield file, remarks
     finally:
         if descriptor != STDIN:
@@ -178,9 +197,20 @@ def _stated(call: Call) -> Stated:
         raise UsageError("Import takes --header or --no-header, not both")
     header = True if options.get("header") else False if options.get("no_header") else None
     names = options.get("key", ""), options.get("value", "")
+    whole_record = bool(options.get("record"))
+    if whole_record and "value" in options:
+        raise UsageError("Import takes --value or --record, not both")
+    if whole_record and not options.get("key"):
+        raise UsageError("Import --record needs --key NAME: the column or JSON member that holds the keys")
     strips_spaces = options["spaces"] == "strip" if "spaces" in options else None
     return Stated(
-        options.get("format"), options.get("encoding"), options.get("separator"), *names, header, strips_spaces
+        options.get("format"),
+        options.get("encoding"),
+        options.get("separator"),
+        *names,
+        header,
+        strips_spaces,
+        whole_record,
     )
 
 
@@ -250,6 +280,8 @@ def _summary(run: Import) -> str:
         parts.append(f"{run.remarks.absent} skipped (no value)")
     if run.remarks.expired:
         parts.append(f"{run.remarks.expired} skipped (expired)")
+    if run.remarks.blank:
+        parts.append(f"{run.remarks.blank} skipped (blank key)")
     return "; ".join(parts)
 
 
@@ -260,9 +292,15 @@ def _parse_separator(text: str) -> str:
     return found
 
 
+def _parse_prefix(text: str) -> bytes:
+    if any(text in option.names for option in IMPORT.options):  # `--prefix $EMPTY --dry-run` must not store anything
+        raise ValueError(f"the prefix is missing before {text}")
+    return parse_bytes(text)
+
+
 _SPACES = ("keep", "strip")
 
-IMPORT = Command(
+IMPORT: Command = Command(
     "Import",
     "load keys and values from FILE (- is standard input)",
     import_file,
@@ -285,6 +323,8 @@ IMPORT = Command(
         ),
         Option(("--key",), "the column or JSON member that holds the keys", str, "NAME", variable=False),
         Option(("--value",), "the column or JSON member that holds the values", str, "NAME", variable=False),
+        Option(("--record",), "store each whole row or object as JSON under its --key", variable=False),
+        Option(("--prefix",), "prepend P to every key", _parse_prefix, "P", variable=False),
         Option(("--header",), "the first row of a table is a header", variable=False),
         Option(("--no-header",), "the first row of a table is data", variable=False),
         Option(
@@ -313,7 +353,13 @@ IMPORT = Command(
     "format, refuses an ambiguous file, and reports each skipped record with its line number. Existing keys are\n"
     "overwritten, in file order. If Import stops early, it prints how to resume. Importing a line again is safe\n"
     "unless another client has written that key since. Collections need cluster version (level) 2.",
-    ("Import pairs.tsv", "Import users.csv --key id --value email", "Import dump.jsonl.gz --dry-run", "Import -"),
+    (
+        "Import pairs.tsv",
+        "Import users.csv --key id --value email",
+        "Import users.csv --key id --record --prefix user:",
+        "Import dump.jsonl.gz --dry-run",
+        "Import -",
+    ),
     writes=True,
     in_transaction=InTransaction.REFUSED,
     topic="Files",

@@ -83,11 +83,11 @@ class JsonRecords:
     """Reads pairs from JSON of one `shape`.
 
     `key` and `value` name the members that hold them in an object, unless the objects are entries of another `store`.
-    Pairs that begin before `from_line` are left out.
+    If `value` is None, the whole object is the value. Pairs that begin before `from_line` are left out.
     """
 
     def __init__(
-        self, shape: Shape, key: str = "key", value: str = "value", from_line: int = 1, store: str | None = None
+        self, shape: Shape, key: str = "key", value: str | None = "value", from_line: int = 1, store: str | None = None
     ) -> None:
         self.line = 1
         self._store = store
@@ -170,8 +170,7 @@ class JsonRecords:
         found, text = yield from self._value()
         try:
             if self._names == ("key", "value") and self._store is None and is_collection(found):
-                key = _bytes_of(found["key"], dict(_members(text))["key"], '"key"', is_key=True)
-                assert key is not None
+                key = _key_in(found, text, "key")
                 record = self._record(line, key, b"", len(text), _expiry_in(found, text), part=part_in(found))
             else:
                 key, value, expires_ms, remark = self._pair_in(found, text)
@@ -276,11 +275,13 @@ class JsonRecords:
             return entry.key, entry.value, None, entry.remark
         key_name, value_name = self._names
         for name in self._names:
-            if name not in found:
+            if name is not None and name not in found:
                 raise Unreadable(
                     f'there is no "{name}" among the members {", ".join(found) or "(none)"}; '
-                    "select the members to store with --key NAME and --value NAME"
+                    "select the members to store with --key NAME and --value NAME or --record"
                 )
+        if value_name is None:
+            return _key_in(found, text, key_name), text.encode(), _expiry_in(found, text), ""
         key, value = found[key_name], found[value_name]
         if type(key) is not str or type(value) is not str:
             texts = dict(_members(text))
@@ -311,6 +312,12 @@ class JsonRecords:
         if near.startswith(("#", "//")):
             return Unreadable(f"JSON has no comments: remove {near!r}", self.line)
         return Unreadable(f"invalid JSON: {why}" + (f" at {near!r}" if near else ""), self.line)
+
+
+def _key_in(found: dict[str, Any], text: str, name: str) -> bytes:
+    key = _bytes_of(found[name], dict(_members(text))[name], f'"{name}"', is_key=True)
+    assert key is not None
+    return key
 
 
 def _expiry_in(found: dict[str, Any], text: str) -> int | None:

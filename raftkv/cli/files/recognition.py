@@ -48,6 +48,7 @@ class Stated(NamedTuple):
     value: str = ""
     header: bool | None = None
     strips_spaces: bool | None = None
+    whole_record: bool = False
 
     @property
     def is_table(self) -> bool:
@@ -331,7 +332,8 @@ def _json_reader(part: FirstPart, stated: Stated, from_line: int) -> tuple[JsonR
     else:
         is_one = len(objects) == 1 and not rest and part.is_whole
         shape = Shape.MEMBERS if is_one and not _is_record(objects[0]) else Shape.OBJECTS
-    reader = JsonRecords(shape, stated.key or "key", stated.value or "value", from_line, store)
+    value = None if stated.whole_record else stated.value or "value"
+    reader = JsonRecords(shape, stated.key or "key", value, from_line, store)
     if store:
         plain = "jsonl" if shape is Shape.OBJECTS else "json"
         return reader, f"{shape.value}, decoded from base64 ({store}); --format {plain} does not decode"
@@ -359,6 +361,7 @@ def _layout_of(part: FirstPart, stated: Stated, from_line: int) -> Layout:
         value=stated.value,
         header=stated.header,
         from_line=from_line,
+        whole_record=stated.whole_record,
     )
     if strips_spaces and stated.strips_spaces is None:
         header = part.text.split(b"\n")[layout.header_line - 1] if layout.names else b""
@@ -376,7 +379,9 @@ def _described(layout: Layout) -> str:
     def column(at: int) -> str:
         return show_word(layout.names[at].encode("utf-8", "surrogateescape")) if at < len(layout.names) else str(at + 1)
 
-    columns = f"key from column {column(layout.key)}, value from column {column(layout.value)}"
-    header = "a header; --no-header imports it as data" if layout.names else "no header; use --header if it has one"
     spaces = "; leading spaces are removed, --spaces keep stores them" if layout.skips_spaces else ""
-    return f"a table with {name_of(layout.separator)}s (csv), {columns}, {header}{spaces}"
+    table = f"a table with {name_of(layout.separator)}s (csv), key from column {column(layout.key)}"
+    if layout.whole_record:
+        return f"{table}, each row as a JSON object{spaces}"
+    header = "a header; --no-header imports it as data" if layout.names else "no header; use --header if it has one"
+    return f"{table}, value from column {column(layout.value)}, {header}{spaces}"

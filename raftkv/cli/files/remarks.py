@@ -1,4 +1,4 @@
-"""Reports the records that an import skips or can't store in full, with their line numbers, in bounded memory."""
+"""Reports the records that an import skips, overwrites or can't store in full, by line number, in bounded memory."""
 
 from __future__ import annotations
 
@@ -8,16 +8,22 @@ from collections.abc import Callable
 from raftkv.cli.files.records import NO_VALUE, Record
 
 RANGES_PER_NOTE = 20
+REMEMBERED_KEYS = 100_000
+"""A repeated key is noticed if at most so many other keys lie in between."""
 
 
 class Remarks:
     """Passes the remarks on records to `tell`, several lines in one note. `close` reports the last ones.
 
-    `absent` counts the records whose value is null, and `expired` those whose expiry time has passed.
+    `absent` counts the records whose value is null, and `expired` those whose expiry time has passed. With
+    `skips_blank_keys`, a record whose key is empty or white space is not stored, and counts in `blank`.
     """
 
-    def __init__(self, tell: Callable[[str], None]) -> None:
-        self.absent = self.expired = 0
+    def __init__(self, tell: Callable[[str], None], *, skips_blank_keys: bool = False) -> None:
+        self.absent = self.expired = self.blank = 0
+        self._skips_blank_keys = skips_blank_keys
+        self._recent_hashes: set[int] = set()
+        self._older_hashes: set[int] = set()
         self._tell = tell
         self._ranges: dict[str, list[list[int]]] = {}  # first and last line, by remark
 
@@ -30,7 +36,22 @@ class Remarks:
         if record.remark:
             self.absent += record.remark == NO_VALUE
             self._add(record.remark, record.line)
-        return record.value is not None
+        return record.value is not None and (record.is_continuation or self._admit_key(record))
+
+    def _admit_key(self, record: Record) -> bool:
+        if not record.key.decode(errors="replace").strip():
+            if self._skips_blank_keys:
+                self.blank += 1
+                self._add("skipped: the key is blank", record.line)
+                return False
+            self._add("the key is blank", record.line)
+        hashed = hash(record.key)
+        if hashed in self._recent_hashes or hashed in self._older_hashes:
+            self._add("duplicate key: overwrites an earlier record of this file", record.line)
+        if len(self._recent_hashes) >= REMEMBERED_KEYS:
+            self._older_hashes, self._recent_hashes = self._recent_hashes, set()
+        self._recent_hashes.add(hashed)
+        return True
 
     def close(self) -> None:
         """Report the remarks that have not been reported yet."""

@@ -7,6 +7,7 @@ specifies the key and value columns; `layout_of` detects it from the first rows.
 from __future__ import annotations
 
 import csv
+import json
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -115,7 +116,7 @@ class Layout(NamedTuple):
 
     `key` and `value` are the positions of their columns. Only the first `width` columns have anything. The rows up to
     `header_line` hold no pairs, and `names` are the fields of the header, if there is one. `line_end` is what a line
-    feed inside a field was in the file.
+    feed inside a field was in the file. With `whole_record`, the value is the row as a JSON object.
     """
 
     separator: str
@@ -126,6 +127,7 @@ class Layout(NamedTuple):
     names: tuple[str, ...] = ()
     skips_spaces: bool = False
     line_end: str = "\n"
+    whole_record: bool = False
 
 
 class TableRecords:
@@ -163,13 +165,27 @@ class TableRecords:
                     row.line,
                 )
             key, value = (_bytes(row.fields[at].replace("\n", layout.line_end)) for at in (layout.key, layout.value))
-            yield Record(key, value, row.line, row.last_line, row.size_bytes, row.end)
+            size_bytes, remark = row.size_bytes, ""
+            if layout.whole_record:
+                value = _json_object(row, layout)
+                size_bytes = len(key) + len(value)
+                remark = "the row is short: its last members are omitted" if len(row.fields) < layout.width else ""
+            yield Record(key, value, row.line, row.last_line, size_bytes, row.end, None, remark)
 
     def _why_skipped(self, row: Row) -> str:
         if row.is_blank:
             return "skipped: all fields are blank"
         kind = "header" if self._layout.names and row.last_line == self._layout.header_line else "title"
         return f"skipped as a {kind}: {_shown(row, self._layout.separator)}"
+
+
+def _json_object(row: Row, layout: Layout) -> bytes:
+    """Return a row as JSON. Every member is a string, because a table has no types: 007 may be a name."""
+    fields = (field.replace("\n", layout.line_end) for field in row.fields[: layout.width])
+    try:
+        return json.dumps(dict(zip(layout.names, fields, strict=False)), ensure_ascii=False).encode()
+    except UnicodeEncodeError:
+        raise Unreadable("--record needs text, but the row is not UTF-8: specify its --encoding", row.line) from None
 
 
 def _bytes(field: str) -> bytes:
@@ -193,6 +209,7 @@ def layout_of(
     value: str = "",
     header: bool | None = None,
     from_line: int = 1,
+    whole_record: bool = False,
 ) -> Layout:
     """Find out where a table that begins with these rows has its pairs.
 
@@ -213,6 +230,12 @@ def layout_of(
     head = _header(filled, width, wanted, header)
     names = tuple(field.strip() for field in head.fields) if head else ()
     columns = [_column(name, names, width) for name in (key, value)]
+    if whole_record:
+        if head is None:
+            raise Unreadable("--record needs column names: use --header if the first row has them")
+        width = max(width, *(at + 1 for at, name in enumerate(names) if name))
+        names = _member_names(head, width)
+        columns[1] = 1  # as in any table, a row with a single field is not a record
     if columns == [None, None] and {"key", "value"} <= set(map(str.casefold, names)):
         columns = [_column(name, names, width) for name in ("key", "value")]
     if width == 2 and None in columns:  # the other one, or both in their order
@@ -221,9 +244,12 @@ def layout_of(
     if columns[0] is None or columns[1] is None:
         shown = ", ".join(names[:width] or filled[0].fields[:width])
         raise Unreadable(
-            f"the table has {width} columns ({shown}): select two by name or number, such as --key 1 --value 2"
+            f"the table has {width} columns ({shown}): select two by name or number, such as --key 1 --value 2, "
+            "or store whole rows with --key 1 --record"
         )
-    layout = Layout(separator, columns[0], columns[1], width, head.last_line if head else title, names)
+    layout = Layout(
+        separator, columns[0], columns[1], width, head.last_line if head else title, names, whole_record=whole_record
+    )
     above = [row for row in rows if row.line <= layout.header_line and row is not head and _may_be_pair(row, layout)]
     if header is False and above:
         return layout._replace(header_line=above[0].line - 1)
@@ -237,6 +263,16 @@ def layout_of(
                 row.line,
             )
     return layout
+
+
+def _member_names(head: Row, width: int) -> tuple[str, ...]:
+    """Return a JSON member name for each column: its name, or its number if it has none. Raises Unreadable."""
+    fields = [*head.fields, *[""] * width][:width]
+    names = tuple(field.strip() or str(number) for number, field in enumerate(fields, 1))
+    name, uses = Counter(names).most_common(1)[0]
+    if uses > 1:
+        raise Unreadable(f"{uses} columns are named {excerpt(_bytes(name))}: rename them to use --record", head.line)
+    return names
 
 
 def _may_be_pair(row: Row, layout: Layout) -> bool:
