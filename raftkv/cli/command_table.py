@@ -142,6 +142,8 @@ _ELSEWHERE = {
     "mget": "Get KEY KEY",
     **dict.fromkeys(("type", "hgetall", "lrange", "smembers", "zrange", "xrange"), "Show KEY"),
     "dbsize": "Count",
+    **dict.fromkeys(("health", "info", "stats", "member", "members", "endpoint", "cluster"), "Status"),
+    "snapshot": "Backup",
     "decr": "Incr KEY -1",
     "incrby": "Incr KEY N",
     "rm": "Delete KEY",
@@ -156,6 +158,25 @@ _ELSEWHERE = {
     "rollback": "Abort",
 }
 """What to type for commands of other programs. Each begins with the name of a command."""
+
+_PREFIX_OPTIONS = ("--prefix", "--recurse", "-recurse", "--recursive", "--match", "--pattern")
+_OPTIONS_ELSEWHERE = {
+    "Get": {
+        **dict.fromkeys(_PREFIX_OPTIONS, "Scan PREFIX"),
+        **dict.fromkeys(("--keys", "-keys", "--keys-only"), "Scan --keys PREFIX"),
+        **dict.fromkeys(("--from", "--from-key"), "Scan --from KEY"),
+        "--count-only": "Count PREFIX",
+    },
+    "Scan": {
+        **dict.fromkeys(_PREFIX_OPTIONS, "Scan PREFIX"),
+        **dict.fromkeys(("--print0", "-print0", "--zero"), "Scan --null PREFIX"),
+        "--keys-only": "Scan --keys PREFIX",
+    },
+    "Delete": dict.fromkeys(_PREFIX_OPTIONS, "Delete --prefix PREFIX"),
+    "Exists": dict.fromkeys(_PREFIX_OPTIONS, "Count PREFIX"),
+    **{name: dict.fromkeys(_PREFIX_OPTIONS, f"{name} PREFIX") for name in ("Count", "Watch", "Export")},
+}
+"""What to type for the options of etcdctl, consul and redis-cli, by command."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,13 +222,13 @@ class Command:
         if len(words) < least:
             raise UsageError(f"{self.name} needs more arguments: usage: {self.usage}")
         if len(words) > len(self.arguments) and not any(argument.many for argument in self.arguments):
-            hints = "".join(f"; {hint}" for hint in self._hints(words[len(self.arguments) :]))
+            hints = "".join(f"; {hint}" for hint in self._hints(words))
             raise UsageError(f"{self.name} got too many arguments{hints}: usage: {self.usage}")
 
-    def _hints(self, extra: Sequence[bytes]) -> Iterator[str]:
-        """Yield advice on the likely causes of `extra` arguments: an expiry without --ttl, or missing quotes."""
+    def _hints(self, words: Sequence[bytes]) -> Iterator[str]:
+        """Yield advice on the likely causes of extra arguments: an expiry without --ttl, or missing quotes."""
         if any(option.key == "ttl" for option in self.options):
-            text = b" ".join(extra).decode("ascii", "replace").lower()
+            text = b" ".join(words[len(self.arguments) :]).decode("ascii", "replace").lower()
             found = re.fullmatch(rf"(?:(ex|px|ttl|expires?)[ =])?({_LIFETIME.pattern})", text)  # as in Redis: EX 30
             if found:
                 yield f"to set an expiry, use --ttl {found[2]}{'ms' if found[1] == 'px' and not found[4] else ''}"
@@ -218,6 +239,8 @@ class Command:
                 yield f"write {argument.name} with commas and without spaces"
         if any(argument.is_value for argument in self.arguments):
             yield "quote a value that contains spaces"
+        elif self.name == "Scan" and b"-0" in words:
+            yield "for `xargs -0`, use --null"
         elif self.arguments and self.arguments[-1].name == "PREFIX":  # the user's shell may have expanded a *
             yield "PREFIX is one literal string: omit *, and quote spaces"
 
@@ -250,10 +273,11 @@ class CommandTable:
         if command is not None:
             return command
         near = self.nearest(text)
-        if text in _ELSEWHERE and near:
+        meant = _ELSEWHERE.get(text, text).split(" ")[0].lower()
+        if text in _ELSEWHERE and meant in self.by_name:
             hint = f"use {_ELSEWHERE[text]}"
-        elif owner := self.others().get(text):
-            hint = f"it is a {owner} command"
+        elif owner := self.others().get(meant):
+            hint = f"use `{owner} {_ELSEWHERE[text]}`" if text in _ELSEWHERE else f"it is a {owner} command"
         else:
             hint = f"did you mean {self.by_name[near].name}?" if near else "`help` lists the commands"
         raise UsageError(f"unknown command {show_word(name)}; {hint}")
@@ -325,13 +349,14 @@ def parse(
         if word.data == b"--":
             has_options = False
             continue
-        name, option, text = _option(known, word.data)
+        named = table.find(plain[0].data) if plain else None
+        name, option, text = _option(table, named, known, word.data)
         if option.program_only and on_a_line:
             raise UsageError(f"{name} is allowed only on the command line of {table.program}, not in a script or shell")
         if option.parse is not None and text is None:
             following = next(rest, None)
             if following is None:
-                raise UsageError(f"{name} needs a value: {option.usage}")
+                raise UsageError(f"{name} needs a value: {_instead(named, name) or option.usage}")
             text = following.data.decode("utf-8", "surrogateescape")
         given[option.key] = (option, name, text)
     command_row = table.find(plain[0].data) if plain else None
@@ -350,9 +375,7 @@ def parse(
         elif option.variable and environment.get(option.environment):
             options[option.key] = _value(option, option.environment, environment[option.environment])
     for option, *_ in given.values():
-        subject = command_row.name if command_row is not None else table.program
-        see = f"help {subject}" if command_row is not None else f"{subject} --help"
-        raise UsageError(f"{subject} has no option {option.names[-1]}; `{see}` lists its options")
+        raise _foreign_option(table, command_row, option.names[-1])
     words_after = plain[1:]
     return Parsed(
         command_row,
@@ -403,14 +426,33 @@ def looks_like_option(data: bytes) -> bool:
     return len(data) > 1 and data[:1] == b"-" and data[1:2] not in b"0123456789."
 
 
-def _option(known: Mapping[str, Option], data: bytes) -> tuple[str, Option, str | None]:
+def _instead(command: Command | None, name: str) -> str:
+    """Return advice on what to type in place of another program's option; empty if there is none."""
+    usage = _OPTIONS_ELSEWHERE.get(command.name, {}).get(name) if command else None
+    return f"use `{usage}`" if usage else ""
+
+
+def _foreign_option(table: CommandTable, command: Command | None, name: str) -> UsageError:
+    subject, see = (command.name, f"help {command.name}") if command else (table.program, f"{table.program} --help")
+    advice = _instead(command, name) or f"`{see}` lists its options"
+    return UsageError(f"{subject} has no option {name}; {advice}")
+
+
+def _option(
+    table: CommandTable, command: Command | None, known: Mapping[str, Option], data: bytes
+) -> tuple[str, Option, str | None]:
     """Find the option that is meant by a word such as `--limit`, `--limit=5` or `-ojson`.
 
     Returns its name as typed, the option, and its text, which is None unless it is in the same word. Raises UsageError
-    if there is no such option.
+    if there is no such option, or if `command`, when it is known already, doesn't take it.
     """
     text = data.decode("utf-8", "surrogateescape")
     name, equals, value = text.partition("=")
+    if command is not None:
+        own = {each: option for option in (*table.options, *command.options) for each in option.names}
+        if name not in own and (name in known or _instead(command, name)):
+            raise _foreign_option(table, command, name)
+        known = own
     if name in known:
         return name, known[name], value if equals else None
     if not text.startswith("--") and text[:2] in known and known[text[:2]].parse is not None:

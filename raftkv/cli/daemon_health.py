@@ -43,6 +43,7 @@ def health(listen: str, timeout_s: float, tls_cert: str | None, tls_key: str | N
     Prints the daemon's identity and state. Exits with 0 if the daemon responds, knows its group's leader and keeps up
     with that leader, with 3 if it does not respond, and with 5 if it is unhealthy. A group that has never joined the
     cluster counts as healthy. If --listen is a wildcard address, the check connects to the loopback address.
+    `raftkv-ctl status` checks the whole cluster.
     """
     try:
         host, port = parse_address(listen)

@@ -55,6 +55,7 @@ class Forms:
     json: Callable[[Any], Mapping[str, Any]] | None  # None: as plain
     table: Callable[[Any], Shown] | None = None  # None: as plain
     coloured: Callable[[str], str] | None = None  # a line of the table on a terminal with colours
+    terminator: bytes = b"\n"
 
     def lines(self, result: Any, form: str, *, colours: bool = False, columns: int | None = None) -> Iterable[bytes]:
         """Yield the lines of `result` in the output form `form`: plain, json or table.
@@ -271,12 +272,24 @@ KEYS = Forms(
 )
 """How `Scan --keys` prints one key."""
 
+NUL_TERMINATED_KEYS = Forms(plain=lambda pair: [pair[0]], json=None, terminator=b"\0")
+"""How `Scan --null` prints one key: unescaped, in all output forms."""
+
 VALUES = Forms(
     plain=lambda one: [] if isinstance(one, Missing) else PAIRS.plain((one.key, one.value)),
     json=_value_object,
     table=lambda one: [_pair_row(one.key, None if isinstance(one, Missing) else one.value)],
 )
 """How Get prints each of several keys: as Scan does. Only a table and json show that one is missing."""
+
+
+def _deletion_line(done: Done) -> list[str]:
+    number = done.fields.get("deleted", done.fields.get("existed"))
+    return ["OK" if number is None else f"{count(int(number), 'key')} deleted"]
+
+
+DELETION = Forms(plain=OK.plain, json=OK.json, table=_deletion_line)
+"""How Delete reports its result. A transaction deletes without reading, so it has no number to show."""
 
 
 def _existence_object(result: Existence) -> Mapping[str, Any]:

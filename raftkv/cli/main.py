@@ -30,6 +30,13 @@ def raftkv_ctl() -> None:
 def raftkv() -> None:
     """The entry point of the program `raftkv`."""
     arguments = sys.argv[1:]
+    if arguments[:1] == ["help"] or arguments[:2] == ["local", "help"]:
+        names = [name for name in arguments if name not in ("help", "version") and not name.startswith("-")]
+        arguments = [*names[:2], "--help"]
+    if arguments[:1] == ["version"]:
+        arguments[0] = "--version"
+    elif arguments[:1] == ["ping"]:
+        arguments.insert(0, "kv")
     if arguments[:1] in (["kv"], ["ctl"]):
         _run(f"raftkv-{arguments[0]}", arguments[1:])  # as fast as the short names: without click
     _run("raftkv", arguments)
@@ -85,6 +92,7 @@ _HELP = """A sharded, replicated, linearizable key-value store.
   raftkv-ctl status                       or raftkv ctl status
   raftkv top                              monitor the cluster
   raftkv bench --scenario put --clients 32
+  raftkv help local up                    or raftkv local up --help
 """
 
 

@@ -59,7 +59,7 @@ class Printer:
                 return code
             if isinstance(result, Pairs | Lines):
                 async for part in result.pairs if isinstance(result, Pairs) else result.lines:
-                    self._write(forms.lines(part, form, columns=columns))
+                    self._write(forms.lines(part, form, columns=columns), forms.terminator)
             elif isinstance(result, Feed):
                 await result.run(partial(self._emit, forms, form))
             elif isinstance(result, Missing) and self.nil and form != "json":
@@ -85,8 +85,8 @@ class Printer:
         except OSError as error:
             raise _cannot_write(error) from None
 
-    def _write(self, lines: Iterable[bytes]) -> None:
-        data = b"".join([line + b"\n" for line in lines])
+    def _write(self, lines: Iterable[bytes], terminator: bytes = b"\n") -> None:
+        data = b"".join([line + terminator for line in lines])
         if not data:
             return
         try:

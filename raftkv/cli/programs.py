@@ -29,10 +29,10 @@ from raftkv.cli.command_table import (
 from raftkv.cli.confirmation import after_preview, ask_once, can_ask, preview_of
 from raftkv.cli.credentials import CREDENTIAL_OPTIONS, client_arguments, reads_stdin, select_access
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
-from raftkv.cli.forms import TEXT
+from raftkv.cli.forms import TEXT, one_line_of
 from raftkv.cli.oneshot import LeaveShell, run_one
 from raftkv.cli.printers import OutputClosed, Printer, note, settle_stdout
-from raftkv.cli.results import Result, Text
+from raftkv.cli.results import Done, Result, Text
 from raftkv.cli.session import TIMEOUT_S_DEFAULT, SdkConnector, Session, Settings
 from raftkv.cli.tls_files import TLS_OPTIONS
 from raftkv.cli.words import Word
@@ -143,6 +143,24 @@ def command_table(program: str) -> CommandTable:
             in_transaction=InTransaction.BESIDE,
         ),
         Command(
+            "Ping",
+            "check that the controllers respond",
+            _ping,
+            details="Exit code 3 if they don't. `raftkv-ctl status` also checks the groups that store the data.",
+            examples=("Ping", "Ping --timeout 1"),
+            forms=one_line_of("PONG"),
+            in_transaction=InTransaction.BESIDE,
+        ),
+        Command(
+            "Version",
+            "print the version of this program",
+            _version,
+            details="`raftkv-ctl upgrade --dry-run` shows the releases of the daemons.",
+            examples=("Version",),
+            forms=one_line_of("{program}, version {version}"),
+            in_transaction=InTransaction.BESIDE,
+        ),
+        Command(
             "Exit",
             "exit the shell (same as Ctrl-D)",
             leave,
@@ -155,6 +173,17 @@ def command_table(program: str) -> CommandTable:
         program, _ABOUT[program], (*own, *common), OPTIONS, _EXAMPLES[program], partial(_commands_of_the_other, program)
     )
     return table
+
+
+async def _ping(session: Session, call: Call) -> Result:
+    await session.controllers(call.options).query()
+    return Done()
+
+
+async def _version(session: Session, call: Call) -> Result:
+    from raftkv import __version__
+
+    return Done({"program": session.settings.program, "version": __version__})
 
 
 def _commands_of_the_other(program: str) -> Mapping[str, str]:
@@ -234,7 +263,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         raise UsageError(
             "standard input can't supply both the credentials and the input; use a file or RAFTKV_PASSWORD"
         )
-    needs_login = call is None or call.command.name != "Help"
+    needs_login = call is None or call.command.name not in ("Help", "Version")
     session = Session(settings, SdkConnector(**client_arguments(access) if needs_login else {}))
     out = sys.stdout.buffer
     if call is not None:

@@ -200,11 +200,15 @@ def _attempt(
 
 
 def _output(name: str, key: bytes, body: list[Any], form: str) -> bytes | None:
-    """Return what `forms` would print for this reply; None if that needs escapes, or the reply is unexpected."""
+    """Return what `forms` would print for this reply; None if it is unexpected, or needs escapes or a hint."""
     _, _, result_type, result_name = COMMANDS[name]
     result = body[0] if name == "get" else body[1]
     if (type(result) is not result_type and (name, result) != ("get", None)) or not isinstance(body[1], int):
         return None
+    if (result is None or result is False) and (b"\\x" in key or key.endswith(b"*")):
+        return None  # see `commands/key_hints.py`
+    if name == "delete" and form == "table":
+        return b"1 key deleted\n" if result else b"0 keys deleted\n"
     if name != "get" and form != "json":
         return b"%d\n" % result if name == "incr" else b"OK\n"
     if form != "json" and (form == "plain" or result is None):

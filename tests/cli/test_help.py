@@ -49,7 +49,7 @@ def test_the_overview_has_one_line_per_command_under_its_topic(table: CommandTab
         else:
             topic = line.removesuffix(":")
     assert listed == {command.name: command.topic for command in table.commands}, "is a summary too long?"
-    assert [name for name, topic in listed.items() if topic == "Other"] == ["Help", "Exit"]
+    assert [name for name, topic in listed.items() if topic == "Other"] == ["Help", "Ping", "Version", "Exit"]
 
 
 @both_programs

@@ -3,6 +3,7 @@
     kv                 Get, Put, Delete and the other commands on individual keys
     showing            Show, which prints a key of any type
     ranges             Scan, Count, Delete --prefix
+    key_hints          hints for an absent key that looks escaped or like a glob pattern
     watch              Watch; watch_events implements it, with watch_program (COMMAND) and watch_state (--state)
     expiry             Ttl, Expire, Persist
     transaction        Begin, Commit, Abort, Txn

@@ -84,6 +84,8 @@ async def move(session: Session, call: Call) -> Result:
     before = await client.query()
     config_num = await client.move(shard, gid)
     made = "" if config_num > before.num else f"shard {shard} already belongs to group {gid}"
+    if made:
+        note(f"{session.settings.program}: {call}: {made}; nothing was changed")
     return await _done(session, call, config_num, shard, made)
 
 
@@ -152,8 +154,8 @@ async def plan(session: Session, call: Call) -> Result:
 
 async def query(session: Session, call: Call) -> Result:
     """Return the shard map: the configuration with the given number, or the latest."""
-    number = _integer("NUM", call.words[0], least=0) if call.words else None
-    return Configuration(await session.controllers(call.options).query(number))
+    number = _integer("NUM", call.words[0], least=-1) if call.words else -1
+    return Configuration(await session.controllers(call.options).query(None if number == -1 else number))
 
 
 async def status(session: Session, call: Call) -> Result:
@@ -416,6 +418,7 @@ COMMANDS = (
         "print shard map configuration NUM, or the latest",
         query,
         (Argument("NUM", required=False),),
+        details="Without NUM, or with -1, prints the latest configuration.",
         examples=("Query", "Query 0", "Query -o json"),
         forms=CONFIGURATION,
         topic="Monitoring",
@@ -427,6 +430,7 @@ COMMANDS = (
         details="Shows leaders, terms, commit and applied indexes, and lag. Exit code 5 if anything is unhealthy.",
         examples=("Status", "Status -o json"),
         forms=HEALTH,
+        aliases=("health",),
         topic="Monitoring",
     ),
     Command(

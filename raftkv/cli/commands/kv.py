@@ -10,13 +10,14 @@ from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Opt
 from raftkv.cli.commands.expiry import EXPIRY_COMMANDS, expiry_of, in_one_transaction
 from raftkv.cli.commands.exporting import EXPORT
 from raftkv.cli.commands.importing import IMPORT
+from raftkv.cli.commands.key_hints import hint_at_absent_key
 from raftkv.cli.commands.locks import LOCK_COMMANDS
 from raftkv.cli.commands.ranges import PREFIX_OPTIONS, RANGE_COMMANDS, delete_prefix
 from raftkv.cli.commands.showing import SHOW
 from raftkv.cli.commands.transaction import TRANSACTION_COMMANDS
 from raftkv.cli.commands.watch import WATCH
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.forms import EXISTENCE, VALUE, VALUES, one_line_of
+from raftkv.cli.forms import DELETION, EXISTENCE, VALUE, VALUES, one_line_of
 from raftkv.cli.results import Done, Existence, Found, Missing, Result, Values
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN
 
@@ -35,11 +36,7 @@ async def put(session: Session, call: Call) -> Result:
     if keeps_ttl and ttl_s is not None:
         raise UsageError("Put takes --ttl or --keep-ttl, not both")
     txn = session.open_transaction(call.options)
-    if txn is not None and if_version is not None:
-        raise UsageError(
-            "Put --if-version is not allowed inside a transaction: Get the key instead, and Commit checks that it is "
-            "unchanged"
-        )
+    _check_if_version(call, txn)
     if keeps_ttl and if_version is None:
 
         async def replace(txn: TransactionClient) -> Result:
@@ -55,6 +52,20 @@ async def put(session: Session, call: Call) -> Result:
         expiry = expiry_of(await session.look_up(call.options, key))
         return Done({"version": await client.put(key, value, if_version=if_version, **expiry)})
     return Done({"version": await client.put(key, value, if_version=if_version, ttl_s=ttl_s)})
+
+
+def _check_if_version(call: Call, txn: TransactionClient | None) -> None:
+    if txn is not None and "if_version" in call.options:
+        raise UsageError(
+            f"{call.command.name} --if-version is not allowed inside a transaction: Get the key instead, and Commit "
+            "checks that it is unchanged"
+        )
+
+
+def _noting_absence(session: Session, key: bytes, existed: bool) -> bool:
+    if not existed:
+        hint_at_absent_key(session.settings.program, key)
+    return existed
 
 
 async def get(session: Session, call: Call) -> Result:
@@ -80,6 +91,7 @@ async def _values(session: Session, call: Call) -> AsyncIterator[Found | Missing
 
     for keys in _parts(call.words):
         for value in await gather_ordered((_value(session, call, key) for key in keys), KEYS_AT_ONCE):
+            _noting_absence(session, value.key, isinstance(value, Found))
             yield value
 
 
@@ -92,7 +104,7 @@ async def exists(session: Session, call: Call) -> Result:
     from raftkv.client.tasks import gather_ordered
 
     async def is_there(key: bytes) -> bool:
-        return await session.look_up(call.options, key) is not None
+        return _noting_absence(session, key, await session.look_up(call.options, key) is not None)
 
     return Existence(sum(await gather_ordered((is_there(key) for key in call.words), KEYS_AT_ONCE)), len(call.words))
 
@@ -113,19 +125,27 @@ async def delete(session: Session, call: Call) -> Result:
         return await delete_prefix(session, call)
     if not call.words:
         raise UsageError(f"Delete needs more arguments: usage: {call.command.usage}")
+    if_version = call.options.get("if_version")
+    if if_version is not None and len(call.words) > 1:
+        raise UsageError("Delete --if-version takes one key; for several, Get and Delete them in a transaction")
     txn = session.open_transaction(call.options)
+    _check_if_version(call, txn)
     if txn is not None:
         for key in call.words:
             await txn.delete(key)
         return Done()
     client = session.kv(call.options)
+
+    async def delete_one(key: bytes) -> bool:
+        return _noting_absence(session, key, await client.delete(key, if_version=if_version))
+
     if len(call.words) == 1:
-        return Done({"existed": await client.delete(call.words[0])})
+        return Done({"existed": await delete_one(call.words[0])})
     from raftkv.client.tasks import gather_ordered
     from raftkv.client.values import as_keys
 
     keys = as_keys(call.words)  # a key that is too large must be refused before any other is deleted
-    return Done({"deleted": sum(await gather_ordered((client.delete(key) for key in keys), KEYS_AT_ONCE))})
+    return Done({"deleted": sum(await gather_ordered((delete_one(key) for key in keys), KEYS_AT_ONCE))})
 
 
 async def cas(session: Session, call: Call) -> Result:
@@ -166,6 +186,13 @@ _VALUE_HELP = (
     'command line; in scripts and the shell, "-" in quotes is a literal dash.\n'
     "In scripts and the shell, quote spaces and special bytes: \"a b\\n\\x00\" or 'a b'."
 )
+_IF_VERSION = Option(
+    ("--if-version",),
+    "conditional write: only if the key has version N (0: only if it is absent)",
+    partial(parse_count, least=0),
+    "N",
+    variable=False,
+)
 _KEEP_TTL = Option(("--keep-ttl",), "keep the key's existing TTL", variable=False)
 
 COMMANDS = (
@@ -175,13 +202,7 @@ COMMANDS = (
         put,
         (_KEY, Argument("VALUE", is_value=True)),
         (
-            Option(
-                ("--if-version",),
-                "conditional write: only if the key has version N (0: only if it is absent)",
-                partial(parse_count, least=0),
-                "N",
-                variable=False,
-            ),
+            _IF_VERSION,
             Option(
                 ("--ttl",),
                 "set a TTL: expire the key after TIME, such as 30, 30s, 10m, 1h or 7d",
@@ -264,13 +285,15 @@ COMMANDS = (
         "delete KEYs, or all keys with a --prefix",
         delete,
         (Argument("KEY", required=False, many=True, completes="keys", is_destructive=True),),
-        PREFIX_OPTIONS,
+        (*PREFIX_OPTIONS, _IF_VERSION),
+        "Prints the number of deleted keys on a terminal, and OK in plain output or inside a transaction.\n"
         "A missing key is not an error. Outside a transaction, deleting several keys is not atomic.\n"
         "In scripts and the shell, quote a key that starts with #, >, &> or digits and > (2>), and the keys | and ||.",
-        ("Delete greeting", "Delete user:1 user:2", "Delete --prefix session:"),
+        ("Delete greeting", "Delete user:1 user:2", "Delete lock --if-version 7", "Delete --prefix session:"),
         writes=True,
         pipelines=True,
         in_transaction=InTransaction.PART,
+        forms=DELETION,
         aliases=("del",),
         topic="Keys",
     ),

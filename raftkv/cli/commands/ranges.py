@@ -19,11 +19,12 @@ from raftkv.cli.command_table import (
     parse_count,
 )
 from raftkv.cli.commands.exporting import expiry_in_files
+from raftkv.cli.commands.key_hints import hint_at_escapes
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.denials import for_command
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, readable
-from raftkv.cli.forms import KEYS, LINES, PAIRS, one_line_of
+from raftkv.cli.forms import KEYS, LINES, NUL_TERMINATED_KEYS, PAIRS, one_line_of
 from raftkv.cli.printers import note
 from raftkv.cli.results import Done, Lines, Nothing, Pairs, Result, count
 from raftkv.cli.words import show_word
@@ -38,6 +39,8 @@ async def scan(session: Session, call: Call) -> Result:
     """Return the keys that begin with PREFIX, and their values, in key order."""
     prefix = call.words[0] if call.words else b""
     option = call.options.get
+    if option("null") and option("format"):
+        raise UsageError("Scan takes --null or --format, not both")
     bounds: dict[str, Any] = {"limit": option("limit"), "start": option("from"), "end": option("to")}
     skipped = 0
 
@@ -53,24 +56,42 @@ async def scan(session: Session, call: Call) -> Result:
         if skipped:
             advice = "`Scan --keys` lists keys of all types, and `Show KEY` prints one"
             note(f"{session.settings.program}: {call}: skipped {count(skipped, 'collection')}; {advice}")
+        elif is_empty and prefix == b"-0":
+            note(f"{session.settings.program}: -0 was taken as the prefix; for `xargs -0`, use --null")
         elif is_empty and "from" not in call.options and "to" not in call.options:  # either may be why
             hint_at_glob(session, prefix)
 
-    if option("keys"):
+    if option("keys") or option("null"):
         batches = session.collections(call.options).scan(prefix, keys_only=True, **bounds)
         pairs = noting(pair async for batch in batches for pair in batch)
     else:
         pairs = noting(session.kv(call.options).scan(prefix, skipped=skip, **bounds))
     if call.options.get("format"):
         return Lines(_as_text(pairs, only_keys=call.options.get("keys", False)))
-    return Pairs((key, found.value) async for key, found in pairs)
+    return Pairs((key, found.value) async for key, found in (_without_nul(pairs) if option("null") else pairs))
+
+
+async def _without_nul(pairs: AsyncIterator[Pair]) -> AsyncIterator[Pair]:
+    """Omit the keys that contain NUL, which a reader would split into other keys. Then fail if there were any."""
+    omitted, example = 0, b""
+    async for key, found in pairs:
+        if b"\0" in key:
+            omitted, example = omitted + 1, example or key
+        else:
+            yield key, found
+    if omitted:
+        raise LocalFailure(
+            f"Scan --null omitted {count(omitted, 'key')} with a NUL byte, such as {show_word(example)}; "
+            "`Scan --keys -o json` lists all keys"
+        )
 
 
 def hint_at_glob(session: Session, prefix: bytes, *, suggest: bool = True) -> None:
-    """Explain on standard error why `prefix` matched no key, if it looks like a glob pattern.
+    """Explain on standard error why `prefix` matched no key, if it looks like a glob pattern or escaped.
 
     Delete must not `suggest` the part before the wildcard: it may match more keys than the pattern was meant to.
     """
+    hint_at_escapes(session.settings.program, prefix)
     wildcard = re.search(rb"[*?\[]", prefix)
     if wildcard is None:
         return
@@ -161,6 +182,8 @@ def _check_prefix(session: Session, call: Call) -> None:
     """Raise UsageError if a Delete with --prefix names keys, too, or stands in a transaction."""
     if call.words:
         raise UsageError("Delete takes keys or --prefix, not both")
+    if "if_version" in call.options:
+        raise UsageError("Delete takes --if-version or --prefix, not both")
     if session.in_transaction:
         raise UsageError("Delete --prefix is not allowed inside a transaction; Commit or Abort it first")
 
@@ -196,6 +219,12 @@ RANGE_COMMANDS = (
                 variable=False,
                 choices=("text",),
                 forms=LINES,
+            ),
+            Option(
+                ("-z", "--null"),
+                "print only the keys, unescaped and NUL-terminated, for `xargs -0`",
+                variable=False,
+                forms=NUL_TERMINATED_KEYS,
             ),
             Option(("--keys",), "print only the keys, including those of collections", variable=False, forms=KEYS),
             Option(("--from",), "start of the key range (inclusive)", parse_bytes, "KEY", variable=False),
