@@ -49,7 +49,6 @@ THREADS_ALLOWED = {
     "daemons/log_writer.py",
     "client/direct.py",
     "client/runner.py",
-    "client/sync_transactions.py",
 }
 
 

@@ -43,9 +43,14 @@ Transactions:
     attempts           retries a transaction until it commits
     txn_status         looks up a transaction's outcome
 
-Also: runner (the event loop behind `sync`), forks (fork safety), tasks (concurrent coroutines), members (group
-membership), past_owners (previous owners of shards), upgrade (the releases of all daemons) and losses (the data lost
-with groups whose disks are gone).
+Behind `sync`:
+
+    runner             runs requests in a background thread
+    isolated_loop      that thread's event loop
+    waiting            how threads and greenlets wait for it
+
+Also: forks (fork safety), tasks (concurrent coroutines), members (group membership), past_owners (previous owners of
+shards), upgrade (the releases of all daemons) and losses (the data lost with groups whose disks are gone).
 
 The SDK never imports storage or daemons. `direct`, `settings` and `access` avoid slow imports, for one-shot commands.
 """

@@ -8,6 +8,7 @@ import math
 import os
 import random
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from raftkv.client import forks
@@ -41,6 +42,9 @@ class ReadAt(Protocol):
 
 CONTROLLERS_SHARD = -1
 """What the header's `shard` field holds in commands to the controllers, which belong to no shard."""
+
+last_write: ContextVar[list[str] | None] = ContextVar("last write", default=None)
+"""If set, the list receives the name of this context's latest write that has, or may have, been applied."""
 
 
 class Cluster:
@@ -125,7 +129,7 @@ class Cluster:
         its stamp is too old, it is sent again, once, with a new stamp.
         """
         router, session = self.router, self.sessions.of_shard(shard)
-        seq = None
+        seq, has_failed = None, False
         if call.first is not None:  # its maker holds the number
             assert call.first.command is not None and call.first.command[HEADER_ITEMS:] == list(args)
             command = call.first.command
@@ -143,8 +147,11 @@ class Cluster:
                 await router.renew_map_time(call)
                 command[HEADER_ITEMS - 1] = router.map_time_ms
                 return await self._send(call, shard, command, result_type)
+        except BaseException:
+            has_failed = True
+            raise
         finally:
-            self._unsettled.pop(call, None)  # in the child of a fork it is gone already
+            self._settle(call, has_failed)
             if seq is not None:
                 session.end(seq)
 
@@ -154,8 +161,15 @@ class Cluster:
         self._unsettled[call] = asyncio.current_task()
         try:
             yield
-        finally:
-            self._unsettled.pop(call, None)
+        except BaseException:
+            self._settle(call, has_failed=True)
+            raise
+        self._settle(call, has_failed=False)
+
+    def _settle(self, call: Call, has_failed: bool) -> None:
+        self._unsettled.pop(call, None)  # in the child of a fork it is gone already
+        if (noted := last_write.get()) is not None and (call.may_have_applied or not has_failed):
+            noted[:] = [call.what]
 
     def unsettled_writes(self, of: asyncio.Task[Any] | None = None) -> list[str]:
         """Return the writes in progress that may have applied already, as text for the user who stops them with Ctrl-C.

@@ -18,6 +18,7 @@ from msgpack import Packer, unpackb
 
 from raftkv.protocol.addresses import is_ip_address, split_address
 from raftkv.protocol.limits import DIAL_PATIENCE_S, FRAME_BYTES_MAX, LOCK_WAIT_S_MAX, PROTOCOL_VERSION
+from raftkv.protocol.signal_errors import is_from_signal_handler
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -182,23 +183,11 @@ def answer_in(reply: bytes) -> tuple[int, list[Any]]:
     """Return the error code, 0 for success, and the body of a reply. The code is -1 if this is no such reply."""
     try:
         kind, request_id, code, body = unpackb(reply)
-    except (ValueError, TypeError):
+    except (ValueError, TypeError) as error:
+        if is_from_signal_handler(error):
+            raise
         return -1, []
     return (code, body) if kind == KIND_REPLY and request_id == 0 and type(body) is list else (-1, [])
-
-
-def is_from_signal_handler(error: BaseException) -> bool:
-    """Whether a signal handler raised `error`, as a SIGALRM handler may raise TimeoutError. The program must get it.
-
-    A handler is recognized by its argument: the frame that it interrupted.
-    """
-    entry = error.__traceback__
-    while entry is not None and entry.tb_next is not None:
-        for local in entry.tb_next.tb_frame.f_locals.values():
-            if any(argument is entry.tb_frame for argument in (local if type(local) is tuple else (local,))):
-                return True
-        entry = entry.tb_next
-    return False
 
 
 def client_hello(cluster_id: bytes, login: tuple[str, bytes] | None = None) -> list[Any]:
@@ -219,7 +208,7 @@ def _connect(host: str, port: int, timeout_s: float) -> Any:
             sock.connect(address)
         except BaseException as error:
             sock.close()
-            if not isinstance(error, OSError) or isinstance(error, TimeoutError):
+            if not isinstance(error, OSError) or isinstance(error, TimeoutError) or is_from_signal_handler(error):
                 raise
             failure = error
         else:
@@ -248,7 +237,9 @@ def _look_up(host: str, port: int, timeout_s: float) -> list[Any]:
     else:
         try:
             _thread.start_new_thread(look_up, ())
-        except RuntimeError:  # no more threads, or the interpreter is shutting down
+        except RuntimeError as error:  # no more threads, or the interpreter is shutting down
+            if is_from_signal_handler(error):
+                raise
             return []
         ended.acquire(timeout=timeout_s)
     return found[:]

@@ -11,8 +11,6 @@ shut down the shared connection or remove it from the shared epoll instance.
 from __future__ import annotations
 
 import os
-import selectors
-import sys
 import weakref
 from typing import Protocol
 
@@ -37,21 +35,6 @@ def let_go(descriptor: int) -> None:
     nothing = os.open(os.devnull, os.O_RDWR)
     os.dup2(nothing, descriptor, inheritable=False)
     os.close(nothing)
-
-
-def new_selector() -> selectors.BaseSelector:
-    """Return a selector whose event loop can be closed in the child of a fork, after `detach_selector`.
-
-    The default on macOS can't: a child does not inherit a kqueue. poll(2) keeps no state in the kernel.
-    """
-    return selectors.PollSelector() if sys.platform == "darwin" else selectors.DefaultSelector()
-
-
-def detach_selector(selector: selectors.BaseSelector) -> None:
-    """Replace this process's copy of an epoll instance by an empty one, so that changes do not affect the parent."""
-    if sys.platform == "linux" and isinstance(selector, selectors.EpollSelector):
-        with selectors.EpollSelector() as empty:
-            os.dup2(empty.fileno(), selector.fileno(), inheritable=False)
 
 
 def _after_fork() -> None:

@@ -6,8 +6,8 @@ the number of shards, not on the number of keys.
 
 from __future__ import annotations
 
+import asyncio
 import heapq
-from bisect import bisect_left
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
 from typing import Any, NamedTuple
@@ -70,8 +70,9 @@ async def merged(
     after: bytes | None = None,
     fetch_first: FetchFirst | None = None,
     counts_collections: bool = True,
+    end: bytes | None = None,
 ) -> AsyncGenerator[list[Pair], None]:
-    """Yield the shards' pairs in key order: at most `limit`, after the key `after`. No key is in two shards.
+    """Yield the shards' pairs in key order: at most `limit`, between `after` and `end`. No key is in two shards.
 
     They come in batches. A batch ends before each fetch, so an error never drops pairs that could be yielded.
     Without `counts_collections`, only strings count towards `limit`.
@@ -105,7 +106,9 @@ async def merged(
     left = limit if limit is not None else -1
     batch: list[Pair] = []
     while heap:
-        _, shard, cursor = heap[0]
+        key, shard, cursor = heap[0]
+        if end is not None and key >= end:
+            break
         batch.append(cursor.pairs[cursor.position])
         if counts_collections or type(batch[-1][1]) is not Collection:
             left -= 1
@@ -136,6 +139,10 @@ def strings_in(batch: list[Pair], skipped: Callable[[bytes], object] | None) -> 
             yield pair
 
 
+class PendingReport(asyncio.Event):
+    """Returned by a progress callback that runs in another thread. The scan of the shard pauses until it is set."""
+
+
 class Scanner:
     """Fetches the pages of the keys that begin with `prefix`. With `keys_only` their values may be empty.
 
@@ -155,6 +162,14 @@ class Scanner:
         self, after: bytes | str | None, limit: int | None, start: bytes | str | None, end: bytes | str | None
     ) -> AsyncGenerator[list[Pair], None]:
         """Yield the pairs of `RaftKV.scan` in batches."""
+        async with aclosing(await self.begin(after, limit, start, end)) as batches:
+            async for batch in batches:
+                yield batch
+
+    async def begin(
+        self, after: bytes | str | None, limit: int | None, start: bytes | str | None, end: bytes | str | None
+    ) -> AsyncGenerator[list[Pair], None]:
+        """Like `batches`, but the generator runs no code when it is closed."""
         after, start, end = (None if key is None else as_key(key) for key in (after, start, end))
         if limit is not None and not isinstance(limit, int):
             raise TypeError(f"the limit must be an int, not {type(limit).__name__}")
@@ -162,7 +177,7 @@ class Scanner:
             raise BadRequest(f"the limit must not be negative, not {limit}")
         if start is not None and start > self._prefix:
             if not start.startswith(self._prefix) or (end is not None and start >= end):
-                return
+                return merged(self.page, [], 0)
             after = max(after or b"", _key_before(start))
             shared = next((at for at, (a, b) in enumerate(zip(start, end or b"", strict=False)) if a != b), 0)
             self._prefix = start[: max(shared, len(self._prefix))]  # servers then stop near `end`
@@ -171,12 +186,7 @@ class Scanner:
         async def first_pages(last: bytes | None, pairs_max: int) -> dict[int, Page]:
             return await self.first_pages(shards, last, pairs_max) if len(shards) > 1 else {}
 
-        async with aclosing(merged(self.page, shards, limit, after, first_pages, self._flags != TYPED)) as batches:
-            async for batch in batches:
-                if end is not None and batch[-1][0] >= end:
-                    yield batch[: bisect_left(batch, (end,))]
-                    return
-                yield batch
+        return merged(self.page, shards, limit, after, first_pages, self._flags != TYPED, end)
 
     async def total(
         self, tally: Callable[[list[Pair]], Awaitable[int]], progress: Callable[[int], object] | None
@@ -193,8 +203,8 @@ class Scanner:
                 if pairs:
                     counted = await tally(pairs)
                     total += counted
-                    if progress is not None:
-                        progress(total)
+                    if progress is not None and isinstance(report := progress(total), PendingReport):
+                        await report.wait()
                 if after is None:
                     return
                 page = None

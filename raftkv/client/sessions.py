@@ -10,13 +10,13 @@ A window limits the number of replies that a server must keep per client. No sta
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import random
-import threading
 from collections import deque
 
 from raftkv.protocol.limits import ID_BYTES
+from raftkv.protocol.signal_errors import Suppress
+from raftkv.protocol.unpatched import thread
 
 WINDOW = 64
 """How far the next write's number may be beyond that of the first write that hasn't ended: a quarter of the replies
@@ -34,7 +34,7 @@ class ShardSession:
     def __init__(self) -> None:
         self._next_seq = 1
         self._out: dict[int, object] = {}  # the owner of each; ascending, because seqs are handed out in order
-        self._lock = threading.RLock()
+        self._lock = thread.RLock()
         self._process = os.getpid()
         self._waiters: deque[asyncio.Future[int]] = deque()
 
@@ -87,11 +87,13 @@ class ShardSession:
 
     def end_of(self, owner: object) -> None:
         """Like `end`, but from any thread, and idempotent: Ctrl-C may strike before the owner has seen its number."""
+        while self._lock._is_owned():  # type: ignore[attr-defined]
+            self._lock.release()  # Python 3.14 may run a signal handler between `__enter__` and the block
         with self._lock:
             for seq in [seq for seq, holder in self._out.items() if holder is owner]:
                 del self._out[seq]
             if self._waiters:
-                with contextlib.suppress(RuntimeError):  # the client is closed
+                with Suppress(RuntimeError):  # the client is closed
                     self._waiters[0].get_loop().call_soon_threadsafe(self._admit)
 
     def _admit(self) -> None:

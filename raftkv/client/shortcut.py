@@ -2,30 +2,31 @@
 
 It uses `direct`, only reads the general client's cached shard map and leaders, and shares that client's sessions. If
 anything is not cached, or the attempt isn't a plain success, the request continues in the event loop. So do all
-requests of a client with the cluster key, whose proof only the event loop makes.
+requests of a client with the cluster key, whose proof only the event loop makes, and those of greenlets, because a
+blocking socket would stall all other greenlets.
 """
 
 from __future__ import annotations
 
 import _socket
-import contextlib
 import os
-import select
 from collections.abc import Callable, Coroutine
-from threading import get_ident
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.client import forks
 from raftkv.client.calls import resume
-from raftkv.client.direct import FirstAttempt, Link, answer_in, attempt_timeout_s, is_from_signal_handler
+from raftkv.client.direct import FirstAttempt, Link, answer_in, attempt_timeout_s
 from raftkv.client.runner import REENTERED
 from raftkv.client.values import Value, decode_value
+from raftkv.client.waiting import caller_id
 from raftkv.machines.commands import INCR
 from raftkv.protocol.connection import keep_alive
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, ServerError, Unavailable, show
 from raftkv.protocol.levels import INCR_LEVEL
+from raftkv.protocol.signal_errors import Suppress, is_from_signal_handler
+from raftkv.protocol.unpatched import green_library, select
 
 if TYPE_CHECKING:
     from raftkv.client.kv import RaftKV
@@ -135,15 +136,15 @@ class Shortcut:
         """Return the calling thread's id. Raise RuntimeError if it is in a call already, where it may hold a lock."""
         if self._process != os.getpid():
             self.begin_anew()
-        thread = get_ident()
-        if thread in self._runner.inside:
+        thread = caller_id()
+        if self._runner.is_inside(thread):
             raise RuntimeError(REENTERED)
         return thread
 
     def _prepare(self, first: FirstAttempt, now: float, *, any_replica: bool) -> int | None:
         """Route the attempt and give it a link. Return the number of the map; None if the event loop has to act."""
         route = self._cluster.router.cached_route(first.key)
-        if route is None or len(self._busy) >= LINKS_MAX:
+        if route is None or len(self._busy) >= LINKS_MAX or green_library():
             return None
         shard_map, first.shard, group = route
         first.group, first.gid = group, group.gid
@@ -155,7 +156,9 @@ class Shortcut:
             self._close_idle()
         try:
             self._busy[first] = self._idle[address].pop()
-        except (KeyError, IndexError):
+        except LookupError as error:
+            if is_from_signal_handler(error):
+                raise
             pool = self._cluster.pool
             # A leader may be known from a hint only. But followers take turns, so the loop would dial the next one.
             is_reachable = not pool.closed if any_replica else pool.ready(address) is not None
@@ -227,7 +230,7 @@ class Shortcut:
         """End the attempts of other threads at one address, or at all. Each thread hands its request over."""
         for link in list(self._busy.values()):
             if address in (None, link.address):
-                with contextlib.suppress(OSError):  # its thread has closed it meanwhile
+                with Suppress(OSError):  # its thread has closed it meanwhile
                     _socket.socket.shutdown(link.sock, _socket.SHUT_RDWR)  # not SSLSocket's, which isn't thread-safe
 
     def _keep(self, link: Link) -> None:
@@ -238,7 +241,7 @@ class Shortcut:
     def _close_idle(self, address: str | None = None) -> None:
         """Close the idle links to one address, or to all. The lists stay, because other threads may be using them."""
         for links in list(self._idle.values()) if address is None else [self._idle.get(address, [])]:
-            with contextlib.suppress(IndexError):
+            with Suppress(IndexError):
                 while True:
                     links.pop().sock.close()
 

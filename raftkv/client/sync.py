@@ -1,16 +1,16 @@
 """`SyncRaftKV` and `SyncControllers`: the blocking SDK. Each object has its own event loop.
 
 The objects are thread-safe, but a transaction or scan belongs to one thread. In a thread that runs an event loop, as in
-a notebook, a call blocks that loop. Ctrl-C cancels only the main thread's request. It raises `Interrupted` if a write
-may have been applied, and KeyboardInterrupt otherwise. The object remains usable after either, and after a fork, where
-the child's copy becomes an independent client.
+a notebook, a call blocks that loop. A signal handler's exception cancels only the main thread's request, and reaches
+the caller. Ctrl-C raises `Interrupted` instead if a write may have been applied. The object remains usable afterwards,
+and after a fork, where the child's copy becomes an independent client.
 """
 
 from __future__ import annotations
 
 import os
 import random
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, TypeVar, overload
 
@@ -180,7 +180,7 @@ class SyncRaftKV:
         A value of None deletes the key. If a version differs, write nothing and raise VersionMismatch with that `key`.
         This is a transaction, with the same limits and errors as `run_transaction`.
         """
-        self._runner.run(self._kv.commit_if(versions, writes))
+        self._runner.run(self._kv.commit_if(dict(versions.items()), dict(writes.items())))
 
     def scan(
         self,
@@ -200,17 +200,17 @@ class SyncRaftKV:
 
         Keys that hold collections are left out, and don't count towards `limit`. `skipped` is called with each of them.
         """
-        batches = self._kv._scanner(prefix, is_typed=skipped is not None).batches(after, limit, start, end)
+        scanner = self._kv._scanner(prefix, is_typed=skipped is not None)
+        batches: AsyncIterator[list[tuple[bytes, Value]]] | None = None
 
         async def following() -> list[tuple[bytes, Value]] | None:
+            nonlocal batches
+            batches = batches or await scanner.begin(after, limit, start, end)
             return await anext(batches, None)
 
-        try:
-            while (batch := self._runner.run(following())) is not None:
-                yield from strings_in(batch, skipped)
-        finally:
-            if not self._runner.closed and not self._runner.is_inside:  # else the loop finalizes the generator
-                self._runner.run(batches.aclose())
+        # No cleanup: it would run in a finalizer, where Python discards the exceptions of signal handlers.
+        while (batch := self._runner.run(following())) is not None:
+            yield from strings_in(batch, skipped)
 
     def count(self, prefix: bytes | str = b"", *, progress: Callable[[int], object] | None = None) -> int:
         """Return the number of keys that begin with `prefix`. This scans the keys without values, and is not atomic.
@@ -218,7 +218,7 @@ class SyncRaftKV:
         A collection counts as one key. `progress` is called periodically with the count so far. It must not use the
         client.
         """
-        return self._runner.run(self._kv.count(prefix, progress=progress))
+        return self._runner.run(self._kv.count(prefix, progress=self._runner.in_caller(progress)))
 
     def delete_prefix(self, prefix: bytes | str, *, progress: Callable[[int], object] | None = None) -> int:
         """Delete the keys that begin with `prefix`, and return their number. An empty prefix deletes ALL keys.
@@ -226,7 +226,7 @@ class SyncRaftKV:
         This is not atomic: keys are deleted in batches, and a key created concurrently may remain. After OutcomeUnknown
         some keys may have been deleted, and it is safe to repeat the call. `progress` is as in `count`.
         """
-        return self._runner.run(self._kv.delete_prefix(prefix, progress=progress))
+        return self._runner.run(self._kv.delete_prefix(prefix, progress=self._runner.in_caller(progress)))
 
     def watch(
         self,
@@ -272,9 +272,8 @@ class SyncRaftKV:
         from raftkv.client.recipes.observers import Leaders
 
         leaders = Leaders(as_key(name))
-        with self.watch(key=name, initial=True) as watch:
-            for event in watch:
-                yield from leaders.take(event)
+        for event in self.watch(key=name, initial=True).__enter__():  # as in `scan`; a dropped watch stops
+            yield from leaders.take(event)
 
     def keep(self, key: bytes | str, value: bytes | str, *, ttl_s: float = 10.0) -> SyncKeptKey:
         """Return a context manager that stores the pair, keeps it from expiring, and deletes it at the end.

@@ -1,23 +1,23 @@
 """`SyncTransaction`: the blocking version of `Transaction`, for `SyncRaftKV`.
 
-The event loop runs only while an application thread is inside a client call. A transaction with explicit locks
-therefore gets a background thread, which stays inside a call until the transaction ends. This keeps the heartbeat
-running however long the application takes between calls.
+While a transaction has explicit locks, the event loop keeps running between calls, for their heartbeat.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.client.attempts import Attempts
-from raftkv.client.runner import Runner
+from raftkv.client.runner import CLOSED, Runner
 from raftkv.client.transactions import Transaction, TxnPhase
-from raftkv.client.values import Value, as_keys
-from raftkv.protocol.errors import Aborted, Conflict
+from raftkv.client.values import Value, as_key, as_keys, as_value, expiring
+from raftkv.protocol.errors import Aborted, Conflict, Interrupted, RaftKVError, Unavailable
+from raftkv.protocol.signal_errors import is_from_signal_handler
 
 if TYPE_CHECKING:
     from raftkv.client.sync_watch import SyncKeptKey
@@ -31,9 +31,6 @@ class SyncTransaction:
     def __init__(self, txn: Transaction, runner: Runner) -> None:
         self._txn = txn
         self._runner = runner
-        self._kept: asyncio.Task[None] | None = None
-        """The heartbeat of the locks, for which a thread of its own runs the event loop; None if there is no such
-        thread."""
 
     @property
     def txid(self) -> bytes:
@@ -56,10 +53,7 @@ class SyncTransaction:
         With `for_update`, lock the key first. Raise Conflict if the key has changed since it was read or locked, and
         WrongType if it holds a collection.
         """
-        found = self._runner.run(self._txn.get(key, for_update=for_update))
-        if for_update:
-            self._keep_locks()
-        return found
+        return self._runner.run(self._keeping_locks(partial(self._txn.get, key, for_update=for_update)))
 
     def read_ahead(self, keys: Iterable[bytes | str]) -> None:
         """Prefetch keys for later `get` calls, using one request for many keys of a group.
@@ -75,7 +69,7 @@ class SyncTransaction:
 
         `ttl_s` is measured from the commit. Otherwise `ttl_s` and `expires_ms` are as in the client's `put`.
         """
-        self._runner.run(self._txn.put(key, value, ttl_s=ttl_s, expires_ms=expires_ms))
+        self._buffer(as_key(key), expiring(as_value(value), ttl_s, expires_ms))
 
     def append(self, key: bytes | str, suffix: bytes | str) -> None:
         """Read the value, and store it with `suffix` appended at commit. The key keeps its expiry."""
@@ -90,7 +84,7 @@ class SyncTransaction:
 
     def delete(self, key: bytes | str) -> None:
         """Delete the key when the transaction commits, whether it exists or not."""
-        self._runner.run(self._txn.delete(key))
+        self._buffer(as_key(key), None)
 
     def lock(self, *keys: bytes | str) -> None:
         """Lock keys against writes by other clients until the transaction ends. Wait for keys that are already locked.
@@ -98,8 +92,7 @@ class SyncTransaction:
         Raise Locked if the wait times out, Aborted if the transaction has lost its locks to an older transaction, and
         Conflict if a key has changed since this transaction read it.
         """
-        self._runner.run(self._txn.lock(*keys))
-        self._keep_locks()
+        self._runner.run(self._keeping_locks(partial(self._txn.lock, *keys)))
 
     def guard(self, held: SyncKeptKey) -> None:
         """Commit only if `held`, a named lock or kept key of this client, is still held. Otherwise raise LockLost.
@@ -132,14 +125,54 @@ class SyncTransaction:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
-        if kind is not GeneratorExit or not self._runner.closed:  # a finalizer could only print the error
-            self._runner.run(self._txn.__aexit__(kind, error, where))
+        try:
+            if kind is GeneratorExit and self._runner.closed:  # a finalizer could only print the error
+                return
+            if error is not None and (isinstance(error, Interrupted) or is_from_signal_handler(error)):
+                self._cancel()
+            else:
+                self._runner.run(self._txn.__aexit__(kind, error, where))
+        except RaftKVError:
+            raise
+        except BaseException:  # the request may not have started
+            self._cancel()
+            raise
 
-    def _keep_locks(self) -> None:
-        heartbeat = self._txn.heartbeat
-        if heartbeat is not None and heartbeat is not self._kept:
-            self._kept = heartbeat
-            self._runner.keep_running(heartbeat, self, heartbeat.cancel, "locks of a transaction")
+    def _cancel(self) -> None:
+        """Release all locks without validating the reads: a Conflict would replace the caller's exception."""
+        if not self._runner.closed:
+            self._runner.run(self._txn.__aexit__(asyncio.CancelledError, asyncio.CancelledError(), None))
+
+    def _buffer(self, key: bytes, item: bytes | list[Any] | None) -> None:
+        if self._runner.closed:
+            raise Unavailable(CLOSED)
+        self._txn._write(key, item)
+
+    async def _keeping_locks(self, step: Callable[[], Awaitable[T]]) -> T:
+        try:
+            return await step()
+        finally:  # a failed step may have locked some keys
+            if heartbeat := self._txn.heartbeat:
+                self._runner.keep_running(heartbeat, self, heartbeat.cancel)
+
+
+class _Attempt(SyncTransaction):
+    """One attempt of `run_transaction`, which is begun and prepared in a single request to the loop."""
+
+    def __init__(self, txn: Transaction, runner: Runner, attempts: Attempts) -> None:
+        super().__init__(txn, runner)
+        self._attempts = attempts
+
+    def __enter__(self) -> SyncTransaction:
+        try:
+            self._runner.run(self._keeping_locks(self._prepare))
+        except BaseException:
+            self._cancel()
+            raise
+        return self
+
+    async def _prepare(self) -> None:
+        await self._attempts.prepare(await self._txn.begin())
 
 
 def run_transaction(attempts: Attempts, runner: Runner, body: Callable[[SyncTransaction], T]) -> T:
@@ -149,9 +182,7 @@ def run_transaction(attempts: Attempts, runner: Runner, body: Callable[[SyncTran
     while True:
         txn = attempts._next_unconfirmed()
         try:
-            with SyncTransaction(txn, runner) as sync_txn:
-                runner.run(attempts.prepare(txn))
-                sync_txn._keep_locks()
+            with _Attempt(txn, runner, attempts) as sync_txn:
                 result = body(sync_txn)
                 if inspect.iscoroutine(result):
                     result.close()

@@ -1,7 +1,7 @@
 """The blocking versions of watches, locks and kept keys, for `SyncRaftKV`.
 
-Each has a background thread that drives the client's event loop, so polls and renewals continue between calls. The
-child of a fork has no such thread. Its copies of these objects send nothing, so it neither renews nor releases.
+Each keeps the client's event loop running, so polls and renewals continue between calls. A forked child's copies of
+these objects send nothing, so it neither renews nor releases.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from typing import Any, Self
 from raftkv.client.recipes.kept_key import UNDO_S, KeptKey
 from raftkv.client.recipes.lock import Lock
 from raftkv.client.runner import Runner
+from raftkv.client.waiting import Flag, caller_id
 from raftkv.client.watch.events import Event
 from raftkv.client.watch.stream import Watch
-from raftkv.protocol.errors import BadRequest, Interrupted, LockLost, show
+from raftkv.protocol.errors import BadRequest, Interrupted, LockLost, RaftKVError, show
 
 
 class SyncWatch:
@@ -44,9 +45,7 @@ class SyncWatch:
         watch = self._watch
         was_entered = watch._ended is not None
         try:
-            self._runner.run(watch.__aenter__())
-            assert watch._ended is not None
-            self._runner.keep_running(watch._ended, self, partial(watch._end, None), "watch")
+            self._runner.run(self._start())
         except BaseException:
             if watch._ended is not None and not was_entered:  # a signal came too late to stop the start
                 self.close()
@@ -63,7 +62,7 @@ class SyncWatch:
         if self._process != os.getpid():
             return
         self._runner.call_soon(partial(self._watch._end, None))
-        if not self._runner.closed and not self._runner.is_inside:
+        if not self._runner.closed and not self._runner.is_inside(caller_id()):
             self._runner.run(self._watch.close())
 
     def __iter__(self) -> SyncWatch:
@@ -76,6 +75,11 @@ class SyncWatch:
             raise StopIteration
         self._returned = event
         return event
+
+    async def _start(self) -> None:
+        watch = await self._watch.__aenter__()
+        assert watch._ended is not None
+        self._runner.keep_running(watch._ended, self, partial(watch._end, None))
 
     async def _following(self) -> Event | None:
         """An event stays queued until the next call, because Ctrl-C may discard this call's result."""
@@ -100,7 +104,7 @@ class SyncKeptKey:
     def __init__(self, kept: KeptKey, runner: Runner) -> None:
         self.key = kept.key
         self.ttl_s = kept.ttl_s
-        self.lost = threading.Event()
+        self.lost: threading.Event = Flag()
         self._kept = kept
         self._runner = runner
         self._process = os.getpid()
@@ -121,30 +125,39 @@ class SyncKeptKey:
         kept = self._kept
         was_entered = kept._is_entered
         try:
-            self._run(kept.__aenter__())
-            assert kept._ended is not None
-            self._runner.keep_running(kept._ended, self, partial(kept._lose, "the program dropped it"), "lock")
-        except BaseException as error:
+            self._run(self._acquire())
+        except BaseException:
             if kept._ended is not None and not was_entered:  # a signal came too late to stop the acquisition
-                self.__exit__(type(error), error, None)
+                self._undo()
             raise
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
-        if self._process != os.getpid():
-            return
-        if not self._runner.closed:
-            try:
-                self._runner.call_soon(self._kept._stop)  # renewals must end even if the release never starts
+        try:
+            if self._process != os.getpid():
+                return
+            if not self._runner.closed:
                 self._run(self._kept.__aexit__(kind, error, where))
-            except KeyboardInterrupt:
-                if self._kept.remaining_s and not self._runner.closed:  # Ctrl-C came before the release started
-                    self._run(self._kept._leave(UNDO_S))
-                raise
-        elif kind is None:
-            self._kept.check()
+            elif kind is None:
+                self._kept.check()
+        except RaftKVError:
+            raise
+        except BaseException:  # the release may not have started
+            self._undo()
+            raise
+
+    async def _acquire(self) -> None:
+        kept = await self._kept.__aenter__()
+        assert kept._ended is not None
+        self._runner.keep_running(kept._ended, self, partial(kept._lose, "the program dropped it"))
+
+    def _undo(self) -> None:
+        """Try briefly to release the key. Renewals end even if this is interrupted, too."""
+        if self._process == os.getpid() and not self._runner.closed:
+            self._runner.call_soon(self._kept._stop)
+            self._run(self._kept._leave(UNDO_S))
 
     def _run(self, coroutine: Coroutine[Any, Any, object]) -> None:
         try:

@@ -563,8 +563,8 @@ class Transaction:
     def _lost(self, error: RaftKVError) -> None:
         """Take note that the transaction has lost its locks, as the heartbeat found out: it is aborted."""
         if self._phase is TxnPhase.OPEN:
+            self._error = error  # first, because the blocking client checks the phase in another thread
             self._phase = TxnPhase.ABORTED
-            self._error = error
 
     async def _fail(self, error: BaseException) -> None:
         """End the transaction as aborted; it has certainly not written anything."""

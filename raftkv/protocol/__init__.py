@@ -18,6 +18,7 @@ Messages:
     errors            the error hierarchy, with wire codes and retry policies
     error_details     client-side context attached to an error
     error_texts       the error texts that daemons match in each other's replies
+    signal_errors     recognizes exceptions that signal handlers raise
     limits            all protocol limits, each with its reason
     levels            the cluster versions that this release supports
 
@@ -28,7 +29,9 @@ Connections:
     peer_link         the outbound link from a replica to a Raft peer
     addresses, lookup, happy_eyeballs
                       HOST:PORT parsing, DNS resolution, connecting to a host with several addresses
+    unpatched         threads, locks and `poll` that gevent and eventlet haven't replaced
     tls, tls_layer    TLS contexts; the TLS layer between a transport and a connection
+    pem_files         reads the TLS files, which may be pipes
     certificates      certificate expiry dates
     descriptors, holdings
                       limits on the file descriptors and memory that clients use in a daemon

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import _socket
 
+from raftkv.protocol.signal_errors import Suppress
+
 TYPE_CHECKING = False  # importing typing takes milliseconds
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -43,11 +45,9 @@ def split_address(text: str) -> tuple[str, int]:
 
 def is_ip_address(host: str) -> bool:
     for family in (_socket.AF_INET, _socket.AF_INET6):
-        try:
+        with Suppress(OSError, ValueError):
             _socket.inet_pton(family, host)
-        except (OSError, ValueError):
-            continue
-        return True
+            return True
     return False
 
 

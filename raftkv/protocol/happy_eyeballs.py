@@ -6,9 +6,13 @@ connection to succeed is used.
 
 from __future__ import annotations
 
+import _socket
 import asyncio
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from raftkv.protocol.unpatched import green_library
 
 PAUSE_S = 0.1
 """The pause between two attempts: longer than an answer takes, but much shorter than the time limit for connecting."""
@@ -27,7 +31,7 @@ async def connect_to_any(addresses: Sequence[str], port: int, timeout_s: float) 
     try:
         while left or attempts:
             if left:
-                attempts.add(loop.create_task(_connect(left.pop(0), port), name="connect"))
+                attempts.add(loop.create_task(connect_to(left.pop(0), port), name="connect"))
             pause = pause_s if left else None
             ended, _ = await asyncio.wait(attempts, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
             for attempt in ended:
@@ -41,12 +45,15 @@ async def connect_to_any(addresses: Sequence[str], port: int, timeout_s: float) 
         for attempt in attempts:
             attempt.cancel()
         for connected in await asyncio.gather(*attempts, return_exceptions=True):
-            if isinstance(connected, socket.socket):
+            if not isinstance(connected, BaseException):
                 connected.close()
 
 
-async def _connect(address: str, port: int) -> socket.socket:
-    sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)
+async def connect_to(address: str, port: int) -> socket.socket:
+    """Return a socket that is connected to an IP address. It is never one of gevent's or eventlet's."""
+    make: Callable[[int, int, int], Any] = _socket.socket if green_library() else socket.socket
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    sock: socket.socket = make(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)  # or asyncio doesn't set TCP_NODELAY
     try:
         sock.setblocking(False)
         await asyncio.get_running_loop().sock_connect(sock, (address, port))

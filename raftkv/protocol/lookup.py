@@ -9,22 +9,23 @@ slow lookup eventually succeeds.
 
 from __future__ import annotations
 
+import _socket
 import asyncio
+import contextlib
+import math
 import os
 import socket
-import threading
 import time
-from concurrent.futures import Future
 from typing import Any
 
+from raftkv.protocol import unpatched
 from raftkv.protocol.addresses import is_ip_address
 
 KEPT_S = 1.0
 """How long an answer is kept for callers that gave up shortly before it came, and ask again."""
 
-_under_way: dict[tuple[int, str], Future[list[str]]] = {}
-"""The lookups under way, by process and host. A process that was made by fork has none of its parent's threads, so it
-must not wait for its parent's lookups."""
+_latest: dict[tuple[int, str], _Lookup] = {}
+"""The latest lookup, by process and host. A forked child must not wait for the threads of its parent."""
 
 
 async def look_up(host: str) -> list[str]:
@@ -39,25 +40,48 @@ async def look_up(host: str) -> list[str]:
     if is_ip_address(host):
         return [host]
     name = (os.getpid(), host)
-    found = _under_way.get(name)
-    if found is None:
-        found = _under_way[name] = Future()
-        found.set_running_or_notify_cancel()  # from here on whoever gives up can't cancel it for the others
-        threading.Thread(target=_look_up, args=(name, found), name=f"lookup of {host}", daemon=True).start()
-    return await asyncio.wrap_future(found)
+    lookup = _latest.get(name)
+    if lookup is None or time.monotonic() >= lookup.expires_s:
+        lookup = _Lookup()
+        try:
+            unpatched.thread.start_new_thread(lookup.run, (host,))
+        except RuntimeError:  # too many threads, or the interpreter is exiting
+            lookup.run(host)
+        _latest[name] = lookup
+    return await lookup.result()
 
 
-def _look_up(name: tuple[int, str], found: Future[list[str]]) -> None:
-    try:
-        infos = socket.getaddrinfo(name[1], None, type=socket.SOCK_STREAM)
-        addresses = list(dict.fromkeys(_as_text(info[4]) for info in infos))
-    except Exception as error:
-        _under_way.pop(name, None)
-        found.set_exception(error)
-    else:
-        found.set_result(addresses)
-        time.sleep(KEPT_S)
-        _under_way.pop(name, None)
+class _Lookup:
+    """One call of getaddrinfo, for which tasks of several loops may wait. It needs no lock that could be patched."""
+
+    def __init__(self) -> None:
+        self.expires_s = math.inf
+        self._outcome: list[str] | Exception | None = None
+        self._waiters: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
+
+    async def result(self) -> list[str]:
+        done = asyncio.Event()
+        self._waiters[done] = asyncio.get_running_loop()
+        try:
+            while self._outcome is None:
+                await done.wait()
+        finally:
+            del self._waiters[done]
+        if isinstance(self._outcome, Exception):
+            raise self._outcome
+        return self._outcome
+
+    def run(self, host: str) -> None:
+        resolver = _socket if unpatched.green_library() else socket
+        try:
+            infos = resolver.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            self._outcome = list(dict.fromkeys(_as_text(info[4]) for info in infos))
+            self.expires_s = time.monotonic() + KEPT_S
+        except Exception as error:
+            self.expires_s, self._outcome = -math.inf, error
+        for done, loop in self._waiters.copy().items():
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(done.set)
 
 
 def _as_text(address: tuple[Any, ...]) -> str:

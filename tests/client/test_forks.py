@@ -7,9 +7,7 @@ import ctypes
 import gc
 import os
 import random
-import selectors
 import signal
-import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -91,15 +89,6 @@ def test_every_write_is_stored(served: Served, path: str, fork: Callable[[], int
     assert "closed" in in_child(lambda: kv.get(b"k"), fork)
 
 
-def test_a_forked_client_works_without_epoll(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "platform", "darwin")
-    monkeypatch.delattr(selectors, "EpollSelector", raising=False)
-    with SyncRaftKV(served.cluster.addresses) as kv:
-        assert kv.append(b"k", b"a") == 1
-        assert in_child(lambda: kv.append(b"k", b"b")) == "2"
-        assert kv.append(b"k", b"c") == 3
-
-
 @forks
 @pytest.mark.parametrize("new_event_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 def test_without_disturbing_the_loop_of_the_parent(
@@ -148,7 +137,7 @@ def test_a_child_keeps_no_connection_of_the_parent_open(served: Served) -> None:
 
 @forks
 def test_threads_of_the_parent_still_wake_each_other(served: Served, path: str, fork: Callable[[], int]) -> None:
-    """The child has closed its copy of the loop by then, and the epoll instance is one for both."""
+    """The child has closed its copy of the loop by then."""
     with SyncRaftKV(served.cluster.addresses) as kv:
         kv.put(b"k", b"1")
         assert in_child(lambda: kv.get(b"k"), fork).startswith("Value")

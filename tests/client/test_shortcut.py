@@ -26,7 +26,7 @@ from raftkv.client.sync import SyncRaftKV
 from raftkv.machines.commands import APPEND
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
-from raftkv.protocol import errors, messages
+from raftkv.protocol import errors, messages, unpatched
 from raftkv.protocol.connection import Server
 from raftkv.protocol.credentials import Password
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown
@@ -46,7 +46,7 @@ from tests.client.fakes import (
     with_cluster,
 )
 from tests.client.served import Held, Served
-from tests.client.test_sync import interrupt_when
+from tests.client.test_sync import interrupt_caller, interrupt_when
 from tests.client.test_threads import start
 from tests.protocol.certificates import Authority, needs_openssl
 from tests.virtual import NEVER_S
@@ -408,7 +408,7 @@ def test_ctrl_c_right_after_the_retry_of_a_write(
 
     async def write_and_interrupt(*args: Any) -> None:
         await write(*args)
-        signal.raise_signal(signal.SIGINT)
+        interrupt_caller(kv)
 
     monkeypatch.setattr(RaftKV, "_write", write_and_interrupt)
     with pytest.raises((Interrupted, KeyboardInterrupt)) as caught:
@@ -484,22 +484,22 @@ def test_ctrl_c_in_a_running_loop(served: Served, path: str, kv: SyncRaftKV, has
 
 @pytest.mark.parametrize("failures", [1, 2])
 @pytest.mark.parametrize("error", [KeyboardInterrupt, RuntimeError])
-def test_the_temporary_thread_does_not_start(
+def test_the_loop_thread_fails_to_start(
     kv: SyncRaftKV, monkeypatch: pytest.MonkeyPatch, error: type[BaseException], failures: int
 ) -> None:
-    start_thread, count = threading.Thread.start, itertools.count()
+    start_thread, count = unpatched.thread.start_new_thread, itertools.count()
 
-    def fail(thread: threading.Thread) -> None:
+    def fail(*arguments: Any) -> None:
         if next(count) < failures:
             raise error
-        start_thread(thread)
+        start_thread(*arguments)
 
     def cell() -> None:
         with pytest.raises(error):
             kv.count()
         assert kv.count() == 1
 
-    monkeypatch.setattr(threading.Thread, "start", fail)
+    monkeypatch.setattr(unpatched.thread, "start_new_thread", fail)
     in_loop(cell)
 
 

@@ -30,8 +30,7 @@ def is_blocked_in_a_request(thread: threading.Thread) -> bool:
     names = [frame.f_code.co_qualname for frame, _ in stack]
     if names[:2] == ["Link.exchange", "FirstAttempt.send"]:
         return "sock.recv(" in linecache.getline(stack[0][0].f_code.co_filename, stack[0][1])
-    in_runner = "Runner._finish" in names or "Runner._finish_by_proxy" in names
-    return in_runner and "Thread.start" not in names and names[0].endswith((".select", "Condition.wait"))
+    return names[:3] == ["_Waiter.wait", "Flag.wait", "Runner._submit"]
 
 
 def interrupt_when(condition: Callable[[], object], number: int = signal.SIGINT) -> threading.Thread:
@@ -46,6 +45,12 @@ def interrupt_when(condition: Callable[[], object], number: int = signal.SIGINT)
     thread = threading.Thread(target=wait)
     thread.start()
     return thread
+
+
+def interrupt_caller(kv: SyncRaftKV) -> None:
+    """In the client's loop: press Ctrl-C, and go on once the main thread has cancelled its request."""
+    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+    wait_until(lambda: kv._runner._inbox)
 
 
 def test_every_operation(served: Served, path: str) -> None:

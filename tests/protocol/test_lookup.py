@@ -51,7 +51,7 @@ def silent(host: str, port: int) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _nothing_is_known() -> None:
-    lookup._under_way.clear()
+    lookup._latest.clear()
 
 
 def name_servers(

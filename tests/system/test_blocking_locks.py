@@ -12,19 +12,20 @@ import pytest
 from raftkv import BadRequest, Changes, LockLost, Synced, Unavailable
 from raftkv.client import runner, sync_watch
 from raftkv.client.recipes import kept_key, lock
+from tests.client.test_sync import interrupt_caller
 from tests.virtual import NEVER_S
 from tests.waiting import HANG_S, wait_until
 
 
-def threads():
-    return [thread.name for thread in threading.enumerate() if thread.name in ("lock", "watch")]
+def is_idle(kv):
+    return not kv._runner._serving.locked()
 
 
 @pytest.fixture
 def kv(shared_cluster):
     with shared_cluster.client() as client:
         yield client
-    wait_until(lambda: not threads())
+    wait_until(lambda: is_idle(client))
 
 
 @pytest.fixture
@@ -74,17 +75,13 @@ def on_call(kv, method, action, *, is_after):
     setattr(kv._kv, method, call)
 
 
-def ctrl_c():
-    signal.raise_signal(signal.SIGINT)
-
-
 @pytest.mark.usefixtures("fast_renewals")
 def test_a_lock_is_renewed_and_watched_while_its_caller_is_idle(kv, other, name):
     with pytest.raises(LockLost, match="another client deleted"), kv.lock(name, ttl_s=NEVER_S) as held:
         wait_until(lambda: other.get(name).version > held.fence + 2)
         other.delete(name)
         assert held.lost.wait(HANG_S)
-        wait_until(lambda: not threads())
+        wait_until(lambda: is_idle(kv))
 
 
 @pytest.mark.usefixtures("fast_renewals")
@@ -99,7 +96,7 @@ def test_threads_of_one_client_exclude_each_other(kv, name):
     with ThreadPoolExecutor(4) as pool:
         assert [count for _, count in sorted(pool.map(work, range(20)))] == list(range(1, 21))
     assert kv.get(name) is None
-    wait_until(lambda: not threads())
+    wait_until(lambda: is_idle(kv))
 
 
 def test_an_election_and_a_kept_key(kv, name):
@@ -109,7 +106,7 @@ def test_an_election_and_a_kept_key(kv, name):
         assert (next(leaders).value, kv.get(name + "/address").text) == (b"me", "here")
     assert (next(leaders), kv.get(name + "/address")) == (None, None)
     del leaders
-    wait_until(lambda: not threads())
+    wait_until(lambda: is_idle(kv))
 
 
 def test_entering_twice_fails_and_ends_nothing(kv, name):
@@ -136,14 +133,14 @@ def test_closing_the_client_ends_holders_waiters_and_watches(kv, other, name):
     watch.close()
 
 
-def test_dropped_objects_stop_their_threads(kv, name, monkeypatch):
+def test_dropped_objects_stop_the_thread(kv, name, monkeypatch):
     monkeypatch.setattr(runner, "LOOK_S", 0.01)
     held, watch = kv.lock(name, ttl_s=NEVER_S).__enter__(), kv.watch(name).__enter__()
     lost = held.lost
-    assert sorted(threads()) == ["lock", "watch"]
+    assert len(kv._runner._kept) == 2
     del held, watch
     gc.collect()
-    wait_until(lambda: not threads())
+    wait_until(lambda: is_idle(kv))
     assert lost.is_set()
 
 
@@ -156,17 +153,17 @@ def test_dropped_objects_stop_their_threads(kv, name, monkeypatch):
 def test_ctrl_c_around_a_write_is_a_keyboard_interrupt_and_frees_the_lock(kv, name, method, is_after):
     with kv.lock(name, ttl_s=NEVER_S):  # connects, so that the write is sent at once
         pass
-    on_call(kv, method, ctrl_c, is_after=is_after)
+    on_call(kv, method, lambda: interrupt_caller(kv), is_after=is_after)
     with pytest.raises(KeyboardInterrupt), kv.lock(name, ttl_s=NEVER_S):
         assert method == "delete"
-    wait_until(lambda: not threads())
+    wait_until(lambda: is_idle(kv))
     wait_until(lambda: kv.get(name) is None)
 
 
 @pytest.mark.usefixtures("early_inspection")
 def test_ctrl_c_ends_a_wait(kv, other, name):
     with other.lock(name, ttl_s=NEVER_S) as held:
-        on_call(kv, "get", ctrl_c, is_after=True)
+        on_call(kv, "get", lambda: interrupt_caller(kv), is_after=True)
         with pytest.raises(KeyboardInterrupt), kv.lock(name):
             pytest.fail("acquired")
         assert kv.get(name).version == held.fence
@@ -197,7 +194,7 @@ def test_ctrl_c_before_the_release_starts_frees_the_lock_or_lets_it_expire(kv, n
 
     with pytest.raises(KeyboardInterrupt), kv.lock(name, ttl_s=NEVER_S) as held:
         kv._runner.run = interrupted
-    wait_until(lambda: not threads())
+    wait_until(lambda: is_idle(kv))
     assert (kv.get(name) is None) == (times == 1)
     with pytest.raises(LockLost, match="has been released"):
         held.check()
@@ -289,7 +286,7 @@ def test_a_forked_child_releases_nothing_and_a_program_ends_silently(shared_clus
 
 
 UNFINISHED = """
-import sys, time
+import sys
 import raftkv
 
 kv = raftkv.connect(sys.argv[1], timeout_s=120)
@@ -305,8 +302,7 @@ def work():
 
 leaders, working = kv.observe(name + "/election"), work()
 print(next(leaders), next(working))
-while kv._runner._driver is None:
-    time.sleep(0.01)
+assert kv._runner._serving.locked()
 """
 
 

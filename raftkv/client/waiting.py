@@ -1,0 +1,102 @@
+"""`Flag`: how a thread or greenlet of the program waits for the event loop's thread.
+
+`threading.Event` can't do that. A signal handler's exception can leave its lock held, which would block the loop, and
+eventlet's version can't be set from another thread.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import posix
+import sys
+import threading
+from importlib import import_module
+from typing import Any
+
+from raftkv.protocol.unpatched import green_library, thread
+
+
+def caller_id() -> int:
+    """Identify the calling thread, or the greenlet in a monkey-patched program."""
+    return id(sys.modules["greenlet"].getcurrent()) if green_library() else thread.get_ident()
+
+
+class Flag(threading.Event):
+    """An event that any thread can set. A greenlet that waits for it lets the others run."""
+
+    def __init__(self) -> None:
+        self._flag = False
+        self._waiters: set[_Waiter | _GreenWaiter] = set()
+
+    def set(self) -> None:
+        self._flag = True
+        for waiter in self._waiters.copy():
+            waiter.wake()
+
+    def clear(self) -> None:
+        self._flag = False
+
+    def wait(self, timeout: float | None = None) -> bool:
+        if self._flag:
+            return True
+        library = green_library()
+        waiter = _GreenWaiter(library) if library else _Waiter()
+        try:
+            self._waiters.add(waiter)
+            if not self._flag:
+                waiter.wait(None if timeout is None else max(timeout, 0))
+        finally:
+            self._waiters.discard(waiter)
+            waiter.close()
+        return self._flag
+
+
+class _Waiter:
+    def __init__(self) -> None:
+        self._lock = thread.allocate_lock()
+        self._lock.acquire()
+
+    def wait(self, timeout_s: float | None) -> None:
+        self._lock.acquire(timeout=-1 if timeout_s is None else timeout_s)
+
+    def wake(self) -> None:
+        with contextlib.suppress(RuntimeError):  # it was woken already
+            self._lock.release()
+
+    def close(self) -> None:
+        """A lock needs no cleanup."""
+
+
+class _Elapsed(Exception):
+    """The timeout of a green wait, as opposed to one of the program's."""
+
+
+class _GreenWaiter:
+    """Waits for a descriptor, the only way to wake eventlet's hub from another thread."""
+
+    def __init__(self, library: str) -> None:
+        self._library = library
+        self._closing = thread.allocate_lock()
+        if sys.platform == "linux":
+            self._reader = self._writer = os.eventfd(0)
+        else:
+            self._reader, self._writer = os.pipe()
+
+    def wait(self, timeout_s: float | None) -> None:
+        options: dict[str, Any] = {"timeout": timeout_s, "timeout_exc": _Elapsed}
+        with contextlib.suppress(_Elapsed):
+            if self._library == "gevent":
+                import_module("gevent.socket").wait_read(self._reader, **options)
+            else:
+                import_module("eventlet.hubs").trampoline(self._reader, read=True, **options)
+
+    def wake(self) -> None:
+        if self._closing.acquire(blocking=False):
+            posix.write(self._writer, (1).to_bytes(8, sys.byteorder))  # eventlet patches os.write
+            self._closing.release()
+
+    def close(self) -> None:
+        if self._closing.acquire(timeout=1):  # in a forked child, the thread that holds it may not exist
+            for descriptor in {self._reader, self._writer}:
+                os.close(descriptor)
