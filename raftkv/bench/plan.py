@@ -8,6 +8,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from raftkv.bench.histogram import Histogram
+from raftkv.client.access import rotatable
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.credentials import ClusterKey
@@ -32,7 +33,8 @@ class Plan:
     - `groups`: how many groups the requests touch, None for all. Only scenarios that choose keys by their groups use
       it.
     - `batch`: how many keys one transaction of the batch scenarios writes.
-    - `tls`: the files of certificate, key and CA, if the cluster speaks TLS.
+    - `tls`: the files of certificate, key and CA, if the cluster speaks TLS. `tls_data` has their content as Latin-1,
+      because a pipe can't be read again.
     - `user` and `password`, or `cluster_keys`: the credentials. A plan reaches other processes only through a pipe.
     """
 
@@ -50,10 +52,12 @@ class Plan:
     batch: int
     rate: float | None
     seed: int
-    tls: tuple[str | None, str | None, str] | None = None
+    tls: tuple[str | None, ...] | None = None
     user: str | None = None
     password: str | None = field(default=None, repr=False)
     cluster_keys: tuple[str, ...] = field(default=(), repr=False)
+    password_file: str | None = None
+    tls_data: tuple[str, ...] = field(default=(), repr=False)
 
     def client(self) -> RaftKV:
         """Return a new client of the store. The caller has to close it."""
@@ -66,9 +70,9 @@ class Plan:
     def _arguments(self) -> dict[str, Any]:
         return {
             "timeout_s": self.timeout_s,
-            "ssl": None if self.tls is None else _context(*self.tls),
+            "ssl": None if self.tls is None else _context(self.tls, self.tls_data),
             "user": self.user,
-            "password": self.password,
+            "password": rotatable(self.password, self.password_file),
             "cluster_key": ClusterKey([key.encode() for key in self.cluster_keys]) if self.cluster_keys else None,
         }
 
@@ -84,10 +88,13 @@ class Plan:
 
 
 @cache
-def _context(cert: str | None, key: str | None, ca: str) -> ssl.SSLContext:
+def _context(paths: tuple[str | None, ...], texts: tuple[str, ...]) -> ssl.SSLContext:
     """Return the TLS context, the same for all clients of a process."""
+    from raftkv.protocol.pem_files import PemFile
     from raftkv.protocol.tls import client_context
 
+    cert, key, ca = (path and PemFile(path, text.encode("latin-1")) for path, text in zip(paths, texts, strict=True))
+    assert ca is not None
     return client_context(cert, key, ca)
 
 

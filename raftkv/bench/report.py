@@ -113,7 +113,8 @@ class Report:
         """Return the report as an object for JSON. Times are seconds or, where a name says so, milliseconds."""
         plan, ending, shard_map = self.measured.plan, self.measured.ending, self.measured.shard_map
         options = asdict(plan)
-        del options["scenario"], options["password"], options["cluster_keys"]
+        for name in ("scenario", "password", "password_file", "cluster_keys", "tls_data"):
+            del options[name]
         return {
             "scenario": plan.scenario,
             "options": options,

@@ -210,9 +210,11 @@ def _plan(options: dict[str, Any]) -> Plan:
         batch=options["batch"],
         rate=options["rate"],
         seed=options["seed"],
-        tls=None if arguments["ssl"] is None else access.tls,
+        tls=None if arguments["ssl"] is None else tuple(file and file.path for file in access.tls),
+        tls_data=tuple(file.data.decode("latin-1") if file else "" for file in access.tls),
         user=access.user,
         password=arguments.get("password"),
+        password_file=access.password_file,
         cluster_keys=tuple(key.decode() for key in keys),
     )
 

@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.tls_files import client_ssl
-from raftkv.client.access import Access
+from raftkv.cli.tls_files import client_tls
+from raftkv.client.access import Access, is_rereadable, rotatable
 from raftkv.client.settings import BadSettings, access_variables
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -58,7 +58,7 @@ def click_access(controllers: Sequence[str]) -> Access:
 
 def client_arguments(access: Access) -> dict[str, Any]:
     """Read the files, prompt for a missing password, and return the arguments for an SDK client. Raise UsageError."""
-    ssl = client_ssl(*access.tls)
+    ssl, access.tls = client_tls(*access.tls)
     if access.user is None and access.cluster_key is None:
         return {"ssl": ssl}
     from raftkv.protocol.credentials import ClusterKey, Password
@@ -69,7 +69,7 @@ def client_arguments(access: Access) -> dict[str, Any]:
             return {"ssl": ssl, "cluster_key": ClusterKey.load(access.cluster_key)}
         access.read_password()
         Password(access.user)  # a bad name is reported before the prompt
-        password = _prompt(access.user) if access.lacks_password else access.password
+        password = _prompt(access.user) if access.lacks_password else rotatable(access.password, access.password_file)
         Password(access.user, password or "")
     except (BadRequest, BadSettings) as error:
         raise UsageError(str(error)) from None
@@ -77,10 +77,12 @@ def client_arguments(access: Access) -> dict[str, Any]:
 
 
 def reads_stdin(access: Access) -> bool:
-    """Whether the secret or the key comes from standard input, which then has nothing left for the command."""
-    with suppress(OSError, ValueError):
-        path = access.password_file or access.cluster_key
-        return path is not None and not os.isatty(0) and os.path.samestat(os.stat(path), os.fstat(0))  # noqa: PTH116
+    """Whether a credential or a TLS file comes from standard input, which then has nothing left for the command."""
+    tls = [path for path in access.tls if path and not is_rereadable(path)]  # `put ca - < ca.pem` is valid
+    for path in filter(None, (access.password_file, access.cluster_key, *tls)):
+        with suppress(OSError, ValueError):
+            if not os.isatty(0) and os.path.samestat(os.stat(path), os.fstat(0)):  # noqa: PTH116
+                return True
     return False
 
 

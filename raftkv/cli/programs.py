@@ -249,6 +249,13 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         parsed.options.setdefault(key, value)
     controllers = parsed.options.get("controllers") or local_controllers()
     access = select_access(controllers, parse(table, words, environment={}).options, environment, file)
+    call = None if parsed.command is None else parsed.call()
+    if reads_stdin(access) and (call is None or b"-" in call.words):
+        raise UsageError(
+            "standard input can't supply both the input and a secret or TLS file; use a file or `<(COMMAND)`"
+        )
+    needs_login = call is None or call.command.name not in ("Help", "Version")
+    connector = SdkConnector(**client_arguments(access) if needs_login else {})
     cert, _, ca = access.tls
     settings = Settings(
         program,
@@ -258,13 +265,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         cert,
         ca,
     )
-    call = None if parsed.command is None else parsed.call()
-    if reads_stdin(access) and (call is None or b"-" in call.words):
-        raise UsageError(
-            "standard input can't supply both the credentials and the input; use a file or RAFTKV_PASSWORD"
-        )
-    needs_login = call is None or call.command.name not in ("Help", "Version")
-    session = Session(settings, SdkConnector(**client_arguments(access) if needs_login else {}))
+    session = Session(settings, connector)
     out = sys.stdout.buffer
     if call is not None:
         preview = preview_of(call)

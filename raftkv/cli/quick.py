@@ -14,7 +14,7 @@ from time import monotonic
 
 from raftkv.cli import interrupts
 from raftkv.client import settings as known
-from raftkv.client.access import Access
+from raftkv.client.access import Access, is_rereadable
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 TYPE_CHECKING = False
@@ -124,9 +124,8 @@ def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, A
 
 
 def _decline_pipe(path: str | None) -> None:
-    if path and path != os.devnull and os.path.exists(path):  # noqa: PTH110, SIM102
-        if not os.path.isfile(path) or path.startswith(("/dev/stdin", "/dev/fd/")):  # noqa: PTH113
-            raise ValueError("a pipe, which the general path could not read again")
+    if path and path != os.devnull and os.path.exists(path) and not is_rereadable(path):  # noqa: PTH110
+        raise ValueError("a pipe, which the general path could not read again")
 
 
 def _login(access: Access) -> tuple[str, bytes] | None:
@@ -144,6 +143,8 @@ def _tls(cert: str | None, key: str | None, ca: str | None) -> ssl.SSLContext | 
         return None
     if not ca:
         raise ValueError("no CA")
+    for path in (cert, key, ca):
+        _decline_pipe(path)
     from raftkv.protocol.tls import client_context
 
     return client_context(cert, key, ca)

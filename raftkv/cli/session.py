@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from raftkv.client.watch.stream import Watch
     from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.member_messages import MemberOp
+    from raftkv.protocol.pem_files import PemSource
 
 T = TypeVar("T")
 
@@ -89,7 +90,7 @@ class KvClient(Protocol):
     ) -> int: ...
     async def expire(self, key: bytes, ttl_s: float | None) -> int: ...
     async def append(self, key: bytes, suffix: bytes) -> int: ...
-    async def delete(self, key: bytes) -> bool: ...
+    async def delete(self, key: bytes, *, if_version: int | None = None) -> bool: ...
     async def cas(self, key: bytes, expected: bytes, new: bytes) -> int: ...
     def scan(
         self,
@@ -199,8 +200,8 @@ class Settings:
     controllers: tuple[str, ...]
     timeout_s: float = TIMEOUT_S_DEFAULT
     output: str = "plain"
-    tls_cert: str | None = None
-    tls_ca: str | None = None
+    tls_cert: PemSource | None = None
+    tls_ca: PemSource | None = None
 
 
 class Session:
@@ -315,6 +316,13 @@ class Session:
         if self.transaction is not None:
             self.transaction.timeout_s = self.timeout_s(options)
         return self.transaction
+
+    async def fail_transaction(self, reason: str) -> None:
+        """Abort the open transaction, which releases its locks, and refuse its commands until Commit or Abort."""
+        if self.transaction is not None and self.broken is None:
+            self.broken = reason
+            self.note_outcome(self.transaction.txid, "aborted")
+            await self.transaction.abort()
 
     async def end_transaction(self) -> None:
         """Abort the open transaction, if there is one. Nothing of it is written."""

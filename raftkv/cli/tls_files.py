@@ -5,13 +5,14 @@ The TLS modules are imported only if these options are given.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.cli.exit_codes import UsageError
 
 if TYPE_CHECKING:
     import ssl
 
+    from raftkv.protocol.pem_files import PemFile
     from raftkv.protocol.tls import Tls
 
 TLS_OPTIONS = {
@@ -21,17 +22,31 @@ TLS_OPTIONS = {
 }
 
 
-def client_ssl(cert: str | None, key: str | None, ca: str | None) -> ssl.SSLContext | None:
-    """Return the TLS context of a client; None if no file is given. Raises UsageError."""
-    files = (None, None, ca) if ca and not cert and not key else _all_or_none(cert, key, ca)
-    if files is None:
-        return None
+class ClientTls(NamedTuple):
+    """A client's TLS context, and the certificate, key and CA that it was built from."""
+
+    context: ssl.SSLContext | None = None
+    files: tuple[PemFile | None, PemFile | None, PemFile | None] = (None, None, None)
+
+
+def client_tls(cert: str | None, key: str | None, ca: str | None) -> ClientTls:
+    """Read the files that are given. Raises UsageError."""
+    paths = (None, None, ca) if ca and not cert and not key else _all_or_none(cert, key, ca)
+    if paths is None:
+        return ClientTls()
+    from raftkv.protocol.pem_files import read_tls_files
     from raftkv.protocol.tls import BadTls, client_context
 
     try:
-        return client_context(*files)
+        files = read_tls_files(*paths)
+        return ClientTls(client_context(*files), files)
     except BadTls as error:
         raise UsageError(str(error)) from None
+
+
+def client_ssl(cert: str | None, key: str | None, ca: str | None) -> ssl.SSLContext | None:
+    """Return the TLS context of a client; None if no file is given. Raises UsageError."""
+    return client_tls(cert, key, ca).context
 
 
 def daemon_tls(cert: str | None, key: str | None, ca: str | None, clients_optional: bool = False) -> Tls | None:

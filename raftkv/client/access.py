@@ -4,7 +4,7 @@ The CLI and `raftkv.connect` share this module. One-shot commands import it, so 
 No error may quote a secret, or a value that may be a misplaced one.
 """
 
-# ruff: noqa: PTH110, PTH118
+# ruff: noqa: PTH100, PTH110, PTH113, PTH118
 from __future__ import annotations
 
 import os
@@ -30,8 +30,8 @@ FILE_BYTES_MAX = 4 * SECRET_BYTES_MAX
 class Access:
     """How a client connects. At most one of `user` and `cluster_key` is set.
 
-    `tls` has the paths of the certificate, its key and the CA; any may be None. `password` is None until
-    `read_password` has read `password_file`, which may be a pipe that can be read only once.
+    `tls` has the paths of the certificate, its key and the CA; any may be None. The CLI replaces each with its
+    `PemFile` when it reads them. `password` is None until `read_password` has read `password_file`.
     """
 
     tls: tuple[Any, Any, Any]
@@ -77,16 +77,31 @@ class Access:
 
     def read_password(self) -> None:
         """Set `password` from the password file, if there is one. Raise BadSettings."""
-        path = self.password_file
-        if path is None:
-            return
-        try:
-            with open(path, "rb") as file:
-                self.password = _parse_password(file.read(FILE_BYTES_MAX + 1))
-        except (OSError, ValueError) as error:
-            if SECRET_PREFIX in path and not os.path.exists(path):
-                raise BadSettings("the password file must be the path of a file, not the secret itself") from None
-            raise BadSettings(f"password file {path}: {getattr(error, 'strerror', None) or error}") from None
+        if self.password_file is not None:
+            self.password = _read_password(self.password_file)
+
+
+def is_rereadable(path: str) -> bool:
+    """Whether `path` is a regular file. A descriptor's path is not: its number may be reused for another file."""
+    return os.path.isfile(path) and not path.startswith(("/dev/stdin", "/dev/fd/", "/proc/self/fd/"))
+
+
+def rotatable(password: str | None, path: str | None) -> str | None:
+    """Return the password that was read from `path`, in a form that makes a client reread the file after a refusal."""
+    if password is None or path is None or not is_rereadable(path):
+        return password
+    from raftkv.protocol.credentials import FileSecret
+
+    absolute = os.path.abspath(path)  # symbolic links stay, because Kubernetes rotates a secret by replacing one
+
+    def reread() -> str:
+        if not is_rereadable(absolute):
+            raise BadSettings(f"password file {absolute}: it is missing, or not a regular file")
+        return _read_password(absolute)
+
+    secret = FileSecret(password)
+    secret.reread = reread
+    return secret
 
 
 def secure_local_dir(controllers: Collection[str]) -> str | None:
@@ -101,6 +116,16 @@ def secure_local_dir(controllers: Collection[str]) -> str | None:
 
 def _first(sources: Sequence[Source], name: str) -> Any:
     return next((source[name] for source in sources if source.get(name)), None)
+
+
+def _read_password(path: str) -> str:
+    try:
+        with open(path, "rb") as file:
+            return _parse_password(file.read(FILE_BYTES_MAX + 1))
+    except (OSError, ValueError) as error:
+        if SECRET_PREFIX in path and not os.path.exists(path):
+            raise BadSettings("the password file must be the path of a file, not the secret itself") from None
+        raise BadSettings(f"password file {path}: {getattr(error, 'strerror', None) or error}") from None
 
 
 def _parse_password(data: bytes) -> str:

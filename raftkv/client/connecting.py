@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import parse_qsl, unquote
 
-from raftkv.client.access import Access, secure_local_dir
+from raftkv.client.access import Access, rotatable, secure_local_dir
 from raftkv.client.kv import RaftKV
 from raftkv.client.settings import (
     FILE_KEYS,
@@ -112,7 +112,7 @@ def _arguments(
         "ssl": ssl,
         "reads": settings.get("reads", "leader") if reads is None else reads,
         "user": access.user,
-        "password": access.password,
+        "password": rotatable(access.password, access.password_file),
         "cluster_key": access.cluster_key,
     }
 

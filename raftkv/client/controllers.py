@@ -478,6 +478,8 @@ class Controllers:
             return await channel.request(verb, body, timeout_s=max(left_s, 0.001))
         except ConnectionLost as error:
             if verb == Verb.STATUS and channel.revocation is not None:
+                if self._cluster.pool.has_password_file and left_s > 0:
+                    return await self._ask_one(call, address, verb, body)
                 raise channel.revocation from None
             raise Unavailable(str(error)) from None
         except Unavailable as error:

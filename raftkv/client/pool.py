@@ -12,14 +12,18 @@ from typing import TYPE_CHECKING
 
 from raftkv.client.forks import let_go
 from raftkv.protocol.channel import Channel
-from raftkv.protocol.errors import ConnectFailed, WrongPeer
+from raftkv.protocol.credentials import Credentials, Password
+from raftkv.protocol.errors import BadRequest, ConnectFailed, NotAuthenticated, WrongPeer
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S
 from raftkv.protocol.messages import Hello
 
 if TYPE_CHECKING:
     import ssl
 
-    from raftkv.protocol.credentials import Credentials
+ROTATION_GRACE_S = 3.0
+"""How long a client waits for its password file to change after a server has revoked its login.
+
+`raftkv-ctl secret NAME > FILE` revokes the old secret before it writes the new one."""
 
 
 class Pool:
@@ -35,6 +39,13 @@ class Pool:
         self._channels: dict[str, Channel] = {}
         self._dials: dict[str, asyncio.Task[Channel]] = {}
         self.closed = False
+        self.rotation_grace_s = ROTATION_GRACE_S
+        self._revoked_s = float("-inf")
+
+    @property
+    def has_password_file(self) -> bool:
+        """Whether a new connection may succeed although the current secret was revoked."""
+        return isinstance(self.credentials, Password) and self.credentials.reread is not None
 
     @property
     def is_used(self) -> bool:
@@ -112,9 +123,7 @@ class Pool:
 
     async def _dial(self, address: str) -> Channel:
         try:
-            channel = await Channel.open(
-                address, Hello.of_client(self.cluster_id, self.credentials), ssl=self.ssl, timeout_s=CONNECT_TIMEOUT_S
-            )
+            channel = await self._log_in(address)
         finally:
             self._dials.pop(address, None)
         self._channels[address] = channel
@@ -124,7 +133,33 @@ class Pool:
             self.cluster_id = hello.cluster_id
         return channel
 
+    async def _log_in(self, address: str) -> Channel:
+        """Open a connection. If the secret is refused and the password file has another, try that one."""
+        while True:
+            used = self.credentials
+            try:
+                hello = Hello.of_client(self.cluster_id, used)
+                return await Channel.open(address, hello, ssl=self.ssl, timeout_s=CONNECT_TIMEOUT_S)
+            except NotAuthenticated as refusal:
+                if not isinstance(used, Password) or used.reread is None:
+                    raise
+                if self.credentials is not used:  # it was replaced during this attempt
+                    continue
+                try:
+                    current = Password(used.user, used.reread(), used.reread)
+                except (ValueError, BadRequest) as error:
+                    refusal = NotAuthenticated(f"{refusal.reason}; {error}")
+                else:
+                    if current.secret != used.secret:
+                        self.credentials = current
+                        continue
+                if asyncio.get_running_loop().time() < self._revoked_s + self.rotation_grace_s:
+                    raise ConnectFailed(address, "the secret was revoked; the password file has no new one") from None
+                raise refusal from None
+
     def _forget(self, channel: Channel) -> None:
+        if channel.revocation is not None:
+            self._revoked_s = asyncio.get_running_loop().time()
         if self._channels.get(channel.address) is channel:
             del self._channels[channel.address]
 

@@ -140,8 +140,11 @@ async def commit(
         raise BadRequest(problem)
     rollout = await Rollout.begin(client, name)
     change, has_revoked = await submit(client._cluster, command, op, args)
-    if secret and isinstance(pool.credentials, Password) and pool.credentials.user == name:
-        pool.credentials = Password(name, secret)
+    if isinstance(pool.credentials, Password) and pool.credentials.user == name:
+        if secret:
+            pool.credentials = Password(name, secret)
+        elif revokes or has_revoked:
+            pool.rotation_grace_s = 0.0  # the client has revoked its own access, so no new secret will follow
     return Committed(change._replace(secret=secret), revokes or has_revoked, rollout)
 
 

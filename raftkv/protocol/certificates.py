@@ -10,13 +10,14 @@ import base64
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import NamedTuple
+
+from raftkv.protocol.pem_files import PemFile, PemSource, read_pem
 
 WARNING_S = 30 * 86_400
 """How long before a certificate expires the log and `Status` warn of it."""
 
-_PEM = re.compile(rb"(?ms)^(?:\xef\xbb\xbf)?-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----\s*$(.*?)^-----END")
+_PEM = re.compile(rb"(?ms)^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----\s*$(.*?)^-----END")
 _VERSION, _EXTENSIONS, _UTC_TIME, _KEY_ID = 0xA0, 0xA3, 0x17, 0x80
 _SUBJECT_KEY_ID, _AUTHORITY_KEY_ID = b"\x55\x1d\x0e", b"\x55\x1d\x23"
 
@@ -51,13 +52,13 @@ class _Certificate(NamedTuple):
         return self.subject == other.issuer
 
 
-def expiry_of(cert: str, ca: str) -> Expiry:
-    """Return when the certificate in the file `cert` stops being accepted. Raises OSError and ValueError.
+def expiry_of(cert: PemSource, ca: PemSource) -> Expiry:
+    """Return when the certificate in the file `cert` stops being accepted. Raises ValueError.
 
     Only the CAs on its path count, up to the first one in the file `ca`. Of a CA that was renewed, the latest counts.
     """
-    leaf, *intermediates = _read(cert, f"a CA in --tls-cert {cert}")
-    trusted = _read(ca, f"the CA in --tls-ca {ca}")
+    leaf, *intermediates = _parse(read_pem(cert, "--tls-cert"), f"a CA in --tls-cert {cert}")
+    trusted = _parse(read_pem(ca, "--tls-ca"), f"the CA in --tls-ca {ca}")
     path = [leaf._replace(expiry=Expiry(leaf.expiry.unix_s, f"the certificate in --tls-cert {cert}"))]
     while path[-1] not in trusted:
         issuers = [each for each in trusted if each.is_issuer_of(path[-1])]
@@ -68,8 +69,8 @@ def expiry_of(cert: str, ca: str) -> Expiry:
     return min((each.expiry for each in path), key=lambda expiry: expiry.unix_s)
 
 
-def _read(path: str, what: str) -> list[_Certificate]:
-    return [_decode(base64.b64decode(text), what) for text in _PEM.findall(Path(path).read_bytes())]
+def _parse(file: PemFile, what: str) -> list[_Certificate]:
+    return [_decode(base64.b64decode(text), what) for text in _PEM.findall(file.data)]
 
 
 def _decode(der: bytes, what: str) -> _Certificate:

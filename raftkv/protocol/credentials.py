@@ -17,7 +17,7 @@ import hashlib
 import hmac
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftkv.protocol.errors import BadRequest, Malformed, NotAuthenticated
@@ -56,15 +56,22 @@ def hash_secret(secret: bytes) -> bytes:
     return hashlib.sha256(secret).digest()
 
 
+class FileSecret(str):
+    """A secret from a password file. `reread` returns the file's current secret, or raises ValueError."""
+
+    reread: Callable[[], str]
+
+
 class Password:
     """A user's name and secret. Without a secret, the client certificate must have that common name."""
 
-    def __init__(self, user: str, secret: str = "") -> None:
+    def __init__(self, user: str, secret: str = "", reread: Callable[[], str] | None = None) -> None:
         """Raise BadRequest if the name or the secret can't be valid."""
         problem = name_problem(user)
         if problem is not None:
             raise BadRequest(problem)
         self.user = user
+        self.reread = reread
         self.secret = secret.encode("utf-8", "replace")
         if len(self.secret) > SECRET_BYTES_MAX:
             raise BadRequest(f"a secret is limited to {SECRET_BYTES_MAX} bytes")
@@ -133,7 +140,8 @@ def credentials_of(
     if cluster_key is not None and (user or password):
         raise BadRequest("specify either a user or the cluster key, not both")
     if user or password:
-        return Password(user or DEFAULT_USER, (password or "").strip())
+        reread = password.reread if isinstance(password, FileSecret) else None
+        return Password(user or DEFAULT_USER, (password or "").strip(), reread)
     if cluster_key is None or isinstance(cluster_key, ClusterKey):
         return cluster_key
     return ClusterKey.load(os.fspath(cluster_key))

@@ -8,17 +8,13 @@ against the host it connected to. This module never prompts for a passphrase, an
 from __future__ import annotations
 
 import ssl
+from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 
 from raftkv.protocol.certificates import Expiry, expiry_of
 from raftkv.protocol.errors import TlsRefused
-
-OPTIONS = ("--tls-cert", "--tls-key", "--tls-ca")
-
-
-class BadTls(ValueError):
-    """A TLS file can't be used. The one-line message names the file and the reason."""
+from raftkv.protocol.pem_files import BadTls as BadTls
+from raftkv.protocol.pem_files import PemFile, PemSource, read_tls_files
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,14 +29,19 @@ class Tls:
     @classmethod
     def load(cls, cert: str, key: str, ca: str, *, clients_optional: bool = False) -> Tls:
         """Make both contexts. The arguments are paths of PEM files. Raise BadTls."""
-        contexts = server_context(cert, key, ca, clients_optional=clients_optional), client_context(cert, key, ca)
+        files = read_tls_files(cert, key, ca)
+        contexts = server_context(*files, clients_optional=clients_optional), client_context(*files)
+        own, _, trusted = files
+        assert own is not None
         try:
-            return cls(*contexts, expiry_of(cert, ca))
-        except (OSError, ValueError):  # OpenSSL accepts the files, so they must work
+            return cls(*contexts, expiry_of(own, trusted))
+        except ValueError:  # OpenSSL accepts the files, so they must work
             return cls(*contexts)
 
 
-def server_context(cert: str, key: str, ca: str, *, clients_optional: bool = False) -> ssl.SSLContext:
+def server_context(
+    cert: PemSource | None, key: PemSource | None, ca: PemSource, *, clients_optional: bool = False
+) -> ssl.SSLContext:
     """Make the context for `Server.listen`. The arguments are paths of PEM files. Raise BadTls."""
     context = _context(ssl.PROTOCOL_TLS_SERVER, cert, key, ca)
     context.verify_mode = ssl.CERT_OPTIONAL if clients_optional else ssl.CERT_REQUIRED
@@ -48,7 +49,7 @@ def server_context(cert: str, key: str, ca: str, *, clients_optional: bool = Fal
     return context
 
 
-def client_context(cert: str | None, key: str | None, ca: str) -> ssl.SSLContext:
+def client_context(cert: PemSource | None, key: PemSource | None, ca: PemSource) -> ssl.SSLContext:
     """Return a client-side TLS context, for `RaftKV(…, ssl=…)`.
 
     The arguments are paths of PEM files. `cert` and `key` may be None if the daemons run with `--tls-clients optional`.
@@ -59,30 +60,21 @@ def client_context(cert: str | None, key: str | None, ca: str) -> ssl.SSLContext
     return context
 
 
-def _context(protocol: int, cert: str | None, key: str | None, ca: str) -> ssl.SSLContext:
+def _context(protocol: int, cert: PemSource | None, key: PemSource | None, ca: PemSource) -> ssl.SSLContext:
     if (cert is None) != (key is None):
         raise BadTls("--tls-cert and --tls-key must be given together")
-    for option, path in zip(OPTIONS, (cert, key, ca), strict=True):
-        if path is None:
-            continue
-        try:
-            with Path(path).open("rb") as file:
-                file.read(1)
-        except (OSError, ValueError) as error:
-            reason = error.strerror if isinstance(error, OSError) else str(error)
-            raise BadTls(f"{option} {path}: {reason}") from None
+    cert, key, ca = read_tls_files(cert, key, ca)
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # An intermediate CA in --tls-ca is trusted by itself: with its root, all that the root vouches for would come in.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if cert is not None and key is not None:
         _load_certificate(context, cert, key)
-    if not _trusts(context, ca):
-        raise BadTls(f"--tls-ca {ca}: the file contains no PEM certificate")
+    _trust(context, ca, "--tls-ca")
     return context
 
 
-def _load_certificate(context: ssl.SSLContext, cert: str, key: str) -> None:
+def _load_certificate(context: ssl.SSLContext, cert: PemFile, key: PemFile) -> None:
     is_encrypted = False
 
     def no_passphrase() -> str:
@@ -91,31 +83,34 @@ def _load_certificate(context: ssl.SSLContext, cert: str, key: str) -> None:
         return ""
 
     try:
-        context.load_cert_chain(cert, key, no_passphrase)
-    except (ssl.SSLError, OSError) as error:
+        with cert.openable() as cert_path, key.openable() as key_path:
+            context.load_cert_chain(cert_path, key_path, no_passphrase)
+    except ssl.SSLError as error:
         reason = getattr(error, "reason", None) or str(error)
-        if not _trusts(ssl.SSLContext(context.protocol), cert):
-            raise BadTls(f"--tls-cert {cert}: the file contains no PEM certificate") from None
+        _trust(ssl.SSLContext(context.protocol), cert, "--tls-cert")
         if reason in _MISMATCHES:
             raise BadTls(f"--tls-key {key}: the key does not match the certificate in --tls-cert {cert}") from None
         if is_encrypted:
             raise BadTls(f"--tls-key {key}: the key is encrypted; a daemon can't prompt for a passphrase") from None
         if reason in _WEAK:
             raise BadTls(f"--tls-cert {cert}: too weak for OpenSSL ({_words(reason)})") from None
-        raise BadTls(f"--tls-key {key}: the file contains no PEM private key") from None
+        problem = _MALFORMED if b"PRIVATE KEY-----" in key.data else "the file contains no PEM private key"
+        raise BadTls(f"--tls-key {key}: {problem}") from None
 
 
+_MALFORMED = "the file has a malformed PEM block; check that it is complete, unindented, and has its line breaks"
 _MISMATCHES = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
 _WEAK = ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK")
 
 
-def _trusts(context: ssl.SSLContext, path: str) -> bool:
-    """Have the context trust the certificates in a file. Return whether there are any."""
-    try:
+def _trust(context: ssl.SSLContext, file: PemFile, option: str) -> None:
+    """Have the context trust the certificates in a file. Raise BadTls if there is none, or one is malformed."""
+    with suppress(ssl.SSLError), file.openable() as path:
         context.load_verify_locations(path)
-    except ssl.SSLError:
-        return False
-    return context.cert_store_stats()["x509"] > 0  # 0: revocation lists only
+        if context.cert_store_stats()["x509"] > 0:  # 0: revocation lists only
+            return
+    problem = _MALFORMED if b"CERTIFICATE-----" in file.data else "the file contains no PEM certificate"
+    raise BadTls(f"{option} {file}: {problem}") from None
 
 
 # What went wrong -------------------------------------------------------------------------------------

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import ssl
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +29,8 @@ from tests.protocol.loops import both_loops, run, until
 from tests.virtual import NEVER_S, about, now
 
 pytestmark = needs_openssl
+
+MALFORMED = "the file has a malformed PEM block; check that it is complete, unindented, and has its line breaks"
 
 
 class World:
@@ -532,7 +537,7 @@ def odd(world: World, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str
             folder / "rsa.crt")  # fmt: skip
     names = ("empty", "junk", "locked", "rsa", "missing")
     good = {"cert": world.node.cert, "key": world.node.key, "ca": world.node.ca, "other": world.foreign.key}
-    return good | {name: str(folder / name) for name in names} | {"folder": str(folder)}
+    return good | {name: str(folder / name) for name in names} | {"folder": str(folder), "endless": "/dev/zero"}
 
 
 @pytest.mark.parametrize(
@@ -543,7 +548,7 @@ def odd(world: World, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str
         ("cert", "key", "missing", "--tls-ca {ca}: No such file or directory"),
         ("cert", "folder", "ca", "--tls-key {key}: Is a directory"),
         ("key", "key", "ca", "--tls-cert {cert}: the file contains no PEM certificate"),
-        ("junk", "key", "ca", "--tls-cert {cert}: the file contains no PEM certificate"),
+        ("junk", "key", "ca", "--tls-cert {cert}: " + MALFORMED),
         ("empty", "key", "ca", "--tls-cert {cert}: the file contains no PEM certificate"),
         ("cert", "other", "ca", "--tls-key {key}: the key does not match the certificate in --tls-cert {cert}"),
         ("cert", "rsa", "ca", "--tls-key {key}: the key does not match the certificate in --tls-cert {cert}"),
@@ -551,7 +556,8 @@ def odd(world: World, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str
         ("cert", "cert", "ca", "--tls-key {key}: the file contains no PEM private key"),
         ("cert", "empty", "ca", "--tls-key {key}: the file contains no PEM private key"),
         ("cert", "key", "key", "--tls-ca {ca}: the file contains no PEM certificate"),
-        ("cert", "key", "junk", "--tls-ca {ca}: the file contains no PEM certificate"),
+        ("cert", "key", "junk", "--tls-ca {ca}: " + MALFORMED),
+        ("cert", "key", "endless", "--tls-ca {ca}: more than 2097152 bytes; specify a regular PEM file"),
         ("cert", "key", "empty", "--tls-ca {ca}: the file contains no PEM certificate"),
     ],
 )
@@ -560,6 +566,36 @@ def test_files_that_can_not_be_used(cert: str, key: str, ca: str, text: str, odd
     with pytest.raises(BadTls) as refusal:
         Tls.load(**paths)
     assert str(refusal.value) == text.format(**paths)
+
+
+@contextmanager
+def piped(*paths: str) -> Iterator[str]:
+    read, write = os.pipe()
+    with open(read):
+        with open(write, "wb") as pipe:
+            pipe.writelines(Path(path).read_bytes() for path in paths)
+        yield f"/dev/fd/{read}"
+
+
+@pytest.mark.parametrize("has_memfd", [True, False])
+def test_files_may_be_pipes(world: World, has_memfd: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not has_memfd:
+        monkeypatch.delattr(os, "memfd_create", raising=False)
+    with piped(world.node.cert, world.node.key) as both, piped(world.node.ca) as ca:
+        tls, expected = Tls.load(both, both, ca), Tls.load(*world.node)
+        assert tls.client.get_ca_certs() == tls.server.get_ca_certs() == expected.server.get_ca_certs()
+        assert tls.expiry and expected.expiry and tls.expiry.unix_s == expected.expiry.unix_s
+        with pytest.raises(BadTls, match="the pipe is empty"):
+            client_context(None, None, ca)
+    with piped(world.node.cert) as cert, piped(world.foreign.key) as key, pytest.raises(BadTls, match="not match"):
+        Tls.load(cert, key, world.node.ca)
+
+
+@pytest.mark.parametrize("joint", ["", "\r\n", "\ufeff", "\n\ufeff", "\n# Zürich\n"])
+def test_concatenated_authorities_are_all_trusted(world: World, tmp_path: Path, joint: str) -> None:
+    bundle = tmp_path / "both.pem"
+    bundle.write_bytes(joint.encode().join(Path(each.ca).read_bytes().strip() for each in (world.node, world.foreign)))
+    assert len(client_context(None, None, str(bundle)).get_ca_certs()) == 2
 
 
 def test_the_system_s_authorities_are_not_trusted(world: World) -> None:

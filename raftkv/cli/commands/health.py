@@ -18,6 +18,7 @@ from raftkv.client.members import UNFORMED, Answer, Members, View, members_of, r
 from raftkv.client.past_owners import Past, look_back
 from raftkv.protocol.certificates import Expiry, expiry_of
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, TlsRefused
+from raftkv.protocol.pem_files import PemSource
 from raftkv.protocol.restores import CLOSED
 
 if TYPE_CHECKING:
@@ -148,13 +149,13 @@ def certificates_of(answers: Mapping[str, Answer | None]) -> list[str]:
     ]
 
 
-def client_certificate(cert: str | None, ca: str | None) -> list[str]:
+def client_certificate(cert: PemSource | None, ca: PemSource | None) -> list[str]:
     """Return a notice if this client's own TLS certificate, in the file `cert`, expires soon."""
     if not cert or not ca:
         return []
     try:
         warning = expiry_of(cert, ca).warning(time.time())
-    except (OSError, ValueError) as error:
+    except ValueError as error:
         return [f"this client: the expiry date of --tls-cert {cert} can't be read: {error}"]
     return [f"this client: {warning}; renew it"] if warning else []
 
