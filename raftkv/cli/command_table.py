@@ -155,7 +155,6 @@ _ELSEWHERE = {
     "multi": "Begin",
     "exec": "Commit",
     "discard": "Abort",
-    "rollback": "Abort",
 }
 """What to type for commands of other programs. Each begins with the name of a command."""
 

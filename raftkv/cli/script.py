@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from raftkv.cli.calls import carry_out, with_values
 from raftkv.cli.command_table import Call, CommandTable, parse
+from raftkv.cli.commands.transaction import may_begin
 from raftkv.cli.confirmation import require_yes
 from raftkv.cli.exit_codes import ExitCode, UsageError, exit_code_of
 from raftkv.cli.lines import LineReader, LineTooLong
@@ -140,7 +141,7 @@ class Script:
                 self._lines_read += 1
                 if self._open is None:
                     self._line_number = self._lines_read
-                self._fail(UsageError(str(error)), begins=self._may_begin(error.start))
+                self._fail(UsageError(str(error)), begins=may_begin(self._table, error.start))
                 continue
             if line is None:
                 return
@@ -152,7 +153,7 @@ class Script:
         if last is not None:
             self._take(last)
         if self._open is not None:
-            self._fail(UsageError(str(self._open.error)), begins=self._may_begin(self._open.first))
+            self._fail(UsageError(str(self._open.error)), begins=may_begin(self._table, self._open.first))
         self._at_end = True
 
     def _take(self, line: bytes) -> None:
@@ -187,7 +188,7 @@ class Script:
             self._open = OpenQuote(line, error)
         except (WordError, UsageError) as error:
             self._open = None
-            self._fail(UsageError(str(error)), begins=self._may_begin(line))
+            self._fail(UsageError(str(error)), begins=may_begin(self._table, line))
         else:
             self._start_or_hold(call)
 
@@ -196,17 +197,6 @@ class Script:
             self._held = (self._line_number, call)
         else:
             self._start(self._line_number, call)
-
-    def _may_begin(self, line: bytes) -> bool:
-        """Return whether a line that can't be parsed was probably meant to be a Begin.
-
-        If it was, the lines after it must not run without their transaction. The first word that resembles the name of
-        a command decides.
-        """
-        for word in line.decode("utf-8", "replace").lower().split():
-            if not word.startswith("-") and (name := self._table.nearest(word)):
-                return name == "begin"
-        return False
 
     def _start(self, number: int, call: Call) -> None:
         """Start a command. It waits until those before it on the same key are done."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftkv.cli.command_table import Argument, Call, Command, InTransaction
+from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTransaction
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.forms import one_line_of
 from raftkv.cli.results import Done, Result
@@ -16,6 +16,18 @@ from raftkv.cli.words import show_word
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
+
+
+def may_begin(table: CommandTable, line: bytes) -> bool:
+    """Return whether a line, which may be malformed, was probably meant to be a Begin.
+
+    If such a line fails, the lines after it must not run without their transaction. The first word that resembles the
+    name of a command decides.
+    """
+    for word in line.decode("utf-8", "replace").lower().split():
+        if not word.startswith("-") and (name := table.nearest(word)):
+            return name == "begin"
+    return False
 
 
 async def begin(session: Session, call: Call) -> Result:
@@ -84,6 +96,7 @@ TRANSACTION_COMMANDS = (
         details=(
             "Put, Get, Append and Delete are part of the transaction until Commit or Abort.\n"
             "Prints OK TXID. Writes are buffered until Commit, but Get sees them (read-your-writes).\n"
+            "A failed command aborts the transaction: later commands are refused, and Commit writes nothing.\n"
             "Available only in the shell and in scripts."
         ),
         examples=("Begin",),
@@ -109,7 +122,9 @@ TRANSACTION_COMMANDS = (
         "Abort",
         "roll back the transaction, discarding its writes",
         abort,
+        details="Rollback is a synonym.",
         examples=("Abort",),
+        aliases=("rollback",),
         in_transaction=InTransaction.NEEDED,
         topic="Transactions",
     ),

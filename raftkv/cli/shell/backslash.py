@@ -170,7 +170,7 @@ def _switched(before: bool, call: Call) -> bool:
 
 
 async def watch(shell: Shell, session: Session, call: Call) -> Result:
-    """Repeat a command until Ctrl-C. Errors of the cluster are printed, since the next time may go well."""
+    """Repeat a command until Ctrl-C. Outside a transaction, errors of the cluster don't end it."""
     words = [word.decode("utf-8", "surrogateescape") for word in call.words]
     interval_s = WATCH_S_DEFAULT
     if words and words[0][:1] in "0123456789.":
@@ -181,6 +181,7 @@ async def watch(shell: Shell, session: Session, call: Call) -> Result:
     line = words[0] if words else shell.last_line
     if not line:
         raise UsageError("\\watch: there is no previous command; specify one")
+    shell.running = None  # an error is about the repeated command
     again, shell_command = shell.understand(line)  # a line that is no command ends \watch at once
     if again is None or again.command.name.startswith("\\") or again.command.name == "Exit":
         raise UsageError("\\watch: can't repeat Exit or a backslash command")
@@ -193,6 +194,8 @@ async def watch(shell: Shell, session: Session, call: Call) -> Result:
         except (UsageError, WordError):
             raise
         except Exception as error:
+            if session.in_transaction:
+                raise
             note(complaint(session, again, error))
         if shell.foreground_was_interrupted:
             break  # Ctrl-C came while the shell command had the terminal

@@ -2,7 +2,7 @@
 
 raftkv-kv local>
 raftkv-kv 10.0.0.1:7000 (txn: 3)>       three operations so far
-raftkv-kv 10.0.0.1:7000 (txn aborted)>  the transaction lost its locks; Commit or Abort ends it
+raftkv-kv 10.0.0.1:7000 (txn aborted)>  a command failed, or the transaction lost its locks; Commit or Abort ends it
 raftkv-kv 10.0.0.1:7000?>               no controller responds; the ? disappears when one does
 """
 

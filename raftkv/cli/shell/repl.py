@@ -33,6 +33,7 @@ from prompt_toolkit.utils import is_dumb_terminal
 
 from raftkv.cli.calls import carry_out, with_values
 from raftkv.cli.command_table import Call, CommandTable, InTransaction, parse
+from raftkv.cli.commands.transaction import may_begin
 from raftkv.cli.confirmation import after_preview, is_yes, preview_of, question_about, require_yes
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.oneshot import LeaveShell, complaint, interrupted
@@ -221,10 +222,22 @@ class Shell:
         commands = [text[typed.start : typed.end] for typed in typed_commands(self.table, text)]
         for number, line in enumerate(commands, start=1):
             if not await self.run_line(line):
+                await self._contain_failure(line)
                 rest = sum(bool(left.strip()) for left in commands[number:])
                 if rest:
                     note(f"remaining lines not run: {rest}")
                 return
+
+    async def _contain_failure(self, line: str) -> None:
+        """After a line has failed or was interrupted, ensure that no part of its transaction can be written."""
+        if self.session.in_transaction:
+            command = self.running.command if self.running else typed_commands(self.table, line)[0].command
+            if command is None or command.in_transaction is not InTransaction.BESIDE:
+                await self.session.fail_transaction(f"{self.running or 'an earlier command'} failed")
+                note("the transaction is aborted; end it with Abort or Rollback")
+        elif not may_begin(self.table, line.encode("utf-8", "surrogateescape")):
+            return
+        self._drop_typed_ahead()
 
     async def run_line(self, line: str) -> bool:
         """Run one line, and return whether it went well. Errors are printed; raises LeaveShell and OutputClosed."""
@@ -261,9 +274,6 @@ class Shell:
             raise
         except Exception as error:
             note(complaint(self.session, self.running, error))
-            began = self.running is not None and self.running.command.name == "Begin"
-            if began or self.session.in_transaction:
-                self._drop_typed_ahead()
         return False
 
     def understand(self, line: str, *, confirmed: bool = False) -> tuple[Call | None, str | None]:
@@ -313,6 +323,8 @@ class Shell:
             self._end_shown_interrupt()
             if self.running is not None:
                 note(interrupted(self.session, self.running))
+            else:
+                self.running = call  # \watch was between two runs of its command
             return False
         finally:
             loop.remove_signal_handler(signal.SIGINT)

@@ -225,7 +225,6 @@ def test_the_prompt_counts_what_is_in_a_transaction_and_leaving_asks(tmp_path: P
         assert await rig.ask("put a 1", txn.format(1)) == ["OK"]
         assert await rig.ask("get a", txn.format(2)) == ["1"]
         await rig.ask("help get", txn.format(2))
-        await rig.ask("scan", txn.format(2))
         await rig.ask("lock a b", txn.format(3))
         assert await rig.ask("commit", PROMPT) == ["OK"]
         await rig.ask("begin", txn.format(0))

@@ -124,6 +124,20 @@ def test_a_transaction_with_a_conflict(shared_cluster: Cluster, tmp_path: Path) 
     leave(shell)
 
 
+def test_a_failed_command_aborts_the_transaction(shared_cluster: Cluster, tmp_path: Path) -> None:
+    shell = terminal(shared_cluster, tmp_path)
+    aborted = f"{shell.prompt[:-1]} (txn aborted)>"
+    shell.send("put alice text\rbegin\rlock carol\rput carol 1\rincr alice -10\r")
+    ready(shell, aborted)
+    assert shared_cluster.kv("put", "carol", "unlocked").code == 0
+    shell.send("incr bob 10\r")
+    ready(shell, "Incr bob: the transaction was aborted: Incr alice failed", "the transaction is aborted", aborted)
+    shell.send("commit\r")
+    ready(shell, "Commit: the transaction was aborted: Incr alice failed; nothing was written", shell.prompt)
+    assert (shell.ask("get bob"), shell.ask("get carol")) == (["(nil)"], ["unlocked"])
+    leave(shell)
+
+
 def test_ctrl_c_during_a_stalled_write(
     shared_cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
