@@ -85,7 +85,7 @@ def extend(directory: Path, wanted: Folders, days: int) -> Issued:
 def succeed(directory: Path, old: Path, wanted: Folders, days: int, *, rotates: bool) -> Issued:
     """Fill a new directory with new certificates for the folders of `old`, and for `wanted`. Raise LocalFailure.
 
-    It has the CA and the cluster key of `old`, unless it `rotates` them.
+    It has the CA and the cluster key of `old`, unless it `rotates` them. A host in both keeps all its names.
     """
     from raftkv.cli.secure.authority import Authority, Pair
 
@@ -96,10 +96,11 @@ def succeed(directory: Path, old: Path, wanted: Folders, days: int, *, rotates: 
         before = _trust_in(old)
         paths = sorted(path for kind in (HOSTS, CLIENTS) for path in _subfolders(old / kind))
         held = {str(path.relative_to(old)): _names_at(path) for path in paths}
+        names = held | {each: tuple(dict.fromkeys(new + held.get(each, ()))) for each, new in wanted.items()}
         if not rotates:
-            return _fill(directory, _authority_in(old), before.cluster_keys, {**held, **wanted}, days)
+            return _fill(directory, _authority_in(old), before.cluster_keys, names, days)
         authority, key = Authority.create(days), _new_key()
-        pairs = _issue(authority, {**held, **wanted}, days)
+        pairs = _issue(authority, names, days)
         old_pairs = {each: Pair(_read(old / each / CERTIFICATE), _read(old / each / KEY)) for each in held}
         both = _Trust(before.cas + authority.pair.certificate, before.cluster_keys + key)
         files = _all_files(directory, _Trust(authority.pair.certificate, key), pairs) | {CA_KEY: authority.pair.key}

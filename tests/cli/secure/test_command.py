@@ -145,6 +145,14 @@ def test_renewal_keeps_the_ca_the_key_and_all_names() -> None:
     handshake(Path("old/clients/app"), Path("new/hosts/a"), "::2")
 
 
+@pytest.mark.parametrize("option", ["--renew", "--rotate"])
+def test_reissuing_a_listed_host_keeps_its_other_names(option: str) -> None:
+    run("old", "--hosts", "a+192.0.2.1,b+b2")
+    run("new", option, "old", "--hosts", "a,b+b3,c")
+    for host, name in [("a", "a"), ("a", "192.0.2.1"), ("b", "b2"), ("b", "b3"), ("c", "c")]:
+        handshake(Path("new/hosts/c"), Path("new/hosts", host), name)
+
+
 def test_each_round_of_a_rotation_works_with_the_next_and_the_last_excludes_the_first() -> None:
     run("old", "--hosts", "a", "--clients", "app")
     Path("old/ca.key").unlink()  # a lost key is one reason to rotate
