@@ -1,13 +1,17 @@
 #!/usr/bin/env python3
-"""Keeps a JSON file up to date with the keys under a prefix. Readers never see a partial file or listing.
+"""Keeps a JSON file up to date with the keys under a prefix. Readers never see half a file or transaction.
 
 raftkv local up
-examples/config_file.py app/ app.json &
-raftkv-kv put app/log_level debug
+examples/config_file.py '{app}/' app.json &
+raftkv-kv put '{app}/log_level' debug
 cat app.json
+
+A watch is atomic only within a shard, and the hash tag {app} puts all keys in one. Without a tag, the file is
+written only after the settings have not changed for a few seconds.
 """
 
 import json
+import re
 import sys
 import time
 from contextlib import suppress
@@ -23,26 +27,33 @@ def write(file: Path, settings: dict[str, str]) -> None:
 
 
 def follow(kv: raftkv.SyncRaftKV, prefix: str, file: Path) -> None:
+    is_one_shard = bool(re.match(r"[^{]*\{[^}]+\}", prefix))
+    if not is_one_shard:
+        print(f"{prefix} has no {{hash tag}}: {file} is written only when changes pause", file=sys.stderr)
     settings: dict[str, str] = {}
-    is_complete = False
+    written: dict[str, str] | None = None
+    is_listed, changed_at = False, time.monotonic()
     with kv.watch(prefix, initial=True) as watch:
         for event in watch:
+            is_consistent = is_one_shard
             match event:
                 case raftkv.Changes(changes):
                     for change in changes:
                         name = change.key.decode(errors="replace").removeprefix(prefix)
-                        if change.value is None:  # deleted, expired, or a collection
-                            settings.pop(name, None)
-                        else:
+                        before = settings.pop(name, None)
+                        if change.value is not None:  # else deleted, expired, or a collection
                             settings[name] = change.value.decode(errors="replace")
+                        if settings.get(name) != before:
+                            changed_at = time.monotonic()
                 case raftkv.Reset():  # changes were missed, and a new listing follows
-                    settings, is_complete = {}, False
+                    settings, is_listed = {}, False
                 case raftkv.Synced():
-                    is_complete = True
-                case _:
-                    continue
-            if is_complete:
+                    is_listed, changed_at = True, time.monotonic()
+                case raftkv.Progress(as_of) if as_of > changed_at:  # all shards have delivered their parts
+                    is_consistent = True
+            if is_listed and is_consistent and settings != written:
                 write(file, settings)
+                written = dict(settings)
 
 
 def main(prefix: str, file: Path) -> None:

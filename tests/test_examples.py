@@ -2,13 +2,16 @@
 
 import json
 import re
+import runpy
 import signal
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, nullcontext
 from http.client import HTTPConnection
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -72,15 +75,36 @@ def test_racing_workers_book_each_payment_once(kv):
 
 def test_config_file_follows_its_prefix(kv, tmp_path):
     file = tmp_path / "app.json"
-    kv.put_many({"app/level": "info", "app/name": "Zoë", "other": "1"})
-    with subprocess.Popen(command("config_file.py", "app/", file)) as process:
+    kv.put_many({"{app}/level": "info", "{app}/name": "Zoë", "other": "1"})
+    with subprocess.Popen(command("config_file.py", "{app}/", file)) as process:
         try:
             wait_until(file.exists)
             assert json.loads(file.read_bytes()) == {"level": "info", "name": "Zoë"}
-            kv.put("app/level", "debug")
-            kv.delete("app/name")
+            kv.put("{app}/level", "debug")
+            kv.delete("{app}/name")
             wait_until(lambda: json.loads(file.read_bytes()) == {"level": "debug"})
             process.send_signal(signal.SIGINT)
             assert process.wait(HANG_S) == 0
         finally:
             process.kill()
+
+
+@pytest.mark.parametrize("prefix", ["app/", "{}{app}/"])
+def test_config_file_without_a_hash_tag_waits_for_all_shards(prefix, tmp_path):
+    file = tmp_path / "app.json"
+
+    def put(name):
+        return raftkv.Changes(None, {}, [raftkv.Change("put", f"{prefix}{name}".encode(), b"new", 1, 0)], {}, 1, ())
+
+    def events():
+        yield raftkv.Synced(None, {})
+        before = time.monotonic()
+        yield put("host")
+        yield raftkv.Progress(None, {}, before)
+        assert not file.exists()
+        yield put("password")
+        yield raftkv.Progress(None, {}, time.monotonic() + 1)
+
+    follow = runpy.run_path(str(EXAMPLES / "config_file.py"))["follow"]
+    follow(SimpleNamespace(watch=lambda *_, **__: nullcontext(events())), prefix, file)
+    assert json.loads(file.read_bytes()) == {"host": "new", "password": "new"}
