@@ -80,7 +80,7 @@ def test_query() -> None:
             f"GID: 99999999999999999999 is out of range: it must be between {-INTEGER_MAX} and {INTEGER_MAX}",
         ),
         ("move 1.5 1", "SHARD: '1.5' is not a whole number"),
-        ("query -1", f"NUM: -1 is out of range: it must be between 0 and {INTEGER_MAX}"),
+        ("query -2", f"NUM: -2 is out of range: it must be between -1 and {INTEGER_MAX}"),
         ("join", "Join needs more arguments: usage: Join GID:ADDR,ADDR,… … [--no-wait]"),
     ],
 )

@@ -42,9 +42,9 @@ def test_delete_shows_a_count_only_in_a_table(arguments: str, shown: str) -> Non
         (b"begin\ndelete a --if-version 1\ncommit\n", 2),
     ],
 )
-def test_refused_conditional_delete_keeps_all_keys(script: bytes, code: int) -> None:
+def test_refused_conditional_delete_keeps_all_keys(script: bytes, code: int, tmp_path) -> None:
     shell = stored()
-    assert run_script(shell, script) == code
+    assert run_script(shell, script, tmp_path)[0] == code
     assert shell.fakes.kv_client.data == stored().fakes.kv_client.data
 
 
