@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import subprocess
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Call
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, ProgramFailed
 from raftkv.cli.jobs.executables import check_program
-from raftkv.cli.jobs.job import TICK_S_MAX, Job
-from raftkv.cli.jobs.signals import ENDING, Signals
+from raftkv.cli.jobs.job import TICK_S_MAX, Job, Wrapper, wrapping
+from raftkv.cli.jobs.signals import ENDING, SIGNALLED, Signals, die_of, unwinding_on_signals
 from raftkv.cli.results import Emit, Feed, Nothing, Result
 from raftkv.client.recipes.kept_key import KeptKey
 from raftkv.client.recipes.lock import Lock
@@ -21,21 +22,30 @@ from raftkv.protocol.errors import LockLost, LockTimeout
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
-SIGNALLED = 128
-
 
 async def hold(session: Session, call: Call, held: KeptKey) -> Result:
     """Hold the key while the call's program runs, or else until a signal. Raise ProgramFailed, LocalFailure."""
     if call.program:
         check_program(call.program[0])
-    signals = Signals()
-    status: int | None = None
+    with unwinding_on_signals(), wrapping(session, call) as wrapper:
+        status = await _hold(session, call, held, wrapper)
+    if wrapper.signals.is_ctrl_c and session.one_shot:
+        die_of(signal.SIGINT)  # otherwise bash continues a loop or script
+    if status < 0:
+        raise ProgramFailed(f"the command was terminated by signal {-status}", SIGNALLED - status)
+    if status > 0:
+        raise ProgramFailed(f"the command exited with status {status}", status)
+    return Nothing()
+
+
+async def _hold(session: Session, call: Call, held: KeptKey, wrapper: Wrapper) -> int:
+    signals = wrapper.signals
     expires = f"the key expires within {held.ttl_s:g} s"
     session.go_on = "the command was not started" if call.program else f"if it was stored, {expires}"
     try:
         async with held:
             session.go_on = f"unless it was deleted, {expires}"
-            status = await (_run_job(session, call, held, signals) if call.program else _idle(held, signals))
+            return await (_run_job(session, held, wrapper) if call.program else _idle(held, signals))
     except LockTimeout as error:
         raise LocalFailure(f"{error}; the command was not started; retry, or increase --wait") from None
     except LockLost as error:
@@ -47,21 +57,12 @@ async def hold(session: Session, call: Call, held: KeptKey) -> Result:
             session.go_on = None
             if signals.ending and not session.one_shot:
                 await _pass_on(session, signals.ending)
-    if signals.is_ctrl_c and session.one_shot:  # bash continues a loop or script unless its child has died of SIGINT
-        signal.signal(signal.SIGINT, signal.SIG_DFL)
-        signal.raise_signal(signal.SIGINT)
-    if status < 0:
-        raise ProgramFailed(f"the command was terminated by signal {-status}", SIGNALLED - status)
-    if status > 0:
-        raise ProgramFailed(f"the command exited with status {status}", status)
-    return Nothing()
 
 
-async def _run_job(session: Session, call: Call, held: KeptKey, signals: Signals) -> int:
-    variables = {"RAFTKV_FENCE": str(held.fence)} if isinstance(held, Lock) else {}
+async def _run_job(session: Session, held: KeptKey, wrapper: Wrapper) -> int:
+    variables = {b"RAFTKV_FENCE": b"%d" % held.fence} if isinstance(held, Lock) else {}
     is_script = not session.one_shot and not os.isatty(0)
-    job = Job(held, signals, f"{session.settings.program}: {call}")
-    return await job.run(call.program, variables, has_stdin=not is_script)
+    return await Job(wrapper, held).run(variables, subprocess.DEVNULL if is_script else None)
 
 
 async def _idle(held: KeptKey, signals: Signals) -> int:

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
 TTL_S_DEFAULT = 10.0
+KILL_MODES = ("group", "mixed")
 
 
 async def lock(session: Session, call: Call) -> Result:
@@ -57,8 +58,15 @@ async def keep(session: Session, call: Call) -> Result:
     """Keep a key alive while a program runs, or until a signal arrives."""
     from raftkv.cli.commands.holding import hold
 
+    check_kill_mode(call)
     key, value = call.words
     return await hold(session, call, session.kv(call.options).keep(key, value, ttl_s=_ttl_s(call)))
+
+
+def check_kill_mode(call: Call) -> None:
+    """Raise UsageError if --kill-mode has no command to apply to."""
+    if KILL_MODE.key in call.options and not call.program:
+        raise UsageError(f"{call.command.name}: --kill-mode needs -- COMMAND")
 
 
 def _ttl_s(call: Call) -> float:
@@ -71,7 +79,7 @@ def _ttl_s(call: Call) -> float:
 
 
 def _refuse_options(call: Call, where: str) -> None:
-    for option in (_TTL, _WAIT):
+    for option in (_TTL, _WAIT, KILL_MODE):
         if option.key in call.options:
             raise UsageError(f"{call.command.name}: {option.names[0]} is not allowed {where}")
 
@@ -81,6 +89,12 @@ def _parse_wait(text: str) -> float:
         return 0.0 if re.fullmatch(r"0+(\.0+)?(ms|s|m|h|d)?", text) else parse_lifetime(text)
     except ValueError:
         raise ValueError(f"{text!r} is not a duration; use 0, 500ms, 30s, 10m or 1h") from None
+
+
+def _parse_kill_mode(text: str) -> str:
+    if text not in KILL_MODES:
+        raise ValueError(f"{text!r} is not a kill mode; use group or mixed")
+    return text
 
 
 def _leader_object(change: tuple[bytes, Any]) -> dict[str, Any]:
@@ -113,6 +127,15 @@ _WAIT = Option(
     "no limit",
     variable=False,
 )
+KILL_MODE = Option(
+    ("--kill-mode",),
+    "group also signals COMMAND's children; mixed signals only COMMAND, until the final SIGKILL",
+    _parse_kill_mode,
+    "MODE",
+    "group",
+    variable=False,
+    choices=KILL_MODES,
+)
 _TOPIC = "Locks and elections"
 
 LOCK_COMMANDS = (
@@ -121,11 +144,11 @@ LOCK_COMMANDS = (
         "run a command under a lock, or lock in a transaction",
         lock,
         (Argument("KEY", many=True, completes="keys"),),
-        (_TTL, _WAIT),
+        (_TTL, _WAIT, KILL_MODE),
         details=(
             "Lock NAME -- COMMAND waits for the lock NAME, which is a key, runs COMMAND, and releases the lock.\n"
             "RAFTKV_FENCE holds the fencing token, which exceeds that of every earlier holder.\n"
-            "Exits with COMMAND's status. If the lock is lost, COMMAND's process group gets SIGTERM and then\n"
+            "Exits with COMMAND's status. If the lock is lost, COMMAND and its descendants get SIGTERM and then\n"
             "SIGKILL, and the exit code is 8.\n"
             "\n"
             "In a transaction, Lock KEY … takes pessimistic write locks until Commit or Abort; other clients can\n"
@@ -151,6 +174,7 @@ LOCK_COMMANDS = (
         (
             _TTL,
             _WAIT,
+            KILL_MODE,
             Option(("--observe",), "print the leader's VALUE, and then each change", variable=False, forms=_LEADERS),
         ),
         details=(
@@ -166,7 +190,7 @@ LOCK_COMMANDS = (
         "keep KEY alive while a command runs, or until Ctrl-C",
         keep,
         (Argument("KEY", completes="keys"), Argument("VALUE", is_value=True)),
-        (_TTL,),
+        (_TTL, KILL_MODE),
         details=(
             "Stores VALUE with a TTL, overwriting any previous value, renews it, and deletes KEY at the end.\n"
             "Exits with COMMAND's status. If KEY is deleted, overwritten or not renewed in time, COMMAND is stopped\n"

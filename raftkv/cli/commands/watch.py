@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_bytes
+from raftkv.cli.commands.locks import KILL_MODE, check_kill_mode
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.forms import EVENTS
 from raftkv.cli.results import Feed, Result
@@ -22,6 +23,7 @@ async def watch(session: Session, call: Call) -> Result:
         raise UsageError("Watch takes PREFIX or --key, not both")
     if "after" in call.options and "state" in call.options:
         raise UsageError("Watch takes --after or --state, not both")
+    check_kill_mode(call)
     if call.program:
         check_program(call.program[0])
     return Feed(Delivery(session, call).run)
@@ -45,6 +47,7 @@ WATCH = Command(
         Option(("--progress",), "also report progress events, about every 2 seconds", variable=False),
         Option(("--after",), "resume after the event with this token (see -o json)", str, "TOKEN", variable=False),
         Option(("--state",), "save the token in FILE, and resume from it", _parse_file, "FILE", variable=False),
+        KILL_MODE,
     ),
     "Prints one line per event until Ctrl-C: put, ttl, delete or expire, in order per shard. `reset` means that\n"
     "changes were missed: discard what you know. The current pairs follow it, and `synced` ends each listing.\n"

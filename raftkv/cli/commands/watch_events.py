@@ -6,16 +6,18 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.ranges import hint_at_glob
-from raftkv.cli.commands.watch_program import GRACE_S, run_program
+from raftkv.cli.commands.watch_program import run_program
 from raftkv.cli.commands.watch_state import StateFile
 from raftkv.cli.exit_codes import LocalFailure, describe, exit_code_of
 from raftkv.cli.interrupts import TERMINATED
+from raftkv.cli.jobs.job import wrapping
+from raftkv.cli.jobs.signals import unwinding_on_signals
 from raftkv.cli.printers import note
 from raftkv.cli.results import Emit, WatchEvent
 from raftkv.cli.words import show_word
@@ -44,7 +46,8 @@ class Delivery:
 
     async def run(self, emit: Emit) -> None:
         """Deliver events until an error, a signal or a closed output ends the watch."""
-        with _exit_on_sigterm(self._note_terminated), ExitStack() as stack:
+        with unwinding_on_signals(self._terminated), ExitStack() as stack:
+            self._wrapper = stack.enter_context(wrapping(self._session, self._call))
             try:
                 if "state" in self._call.options:
                     self._state = stack.enter_context(StateFile(self._call.options["state"]))
@@ -100,19 +103,21 @@ class Delivery:
 
     async def _deliver(self, batch: Event, emit: Emit) -> None:
         await self._output(_events_of(batch, with_progress=self._call.options.get("progress", False)), emit)
-        self._delivered = lambda: batch.token
-        if self._state is not None and (token := batch.token) != self._state.token:
+        self._advance(lambda: batch.token)
+
+    def _advance(self, delivered: Callable[[], str]) -> None:
+        self._delivered = delivered
+        if self._state is not None and (token := delivered()) != self._state.token:
             self._state.save(token)
 
     async def _output(self, events: list[WatchEvent], emit: Emit) -> None:
         if self._call.program:
             for event in events:
                 try:
-                    await run_program(self._call.program, event)
+                    await run_program(self._wrapper, event, partial(self._advance, event.token))
                 except LocalFailure:
                     await emit(())  # a closed pipe may be the cause, and ends the watch quietly
                     raise
-                self._delivered = event.token
         else:
             await emit(events)
 
@@ -122,9 +127,11 @@ class Delivery:
         again = "again" if self._state is not None else f"with --after {self._delivered()}"
         return f"to resume, run the same command {again}"
 
-    def _note_terminated(self) -> None:
+    def _terminated(self, number: int) -> None:
         advice = self._how_to_resume()
         note(f"{self._session.settings.program}: {self._call}: terminated" + (f"; {advice}" if advice else ""))
+        if number == signal.SIGTERM:
+            os._exit(TERMINATED)  # the documented exit code, instead of death by the signal
 
 
 async def _next_event(watch: Watch, emit: Emit) -> Event:
@@ -151,29 +158,3 @@ def _event_of(change: Change, token: Callable[[], str]) -> WatchEvent:
     return WatchEvent(
         kind, token, key, value, revision, shard, ttl_s, None, type_name, tuple(dict.fromkeys(operations))
     )
-
-
-@contextmanager
-def _exit_on_sigterm(report: Callable[[], None]) -> Iterator[None]:
-    """Let SIGTERM cancel the block, so that it stops its command and finishes saving. Then end the program."""
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
-    assert task is not None
-    is_terminated = False
-
-    def terminate(*_: object) -> None:
-        nonlocal is_terminated
-        if is_terminated:
-            return
-        is_terminated = True
-        signal.signal(signal.SIGALRM, lambda *_: os._exit(TERMINATED))  # a write to a full pipe blocks the loop
-        signal.setitimer(signal.ITIMER_REAL, GRACE_S + 1)
-        loop.call_soon_threadsafe(task.cancel)
-
-    before = signal.signal(signal.SIGTERM, terminate)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, before)
-        if is_terminated:
-            report()
-            os._exit(TERMINATED)

@@ -1,9 +1,10 @@
-"""Runs the command of `Lock`, `Elect` and `Keep` as a job: a process group that must not outlive its lock.
+"""Runs the command of `Lock`, `Elect`, `Keep` and `Watch` as a job: a process group and all its descendants.
 
-job          starts the group, forwards signals, and waits until the group is gone
-guardian     a separate process that stops the group at its deadline, or when raftkv-kv dies
+job          starts the command, forwards signals, and waits until its processes are gone
+guardian     a separate process that stops the job at its deadline, or when raftkv-kv dies
+processes    finds and signals the processes of a job
+orphans      adopts and reaps orphaned processes
 terminal     job control: which process group is in the foreground
 signals      temporary signal handlers
-executables  checks that a command can be executed; also used by `Watch`
-processes    finds the processes of a command; also used by `Watch`
+executables  checks that a command can be executed, and builds its environment
 """

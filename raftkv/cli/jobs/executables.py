@@ -1,14 +1,31 @@
-"""Checks that the command after `--` can be executed, and explains why not."""
+"""Checks that the command after `--` can be executed, explains why not, and builds its environment."""
 
 from __future__ import annotations
 
 import errno
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.words import show_word
+
+_OWN_VARIABLES = (b"LC_CTYPE", b"PROMPT_TOOLKIT_NO_CPR")
+"""Python sets the first in the C locale, as under cron (PEP 538). The interactive shell sets the second."""
+
+
+def inherited_environment() -> dict[bytes, bytes]:
+    """Return the environment without this process's own changes. Those can be undone only with /proc."""
+    environment = dict(os.environb)
+    with suppress(OSError):
+        initial = dict(each.partition(b"=")[::2] for each in Path("/proc/self/environ").read_bytes().split(b"\0"))
+        for name in _OWN_VARIABLES:
+            if name in initial:
+                environment[name] = initial[name]
+            else:
+                environment.pop(name, None)
+    return environment
 
 
 def check_program(name: bytes) -> None:

@@ -1,30 +1,35 @@
-"""Runs a program in its own process group while a key is held, and returns only when the whole group is gone.
+"""Runs a program in its own process group, as a child of raftkv-kv and never through a shell.
 
-The program is executed directly, never through a shell. The guardian enforces the deadlines; this module moves them
-after each renewal.
+A job under a held key receives raftkv-kv's signals, and ends only when all its processes are gone. The guardian
+enforces the key's deadlines; this module moves them after each renewal. Any job is stopped if its task is cancelled.
 """
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import math
 import os
 import signal
 import subprocess
-import sys
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from time import monotonic
+from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.cli.jobs import guardian
-from raftkv.cli.jobs.executables import cannot_run
-from raftkv.cli.jobs.guardian import signal_group
-from raftkv.cli.jobs.processes import is_group_running
-from raftkv.cli.jobs.signals import ENDING, Signals
+from raftkv.cli.jobs.executables import cannot_run, inherited_environment
+from raftkv.cli.jobs.guardian import Guardian
+from raftkv.cli.jobs.orphans import Reaper
+from raftkv.cli.jobs.processes import ProcessTree, children_of, hides_terminal_stop, signal_group
+from raftkv.cli.jobs.signals import ENDING, STOP_S, TERMINATING, Signals
 from raftkv.cli.jobs.terminal import Terminal
 from raftkv.cli.printers import note
 from raftkv.client.recipes.kept_key import LOST_AT, KeptKey
 from raftkv.protocol.errors import LockLost
+
+if TYPE_CHECKING:
+    from raftkv.cli.command_table import Call
+    from raftkv.cli.session import Session
 
 GRACE = 0.2
 """The part of the TTL between SIGTERM and SIGKILL."""
@@ -32,196 +37,253 @@ TICK, TICK_S_MAX = 0.05, 1.0
 """How often the guardian's deadline is updated: as a part of the TTL, and in seconds."""
 POLL_S = 0.02
 LINGER_S = 1.0
-"""How long other processes of the group, such as a `tee`, may run after the program has exited."""
-FORWARDED = (*ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTSTP, signal.SIGWINCH)
+"""How long other processes of the job, such as a `tee`, may run after the program has exited."""
+CONTINUE_AGAIN_S = 0.5
+"""SIGCONT is repeated after this time: sudo and ssh catch SIGTTOU, and may stop only after they have the terminal."""
+JOB_CONTROL = (signal.SIGCHLD, signal.SIGCONT, signal.SIGTSTP, signal.SIGWINCH)
+
+
+class Wrapper(NamedTuple):
+    """What the jobs of one call share. `label` begins their notices."""
+
+    program: Sequence[bytes]
+    label: str
+    is_mixed: bool
+    owns_terminal: bool
+    """False if raftkv-kv is in its caller's process group, so that the caller may still use the terminal."""
+    environment: Mapping[bytes, bytes]
+    signals: Signals
+    guardian: Guardian
+    reaper: Reaper
+
+
+@contextmanager
+def wrapping(session: Session, call: Call) -> Iterator[Wrapper]:
+    """Prepare to run the call's program any number of times. The first process of a container always reaps orphans."""
+    with ExitStack() as stack:
+        reaper = Reaper()
+        if call.program or (session.one_shot and os.getpid() == 1):
+            stack.enter_context(reaper.adopting())
+        yield Wrapper(
+            call.program,
+            label=f"{session.settings.program}: {call}",
+            is_mixed=call.options.get("kill_mode") == "mixed",
+            owns_terminal=os.getpgrp() == os.getpid() or not session.one_shot,
+            environment=inherited_environment(),
+            signals=Signals(),
+            guardian=stack.enter_context(closing(Guardian())),
+            reaper=reaper,
+        )
 
 
 class Job:
-    """One run of a program under `held`. `label` begins its notices."""
+    """One run of the program. Without `held`, a run that isn't stopped may leave background processes."""
 
-    def __init__(self, held: KeptKey, signals: Signals, label: str) -> None:
+    def __init__(self, wrapper: Wrapper, held: KeptKey | None = None) -> None:
+        self.status: int | None = None
+        """The exit status, or -N after signal N. It is also set after a cancellation."""
+        self._wrapper = wrapper
+        self._signals = wrapper.signals
+        self._guardian = wrapper.guardian
         self._held = held
-        self._signals = signals
-        self._label = label
+        self._grace_s = STOP_S if held is None else held.ttl_s * GRACE
         self._own_group = os.getpgrp()
         self._group = 0
-        self._status: int | None = None
         self._needs_terminal = False
+        self._is_suspending = False
         self._kill_s = math.inf
         self._linger_s = math.inf
+        self._continue_s = math.inf
 
-    async def run(self, program: Sequence[bytes], variables: Mapping[str, str], *, has_stdin: bool) -> int:
-        """Return the exit status, or -N after signal N. Raise LockLost, or LocalFailure if the program can't start."""
-        with ExitStack() as stack:
-            stack.enter_context(self._signals.catching(*FORWARDED, signal.SIGCHLD, signal.SIGCONT))
-            self._terminal = stack.enter_context(closing(Terminal()))
-            self._guardian = stack.enter_context(closing(_Guardian()))
-            stack.callback(self._clean_up)
-            self._held.check()
-            self._update_deadline()
-            child = self._start(program, variables, has_stdin)
+    async def run(self, variables: Mapping[bytes, bytes], stdin: int | None) -> int:
+        """Return `status`. Raise LockLost, or LocalFailure if the program can't start. `stdin` is as for Popen."""
+        forwarded = () if self._held is None else TERMINATING
+        with self._signals.catching(*forwarded, *JOB_CONTROL), closing(Terminal()) as self._terminal:
+            if self._held is not None:
+                self._held.check()
+            child = self._start(variables, stdin)
             try:
                 await self._supervise()
+            except asyncio.CancelledError:
+                self._terminate()
+                await self._supervise()
+                raise
             finally:
-                child.returncode = self._status or 0  # or Popen would try to reap it again
+                child.returncode = self.status or 0  # or Popen would try to reap it again
+                self._clean_up()
+        if self._held is not None:
             self._held.check()
             if self._guardian.has_fired():
                 raise LockLost("the key was renewed too late")
-        assert self._status is not None
-        return self._status
+        elif signal.SIGTSTP in self._signals.take() or self._is_suspending:
+            signal.raise_signal(signal.SIGTSTP)  # Ctrl-Z came too late for the command, but another may follow
+        assert self.status is not None
+        return self.status
 
-    def _start(
-        self, program: Sequence[bytes], variables: Mapping[str, str], has_stdin: bool
-    ) -> subprocess.Popen[bytes]:
+    def _start(self, variables: Mapping[bytes, bytes], stdin: int | None) -> subprocess.Popen[bytes]:
         def prepare() -> None:
             """Runs in the child, so that the program never runs unguarded, or briefly in the background."""
-            self._guardian.tell(f"group {os.getpid()}")
+            self._guardian.tell("job", own_pid, os.getpid(), int(wrapper.is_mixed), *foreign)
             if self._needs_terminal:
                 self._terminal.hand_over(self._own_group, os.getpid())
+            self._signals.restore_inherited()
 
-        # In a pipeline, a pager may need the terminal. There the job gets it only when it tries to use it.
-        self._needs_terminal = has_stdin and os.isatty(0) and os.isatty(1)
-        had_terminal = self._terminal.is_with(self._own_group)
+        wrapper, own_pid = self._wrapper, os.getpid()
+        # The caller, or a pager in a pipeline, may need the terminal. Then the job gets it only when it uses it.
+        self._needs_terminal = wrapper.owns_terminal and stdin is None and os.isatty(0) and os.isatty(1)
+        takes_terminal = self._needs_terminal and self._terminal.is_with(self._own_group)
         if self._needs_terminal:
             self._terminal.save_modes()
         try:
+            self._guardian.start()
+            self._update_deadline()
+            # An earlier child may yet become the leader of a group.
+            foreign = {self._own_group}.union(*((each.group, each.pid) for each in children_of(own_pid)))
             child = subprocess.Popen(
-                program,
-                stdin=None if has_stdin else subprocess.DEVNULL,
-                env={**os.environ, **variables},
+                wrapper.program,
+                stdin=stdin,
+                env={**wrapper.environment, **variables},
                 close_fds=False,  # inherited descriptors, as of <(…), are the program's; ours are close-on-exec
                 process_group=0,
                 preexec_fn=prepare,
             )
         except OSError as error:
-            if had_terminal:
+            if takes_terminal:
                 self._terminal.hand_over(None, self._own_group)
-            raise cannot_run(program[0], error.errno or errno.EIO, exists=True) from None
-        self._group = child.pid
+            raise cannot_run(wrapper.program[0], error.errno or errno.EIO, exists=True) from None
+        self._group = wrapper.reaper.command = child.pid
+        self._tree = ProcessTree(own_pid, child.pid, foreign, is_mixed=wrapper.is_mixed)
         return child
 
     async def _supervise(self) -> None:
-        tick_s = min(self._held.ttl_s * TICK, TICK_S_MAX)
+        tick_s = TICK_S_MAX if self._held is None else min(self._held.ttl_s * TICK, TICK_S_MAX)
         while True:
             self._update_deadline()
-            self._reap()
-            if self._status is not None and not is_group_running(self._group):
+            self._check_command()
+            if self._is_over():
                 return
-            now_s = monotonic()
-            if now_s >= self._linger_s:
-                note(f"{self._label}: the command left processes running; terminating them")
-                signal_group(self._group, signal.SIGTERM, signal.SIGCONT)
-                self._linger_s, self._kill_s = math.inf, min(self._kill_s, now_s + self._held.ttl_s * GRACE)
-            if now_s >= self._kill_s:
-                signal_group(self._group, signal.SIGKILL)
-            is_ending = self._status is not None or self._kill_s < math.inf
-            for number in await self._signals.wait(POLL_S if is_ending else tick_s, self._held.lost):
-                if number == signal.SIGCONT:
-                    self._resume()
-                elif number in ENDING:
-                    signal_group(self._group, number, signal.SIGCONT)
-                elif number in FORWARDED:
-                    signal_group(self._group, number)
+            if monotonic() >= self._linger_s:
+                note(f"{self._wrapper.label}: the command left processes running; terminating them")
+                self._terminate()
+            if monotonic() >= self._kill_s:
+                self._tree.kill()
+            is_ending = self.status is not None or self._kill_s < math.inf
+            lost = None if self._held is None else self._held.lost
+            for number in await self._signals.wait(POLL_S if is_ending else tick_s, lost):
+                self._forward(number)
+
+    def _forward(self, number: int) -> None:
+        if number == signal.SIGCONT:
+            self._resume()
+        elif number in (signal.SIGTSTP, signal.SIGWINCH):
+            self._is_suspending |= number == signal.SIGTSTP
+            signal_group(self._group, number)
+        elif number != signal.SIGCHLD:
+            self._tree.forward(number)
+            if number in ENDING:
+                signal_group(self._group, signal.SIGCONT)
+
+    def _check_command(self) -> None:
+        for status in self._wrapper.reaper.take_statuses():
+            if os.WIFSTOPPED(status):
+                self._stopped(os.WSTOPSIG(status))
+            else:
+                self._exited(os.waitstatus_to_exitcode(status))
+        if not self._needs_terminal and self._terminal.is_with(self._own_group) and hides_terminal_stop(self._group):
+            self._stopped(signal.SIGTTOU)
+        if monotonic() >= self._continue_s:
+            self._continue_s = math.inf
+            self._resume()
+
+    # ---- ending
 
     @property
     def _remaining_s(self) -> float:
         """The time until SIGTERM, unless the key is renewed."""
-        return self._held.remaining_s - self._held.ttl_s * (1 - LOST_AT)
+        return math.inf if self._held is None else self._held.remaining_s - self._held.ttl_s * (1 - LOST_AT)
 
     def _update_deadline(self) -> None:
-        now_s, grace_s = monotonic(), self._held.ttl_s * GRACE  # read the clock first: a pause must not extend it
+        if self._held is None:
+            return
+        now_s = monotonic()  # read the clock first: a pause must not extend the deadline
         if self._held.lost.is_set():
-            self._kill_s = min(self._kill_s, now_s + grace_s, self._guardian.kill_s)
+            self._kill_s = min(self._kill_s, now_s + self._grace_s, self._guardian.kill_s)
             self._guardian.set_deadline(-math.inf, self._kill_s)
         else:
             term_s = now_s + self._remaining_s
-            self._guardian.set_deadline(term_s, term_s + grace_s)
+            self._guardian.set_deadline(term_s, term_s + self._grace_s)
 
-    def _reap(self) -> None:
-        """Handle exits and stops. As the first process of a container, raftkv-kv also inherits the group's orphans."""
-        with suppress(ChildProcessError):
-            while self._status is None and (found := os.waitpid(self._group, os.WNOHANG | os.WUNTRACED))[0]:
-                if os.WIFSTOPPED(found[1]):
-                    self._stopped(os.WSTOPSIG(found[1]))
-                else:
-                    self._status = os.waitstatus_to_exitcode(found[1])
-                    self._linger_s = monotonic() + LINGER_S if self._kill_s == math.inf else math.inf
-                    if self._status == -signal.SIGINT:
-                        self._interrupted()
-                    self._terminal.hand_over(self._group, self._own_group)
-            while self._status is not None and os.waitpid(-self._group, os.WNOHANG)[0]:
-                pass
+    def _terminate(self) -> None:
+        self._tree.terminate()
+        grace_s = 0 if self._wrapper.is_mixed and self.status is not None else self._grace_s
+        self._linger_s, self._kill_s = math.inf, min(self._kill_s, monotonic() + grace_s)
+
+    def _exited(self, status: int) -> None:
+        self.status, self._wrapper.reaper.command = status, 0
+        is_stopping = self._kill_s < math.inf or self._remaining_s <= 0
+        if not is_stopping or self._wrapper.is_mixed:
+            self._linger_s = monotonic() + LINGER_S
+        if status >= 0 and not is_stopping and not self._signals.ending:
+            self._tree.session = os.getsid(0)  # starting a daemon may be the command's purpose
+        if status == -signal.SIGINT:
+            self._interrupted()
+        self._terminal.hand_over(self._group, self._own_group)
+
+    def _is_over(self) -> bool:
+        if self.status is None:
+            return False
+        return (self._held is None and self._tree.session is not None) or not self._tree.is_running()
+
+    def _clean_up(self) -> None:
+        if not self._is_over():  # only after an exception
+            self._tree.kill()
+        self._guardian.tell("done")
+        self._terminal.hand_over(self._group, self._own_group)
+        if self._needs_terminal:
+            self._terminal.reclaim()
+        if self.status is None or self.status < 0:
+            self._terminal.restore_modes()
+
+    # ---- job control
 
     def _interrupted(self) -> None:
         """If the job has died of Ctrl-C, let a calling loop or script see that, too."""
-        if self._terminal.is_with(self._group):
+        if self._signals.ending == signal.SIGINT:
+            self._signals.is_ctrl_c = self._terminal.is_with(self._own_group)
+        elif self._terminal.is_with(self._group):
             signal_group(self._own_group, signal.SIGINT)
             self._signals.is_ctrl_c = True
-        elif self._terminal.is_with(self._own_group):
-            self._signals.is_ctrl_c = self._signals.ending == signal.SIGINT
 
     def _stopped(self, number: int) -> None:
         """Give the job the terminal if it waits for that. After Ctrl-Z, stop too, so that the user's shell goes on."""
-        if number == signal.SIGSTOP and not self._terminal.is_with(self._group):
-            return  # for example, a debugger; the key is still renewed
-        wants_terminal = number in (signal.SIGTTIN, signal.SIGTTOU)
-        self._needs_terminal |= wants_terminal
+        if self._remaining_s <= 0 or (number == signal.SIGSTOP and self._kill_s < math.inf):
+            return  # it is about to be killed
+        had_terminal = self._terminal.is_with(self._group)
         self._terminal.hand_over(self._group, self._own_group)
-        if not (wants_terminal and self._terminal.is_with(self._own_group)):
-            remaining_s = max(0.0, self._remaining_s)
-            note(f"{self._label}: suspended; the command is terminated unless it is resumed within {remaining_s:.1f} s")
-            handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
-            os.kill(0 if self._terminal.exists else os.getpid(), signal.SIGTSTP)
-            signal.signal(signal.SIGTSTP, handler)
-        if not wants_terminal or self._terminal.is_with(self._own_group):  # an orphaned process group is not stopped
+        if number in (signal.SIGTTIN, signal.SIGTTOU) and self._terminal.exists:
+            self._needs_terminal = True
+            if self._terminal.is_with(self._own_group):
+                self._resume()
+                self._continue_s = monotonic() + CONTINUE_AGAIN_S
+            elif self._kill_s == math.inf and not self._suspend(number, with_caller=True):
+                note(f"{self._wrapper.label}: the command needs the terminal, but its shell is gone; terminating it")
+                self._terminate()
+        elif (had_terminal or self._is_suspending) and not self._suspend(signal.SIGTSTP, with_caller=had_terminal):
             self._resume()
+
+    def _suspend(self, number: int, *, with_caller: bool) -> bool:
+        """Stop until SIGCONT. Return False if the kernel refuses, because no shell could resume this process."""
+        is_brief = number != signal.SIGTSTP and "RAFTKV_FENCE" in os.environ  # an outer Lock passes the terminal on
+        if self._held is not None and not is_brief:
+            within = f"within {max(0.0, self._remaining_s):.1f} s"
+            note(f"{self._wrapper.label}: suspended; the command is terminated unless it is resumed {within}")
+        self._is_suspending = False
+        return self._signals.stop(0 if with_caller else os.getpid(), number)
 
     def _resume(self) -> None:
         if self._remaining_s <= 0:
             return
-        if self._needs_terminal and self._status is None:
+        if self._needs_terminal and self.status is None:
             self._terminal.save_modes()
             self._terminal.hand_over(self._own_group, self._group)
         signal_group(self._group, signal.SIGCONT)
-
-    def _clean_up(self) -> None:
-        if self._group:
-            signal_group(self._group, signal.SIGKILL)  # only an exception leaves processes
-            self._terminal.hand_over(self._group, self._own_group)
-            if self._status is None or self._status < 0:
-                self._terminal.restore_modes()
-
-
-class _Guardian:
-    """The process that runs `guardian.py`. Its own session keeps it from signals to either process group."""
-
-    def __init__(self) -> None:
-        self.kill_s = math.inf
-        self._process = subprocess.Popen(
-            [sys.executable, "-I", "-S", guardian.__file__],
-            bufsize=0,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-            env={name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")},
-            start_new_session=True,
-        )
-        assert self._process.stdin is not None and self._process.stdout is not None
-        self._input, self._output = self._process.stdin, self._process.stdout
-        os.set_blocking(self._input.fileno(), False)
-        os.set_blocking(self._output.fileno(), False)
-
-    def tell(self, line: str) -> None:
-        with suppress(OSError):  # without a guardian, `Job` still sends SIGKILL
-            self._input.write(f"{line}\n".encode())
-
-    def set_deadline(self, term_s: float, kill_s: float) -> None:
-        self.kill_s = kill_s
-        self.tell(f"deadline {term_s} {kill_s}")
-
-    def has_fired(self) -> bool:
-        return bool(self._output.read(1))
-
-    def close(self) -> None:
-        with self._process:
-            self._process.kill()

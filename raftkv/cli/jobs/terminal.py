@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from raftkv.cli.jobs.processes import group_exists
+
 
 class Terminal:
     """The controlling terminal. The caller must close it."""
@@ -38,6 +40,12 @@ class Terminal:
         if source is None or self.is_with(source):
             with _changing():
                 os.tcsetpgrp(self._descriptor, target)
+
+    def reclaim(self) -> None:
+        """Take the terminal from a group that is gone, such as a job of an interactive shell that was killed."""
+        with _changing():
+            if not group_exists(os.tcgetpgrp(self._descriptor)):
+                os.tcsetpgrp(self._descriptor, os.getpgrp())
 
     def save_modes(self) -> None:
         """Remember the modes for `restore_modes`, once, and only in the foreground."""

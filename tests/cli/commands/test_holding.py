@@ -20,10 +20,10 @@ from tests.waiting import HANG_S, sockets_of, wait_until
 LONG = ("--ttl", "1h")
 STUBBORN = """
 trap 'echo term' TERM
-(trap '' TERM; exec sh -c 'echo $$; exec sleep 1000') &
+(trap '' TERM; exec setsid sh -c 'echo $$; exec sleep 1000') &
 while :; do wait; done
 """
-"""Reports SIGTERM and survives it, as does its child, which prints its PID."""
+"""Reports SIGTERM and survives it, as does its child in another session, which prints its PID."""
 
 
 @pytest.fixture
@@ -40,9 +40,10 @@ def kv(shared_cluster):
 
 @pytest.fixture
 def start(environment):
-    def started(*arguments):
+    def started(*arguments, under=()):
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-        process = subprocess.Popen(["raftkv-kv", *arguments], env=environment, text=True, process_group=0, **pipes)
+        command = [*under, "raftkv-kv", *arguments]
+        process = subprocess.Popen(command, env=environment, text=True, process_group=0, **pipes)
         stack.enter_context(process)
         stack.callback(process.kill)
         return process

@@ -55,6 +55,10 @@ def test_in_a_transaction_the_dashes_only_end_the_options(tmp_path, monkeypatch)
         ('lock a -- echo "\\0"', "NUL byte"),
         ("begin\nlock a --ttl 1", "--ttl is not allowed in a transaction"),
         ("begin\nkeep a b -- true", "not allowed inside a transaction"),
+        ("lock a --kill-mode all -- true", "use group or mixed"),
+        ("keep a b --kill-mode mixed", "--kill-mode needs -- COMMAND"),
+        ("watch a --kill-mode mixed", "--kill-mode needs -- COMMAND"),
+        ("elect a --observe --kill-mode mixed", "--kill-mode is not allowed with --observe"),
         ("elect a", "either VALUE -- COMMAND, or --observe"),
         ("elect a b", "either VALUE -- COMMAND, or --observe"),
         ('elect a "" -- true', "VALUE is empty"),
@@ -82,7 +86,7 @@ def test_a_program_that_cannot_run(name, code, tmp_path, monkeypatch):
 def test_the_shell_leaves_the_arguments_of_the_program_alone(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "job").touch()
-    assert hint(KV, "keep a b ") == "[--ttl TIME] [-- COMMAND …]"
+    assert hint(KV, "keep a b ") == "[--ttl TIME] [--kill-mode MODE] [-- COMMAND …]"
     assert hint(KV, "keep a b -- ") == "COMMAND …"
     assert hint(KV, "keep a b -- ls ") == ""
     assert [each.text for each in candidates(KV, Known(), "keep a b --tt")] == ["--ttl"]

@@ -3,11 +3,14 @@
 import asyncio
 import os
 import select
+from types import SimpleNamespace
 
 import pytest
 
 from raftkv.cli.commands import watch_program
 from raftkv.cli.exit_codes import LocalFailure
+from raftkv.cli.jobs import job
+from raftkv.cli.jobs.processes import children_of
 from raftkv.cli.results import WatchEvent
 from raftkv.cli.words import split_words
 from tests.waiting import HANG_S
@@ -16,8 +19,26 @@ LARGE = bytes(range(256)) * 4096
 SHOW = 'printf "%s|%s|%s|" "$RAFTKV_EVENT" "$RAFTKV_REVISION" "$RAFTKV_KEY"; cat'
 
 
+async def run_program(program, event):
+    session = SimpleNamespace(one_shot=True, settings=SimpleNamespace(program="raftkv-kv"))
+    with job.wrapping(session, SimpleNamespace(program=program, options={})) as wrapper:
+        await watch_program.run_program(wrapper, event, lambda: None)
+
+
 def running(script, event):
-    return watch_program.run_program([b"sh", b"-c", script.encode()], event)
+    return run_program([b"sh", b"-c", script.encode()], event)
+
+
+@pytest.fixture(autouse=True)
+def only_the_command_is_reaped(monkeypatch):
+    """Other tests' fixtures need the statuses of their own children."""
+    waitpid, others = os.waitpid, {each.pid for each in children_of(os.getpid())}
+
+    def wait_for_new_child(pid, options):
+        pids = {each.pid for each in children_of(os.getpid())} - others if pid == -1 else [pid]
+        return next((found for each in pids if (found := waitpid(each, options))[0]), (0, 0))
+
+    monkeypatch.setattr(os, "waitpid", wait_for_new_child)
 
 
 def put(key=b"k", value=LARGE):
@@ -64,11 +85,11 @@ def test_a_failure_names_the_event(script, how):
 def test_a_file_that_cannot_be_executed(tmp_path):
     (tmp_path / "script").touch(0o700)
     with pytest.raises(LocalFailure, match=r"can't run .*a script needs a #! line"):
-        asyncio.run(watch_program.run_program([bytes(tmp_path / "script")], put()))
+        asyncio.run(run_program([bytes(tmp_path / "script")], put()))
 
 
 def test_an_interrupted_command_that_ignores_sigterm_is_killed(tmp_path, monkeypatch):
-    monkeypatch.setattr(watch_program, "GRACE_S", 0.01)
+    monkeypatch.setattr(job, "STOP_S", 0.01)
     os.mkfifo(tmp_path / "pid")
 
     async def main():
@@ -84,7 +105,7 @@ def test_an_interrupted_command_that_ignores_sigterm_is_killed(tmp_path, monkeyp
 
 @pytest.mark.parametrize(("action", "grace_s"), [("-", 600), ("''", 0.01)])
 def test_an_interrupted_command_leaves_no_descendants(action, grace_s, tmp_path, monkeypatch):
-    monkeypatch.setattr(watch_program, "GRACE_S", grace_s)
+    monkeypatch.setattr(job, "STOP_S", grace_s)
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
 
