@@ -74,11 +74,11 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 def test_clients_read_tls_files_from_a_pipe(secured: Secured) -> None:
     bundle = b"".join(Path(path).read_bytes() for path in secured.client)
     piped = partial(secured.run, stdin=bundle, **dict.fromkeys(secured.client.environment, "/dev/stdin"))
-    assert piped("raftkv-kv", "put", "piped", "v").code == 0
+    assert piped("raftkv-kv", "get", "piped").code == 4
     status = piped("raftkv-ctl", "status")
     assert status.out and "can't be read" not in f"{status.out!r}{status.err}"
     assert "standard input can't supply both" in piped("raftkv-kv", "put", "piped", "-").err
-    options = "--scenario put --warmup 0 --keys 10 --processes 1 --clients 1 -o json"
+    options = "--scenario put --warmup 0 --keys 10 --processes 1 --clients 1 -o json --cleanup"
     bench = until_measured(partial(piped, "raftkv", "bench", *options.split()))
     assert (bench.code, b"BEGIN" in bench.out) == (0, False), bench.err
 

@@ -148,9 +148,16 @@ def test_the_shell(store: Store, tmp_path: Path) -> None:
     assert ask("begin", inside(0))[0].startswith("OK 0")
     assert ask(f"put {key} 1", inside(1)) == ["OK"]
     assert ask(f"get {key}", inside(2)) == ["1"]
-    assert ask("scan", inside(2)) == ["Scan is not allowed inside a transaction; Commit or Abort it first"]
     assert ask("commit", plain) == ["OK"]
     assert ask("commit", plain) == ["Commit: no transaction is open; Begin opens one"]
+    ask("begin", inside(0))
+    assert ask(f"lock {key}", inside(1)) == ["OK"]
+    assert ask("scan", f"{plain[:-1]} (txn aborted)>") == [
+        "Scan is not allowed inside a transaction; Commit or Abort it first",
+        "the transaction is aborted; end it with Abort or Rollback",
+    ]
+    assert store.cluster.locks() == 0
+    assert ask("rollback", plain) == ["OK"]
     assert ask("begin", inside(0))[0].startswith("OK 0")
     assert ask(f"get {key} --for-update", inside(1)) == ["1"]
     question = "A transaction is open. Abort it and exit? (y/n)"
