@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -104,6 +105,31 @@ def test_a_reset_empties_all_redis_databases():
         assert running.reset()
         assert client.get("k") is None
         assert client.dbsize() == 0
+
+
+@pytest.mark.cluster
+def test_a_reset_restores_redis_settings_scripts_and_statistics():
+    with cluster(redis=True) as running, redis.Redis.from_url(f"redis://{running.redis}") as client:
+        settings, sha = client.config_get("*"), client.script_load("return 1")
+        client.set("k", "v")
+        wait_until(lambda: "db0" in client.info("keyspace"))
+        client.config_set("notify-keyspace-events", "KEA", "maxclients", 1)
+        client.client_pause(3_600_000)
+        assert running.reset()
+        assert client.info("stats")["total_commands_processed"] <= 1
+        assert (client.config_get("*"), client.script_exists(sha)) == (settings, [False])
+        assert "db0" not in client.info("keyspace")
+
+
+@pytest.mark.cluster
+def test_a_cluster_with_waiting_clients_is_not_reset():
+    with cluster(redis=True) as running:
+        host, port = running.redis.split(":")
+        for command in (b"BLPOP jobs 0\r\n", b"SUBSCRIBE news\r\n"):
+            with socket.create_connection((host, int(port))) as leaked:
+                leaked.sendall(command)
+                wait_until(lambda: not running.reset())
+            wait_until(running.reset)
 
 
 @pytest.mark.cluster

@@ -56,6 +56,7 @@ from raftkv.storage.identity import Identity
 from raftkv.storage.store import Store
 
 if TYPE_CHECKING:
+    from raftkv.daemons.redis.gateway import Gateway
     from raftkv.daemons.redis.listener import RedisListener
     from raftkv.daemons.redis.scripting.pool import Launch
     from raftkv.protocol.strangers import Strangers
@@ -478,6 +479,10 @@ class Daemon:
     def connections(self) -> int:
         """The number of open connections that clients and other replicas have made."""
         return 0 if self._server is None else len(self._server.connections)
+
+    @property
+    def gateway(self) -> Gateway | None:
+        return None if self._redis is None else self._redis.gateway
 
     @property
     def blocked_clients(self) -> int:

@@ -66,11 +66,11 @@ class Cluster:
             raise self._failure()
 
     def reset(self) -> bool:
-        """Delete all keys so that another test can use the cluster. Return False if it needs a new cluster instead.
+        """Delete all keys and Redis state for the next test. Return False if that test needs a new cluster instead.
 
-        That is the case if the shard map, a group's membership, the users or the authentication mode have changed, a
-        transaction still holds locks, or there are more than a few thousand keys. Versions don't restart. Raises
-        ClusterError after a crash.
+        That is the case after a backup, or a change of the shard map, members, users or authentication mode; while a
+        client is blocked, subscribed, waits for a lock or has a transaction with locks; and with more than a few
+        thousand keys. Versions don't restart. Raises ClusterError after a crash.
         """
         with suppress(OSError):  # `_receive` reports the reason
             self._host.sendall(b"reset\n")

@@ -29,6 +29,7 @@ from raftkv.daemons import garbage
 from raftkv.daemons.daemon import POLL_S, Daemon
 from raftkv.daemons.logs import configure_logging, say_last
 from raftkv.daemons.options import ELECTION_TIMEOUT_MS_MIN, BadOptions, DaemonOptions
+from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.protocol.credentials import ClusterKey, new_secret
 from raftkv.protocol.descriptors import raise_limit
 from raftkv.protocol.errors import RaftKVError
@@ -47,6 +48,8 @@ RESET_KEYS_MAX = 5_000
 """Deleting this many keys takes about half as long as starting a new cluster."""
 LOCKS_WAIT_S = 0.5
 """How long a reset waits for locks to be released. A transaction holds them briefly after its commit has returned."""
+LASTING_FIELDS = ("config_num", "members", "auth", "coordinators", "halt", "restoring")
+"""The fields of a daemon's status that a reset can't restore. A backup changes `halt`."""
 
 
 class Host:
@@ -70,7 +73,7 @@ class Host:
             self._directory.mkdir(mode=0o700)
             key_path = self._make_key() if auth else None
             controllers = await self._start(groups, replicas, shards, redis)
-            topology = self._topology()
+            initial = self._lasting_state()
             garbage.keep_what_is_there()
             garbage.GrowthWatch().start()
             gateway = self._daemons[1].options.redis_address
@@ -78,7 +81,7 @@ class Host:
             replies.write(json.dumps(addresses).encode() + b"\n")
             async with RaftKV(controllers, timeout_s=TIMEOUT_S, cluster_key=self._key) as kv:
                 while await requests.readline():
-                    is_reset = self._topology() == topology and await self._delete_all(kv)
+                    is_reset = self._lasting_state() == initial and await self._reset(kv)
                     replies.write(json.dumps(is_reset).encode() + b"\n")
         except (BadOptions, OSError, RaftKVError, StorageError) as error:
             self._exit(str(error))
@@ -149,16 +152,17 @@ class Host:
             reservation.close()
         return address
 
-    def _topology(self) -> list[object]:
-        """Return the configuration number, the members and the user table's number, as each daemon knows them."""
-        statuses = map(Daemon.status, self._daemons)
-        return [(status["config_num"], status["members"], status["auth"]["table"]) for status in statuses]
+    def _lasting_state(self) -> list[object]:
+        return [status.get(field) for status in map(Daemon.status, self._daemons) for field in LASTING_FIELDS]
 
-    async def _delete_all(self, kv: RaftKV) -> bool:
-        """Delete all keys. Return False if locks, the number of keys or an error prevent that."""
+    async def _reset(self, kv: RaftKV) -> bool:
+        """Reset the gateways, and delete all keys. Return False if clients, too many keys or an error prevent that."""
         with suppress(TimeoutError, RaftKVError):
             async with asyncio.timeout(LOCKS_WAIT_S):
-                await _until(lambda: not any(daemon.status().get("locks") for daemon in self._daemons))
+                await _until(lambda: not any(map(_is_in_use, self._daemons)))
+            for daemon in self._daemons:
+                if daemon.gateway is not None:
+                    daemon.gateway.reset()
             batches = Collections(kv).scan(b"", limit=RESET_KEYS_MAX + 1, keys_only=True)
             keys = [key async for batch in batches for key, _ in batch]
             if len(keys) <= RESET_KEYS_MAX:
@@ -193,6 +197,19 @@ def _is_ready(daemon: Daemon) -> bool:
     """Whether a daemon is at the latest level, knows the shard map, and passes its readiness checks."""
     status = daemon.status()
     return bool(status["level"] == PRESENT.highest and status["config_num"] and not status["not_ready"])
+
+
+def _is_in_use(daemon: Daemon) -> bool:
+    """Whether a client holds a transaction's lock, or waits for something that the next test may provide.
+
+    Closing its connection wouldn't help, because it would reconnect. A new cluster has other addresses.
+    """
+    if not isinstance(daemon.role, ShardKvRole):
+        return False
+    if daemon.status()["locks"] or daemon.role.watches.lock_queues or daemon.blocked_clients:
+        return True
+    gateway = daemon.gateway
+    return gateway is not None and bool(gateway.pause.waiting or any(each.subscriber for each in gateway.sessions))
 
 
 async def _until(condition: Callable[[], bool]) -> None:

@@ -43,7 +43,7 @@ def raftkv_cluster(_raftkv_empty_cluster: Callable[[], Cluster], monkeypatch: py
     """An empty raftkv cluster, with the addresses `.controllers` and `.redis`.
 
     During the test, RAFTKV_CONTROLLERS names it, and the settings file, TLS settings and credentials are ignored. So
-    `raftkv.connect()` and `raftkv-kv` reach this cluster. Tests share it, and each begins without keys or users.
+    `raftkv.connect()` and `raftkv-kv` reach this cluster. Tests share it, and it is reset or replaced for each.
     """
     running = _raftkv_empty_cluster()
     for name in list(os.environ):

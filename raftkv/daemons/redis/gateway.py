@@ -111,7 +111,6 @@ class Gateway:
         self.executor = Executor(local, RemoteStore(kv, self.runner.run, tasks), redirect, rng)
         self.blocking = BlockingCommands(self.executor, tasks, self.boot)
         self.scanner = Scanner(kv, public_rng, local.shards if self.is_cluster else None)
-        self.census = Census(self.scanner, tasks)
         self.bus = Bus(
             options,
             self.boot,
@@ -121,9 +120,17 @@ class Gateway:
             tasks,
         )
         self.notifications = Notifications(options, kv, self.bus.subscriptions, logins, tasks)
-        self.sources = Sources()
         self.pause = Pause()
         self.sessions: dict[Session, None] = {}
+        self.reset()
+
+    def reset(self) -> None:
+        """Initialize all state that commands can change on this node. A test cluster repeats this between tests."""
+        self.runner.kill()
+        self.notifications.configure(self.notifications.initial_flags)
+        self.census = Census(self.scanner, self.tasks)
+        self.sources = Sources()
+        self.pause.end()
         self.connections_max = CONNECTIONS_MAX
         self.connections_received = self.connections_rejected = self.commands_processed = 0
 

@@ -54,7 +54,8 @@ class Notifications:
         self._task: asyncio.Task[None] | None = None
         self._started: asyncio.Future[RaftKVError | None] | None = None
         """None without a watch. Done once the watch has its position, or has ended without one."""
-        self.configure(normalised_event_flags(options.notify_keyspace_events or "") or "")
+        self.initial_flags = normalised_event_flags(options.notify_keyspace_events or "") or ""
+        self.configure(self.initial_flags)
 
     def configure(self, flags: str) -> None:
         """Set the flags, and start or stop the watch for the existing subscribers."""
