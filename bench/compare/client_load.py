@@ -48,6 +48,15 @@ def measure(kv, redis_port, pairs, seconds):
             peer.mset(dict.fromkeys(KEYS, VALUE))
             figures["redis-py get CPU"] = repeat(peer.get, seconds)[1]
 
+    def swap(txn):
+        first, second = txn.get(KEYS[0]), txn.get(KEYS[1])
+        txn.put(KEYS[0], second.value)
+        txn.put(KEYS[1], first.value)
+
+    figures["transaction loop"], figures["transaction CPU"] = repeat(lambda _: kv.run_transaction(swap), seconds)
+    if hasattr(kv, "get_many"):
+        figures["get_many CPU"] = repeat(lambda _: kv.get_many(KEYS), seconds)[1]
+
     loaded = {b"bulk:%d" % number: VALUE for number in range(pairs)}
     if hasattr(kv, "put_many"):
         figures["put_many"] = pairs * repeat(lambda _: kv.put_many(loaded), seconds)[0]

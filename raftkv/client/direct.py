@@ -150,6 +150,7 @@ class FirstAttempt:
     spent_s = 0.0
     group: Replicas | None = None
     is_taken = False
+    is_abandoned = False
     may_have_applied = False
 
     def __init__(self, name: str, key: bytes) -> None:

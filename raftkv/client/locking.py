@@ -7,9 +7,9 @@ is harmless: a group releases the locks automatically when the heartbeat stops.
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
-from weakref import WeakMethod
+from typing import Any, Protocol
 
 from raftkv.client.cluster import Cluster, bad_reply, group_command, result_of
 from raftkv.client.patience import with_patience
@@ -35,13 +35,18 @@ SHARDS_AT_ONCE = 16
 _NOT_HERE = -1
 
 
-class Locks:
-    """The explicit locks of transaction `txid`. `on_lost(error)` is called once, if one of them is lost."""
+class Owner(Protocol):
+    def _lost(self, error: RaftKVError) -> None:
+        """Called once, if one of the locks is lost."""
 
-    def __init__(self, cluster: Cluster, txid: bytes, on_lost: Callable[[RaftKVError], None]) -> None:
+
+class Locks:
+    """The explicit locks of transaction `txid`."""
+
+    def __init__(self, cluster: Cluster, txid: bytes, owner: Owner) -> None:
         self._cluster = cluster
         self._txid = txid
-        self._on_lost = WeakMethod(on_lost)  # or the transaction and its locks would keep each other in memory
+        self._owner = weakref.ref(owner)  # or the transaction and its locks would keep each other in memory
         self._held: dict[int, None] = {}
         self._maybe: dict[int, None] = {}
         self._waiting: dict[asyncio.Task[list[int]], None] = {}
@@ -128,8 +133,8 @@ class Locks:
             lost = await gather_ordered([self._beat_at(shard) for shard in sorted(self._held)], SHARDS_AT_ONCE)
             self._lost = next((error for error in lost if error is not None), None)
             if self._lost is not None:
-                if (on_lost := self._on_lost()) is not None:
-                    on_lost(self._lost)
+                if (owner := self._owner()) is not None:
+                    owner._lost(self._lost)
                 for task in self._waiting:
                     task.cancel()
                 return

@@ -120,7 +120,7 @@ class Runner:
     @property
     def closed(self) -> bool:
         """Whether the client is closed, or unusable: when the interpreter exits, it stops daemon threads anywhere."""
-        return self._closing or (sys.is_finalizing() and self._serving.locked())
+        return self._closing or self._loop.is_closed() or (sys.is_finalizing() and self._serving.locked())
 
     def is_inside(self, caller: int) -> bool:
         """Whether the caller is in a call already: it is a signal handler, a finalizer or a callback."""

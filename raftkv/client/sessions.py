@@ -53,7 +53,7 @@ class ShardSession:
         `end`, or `end_of(owner)`, must follow when the write has ended.
         """
         with self._lock:
-            return self._take(owner) if not self._waiters and self._has_room else None
+            return self._take(owner) if not self._waiters and self._make_room() else None
 
     async def begin(self) -> int:
         """Wait until the window has room, and take the number for a new write; first come, first served.
@@ -98,14 +98,19 @@ class ShardSession:
 
     def _admit(self) -> None:
         with self._lock:
-            while self._waiters and self._has_room:
+            while self._waiters and self._make_room():
                 waiter = self._waiters.popleft()
                 if not waiter.done():
                     waiter.set_result(self._take(None))
 
-    @property
-    def _has_room(self) -> bool:
-        return self._next_seq - next(iter(self._out), self._next_seq) < WINDOW
+    def _make_room(self) -> bool:
+        """Release the oldest numbers if their owners were interrupted before `end_of`. Return whether there is room."""
+        while self._out:
+            seq, owner = next(iter(self._out.items()))
+            if not getattr(owner, "is_abandoned", False):
+                return self._next_seq - seq < WINDOW
+            del self._out[seq]
+        return True
 
     def _take(self, owner: object) -> int:
         seq = self._next_seq

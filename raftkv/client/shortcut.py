@@ -101,14 +101,17 @@ class Shortcut:
                     header = op, first.shard, sessions.client_id, seq, session.first_unacked, router.map_time_ms
                     first.command = [*header, key, *args]
                     result = self._send(first, config_num, started)
-            if result is not None and type(result[1]) is result_type:
-                value: T = result[1]
-            else:
-                value = self._hand_over(first, started, general or (lambda: self._kv._write(*write)))
-            if session is not None:
-                session.end_of(first)
+            try:
+                if result is not None and type(result[1]) is result_type:
+                    value: T = result[1]
+                else:
+                    value = self._hand_over(first, started, general or (lambda: self._kv._write(*write)))
+            finally:
+                if session is not None:
+                    session.end_of(first)
             inside.discard(thread)
         except BaseException as error:
+            first.is_abandoned = True  # no handler can run before this, but a second one may interrupt the rest
             try:
                 if session is not None:
                     session.end_of(first)

@@ -178,7 +178,7 @@ class Transaction:
             await router.freshen_map_time(call)
         self._shards = shard_map.shards
         self._txid = make_txid(router.map_time_ms, self._cluster.rng.getrandbits(64).to_bytes(8))
-        self._locks = Locks(self._cluster, self._txid, self._lost)
+        self._locks = Locks(self._cluster, self._txid, self)
         self._process = self._cluster.process
         self._phase = TxnPhase.OPEN
         return self
@@ -454,7 +454,7 @@ class Transaction:
             self._error = BadRequest(
                 "the transaction belongs to the process that began it; begin a new transaction in this process"
             )
-            self._locks = Locks(self._cluster, self._txid, self._lost)
+            self._locks = Locks(self._cluster, self._txid, self)
             self._advisory, self._always_validates = None, False
 
     def _check_open(self) -> None:

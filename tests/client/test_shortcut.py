@@ -416,6 +416,15 @@ def test_ctrl_c_right_after_the_retry_of_a_write(
     assert caught.type is Interrupted
 
 
+def test_repeated_ctrl_c_does_not_leak_a_sequence_number(served: Served, kv: SyncRaftKV) -> None:
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr("raftkv.client.sessions.ShardSession.end_of", lambda *_: signal.raise_signal(signal.SIGINT))
+        kv.append(b"k", b"+")
+    assert kv.append(b"k", b"+") == 3
+    assert served.cluster.applied[-1][3:5] == [3, 3]
+    assert_nothing_is_held(kv)
+
+
 def alarm(number: int, frame: FrameType | None) -> None:
     raise TimeoutError("the program's own")
 

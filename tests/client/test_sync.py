@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.client.sync_transactions import SyncTransaction
-from raftkv.protocol import errors
+from raftkv.protocol import errors, unpatched
 from raftkv.protocol.errors import Interrupted, Timeout, Unavailable
 from raftkv.protocol.messages import Verb
 from tests.client.fakes import drop, on_verb
@@ -251,3 +251,47 @@ def test_ctrl_c_during_a_commit_names_the_transaction(transactions: Served) -> N
             txn.commit()
         thread.join()
         assert kv.txn_status(txn.txid) == "unknown"
+
+
+def test_a_conflict_does_not_replace_a_signal_handlers_exception(transactions: Served) -> None:
+    def time_limit(number: int, frame: FrameType | None) -> None:
+        del number, frame
+        raise TimeoutError
+
+    def body(txn: SyncTransaction) -> None:
+        if txn.get(key_at(0)) is None:
+            kv.put(key_at(0), b"changed")
+            signal.raise_signal(signal.SIGUSR1)
+
+    previous = signal.signal(signal.SIGUSR1, time_limit)
+    try:
+        with SyncRaftKV(transactions.cluster.addresses) as kv, pytest.raises(TimeoutError):
+            kv.run_transaction(body)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+
+
+def test_ctrl_c_right_after_a_commit_names_the_transaction(transactions: Served, monkeypatch) -> None:
+    with SyncRaftKV(transactions.cluster.addresses) as kv:
+        txn = kv.transaction().begin()
+        txn.put(key_at(0), b"1")
+        monkeypatch.setattr(txn._txn._locks, "stop", lambda: interrupt_caller(kv))
+        with pytest.raises((Interrupted, KeyboardInterrupt), match=txn.txid.hex()):
+            txn.commit()
+
+
+@pytest.mark.parametrize("has_threads", [True, False])
+def test_progress_runs_in_the_calling_thread(served: Served, monkeypatch, has_threads: bool) -> None:
+    def refuse(*arguments: object) -> None:
+        raise RuntimeError("can't start new thread")
+
+    if not has_threads:
+        monkeypatch.setattr(unpatched.thread, "start_new_thread", refuse)
+    with SyncRaftKV(served.cluster.addresses) as kv:
+        kv.put(b"k", b"")
+        with pytest.raises(ZeroDivisionError):
+            kv.count(progress=lambda count: count // 0)
+        reports = []
+        assert kv.count(progress=lambda count: reports.append((count, threading.get_ident()))) == 1
+        assert reports == [(1, threading.get_ident())]
+        assert not kv._runner._serving.locked()
