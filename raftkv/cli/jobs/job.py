@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftkv.cli.jobs.executables import cannot_run, inherited_environment
 from raftkv.cli.jobs.guardian import Guardian
 from raftkv.cli.jobs.orphans import Reaper
-from raftkv.cli.jobs.processes import ProcessTree, children_of, hides_terminal_stop, signal_group
+from raftkv.cli.jobs.processes import ProcessTree, children_of, hides_terminal_stop, is_awaited, signal_group
 from raftkv.cli.jobs.signals import ENDING, STOP_S, TERMINATING, Signals
 from raftkv.cli.jobs.terminal import Terminal
 from raftkv.cli.printers import note
@@ -49,8 +49,7 @@ class Wrapper(NamedTuple):
     program: Sequence[bytes]
     label: str
     is_mixed: bool
-    owns_terminal: bool
-    """False if raftkv-kv is in its caller's process group, so that the caller may still use the terminal."""
+    is_one_shot: bool
     environment: Mapping[bytes, bytes]
     signals: Signals
     guardian: Guardian
@@ -68,7 +67,7 @@ def wrapping(session: Session, call: Call) -> Iterator[Wrapper]:
             call.program,
             label=f"{session.settings.program}: {call}",
             is_mixed=call.options.get("kill_mode") == "mixed",
-            owns_terminal=os.getpgrp() == os.getpid() or not session.one_shot,
+            is_one_shot=session.one_shot,
             environment=inherited_environment(),
             signals=Signals(),
             guardian=stack.enter_context(closing(Guardian())),
@@ -130,7 +129,8 @@ class Job:
 
         wrapper, own_pid = self._wrapper, os.getpid()
         # The caller, or a pager in a pipeline, may need the terminal. Then the job gets it only when it uses it.
-        self._needs_terminal = wrapper.owns_terminal and stdin is None and os.isatty(0) and os.isatty(1)
+        is_interactive = stdin is None and os.isatty(0) and os.isatty(1)
+        self._needs_terminal = is_interactive and (not wrapper.is_one_shot or is_awaited(own_pid))
         takes_terminal = self._needs_terminal and self._terminal.is_with(self._own_group)
         if self._needs_terminal:
             self._terminal.save_modes()

@@ -109,8 +109,23 @@ def children_of(pid: int) -> list[Process]:
         return [each for each in _all_processes() if each.parent == pid]
 
 
+def is_awaited(pid: int) -> bool:
+    """Return whether the callers in a process's group do nothing but wait for it, as a shell script does."""
+    try:
+        if os.getpgid(pid) == pid:
+            return True
+        (process,) = _read([str(pid)])
+        caller = Path(f"/proc/{process.parent}")
+        children = children_of(process.parent)
+        is_waiting = (caller / "wchan").read_text() == "do_wait" and len(list((caller / "task").iterdir())) == 1
+        children += children_of(process.parent)  # it may have waited for a child that has just started or ended
+    except (OSError, ValueError):
+        return False
+    return is_waiting and {each.pid for each in children} == {pid} and is_awaited(process.parent)
+
+
 def hides_terminal_stop(command: int) -> bool:
-    """Return whether a command handles SIGTTOU itself, as top and timeout do, and it or a child is stopped."""
+    """Return whether a command handles SIGTTOU itself, as timeout does, and it or a child is stopped."""
     return any(
         each.state == b"T" and each.group == command
         for leader in _read([str(command)])

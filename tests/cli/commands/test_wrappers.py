@@ -257,10 +257,19 @@ def test_the_caller_keeps_the_terminal(bash, key, kind, tmp_path):
     assert bash.expect(["got answer", "Stopped"]) == 0
 
 
+def test_the_command_of_a_waiting_script_starts_in_the_foreground(bash, key):
+    """Programs such as top fail in the background, instead of waiting for the terminal."""
+    if not Path("/proc/self/wchan").exists():
+        pytest.skip("the kernel doesn't report what a process waits for")
+    program = "import os; print(os.tcgetpgrp(0) == os.getpgrp())"
+    run_script(bash, f"{line('lock', key)} {sys.executable} -c '{program}'; true")
+    assert bash.expect(["True", "False"]) == 0
+
+
 @each("kind", KINDS[:2], 2)
 @each("inner", ["", "timeout 1000", "raftkv-kv lock inner --ttl 1h --"])
 def test_a_command_borrows_the_terminal_when_it_reads(bash, key, kind, inner):
-    run_script(bash, f"{line(kind, key)} {inner} {ASK}; {ASK}")
+    run_script(bash, f"{line(kind, key)} {inner} {ASK} < /dev/null; {ASK}")
     for answer in ("first", "second"):
         bash.sendline(answer)
         assert bash.expect([f"got {answer}", "Stopped"]) == 0
