@@ -13,7 +13,7 @@ From arguments to an exit code:
     session        settings and connections shared by a program's commands
     confirmation   confirmation prompts for destructive commands
     interrupts     SIGINT and SIGTERM handling
-    jobs/          runs and supervises the command of lock, elect and keep
+    jobs/          runs and supervises the command of lock, elect, keep and watch
     results, forms, printers
                    result types, output formats, and writing to standard output
     exit_codes     maps an error to an exit code and a one-line message
