@@ -167,7 +167,11 @@ def test_each_end_of_a_commit(
         (b"txn list " + TXID.encode(), "line 1: Txn list: expected Txn status TXID or Txn resolve TXID"),
         (b"txn status", "line 1: Txn needs more arguments: usage: Txn status|resolve TXID"),
         (b"begin x", "line 1: Begin got too many arguments: usage: Begin"),
-        (b"lock", "line 1: Lock needs more arguments: usage: Lock KEY … [--ttl TIME] [--wait TIME] [-- COMMAND …]"),
+        (
+            b"lock",
+            "line 1: Lock needs more arguments: "
+            "usage: Lock KEY … [--ttl TIME] [--wait TIME] [--kill-mode MODE] [-- COMMAND …]",
+        ),
     ],
 )
 def test_what_makes_no_sense(tmp_path: Path, lines: bytes, complaint: str, capsys: pytest.CaptureFixture[str]) -> None:
