@@ -55,12 +55,13 @@ class Forms:
     json: Callable[[Any], Mapping[str, Any]] | None  # None: as plain
     table: Callable[[Any], Shown] | None = None  # None: as plain
     coloured: Callable[[str], str] | None = None  # a line of the table on a terminal with colours
+    terminal: Callable[[Any], Shown] | None = None  # the table, if it is shown on a terminal; None: as table
     terminator: bytes = b"\n"
 
     def lines(self, result: Any, form: str, *, colours: bool = False, columns: int | None = None) -> Iterable[bytes]:
         """Yield the lines of `result` in the output form `form`: plain, json or table.
 
-        A table fits into a window with so many `columns`.
+        A table fits into a window with so many `columns`; None if the output is not a terminal.
         """
         if form == "json" and self.json is not None:
             yield _json(self.json(result))
@@ -68,7 +69,7 @@ class Forms:
         if form != "table":
             yield from (line if isinstance(line, bytes) else line.encode() for line in self.plain(result))
             return
-        for line in (self.table or self.plain)(result):
+        for line in ((self.terminal if columns else None) or self.table or self.plain)(result):
             if isinstance(line, bytes):
                 yield line
                 continue
@@ -288,7 +289,7 @@ def _deletion_line(done: Done) -> list[str]:
     return ["OK" if number is None else f"{count(int(number), 'key')} deleted"]
 
 
-DELETION = Forms(plain=OK.plain, json=OK.json, table=_deletion_line)
+DELETION = Forms(plain=OK.plain, json=OK.json, terminal=_deletion_line)
 """How Delete reports its result. A transaction deletes without reading, so it has no number to show."""
 
 

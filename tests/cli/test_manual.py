@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import pexpect
 import pytest
 
 from tests.cli.clusters import BIN, clean_environment, until_it_works
@@ -45,6 +46,10 @@ class Home:
         """
         last = command.rpartition("|")[2]
         on_terminal = "raftkv" in last and not re.search(r">[^&]", last)
+        if on_terminal and " delete " in last:  # it prints its count only on a real terminal
+            options = {"cwd": self.folder, "env": self.environment, "timeout": timeout_s}
+            with pexpect.spawn("bash", ["-c", command], **options) as child:
+                return child.read().decode().replace("\r\n", "\n")
         if "sleep 1;" in command:  # the page gives a script a second for two lines; here the test waits for them
             waiting = command.replace("sleep 1;", 'until [ "$(wc -l < shown)" -ge 2 ]; do sleep 0.05; done;')
             command = f"{{ {waiting}; }} > shown 2>&1; cat shown; rm shown"

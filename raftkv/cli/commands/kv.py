@@ -286,7 +286,7 @@ COMMANDS = (
         delete,
         (Argument("KEY", required=False, many=True, completes="keys", is_destructive=True),),
         (*PREFIX_OPTIONS, _IF_VERSION),
-        "Prints the number of deleted keys on a terminal, and OK in plain output or inside a transaction.\n"
+        "Prints the number of deleted keys on a terminal, and OK in a pipe or inside a transaction.\n"
         "A missing key is not an error. Outside a transaction, deleting several keys is not atomic.\n"
         "In scripts and the shell, quote a key that starts with #, >, &> or digits and > (2>), and the keys | and ||.",
         ("Delete greeting", "Delete user:1 user:2", "Delete lock --if-version 7", "Delete --prefix session:"),

@@ -27,9 +27,11 @@ from tests.waiting import HANG_S
         ("nope --if-version 0", "0 keys"),
     ],
 )
-def test_delete_shows_a_count_only_in_a_table(arguments: str, shown: str) -> None:
-    assert run(stored("table"), f"delete {arguments}") == (0, f"{shown} deleted\n")
-    assert run(stored(), f"delete {arguments}") == (0, "OK\n")
+def test_delete_shows_a_count_only_on_a_terminal(arguments: str, shown: str) -> None:
+    on_terminal = stored("table")
+    on_terminal.out.isatty = lambda: True
+    assert run(on_terminal, f"delete {arguments}") == (0, f"{shown} deleted\n")
+    assert run(stored("table"), f"delete {arguments}") == (0, "OK\n")
 
 
 @pytest.mark.parametrize(
@@ -118,8 +120,8 @@ def test_xargs_deletes_what_a_read_loop_misses(shared_cluster) -> None:
         loop = bash('raftkv-kv scan --keys u: | while read -r k; do raftkv-kv delete "$k"; done', addresses)
         assert (loop.count("looks escaped"), loop.count("OK\n"), kv.count("u:")) == (3, 4, 3)
         assert "not a glob pattern" in bash("raftkv-kv delete 'u:*'", addresses)
-        pipeline = "raftkv-kv scan --keys --null u: | xargs -0 raftkv-kv -o table delete --"
-        assert (bash(pipeline, addresses), kv.count("u:")) == ("3 keys deleted\n", 0)
+        pipeline = "raftkv-kv scan --keys --null u: | xargs -0 raftkv-kv -o json delete --"
+        assert (bash(pipeline, addresses), kv.count("u:")) == ('{"ok": true, "deleted": 3}\n', 0)
 
 
 @pytest.mark.cluster

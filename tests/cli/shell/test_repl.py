@@ -537,7 +537,7 @@ def test_no_color(tmp_path: Path, no_color: str) -> None:
 
 def test_delete_does_not_ask_about_zero_keys(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
-        assert await rig.ask("delete --prefix p:") == ["raftkv-kv: 0 keys begin with p:", "0 keys deleted"]
+        assert await rig.ask("delete --prefix p:") == ["raftkv-kv: 0 keys begin with p:", "OK"]
         assert rig.fakes.kv_client.order == [("scan", b"p:")], "a second scan could find and delete new keys"
 
     play(tmp_path, dialogue)
