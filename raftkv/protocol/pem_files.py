@@ -19,6 +19,8 @@ PIPE_BYTES_MAX = 2 << 20
 class BadTls(ValueError):
     """A TLS file can't be used. The one-line message names the file and the reason."""
 
+    __module__ = "raftkv.protocol.tls"  # its public path, which pickles contain
+
 
 @dataclass(frozen=True, slots=True)
 class PemFile:
