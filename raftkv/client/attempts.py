@@ -67,7 +67,7 @@ class Attempts:
 
         A retry that only reads is linearizable instead: then a single read needs no validation, so it can't fail again.
         """
-        self._ran = False
+        self._ran = not self._failures  # a first attempt needs no `prepare`
         flags = UNCONFIRMED if self._written and self._failures < OPTIMISTIC_MAX else 0
         return Transaction(self._cluster, self._read, age=self._age, flags=flags if self._failures else _FIRST_FLAGS)
 

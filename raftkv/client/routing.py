@@ -113,10 +113,9 @@ class Router:
     def map_time_ms(self) -> int:
         return self._map_time_ms
 
-    @property
-    def fresh_map(self) -> ShardMap | None:
+    def fresh_map(self, now: float) -> ShardMap | None:
         """The cached map, if neither it nor the map time has to be fetched before a transaction begins."""
-        return self._map if asyncio.get_running_loop().time() < self._fetched_at + MAP_TIME_OLD_S else None
+        return self._map if now < self._fetched_at + MAP_TIME_OLD_S else None
 
     async def shard_map(self, call: Call) -> ShardMap:
         """Return the map that was fetched last. Fetch one if there is none yet; raise when `call`'s deadline passes."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import _socket
 import os
 from collections.abc import Callable, Coroutine
+from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -67,17 +68,27 @@ class Shortcut:
                 link.sock.close()
             self._close_idle()
 
-    # A signal handler's exception can strike at any call, also at one in a `finally` block. So `get` and `write` clean
-    # up inside the `try`, and again in the `except`.
+    # A signal handler's exception can strike at any call, also at one in a `finally` block. So `read` and `write`
+    # clean up inside the `try`, and again in the `except`.
 
     def get(self, key: bytes) -> Value | None:
+        return self.read(key, 0, _value_in, self._kv.get)
+
+    def read(
+        self, key: bytes, flags: int, decode: Callable[[Any], T], general: Callable[[bytes], Coroutine[Any, Any, T]]
+    ) -> T:
+        """Return the decoded reply to a get. `general` is the same request of the asyncio client."""
         first, started, thread = FirstAttempt("get", key), monotonic(), self._check_caller()
         inside = self._runner.inside
         try:
             inside.add(thread)
             config_num = self._prepare(first, started, any_replica=self._kv._any_replica)
-            body = None if config_num is None else self._send(first, config_num, started)
-            value = self._finish_get(first, started, body)
+            body = None if config_num is None else self._send(first, config_num, started, flags)
+            try:
+                decoded = None if body is None else (decode(body),)
+            except ServerError:
+                decoded = None
+            value = decoded[0] if decoded else self._hand_over(first, started, partial(general, key))
             inside.discard(thread)
         except BaseException:
             inside.discard(thread)
@@ -185,22 +196,14 @@ class Shortcut:
                 self._dialing.discard(first)
         return None if self._runner.closed else shard_map.num  # last: `close` may have missed this link
 
-    def _send(self, first: FirstAttempt, config_num: int, started: float) -> list[Any] | None:
+    def _send(self, first: FirstAttempt, config_num: int, started: float, flags: int = 0) -> list[Any] | None:
         timeout_s = self._cluster.timeout_s
         left_s = max(started + timeout_s - monotonic(), 0.001)
         attempt_s = min(left_s, attempt_timeout_s(timeout_s, first.command is not None))
-        body = first.send(self._busy[first], config_num, attempt_s, self._kv._flags)
+        body = first.send(self._busy[first], config_num, attempt_s, self._kv._flags | flags)
         if body is not None:
             self._keep(self._busy.pop(first))
         return body
-
-    def _finish_get(self, first: FirstAttempt, started: float, body: list[Any] | None) -> Value | None:
-        if body is not None:
-            try:
-                return decode_value(body)[0]
-            except ServerError:
-                pass
-        return self._hand_over(first, started, lambda: self._kv.get(first.key))
 
     def _hand_over(self, first: FirstAttempt, started: float, request: Callable[[], Coroutine[Any, Any, T]]) -> T:
         self._release(first)
@@ -247,6 +250,10 @@ class Shortcut:
             with Suppress(IndexError):
                 while True:
                     links.pop().sock.close()
+
+
+def _value_in(body: Any) -> Value | None:
+    return decode_value(body)[0]
 
 
 def _is_open(link: Link) -> bool:

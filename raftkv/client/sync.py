@@ -292,7 +292,7 @@ class SyncRaftKV:
         """
         from raftkv.client.sync_transactions import SyncTransaction
 
-        return SyncTransaction(self._kv.transaction(), self._runner)
+        return SyncTransaction(self._kv.transaction(), self._runner, self._shortcut)
 
     def run_transaction(self, body: Callable[[SyncTransaction], T]) -> T:
         """Run `body(txn)` in a transaction, commit it atomically, and return the result of `body`.
@@ -306,7 +306,7 @@ class SyncRaftKV:
         """
         from raftkv.client.sync_transactions import run_transaction
 
-        return run_transaction(self._kv.attempts(), self._runner, body)
+        return run_transaction(self._kv.attempts(), self._runner, self._shortcut, body)
 
     def txn_status(self, txid: bytes) -> TxnStatus:
         """Return a transaction's state as known to the servers. An open transaction may still commit later."""

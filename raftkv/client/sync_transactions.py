@@ -1,22 +1,26 @@
 """`SyncTransaction`: the blocking version of `Transaction`, for `SyncRaftKV`.
 
-While a transaction has explicit locks, the event loop keeps running between calls, for their heartbeat.
+Only locks, commits and retries need the event loop. Reads use the `Shortcut`, and writes are buffered in the calling
+thread. While a transaction has explicit locks, the event loop keeps running between calls, for their heartbeat.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
+from time import monotonic
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.client.attempts import Attempts
 from raftkv.client.runner import CLOSED, Runner
+from raftkv.client.shortcut import Shortcut
 from raftkv.client.transactions import Transaction, TxnPhase
-from raftkv.client.values import Value, as_key, as_keys, as_value, expiring
+from raftkv.client.values import Value, as_key, as_keys
 from raftkv.protocol.errors import Aborted, Conflict, Interrupted, RaftKVError, Unavailable
+from raftkv.protocol.messages import TYPED
 from raftkv.protocol.signal_errors import is_from_signal_handler
 
 if TYPE_CHECKING:
@@ -28,7 +32,8 @@ T = TypeVar("T")
 class SyncTransaction:
     """A transaction of the blocking client. A `with` block begins it, and commits it, or aborts on an exception."""
 
-    def __init__(self, txn: Transaction, runner: Runner) -> None:
+    def __init__(self, txn: Transaction, runner: Runner, shortcut: Shortcut) -> None:
+        self._shortcut = shortcut
         self._txn = txn
         self._runner = runner
 
@@ -44,7 +49,8 @@ class SyncTransaction:
 
     def begin(self) -> SyncTransaction:
         """Begin the transaction and assign its ID. Raise Timeout if no controller responds."""
-        self._runner.run(self._txn.begin())
+        if self._runner.closed or not self._txn._try_begin(monotonic()):
+            self._runner.run(self._txn.begin())
         return self
 
     def get(self, key: bytes | str, *, for_update: bool = False) -> Value | None:
@@ -53,7 +59,9 @@ class SyncTransaction:
         With `for_update`, lock the key first. Raise Conflict if the key has changed since it was read or locked, and
         WrongType if it holds a collection.
         """
-        return self._runner.run(self._keeping_locks(partial(self._txn.get, key, for_update=for_update)))
+        if for_update:
+            return self._runner.run(self._keeping_locks(partial(self._txn.get, key, for_update=True)))
+        return self._locally(self._txn.get(self._read(key)))
 
     def read_ahead(self, keys: Iterable[bytes | str]) -> None:
         """Prefetch keys for later `get` calls, using one request for many keys of a group.
@@ -69,22 +77,22 @@ class SyncTransaction:
 
         `ttl_s` is measured from the commit. Otherwise `ttl_s` and `expires_ms` are as in the client's `put`.
         """
-        self._buffer(as_key(key), expiring(as_value(value), ttl_s, expires_ms))
+        self._locally(self._txn.put(key, value, ttl_s=ttl_s, expires_ms=expires_ms))
 
     def append(self, key: bytes | str, suffix: bytes | str) -> None:
         """Read the value, and store it with `suffix` appended at commit. The key keeps its expiry."""
-        self._runner.run(self._txn.append(key, suffix))
+        self._locally(self._txn.append(self._read(key), suffix))
 
     def incr(self, key: bytes | str, by: int = 1) -> int:
         """Read the counter, add `by`, and return the sum, which is stored at commit.
 
         A missing key counts as 0, and an existing key keeps its expiry. Raise BadCounter as the client's `incr` does.
         """
-        return self._runner.run(self._txn.incr(key, by))
+        return self._locally(self._txn.incr(self._read(key), by))
 
     def delete(self, key: bytes | str) -> None:
         """Delete the key when the transaction commits, whether it exists or not."""
-        self._buffer(as_key(key), None)
+        self._locally(self._txn.delete(key))
 
     def lock(self, *keys: bytes | str) -> None:
         """Lock keys against writes by other clients until the transaction ends. Wait for keys that are already locked.
@@ -143,10 +151,36 @@ class SyncTransaction:
         if not self._runner.closed:
             self._runner.run(self._txn.__aexit__(asyncio.CancelledError, asyncio.CancelledError(), None))
 
-    def _buffer(self, key: bytes, item: bytes | list[Any] | None) -> None:
-        if self._runner.closed:
-            raise Unavailable(CLOSED)
-        self._txn._write(key, item)
+    def _read(self, key: bytes | str) -> bytes:
+        """Read a key unless the transaction knows its value. Return the key as bytes."""
+        txn, wanted = self._txn, as_key(key)
+
+        def record(body: Any) -> None:
+            self._locally(txn._read(wanted, txn._decode(wanted, body)))
+
+        txn._check_open()
+        if txn.has_read(wanted):
+            return wanted
+        if wanted in txn._versions:  # it is locked, and a conflict would release the locks
+            self._runner.run(txn._read(wanted))
+        elif txn._granted(wanted) is not None:
+            self._locally(txn._read(wanted))
+        else:
+            self._shortcut.read(wanted, txn._flags | TYPED, record, txn._read)
+        return wanted
+
+    def _locally(self, step: Coroutine[Any, Any, T]) -> T:
+        """Run a step that sends no request, and so never waits, in the calling thread."""
+        try:
+            if self._runner.closed:
+                raise Unavailable(CLOSED)
+            step.send(None)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        finally:
+            step.close()
+        raise AssertionError("the step needs the event loop")
 
     async def _keeping_locks(self, step: Callable[[], Awaitable[T]]) -> T:
         try:
@@ -156,33 +190,16 @@ class SyncTransaction:
                 self._runner.keep_running(heartbeat, self, heartbeat.cancel)
 
 
-class _Attempt(SyncTransaction):
-    """One attempt of `run_transaction`, which is begun and prepared in a single request to the loop."""
-
-    def __init__(self, txn: Transaction, runner: Runner, attempts: Attempts) -> None:
-        super().__init__(txn, runner)
-        self._attempts = attempts
-
-    def __enter__(self) -> SyncTransaction:
-        try:
-            self._runner.run(self._keeping_locks(self._prepare))
-        except BaseException:
-            self._cancel()
-            raise
-        return self
-
-    async def _prepare(self) -> None:
-        await self._attempts.prepare(await self._txn.begin())
-
-
-def run_transaction(attempts: Attempts, runner: Runner, body: Callable[[SyncTransaction], T]) -> T:
+def run_transaction(attempts: Attempts, runner: Runner, shortcut: Shortcut, body: Callable[[SyncTransaction], T]) -> T:
     """See `RaftKV.run_transaction`."""
     if inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body):
         raise TypeError("run_transaction's function must not yield: it would run after the commit; nothing was written")
     while True:
         txn = attempts._next_unconfirmed()
         try:
-            with _Attempt(txn, runner, attempts) as sync_txn:
+            with SyncTransaction(txn, runner, shortcut) as sync_txn:
+                if attempts.failures:
+                    runner.run(sync_txn._keeping_locks(partial(attempts.prepare, txn)))
                 result = body(sync_txn)
                 if inspect.iscoroutine(result):
                     result.close()

@@ -167,21 +167,29 @@ class Transaction:
 
     async def begin(self) -> Transaction:
         """Begin the transaction and assign its ID. Raise Timeout if no controller responds."""
-        if self._phase is not TxnPhase.NEW:
-            raise BadRequest("the transaction has already begun")
-        self._cluster.begin_anew()
-        router = self._cluster.router
-        shard_map = router.fresh_map
-        if shard_map is None:
+        if not self._try_begin(asyncio.get_running_loop().time()):
+            router = self._cluster.router
             call = self._cluster.call("start of a transaction", timeout_s=self.timeout_s, command="begin")
             shard_map = await router.shard_map(call)
             await router.freshen_map_time(call)
-        self._shards = shard_map.shards
-        self._txid = make_txid(router.map_time_ms, self._cluster.rng.getrandbits(64).to_bytes(8))
+            self._open(shard_map.shards)
+        return self
+
+    def _try_begin(self, now: float) -> bool:
+        """Begin the transaction if that needs no request."""
+        if self._phase is not TxnPhase.NEW:
+            raise BadRequest("the transaction has already begun")
+        self._cluster.begin_anew()
+        if (shard_map := self._cluster.router.fresh_map(now)) is not None:
+            self._open(shard_map.shards)
+        return shard_map is not None
+
+    def _open(self, shards: int) -> None:
+        self._shards = shards
+        self._txid = make_txid(self._cluster.router.map_time_ms, self._cluster.rng.getrandbits(64).to_bytes(8))
         self._locks = Locks(self._cluster, self._txid, self)
         self._process = self._cluster.process
         self._phase = TxnPhase.OPEN
-        return self
 
     # ---- operations
 
@@ -489,10 +497,11 @@ class Transaction:
         self._writes[key] = item
         self._bytes += size_bytes
 
-    async def _read(self, key: bytes) -> None:
+    async def _read(self, key: bytes, found: Found | None = None) -> None:
+        """Add a key to the read set. `found` is the reply, if the caller has made the request."""
         if key not in self._versions:
             self._check_room(key not in self._writes, len(key))
-        found = self._granted(key)
+        found = found or self._granted(key)
         if found is None:
             call, shard, flags = self._call("get", key), shard_of(key, self._shards), self._flags | TYPED
             found = await self._read_at(call, shard, ReadOp.GET, [key], partial(self._decode, key), flags)

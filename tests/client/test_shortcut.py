@@ -116,6 +116,19 @@ def test_warm_requests_do_not_run_the_loop(served: Served, kv: SyncRaftKV) -> No
     assert_nothing_is_held(kv)
 
 
+def test_a_transaction_needs_the_loop_only_for_its_commit(transactions: Served) -> None:
+    with SyncRaftKV(transactions.cluster.addresses) as kv:
+        kv.run_transaction(lambda txn: txn.incr(b"k"))
+        with without_loop():
+            winner, loser = kv.transaction().begin(), kv.transaction().begin()
+            assert (winner.incr(b"k"), loser.incr(b"k", 5)) == (2, 6)
+            winner.append(b"k", b"0")
+        winner.commit()
+        with pytest.raises(errors.Conflict):
+            loser.commit()
+        assert kv.get(b"k").value == b"20"
+
+
 def test_follower_reads_reach_every_replica(served: Served, leader: FakeServer) -> None:
     replicas = served.cluster.groups[leader.hello.gid]
     served.cluster.everywhere(leader.hello.gid, sending(messages.encode_reply(0, [None, 0])))
