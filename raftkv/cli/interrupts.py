@@ -23,8 +23,6 @@ else:
 INTERRUPTED = 130
 TERMINATED = 143
 """The exit status that a shell reports for a program that SIGTERM has ended."""
-IGNORED_AT_START = [each for each in (signal.SIGINT, signal.SIGTERM) if signal.getsignal(each) == signal.SIG_IGN]
-"""The signals that the caller ignored, of those whose handlers this module replaces."""
 PATIENCE_S = 0.3
 """How long an interrupted command has for saying what became of it.
 

@@ -11,8 +11,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
-from raftkv.cli import interrupts
-
 SIGNALLED = 128
 """A shell reports the exit status SIGNALLED + N after signal N."""
 STOP_S = 5.0
@@ -58,7 +56,7 @@ class Signals:
 
     def restore_inherited(self) -> None:
         """In a child that is about to call exec, ignore and block the signals that raftkv-kv's caller did."""
-        for number in self._ignored.union(interrupts.IGNORED_AT_START):
+        for number in self._ignored:
             signal.signal(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
 

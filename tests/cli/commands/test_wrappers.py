@@ -55,7 +55,7 @@ def exists(pid):
 
 CALLER = """
 import os, signal, sys
-for name in "HUP INT QUIT TERM USR1 CHLD TSTP".split():
+for name in "HUP QUIT USR1 CHLD TSTP".split():
     signal.signal(getattr(signal, "SIG" + name), getattr(signal, sys.argv[1]))
 signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
@@ -81,6 +81,13 @@ def test_the_command_inherits_the_same_as_without_a_wrapper_under_cron(environme
         return subprocess.run(command, env=environment, timeout=HANG_S, check=False, **options).stdout
 
     assert output("raftkv-kv", *wrapper(kind, key)) == output() != ""
+
+
+def test_sigint_stops_the_command_of_a_scripts_background_job(start, key):
+    process = start(*wrapper("lock", key), *shlex.split(SLEEPER), under=["env", "--ignore-signal=INT"])
+    process.stdout.readline()
+    process.send_signal(signal.SIGINT)
+    assert process.wait(HANG_S) == 130
 
 
 # ---- signals and descendants
