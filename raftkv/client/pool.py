@@ -134,7 +134,10 @@ class Pool:
         return channel
 
     async def _log_in(self, address: str) -> Channel:
-        """Open a connection. If the secret is refused and the password file has another, try that one."""
+        """Open a connection. If the secret is refused and the password file has another, try that one.
+
+        During the grace period, a refusal is raised as the cause of a ConnectFailed, so that the request is retried.
+        """
         while True:
             used = self.credentials
             try:
@@ -154,7 +157,7 @@ class Pool:
                         self.credentials = current
                         continue
                 if asyncio.get_running_loop().time() < self._revoked_s + self.rotation_grace_s:
-                    raise ConnectFailed(address, "the secret was revoked; the password file has no new one") from None
+                    raise ConnectFailed(address, "the secret was revoked; waiting for a new one") from refusal
                 raise refusal from None
 
     def _forget(self, channel: Channel) -> None:

@@ -20,6 +20,7 @@ from raftkv.protocol.errors import (
     HandshakeRefused,
     Locked,
     NoAnswer,
+    NotAuthenticated,
     NotLeader,
     OutcomeUnknown,
     RaftKVError,
@@ -125,6 +126,7 @@ class Call:
         "name",
         "patience",
         "refused",
+        "revocation",
         "silences",
         "silent_gid",
         "timeout_s",
@@ -160,6 +162,8 @@ class Call:
         self.visited: set[str] = set()
         self.refused: set[str] = set()
         self.denial: HandshakeRefused | None = None
+        self.revocation: NotAuthenticated | None = None
+        """The refusal to report if the deadline passes while the pool waits for a new secret."""
         self.is_lost = False
         self.unreached: set[str] = set()
         self.silences = 0
@@ -205,6 +209,10 @@ class Call:
         self.note_tried(address, error)
         if type(error) is NoAnswer:
             self.silences += 1
+        if not isinstance(error, ConnectFailed):
+            self.revocation = None
+        elif isinstance(error.__cause__, NotAuthenticated):
+            self.revocation = error.__cause__
         if isinstance(error, (ConnectFailed, NoAnswer)):
             self.unreached.add(address)
         else:
@@ -264,6 +272,8 @@ class Call:
         answer: the controllers, or the replicas of a group. If no replica of the shard's own group could be reached,
         the error names that group instead: the shard was looked for elsewhere too, with no better result.
         """
+        if self.revocation is not None and not self.in_flight:
+            return self.judge_final(self.revocation)
         tried = tuple(self.tried.values())
         advice = ""
         if self.silent_gid:

@@ -29,8 +29,8 @@ def cluster(file):
         yield cluster
 
 
-def connect(file):
-    return raftkv.connect_async(f"raftkv://app@{CONTROLLERS[0]}?password_file={file}")
+def connect(file, **options):
+    return raftkv.connect_async(f"raftkv://app@{CONTROLLERS[0]}?password_file={file}", **options)
 
 
 def login(file):
@@ -106,6 +106,22 @@ def test_a_revocation_is_reported_after_the_grace_period(cluster, file, change, 
             await ctl("secret app")
             with pytest.raises(raftkv.NotAuthenticated, match=reason):
                 await asyncio.wait_for(kv.put("k", "w"), ROTATION_GRACE_S + 1)
+
+    cluster.run(main)
+
+
+@pytest.mark.parametrize("timeout", [0.2, 1, 2.9])
+def test_a_revocation_is_not_reported_as_an_outage_under_a_short_timeout(cluster, file, timeout):
+    async def follow(watch):
+        async for _ in watch:
+            pass
+
+    async def main():
+        async with connect(file, timeout_s=timeout) as kv, kv.watch("k") as watch:
+            await ctl("secret app")
+            calls = kv.put("k", "v"), kv.get("k"), kv.count("k"), follow(watch)
+            errors = await asyncio.gather(*calls, return_exceptions=True)
+            assert list(map(type, errors)) == [raftkv.NotAuthenticated] * len(calls), errors
 
     cluster.run(main)
 
