@@ -12,7 +12,7 @@ from raftkv.cli.command_table import Call
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, ProgramFailed
 from raftkv.cli.jobs.executables import check_program
 from raftkv.cli.jobs.job import TICK_S_MAX, Job, Wrapper, wrapping
-from raftkv.cli.jobs.signals import ENDING, SIGNALLED, Signals, die_of, unwinding_on_signals
+from raftkv.cli.jobs.signals import ENDING, SIGNALLED, Signals, die_of
 from raftkv.cli.results import Emit, Feed, Nothing, Result
 from raftkv.client.recipes.kept_key import KeptKey
 from raftkv.client.recipes.lock import Lock
@@ -27,7 +27,7 @@ async def hold(session: Session, call: Call, held: KeptKey) -> Result:
     """Hold the key while the call's program runs, or else until a signal. Raise ProgramFailed, LocalFailure."""
     if call.program:
         check_program(call.program[0])
-    with unwinding_on_signals(), wrapping(session, call) as wrapper:
+    with wrapping(session, call) as wrapper:
         status = await _hold(session, call, held, wrapper)
     if wrapper.signals.is_ctrl_c and session.one_shot:
         die_of(signal.SIGINT)  # otherwise bash continues a loop or script

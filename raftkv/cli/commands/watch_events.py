@@ -17,7 +17,6 @@ from raftkv.cli.commands.watch_state import StateFile
 from raftkv.cli.exit_codes import LocalFailure, describe, exit_code_of
 from raftkv.cli.interrupts import TERMINATED
 from raftkv.cli.jobs.job import wrapping
-from raftkv.cli.jobs.signals import unwinding_on_signals
 from raftkv.cli.printers import note
 from raftkv.cli.results import Emit, WatchEvent
 from raftkv.cli.words import show_word
@@ -46,8 +45,7 @@ class Delivery:
 
     async def run(self, emit: Emit) -> None:
         """Deliver events until an error, a signal or a closed output ends the watch."""
-        with unwinding_on_signals(self._terminated), ExitStack() as stack:
-            self._wrapper = stack.enter_context(wrapping(self._session, self._call))
+        with wrapping(self._session, self._call, self._terminated) as self._wrapper, ExitStack() as stack:
             try:
                 if "state" in self._call.options:
                     self._state = stack.enter_context(StateFile(self._call.options["state"]))

@@ -12,7 +12,7 @@ import math
 import os
 import signal
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from time import monotonic
 from typing import TYPE_CHECKING, NamedTuple
@@ -37,7 +37,7 @@ TICK, TICK_S_MAX = 0.05, 1.0
 """How often the guardian's deadline is updated: as a part of the TTL, and in seconds."""
 POLL_S = 0.02
 LINGER_S = 1.0
-"""How long other processes of the job, such as a `tee`, may run after the program has exited."""
+"""How long other processes of the job, such as a `tee`, may run after the program has exited, or after Ctrl-C."""
 CONTINUE_AGAIN_S = 0.5
 """SIGCONT is repeated after this time: sudo and ssh catch SIGTTOU, and may stop only after they have the terminal."""
 JOB_CONTROL = (signal.SIGCHLD, signal.SIGCONT, signal.SIGTSTP, signal.SIGWINCH)
@@ -57,10 +57,14 @@ class Wrapper(NamedTuple):
 
 
 @contextmanager
-def wrapping(session: Session, call: Call) -> Iterator[Wrapper]:
-    """Prepare to run the call's program any number of times. The first process of a container always reaps orphans."""
+def wrapping(session: Session, call: Call, before_exit: Callable[[int], None] = lambda _: None) -> Iterator[Wrapper]:
+    """Prepare to run the call's program any number of times. The first process of a container always reaps orphans.
+
+    A terminating signal that no job handles cancels the block, is passed to `before_exit`, and ends raftkv-kv.
+    """
     with ExitStack() as stack:
-        reaper = Reaper()
+        signals, reaper = Signals(), Reaper()
+        stack.enter_context(signals.unwinding(before_exit))
         if call.program or (session.one_shot and os.getpid() == 1):
             stack.enter_context(reaper.adopting())
         yield Wrapper(
@@ -69,7 +73,7 @@ def wrapping(session: Session, call: Call) -> Iterator[Wrapper]:
             is_mixed=call.options.get("kill_mode") == "mixed",
             is_one_shot=session.one_shot,
             environment=inherited_environment(),
-            signals=Signals(),
+            signals=signals,
             guardian=stack.enter_context(closing(Guardian())),
             reaper=reaper,
         )
@@ -104,7 +108,7 @@ class Job:
             try:
                 await self._supervise()
             except asyncio.CancelledError:
-                self._terminate()
+                self._cancel()
                 await self._supervise()
                 raise
             finally:
@@ -163,7 +167,8 @@ class Job:
             if self._is_over():
                 return
             if monotonic() >= self._linger_s:
-                note(f"{self._wrapper.label}: the command left processes running; terminating them")
+                if self.status is not None:
+                    note(f"{self._wrapper.label}: the command left processes running; terminating them")
                 self._terminate()
             if monotonic() >= self._kill_s:
                 self._tree.kill()
@@ -212,6 +217,13 @@ class Job:
         else:
             term_s = now_s + self._remaining_s
             self._guardian.set_deadline(term_s, term_s + self._grace_s)
+
+    def _cancel(self) -> None:
+        if self._signals.fatal or self.status is not None or not self._terminal.is_with(self._own_group):
+            self._terminate()
+            return
+        self._forward(signal.SIGINT)  # the terminal has sent Ctrl-C only to raftkv-kv's group
+        self._linger_s, self._kill_s = monotonic() + LINGER_S, min(self._kill_s, monotonic() + self._grace_s)
 
     def _terminate(self) -> None:
         self._tree.terminate()

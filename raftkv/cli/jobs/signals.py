@@ -34,6 +34,8 @@ class Signals:
         self.ending = 0
         self.is_ctrl_c = False
         """Whether Ctrl-C on the terminal has killed the job."""
+        self.fatal = 0
+        """The signal that has cancelled the block of `unwinding`, or 0."""
         self._pending: deque[int] = deque()
         self._woken = asyncio.Event()
         self._loop = asyncio.get_running_loop()
@@ -53,6 +55,32 @@ class Signals:
                 signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
                 if wakeup is not None:
                     signal.set_wakeup_fd(wakeup)
+
+    @contextmanager
+    def unwinding(self, before_exit: Callable[[int], None]) -> Iterator[None]:
+        """Let a terminating signal cancel the block, so that it cleans up, and only then end the program.
+
+        SIGINT is left to the one-shot command, the script or the shell, which also cancel the task.
+        """
+        task = asyncio.current_task()
+        assert task is not None
+
+        def cancel(number: int, frame: object) -> None:
+            if self.fatal:
+                return
+            self.fatal = number
+            signal.signal(signal.SIGALRM, lambda *_: os._exit(SIGNALLED + number))  # a full pipe can block the loop
+            signal.setitimer(signal.ITIMER_REAL, STOP_S + 1)
+            self._loop.call_soon_threadsafe(task.cancel)
+
+        numbers = [each for each in TERMINATING if each != signal.SIGINT and signal.getsignal(each) != signal.SIG_IGN]
+        with _handling(numbers, cancel):
+            try:
+                yield
+            finally:
+                if self.fatal:
+                    before_exit(self.fatal)
+                    die_of(self.fatal)
 
     def restore_inherited(self) -> None:
         """In a child that is about to call exec, ignore and block the signals that raftkv-kv's caller did."""
@@ -93,35 +121,6 @@ class Signals:
         if number in ENDING and number not in self._ignored:
             self.ending = number
         self._loop.call_soon_threadsafe(self._woken.set)
-
-
-@contextmanager
-def unwinding_on_signals(before_exit: Callable[[int], None] = lambda number: None) -> Iterator[None]:
-    """Let a terminating signal cancel the block, so that it cleans up, and only then end the program.
-
-    SIGINT is left to the one-shot command, the script or the shell, which also cancel the task.
-    """
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
-    assert task is not None
-    received = 0
-
-    def cancel(number: int, frame: object) -> None:
-        nonlocal received
-        if received:
-            return
-        received = number
-        signal.signal(signal.SIGALRM, lambda *_: os._exit(SIGNALLED + number))  # a full pipe can block the loop
-        signal.setitimer(signal.ITIMER_REAL, STOP_S + 1)
-        loop.call_soon_threadsafe(task.cancel)
-
-    numbers = [each for each in TERMINATING if each != signal.SIGINT and signal.getsignal(each) != signal.SIG_IGN]
-    with _handling(numbers, cancel):
-        try:
-            yield
-        finally:
-            if received:
-                before_exit(received)
-                die_of(received)
 
 
 def die_of(number: int) -> None:

@@ -303,6 +303,19 @@ def test_ctrl_z_and_ctrl_c_reach_the_command(bash, key, kind, first):
     assert (bash.match[1], exists(pid)) == (b"130", False)
 
 
+def test_ctrl_c_sends_sigint_to_the_command_of_a_watch(bash, key):
+    """The command stays blocked until SIGTERM, and then reports whether SIGINT came first."""
+    program = (
+        "from signal import *; pthread_sigmask(SIG_BLOCK, [SIGINT, SIGTERM]); print(6 * 7, 0); "
+        "sigwait([SIGTERM]); print(SIGINT in sigpending())"
+    )
+    patient = "from raftkv.cli import main; from raftkv.cli.jobs import job; job.STOP_S = 600; main.raftkv_kv()"
+    bash.sendline(shlex.join([sys.executable, "-c", patient, *wrapper("watch", key), sys.executable, "-c", program]))
+    bash.expect("42 0")
+    bash.sendcontrol("c")
+    assert bash.expect(["True", "False"]) == 0
+
+
 @pytest.mark.release
 def test_a_command_that_can_never_get_the_terminal_does_not_keep_the_lock(bash, kv, key, tmp_path):
     os.mkfifo(fifo := tmp_path / "fifo")
