@@ -75,7 +75,6 @@ class Cluster:
         forks.watch(self)
 
     def _begin(self, rng: random.Random, pool: Pool) -> None:
-        self.process = os.getpid()
         self.rng = rng
         self.pool = pool
         self.caller = Caller(pool, rng)
@@ -86,6 +85,7 @@ class Cluster:
         self.shared_polls: dict[Hashable, list[Any]] = {}
         """For each poll of a watch that is in flight, the other watches that wait for its reply."""
         self._unsettled: dict[Call, asyncio.Task[Any] | None] = {}
+        self.process = os.getpid()
 
     def begin_anew(self) -> None:
         """In the child of a fork, forget the parent's connections and sessions.
@@ -93,7 +93,9 @@ class Cluster:
         The random generator is replaced, too: one that was given would make the same client id in each child.
         """
         if self.process != os.getpid():
-            self._begin(random.SystemRandom(), self.pool.inherited())
+            with forks.resetting():
+                if self.process != os.getpid():
+                    self._begin(random.SystemRandom(), self.pool.inherited())
 
     def call(
         self,

@@ -16,6 +16,7 @@ from time import monotonic
 
 from msgpack import Packer, unpackb
 
+from raftkv import __version__
 from raftkv.protocol.addresses import is_ip_address, split_address
 from raftkv.protocol.limits import DIAL_PATIENCE_S, FRAME_BYTES_MAX, LOCK_WAIT_S_MAX, PROTOCOL_VERSION
 from raftkv.protocol.signal_errors import is_from_signal_handler
@@ -193,8 +194,6 @@ def answer_in(reply: bytes) -> tuple[int, list[Any]]:
 
 def client_hello(cluster_id: bytes, login: tuple[str, bytes] | None = None) -> list[Any]:
     """Return `messages.Hello.of_client` as its array."""
-    from raftkv import __version__
-
     stranger = ["client", 0, -1, b"", "client", False, [], []]
     hello = [KIND_HELLO, PROTOCOL_VERSION, cluster_id, *stranger, 0, HIGHEST_LEVEL, __version__, -1, "", b"", b"", b""]
     return hello if login is None else [*hello, False, [BY_PASSWORD, *login]]

@@ -12,7 +12,10 @@ from __future__ import annotations
 
 import os
 import weakref
+from contextlib import AbstractContextManager
 from typing import Protocol
+
+from raftkv.protocol.unpatched import thread
 
 
 class Forked(Protocol):
@@ -23,11 +26,20 @@ class Forked(Protocol):
 
 
 _watched: weakref.WeakSet[Forked] = weakref.WeakSet()
+_locks: dict[int, AbstractContextManager[object]] = {}
 
 
 def watch(made: Forked) -> None:
     """Have `made.begin_anew()` called in the child of each fork."""
     _watched.add(made)
+
+
+def resetting() -> AbstractContextManager[object]:
+    """Return this process's lock for resets: several threads may be the first to use a client.
+
+    A reset records the process ID last, because other threads compare it without the lock.
+    """
+    return _locks.setdefault(os.getpid(), thread.RLock())
 
 
 def let_go(descriptor: int) -> None:

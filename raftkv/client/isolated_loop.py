@@ -48,6 +48,9 @@ class IsolatedLoop(BaseSelectorEventLoop):
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
         return await super().create_connection(factory, sock=sock or await connect_to(host, port))
 
+    def has_callbacks(self) -> bool:
+        return bool(self._ready)  # type: ignore[attr-defined]
+
     def wake(self) -> None:
         with Suppress(OSError):  # the buffer is full, or the loop is closed
             self._waker.send(b"\0")

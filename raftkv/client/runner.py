@@ -33,8 +33,12 @@ LOOK_S = 1.0
 POLL_S = 0.1
 """How often a waiting thread wakes. A signal that arrives just before the wait, or at another thread, doesn't interrupt
 the wait. Nor does an exception that another thread injects, as Dramatiq's time limit does."""
+STALL_S = 10.0
+"""How long a caller waits for a loop that doesn't read its inbox. The garbage collector may have run one of the
+program's finalizers in the loop's thread, and that may need a lock that the caller holds."""
 
 CLOSED = "the client is closed"
+STALLED = "the request (the client's thread is blocked, probably in a __del__ method that waits for a lock)"
 REENTERED = (
     "the client is not reentrant: a signal handler or callback can't use it during another call in the same thread"
 )
@@ -54,6 +58,8 @@ class _Request:
     is_done = False
     is_cancelled = False
     closes = False
+    silent_s = 0.0
+    """How long the caller has waited since the loop last answered a ping."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         self.coroutine = coroutine
@@ -70,6 +76,9 @@ class _Request:
             self.result = await self.coroutine
         except BaseException as error:
             self.error = error
+
+    def answer_ping(self) -> None:
+        self.silent_s = 0.0
 
     def refuse(self) -> None:
         self.coroutine.close()
@@ -112,15 +121,17 @@ class Runner:
     def begin_anew(self) -> None:
         """In a forked child, replace the parent's loop."""
         if self._process != os.getpid():
-            self._loop.abandon()
-            self._begin()
-            if self._closing:
-                self._loop.close()
+            with forks.resetting():
+                if self._process != os.getpid():
+                    self._loop.abandon()
+                    self._begin()
+                    if self._closing:
+                        self._loop.close()
 
     @property
     def closed(self) -> bool:
         """Whether the client is closed, or unusable: when the interpreter exits, it stops daemon threads anywhere."""
-        return self._closing or self._loop.is_closed() or (sys.is_finalizing() and self._serving.locked())
+        return self._closing or (sys.is_finalizing() and self._serving.locked())
 
     def is_inside(self, caller: int) -> bool:
         """Whether the caller is in a call already: it is a signal handler, a finalizer or a callback."""
@@ -200,9 +211,16 @@ class Runner:
         while not request.is_done:
             if request.process != os.getpid():  # greenlets survive a fork
                 raise OutcomeUnknown("a request that the parent process began before the fork")
+            if request.silent_s > STALL_S:
+                if request.is_cancelled:
+                    return
+                raise OutcomeUnknown(STALLED)
+            if request.silent_s > STALL_S / 4:
+                self._inbox.append(request.answer_ping)
             if not self._wake():
                 self._serve(request)
-            request.changed.wait(LOOK_S if green_library() else POLL_S)
+            if not request.changed.wait(poll_s := LOOK_S if green_library() else POLL_S):
+                request.silent_s += poll_s  # not by the clock: the whole process may have been paused
             request.changed.clear()
             while request.callbacks and not request.is_cancelled:
                 request.callbacks.pop(0)()
@@ -214,7 +232,7 @@ class Runner:
                 self._loop.wake()
             return True
         if not sys.is_finalizing():
-            with Suppress(RuntimeError):  # too many threads, or an atexit handler in Python 3.12
+            with Suppress(RuntimeError):  # too many threads, or an atexit handler in early releases of Python 3.12
                 thread.start_new_thread(self._serve, ())
                 return True
         return False
@@ -254,6 +272,9 @@ class Runner:
                     # that the server closed while the loop was stopped would have an unknown outcome.
                     self._loop.call_soon(self._drain)
                     self._loop.run_forever()
+                    while self._loop.has_callbacks() and not self._is_busy():  # lets cancelled tasks finish
+                        self._loop.stop()
+                        self._loop.run_forever()
                 if self._closing and not self._is_busy():
                     self._loop.close()
             finally:
@@ -277,7 +298,7 @@ class Runner:
         self._stop_if_idle()
 
     def _start(self, request: _Request) -> None:
-        if self._closing or request.is_cancelled:
+        if self._closing or request.is_cancelled or self._loop.is_closed():  # its finalizer closes it, too
             request.refuse()
         else:
             task = self._tasks[request] = self._loop.create_task(request.execute(), context=request.context)

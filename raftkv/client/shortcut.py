@@ -59,14 +59,17 @@ class Shortcut:
 
     def begin_anew(self) -> None:
         """In the child of a fork, close its copies of the parent's connections. The servers don't notice that."""
-        if self._process != os.getpid():
-            self._process = os.getpid()
-            self._cluster.begin_anew()
-            self._runner.begin_anew()
-            busy, self._busy, self._dialing = self._busy, {}, set()
-            for link in busy.values():
-                link.sock.close()
-            self._close_idle()
+        if self._process == os.getpid():
+            return
+        with forks.resetting():
+            if self._process != os.getpid():
+                self._cluster.begin_anew()
+                self._runner.begin_anew()
+                busy, self._busy, self._dialing = self._busy, {}, set()
+                for link in busy.values():
+                    link.sock.close()
+                self._close_idle()
+                self._process = os.getpid()
 
     # A signal handler's exception can strike at any call, also at one in a `finally` block. So `read` and `write`
     # clean up inside the `try`, and again in the `except`.

@@ -272,8 +272,15 @@ class SyncRaftKV:
         from raftkv.client.recipes.observers import Leaders
 
         leaders = Leaders(as_key(name))
-        for event in self.watch(key=name, initial=True).__enter__():  # as in `scan`; a dropped watch stops
-            yield from leaders.take(event)
+        watch = self.watch(key=name, initial=True).__enter__()
+        try:
+            for event in watch:
+                yield from leaders.take(event)
+        except GeneratorExit:  # no cleanup, as in `scan`; a dropped watch stops within a second
+            raise
+        except BaseException:
+            watch.close()
+            raise
 
     def keep(self, key: bytes | str, value: bytes | str, *, ttl_s: float = 10.0) -> SyncKeptKey:
         """Return a context manager that stores the pair, keeps it from expiring, and deletes it at the end.

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
+import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from time import monotonic
@@ -22,6 +24,7 @@ from raftkv.client.values import Value, as_key, as_keys
 from raftkv.protocol.errors import Aborted, Conflict, Interrupted, RaftKVError, Unavailable
 from raftkv.protocol.messages import TYPED
 from raftkv.protocol.signal_errors import is_from_signal_handler
+from raftkv.protocol.unpatched import green_library
 
 if TYPE_CHECKING:
     from raftkv.client.sync_watch import SyncKeptKey
@@ -36,6 +39,8 @@ class SyncTransaction:
         self._shortcut = shortcut
         self._txn = txn
         self._runner = runner
+        self._handled = id(sys.exception())
+        """Identifies the exception that the program was handling already."""
 
     @property
     def txid(self) -> bytes:
@@ -136,7 +141,7 @@ class SyncTransaction:
         try:
             if kind is GeneratorExit and self._runner.closed:  # a finalizer could only print the error
                 return
-            if error is not None and (isinstance(error, Interrupted) or is_from_signal_handler(error)):
+            if _is_interruption(error, self._handled):
                 self._cancel()
             else:
                 self._runner.run(self._txn.__aexit__(kind, error, where))
@@ -188,6 +193,19 @@ class SyncTransaction:
         finally:  # a failed step may have locked some keys
             if heartbeat := self._txn.heartbeat:
                 self._runner.keep_running(heartbeat, self, heartbeat.cancel)
+
+
+def _is_interruption(error: BaseException | None, handled: int) -> bool:
+    """Whether the error, or one that it wraps, came from a signal handler or was thrown into a waiting greenlet."""
+    seen = {handled}
+    while error is not None and id(error) not in seen:
+        functions = [frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)]
+        is_thrown = green_library() and functions and functions[-1].endswith("switch")
+        if is_thrown or isinstance(error, Interrupted) or is_from_signal_handler(error):
+            return True
+        seen.add(id(error))
+        error = error.__cause__ or error.__context__
+    return False
 
 
 def run_transaction(attempts: Attempts, runner: Runner, shortcut: Shortcut, body: Callable[[SyncTransaction], T]) -> T:

@@ -11,15 +11,19 @@ import os
 import posix
 import sys
 import threading
+from collections.abc import Callable
 from importlib import import_module
+from time import monotonic
 from typing import Any
 
+from raftkv.protocol.signal_errors import Suppress
 from raftkv.protocol.unpatched import green_library, thread
 
 
 def caller_id() -> int:
-    """Identify the calling thread, or the greenlet in a monkey-patched program."""
-    return id(sys.modules["greenlet"].getcurrent()) if green_library() else thread.get_ident()
+    """Identify the calling thread, or the greenlet in a program that has any."""
+    current = getattr(sys.modules.get("greenlet"), "getcurrent", None)
+    return thread.get_ident() if current is None or sys.is_finalizing() else id(current())
 
 
 class Flag(threading.Event):
@@ -40,8 +44,7 @@ class Flag(threading.Event):
     def wait(self, timeout: float | None = None) -> bool:
         if self._flag:
             return True
-        library = green_library()
-        waiter = _GreenWaiter(library) if library else _Waiter()
+        waiter = _new_waiter()
         try:
             self._waiters.add(waiter)
             if not self._flag:
@@ -50,6 +53,19 @@ class Flag(threading.Event):
             self._waiters.discard(waiter)
             waiter.close()
         return self._flag
+
+
+def _new_waiter() -> _Waiter | _GreenWaiter:
+    library = green_library()
+    if library is None or sys.is_finalizing():
+        return _Waiter()
+    green = import_module(library)
+    hub = green.get_hub() if library == "gevent" else green.hubs.get_hub().greenlet
+    if green.getcurrent() is hub:  # as in a signal handler; the hub can't yield
+        return _Waiter()
+    with Suppress(OSError):
+        return _GreenWaiter(library)
+    return _PollingWaiter(green.sleep)
 
 
 class _Waiter:
@@ -66,6 +82,19 @@ class _Waiter:
 
     def close(self) -> None:
         """A lock needs no cleanup."""
+
+
+class _PollingWaiter(_Waiter):
+    """For a greenlet in a process that has no descriptor left."""
+
+    def __init__(self, sleep: Callable[[float], None]) -> None:
+        super().__init__()
+        self._sleep = sleep
+
+    def wait(self, timeout_s: float | None) -> None:
+        began_s = monotonic()
+        while self._lock.locked() and (timeout_s is None or monotonic() < began_s + timeout_s):
+            self._sleep(0.02)
 
 
 class _Elapsed(Exception):

@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
-import socket
+import sys
 from types import ModuleType
 from typing import TYPE_CHECKING
 
 __all__ = ["green_library", "select", "thread"]
-
-_LIBRARIES = ("gevent", "eventlet")
 
 
 def _second_instance(name: str) -> ModuleType:
@@ -33,9 +31,7 @@ else:
 
 
 def green_library() -> str | None:
-    """Return "gevent" or "eventlet" if that library has patched the socket module."""
-    if socket.socket.__module__ != "socket":
-        for base in getattr(socket.socket, "__mro__", ()):
-            if (package := str(base.__module__).partition(".")[0]) in _LIBRARIES:
-                return package
-    return None
+    """Return "gevent" or "eventlet" if that library has patched any module."""
+    if getattr(sys.modules.get("gevent.monkey"), "saved", None):
+        return "gevent"
+    return "eventlet" if getattr(sys.modules.get("eventlet.patcher"), "already_patched", None) else None

@@ -9,6 +9,7 @@ import os
 import random
 import signal
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -17,6 +18,7 @@ import uvloop
 
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
+from raftkv.client.pool import Pool
 from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.machines.commands import TXN_BEAT
 from raftkv.protocol.messages import Verb
@@ -114,6 +116,25 @@ def test_without_disturbing_the_loop_of_the_parent(
     loop.close()
     assert served.cluster.data[b"k"][0] == b"abc"
     assert [command[-1] for command in served.cluster.applied if command[1] == -1] == [1, 2, 3]
+
+
+def test_threads_that_first_use_a_forked_client_together_reset_it_once(served: Served, monkeypatch) -> None:
+    """As under uWSGI. The fork is only pretended, because threads can't start safely after a bare one here."""
+
+    def slowly(pool: Pool) -> Pool:
+        resets.append(pool)
+        time.sleep(0.1)  # lets the other threads arrive
+        return inherited(pool)
+
+    resets, inherited, child = [], Pool.inherited, os.getpid() + 1
+    with SyncRaftKV(served.cluster.addresses) as kv, ThreadPoolExecutor(8) as threads:
+        kv.put(b"k", b"")
+        kv.get(b"k")
+        monkeypatch.setattr(Pool, "inherited", slowly)
+        monkeypatch.setattr(os, "getpid", lambda: child)
+        assert sorted(threads.map(kv.append, [b"k"] * 8, [b"+"] * 8)) == list(range(2, 10))
+    parent, *others = [command[2] for command in served.cluster.applied]
+    assert len(resets) == len(set(others)) == 1 and parent not in others
 
 
 def test_a_child_keeps_no_connection_of_the_parent_open(served: Served) -> None:

@@ -253,7 +253,8 @@ def test_ctrl_c_during_a_commit_names_the_transaction(transactions: Served) -> N
         assert kv.txn_status(txn.txid) == "unknown"
 
 
-def test_a_conflict_does_not_replace_a_signal_handlers_exception(transactions: Served) -> None:
+@pytest.mark.parametrize("wrapped", [(), TimeoutError])
+def test_a_conflict_does_not_replace_a_signal_handlers_exception(transactions: Served, wrapped) -> None:
     def time_limit(number: int, frame: FrameType | None) -> None:
         del number, frame
         raise TimeoutError
@@ -261,7 +262,10 @@ def test_a_conflict_does_not_replace_a_signal_handlers_exception(transactions: S
     def body(txn: SyncTransaction) -> None:
         if txn.get(key_at(0)) is None:
             kv.put(key_at(0), b"changed")
-            signal.raise_signal(signal.SIGUSR1)
+            try:
+                signal.raise_signal(signal.SIGUSR1)
+            except wrapped as error:
+                raise TimeoutError("the job failed") from error
 
     previous = signal.signal(signal.SIGUSR1, time_limit)
     try:
@@ -295,3 +299,13 @@ def test_progress_runs_in_the_calling_thread(served: Served, monkeypatch, has_th
         assert kv.count(progress=lambda count: reports.append((count, threading.get_ident()))) == 1
         assert reports == [(1, threading.get_ident())]
         assert not kv._runner._serving.locked()
+
+
+def test_a_blocked_loop_fails_the_call_instead_of_hanging(served: Served) -> None:
+    lock = threading.Lock()
+    with SyncRaftKV(served.cluster.addresses) as kv:
+        with lock, pytest.MonkeyPatch.context() as patch, pytest.raises(errors.OutcomeUnknown, match="is blocked"):
+            patch.setattr("raftkv.client.runner.STALL_S", 0.05)
+            kv._runner.call_soon(lock.acquire)  # like a finalizer
+            kv.put(b"k", b"")
+        assert kv.get(b"k") is None

@@ -1,6 +1,7 @@
-"""Checks the blocking client in a monkey-patched program: `python green.py gevent|eventlet early|late`.
+"""Checks the blocking client in a monkey-patched program: `python green.py gevent|eventlet early|late|partly`.
 
-With `late`, the client is created and used before the patch, as under `gunicorn --preload`.
+With `late`, the client is created and used before the patch, as under `gunicorn --preload`. With `partly`, sockets
+aren't patched.
 """
 
 # ruff: noqa: E402
@@ -12,12 +13,15 @@ library, when = sys.argv[1:]
 if when == "late":
     import app
 green = import_module(library)
-import_module("gevent.monkey").patch_all() if library == "gevent" else green.monkey_patch()
+patch = import_module("gevent.monkey").patch_all if library == "gevent" else green.monkey_patch
+patch(socket=False) if when == "partly" else patch()
 
 import asyncio
 import os
+import resource
+import signal
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import app
 
@@ -41,7 +45,8 @@ def check_blocked_write_lets_other_greenlets_run():
     with kv.transaction() as txn:
         txn.lock(name)
         writing = green.spawn(kv.append, name, "2")
-        time.sleep(0.05)
+        while not kv._kv.unsettled_writes():
+            time.sleep(0.01)
         txn.put(name, "1")
     result_of(writing)
     assert kv.get(name).text == "12"
@@ -87,6 +92,35 @@ def check_host_names_and_descriptors():
 
     counts = [use() for _ in range(20)]
     assert counts[-1] < counts[0] + 10, counts
+
+
+def check_conflict_does_not_replace_a_timeout():
+    def body(txn):
+        assert txn.get(name + "/stale") is None, "it was retried"
+        kv.put(name + "/stale", "")
+        with green.Timeout(0.01, TimeoutError()):
+            time.sleep(3600)
+
+    with suppress(TimeoutError):
+        kv.run_transaction(body)
+
+
+def check_signal_handler_closes_a_watch():
+    with kv.watch(name) as watch:
+        signal.signal(signal.SIGALRM, lambda *_: watch.close())
+        signal.setitimer(signal.ITIMER_REAL, 0.05)
+        list(watch)
+
+
+def check_call_needs_no_free_descriptor():
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (128, limits[1]))
+    with ExitStack() as stack:
+        with suppress(OSError):
+            while True:
+                stack.callback(os.close, os.dup(1))
+        assert kv._runner.run(asyncio.sleep(0.05, "done")) == "done"
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 def check_fork():

@@ -58,7 +58,7 @@ def test_gunicorn(shared_cluster, workers, preload, monkeypatch, request):
     assert counters(shared_cluster, request.node.name) == [REQUESTS] * 4
 
 
-@pytest.mark.parametrize("when", ["early", "late"])
+@pytest.mark.parametrize("when", ["early", "late", "partly"])
 @pytest.mark.parametrize("library", ["gevent", "eventlet"])
 def test_green_threads(library, when):
     ran = python(HERE / "green.py", library, when)

@@ -204,7 +204,7 @@ def signal_main_thread_in_call(kv, number):
     main = threading.get_ident()
 
     def send():
-        wait_until(lambda: main in kv._runner.inside)
+        wait_until(lambda: kv._runner.inside)
         signal.pthread_kill(main, number)
 
     threading.Thread(target=send).start()
