@@ -19,7 +19,7 @@ from raftkv.client.runner import Runner
 from raftkv.client.waiting import Flag, caller_id
 from raftkv.client.watch.events import Event
 from raftkv.client.watch.stream import Watch
-from raftkv.protocol.errors import BadRequest, Interrupted, LockLost, RaftKVError, show
+from raftkv.protocol.errors import BadRequest, Interrupted, LockLost, show
 
 
 class SyncWatch:
@@ -142,7 +142,7 @@ class SyncKeptKey:
                 self._run(self._kept.__aexit__(kind, error, where))
             elif kind is None:
                 self._kept.check()
-        except RaftKVError:
+        except LockLost:
             raise
         except BaseException:  # the release may not have started
             self._undo()
