@@ -80,11 +80,14 @@ def test_rq_jobs_end_at_their_time_limit(shared_cluster, worker, jobs):
     assert counters(shared_cluster, name) == [1] * 4
 
 
-@pytest.mark.parametrize("mode", ["random", pytest.param("everywhere", marks=pytest.mark.release)])
-def test_signal_exceptions_reach_the_caller(shared_cluster, mode):
-    figures = json.loads(python("-m", "tests.hosts.time_limits", shared_cluster.addresses, mode, "2000").stdout)
+@pytest.mark.parametrize(
+    ("mode", "count"),
+    [("random", 200), *(pytest.param(mode, 2000, marks=pytest.mark.release) for mode in ("random", "everywhere"))],
+)
+def test_signal_exceptions_reach_the_caller(shared_cluster, mode, count):
+    figures = json.loads(python("-m", "tests.hosts.time_limits", shared_cluster.addresses, mode, str(count)).stdout)
     print(figures)
-    assert figures["arrived"] >= 2000 and figures["slowest_s"] < HANG_S
+    assert figures["arrived"] >= count and figures["slowest_s"] < HANG_S
 
 
 AT_EXIT = """

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import subprocess
 import sys
-import threading
 import time
 from pathlib import Path
 
@@ -15,13 +14,10 @@ from raftkv.client.sync import SyncRaftKV
 from raftkv.machines.locks import LOCK_MS
 from raftkv.protocol.errors import Locked
 from tests.system.cluster import Cluster
+from tests.system.test_blocking_locks import is_idle
 from tests.waiting import HANG_S, wait_until
 
 LONGER_S = LOCK_MS / 1000 + 2
-
-
-def keepers() -> int:
-    return sum(thread.name == "locks of a transaction" for thread in threading.enumerate())
 
 
 @pytest.mark.long
@@ -38,7 +34,7 @@ def test_a_program_may_think_for_as_long_as_it_wants(shared_cluster: Cluster) ->
 
         kv.run_transaction(body)
         assert kv.get(b"job").value == b"01"  # type: ignore[union-attr]
-        wait_until(lambda: not keepers())
+        wait_until(lambda: is_idle(kv))
         kv.put(b"job", b"free")
 
 
@@ -46,10 +42,10 @@ def test_a_transaction_that_nobody_can_end_lets_go(shared_cluster: Cluster) -> N
     with shared_cluster.client() as kv, shared_cluster.client() as other:
         txn = kv.transaction().begin()
         txn.lock(b"forgotten")
-        assert keepers() == 1
+        assert not is_idle(kv)
         del txn
         gc.collect()  # the traceback of a retried request may refer to it
-        wait_until(lambda: not keepers())
+        wait_until(lambda: is_idle(kv))
         other.put(b"forgotten", b"1")  # once the group has heard nothing for a while
 
 
@@ -58,7 +54,7 @@ def test_a_closed_client_has_no_thread(shared_cluster: Cluster) -> None:
     txn = kv.transaction().begin()
     txn.lock(b"closed")
     kv.close()
-    wait_until(lambda: not keepers())
+    wait_until(lambda: is_idle(kv))
 
 
 def test_a_program_ends_with_a_lock_in_hand(shared_cluster: Cluster, tmp_path: Path) -> None:
