@@ -43,17 +43,21 @@ class ProcessTree:
 
     def is_running(self) -> bool:
         """Return whether a process is left. An unreaped child counts, because it may just have forked."""
+        self._forget_ended_groups()
         if any(map(self._includes, children_of(self._wrapper))):
             return True
-        return group_exists(self.command) and {each.state for each in _members(self.command)} != {b"Z"}
+        return self.command in self._groups and {each.state for each in _members(self.command)} != {b"Z"}
 
     def track_orphans(self) -> None:
         """Remember the groups of adopted orphans, which can't be traced once the wrapper has died."""
         adopted = {each.group for each in children_of(self._wrapper) if self._includes(each)}
-        self._groups = adopted | set(filter(group_exists, self._groups))
+        self._forget_ended_groups()
+        self._groups |= adopted
 
     def forward(self, number: int) -> None:
         """Signal the command's group, or in mixed mode only the command."""
+        if self.command not in self._groups:
+            return
         if not self._is_mixed:
             signal_group(self.command, number)
             return
@@ -80,6 +84,10 @@ class ProcessTree:
             frozen |= found
         for group in frozen:
             signal_group(group, signal.SIGKILL)
+
+    def _forget_ended_groups(self) -> None:
+        """Their IDs may be reused during a long wait for a process that can't be killed."""
+        self._groups = set(filter(group_exists, self._groups))
 
     def _includes(self, process: Process) -> bool:
         return process.group not in self._foreign and self.session in (None, process.session)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pexpect
 import pytest
 
-from raftkv.cli.jobs.processes import children_of
+from raftkv.cli.jobs.processes import ProcessTree, children_of
 from tests.cli.commands import test_holding
 from tests.cli.commands.test_holding import LONG, is_running
 from tests.waiting import HANG_S, sockets_of, wait_until
@@ -119,6 +119,18 @@ def test_a_daemon_outlives_a_command_that_ends_normally(start, key):
     print(file=process.stdin, flush=True)
     assert (process.wait(HANG_S), is_running(daemon)) == (0, True)
     os.kill(daemon, signal.SIGKILL)
+
+
+def test_a_reused_group_id_is_neither_killed_nor_awaited():
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, process_group=0) as stranger:
+        tree = ProcessTree(stranger.pid, stranger.pid, (), is_mixed=False)  # as the wrapper, it has no children
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("raftkv.cli.jobs.processes.group_exists", lambda group: False)
+            assert not tree.is_running()
+        assert not tree.is_running()
+        tree.terminate()
+        tree.kill()
+    assert stranger.returncode == 0
 
 
 def test_children_from_before_exec_are_not_stopped(start, key):
