@@ -41,11 +41,20 @@ FORBIDDEN_SANS_IO = {
     "asyncio", "socket", "selectors", "ssl", "threading", "multiprocessing", "concurrent", "subprocess",
     "os", "io", "pathlib", "tempfile", "shutil", "time", "datetime", "logging", "secrets", "uvloop", "rocksdict",
 }  # fmt: skip
-THREAD_MAKERS = {"Thread", "ThreadPoolExecutor", "Timer", "run_in_executor", "to_thread", "start_new_thread"}
+THREAD_MAKERS = {
+    "Thread",
+    "ThreadPoolExecutor",
+    "Timer",
+    "run_in_executor",
+    "to_thread",
+    "start_new_thread",
+    "NativeThread",
+}
 THREADS_ALLOWED = {
     "storage/disk.py",
     "storage/rocks.py",
     "protocol/lookup.py",
+    "protocol/native_thread.py",
     "daemons/log_writer.py",
     "client/direct.py",
     "client/runner.py",

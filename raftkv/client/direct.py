@@ -19,6 +19,7 @@ from msgpack import Packer, unpackb
 from raftkv import __version__
 from raftkv.protocol.addresses import is_ip_address, split_address
 from raftkv.protocol.limits import DIAL_PATIENCE_S, FRAME_BYTES_MAX, LOCK_WAIT_S_MAX, PROTOCOL_VERSION
+from raftkv.protocol.native_thread import NativeThread
 from raftkv.protocol.signal_errors import is_from_signal_handler
 
 TYPE_CHECKING = False
@@ -236,10 +237,11 @@ def _look_up(host: str, port: int, timeout_s: float) -> list[Any]:
         look_up()
     else:
         try:
-            _thread.start_new_thread(look_up, ())
+            thread = NativeThread(look_up)
         except RuntimeError as error:  # no more threads, or the interpreter is shutting down
             if is_from_signal_handler(error):
                 raise
             return []
-        ended.acquire(timeout=timeout_s)
+        if ended.acquire(timeout=timeout_s):
+            thread.join()
     return found[:]

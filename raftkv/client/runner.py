@@ -23,6 +23,7 @@ from raftkv.client.isolated_loop import IsolatedLoop
 from raftkv.client.scan import PendingReport
 from raftkv.client.waiting import Flag, caller_id
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, Unavailable
+from raftkv.protocol.native_thread import NativeThread
 from raftkv.protocol.signal_errors import Suppress
 from raftkv.protocol.unpatched import green_library, thread
 
@@ -107,6 +108,8 @@ class Runner:
         """The `caller_id` of each caller that is in `run`, or in the `Shortcut`."""
         self._loop = IsolatedLoop(self._drain)
         self._inbox: deque[Callable[[], object]] = deque()
+        self._threads: set[NativeThread] = set()
+        """The background threads that may not have exited yet."""
         self._serving = thread.allocate_lock()
         """Held by the thread that runs the loop. Only that thread changes the following attributes."""
         self._thread_id: int | None = None
@@ -224,6 +227,22 @@ class Runner:
             request.changed.clear()
             while request.callbacks and not request.is_cancelled:
                 request.callbacks.pop(0)()
+        self._join_if_idle()
+
+    def _join_if_idle(self) -> None:
+        """Wait until an idle client has no threads, because the program may fork next."""
+        if len(self._threads) == 1 and self._has_work_in_flight():
+            return  # saves a system call
+        for started in self._threads.copy():
+            if started.join(unless=self._has_work_in_flight):
+                self._threads.discard(started)
+
+    def _has_work_in_flight(self) -> bool:
+        """Unlike `_is_busy`, this ignores what ends within a few iterations, such as a commit's cancelled heartbeat."""
+        for until in self._kept.copy():
+            if not until.done() and not (isinstance(until, asyncio.Task) and until.cancelling()):
+                return True
+        return bool(self._tasks)
 
     def _wake(self) -> bool:
         """Have a background thread read the inbox. Return False if none can be started."""
@@ -233,7 +252,7 @@ class Runner:
             return True
         if not sys.is_finalizing():
             with Suppress(RuntimeError):  # too many threads, or an atexit handler in early releases of Python 3.12
-                thread.start_new_thread(self._serve, ())
+                self._threads.add(NativeThread(self._serve))
                 return True
         return False
 
@@ -260,7 +279,7 @@ class Runner:
         """Run the loop until it is idle, unless another thread does.
 
         A caller appends to the inbox before it checks `_serving`, and this checks the inbox after it releases
-        `_serving`, so no request is missed. Waking the last caller comes last, because that caller may fork.
+        `_serving`, so no request is missed. Waking the last caller comes last, so that it rarely waits for the exit.
         """
         while self._is_busy() and self._serving.acquire(blocking=False):
             try:

@@ -30,6 +30,7 @@ Connections:
     addresses, lookup, happy_eyeballs
                       HOST:PORT parsing, DNS resolution, connecting to a host with several addresses
     unpatched         threads, locks and `poll` that gevent and eventlet haven't replaced
+    native_thread     the SDK's threads, which exit before the program may fork
     tls, tls_layer    TLS contexts; the TLS layer between a transport and a connection
     pem_files         reads the TLS files, which may be pipes
     certificates      certificate expiry dates

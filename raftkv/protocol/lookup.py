@@ -1,7 +1,8 @@
 """DNS resolution in daemon threads that never delay shutdown.
 
 A lookup can't be cancelled, and takes 10 s or more if no name server responds. Event loops resolve names in threads
-that must finish before the loop or the process can exit. This module instead uses one thread per name, never joined.
+that must finish before the loop or the process can exit. This module instead uses one thread per name, and joins it
+only after the lookup has ended.
 
 A caller that times out and retries gets the result of the lookup that is in progress or has just finished, so even a
 slow lookup eventually succeeds.
@@ -16,10 +17,12 @@ import math
 import os
 import socket
 import time
+from functools import partial
 from typing import Any
 
 from raftkv.protocol import unpatched
 from raftkv.protocol.addresses import is_ip_address
+from raftkv.protocol.native_thread import NativeThread
 
 KEPT_S = 1.0
 """How long an answer is kept for callers that gave up shortly before it came, and ask again."""
@@ -44,7 +47,7 @@ async def look_up(host: str) -> list[str]:
     if lookup is None or time.monotonic() >= lookup.expires_s:
         lookup = _Lookup()
         try:
-            unpatched.thread.start_new_thread(lookup.run, (host,))
+            lookup.thread = NativeThread(partial(lookup.run, host))
         except RuntimeError:  # too many threads, or the interpreter is exiting
             lookup.run(host)
         _latest[name] = lookup
@@ -56,6 +59,7 @@ class _Lookup:
 
     def __init__(self) -> None:
         self.expires_s = math.inf
+        self.thread: NativeThread | None = None
         self._outcome: list[str] | Exception | None = None
         self._waiters: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
 
@@ -67,6 +71,9 @@ class _Lookup:
                 await done.wait()
         finally:
             del self._waiters[done]
+        thread, self.thread = self.thread, None
+        if thread is not None:
+            thread.join()
         if isinstance(self._outcome, Exception):
             raise self._outcome
         return self._outcome

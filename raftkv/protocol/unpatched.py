@@ -1,24 +1,25 @@
 """Operating-system threads, locks and `poll`, also in a program that gevent or eventlet has monkey-patched.
 
 Those libraries replace attributes of the imported modules, before or after this one is imported. A second instance of
-a built-in module has the originals. They leave `_socket` alone.
+a built-in module has the originals. They leave `_socket` alone. One-shot commands use this, so it has no slow imports.
 """
 
 from __future__ import annotations
 
-import importlib
-import importlib.util
 import sys
-from types import ModuleType
-from typing import TYPE_CHECKING
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from types import ModuleType
 
 __all__ = ["green_library", "select", "thread"]
 
 
 def _second_instance(name: str) -> ModuleType:
-    spec = importlib.import_module(name).__spec__
+    spec = __import__(name).__spec__
     assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
+    module = spec.loader.create_module(spec)
+    assert module is not None
     spec.loader.exec_module(module)
     return module
 

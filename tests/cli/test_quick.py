@@ -117,7 +117,7 @@ ALLOWED = {
     *("raftkv", "raftkv.cli", "raftkv.cli.interrupts", "raftkv.cli.main", "raftkv.cli.quick"),
     *("raftkv.client", "raftkv.client.direct", "raftkv.client.settings", "raftkv.machines", "raftkv.machines.slots"),
     *("raftkv.client.access", "raftkv.protocol", "raftkv.protocol.addresses", "raftkv.protocol.limits"),
-    "raftkv.protocol.signal_errors",
+    *("raftkv.protocol.signal_errors", "raftkv.protocol.native_thread", "raftkv.protocol.unpatched", "select"),
 }
 """What a one-shot command may import besides msgpack and the parser of its settings. Measure before you add to it."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import gc
 import os
 import random
@@ -12,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 import uvloop
@@ -40,13 +40,20 @@ def frozen_heap() -> None:
     gc.freeze()
 
 
-def fork_without_python() -> int:
-    """As uWSGI does it: no hook of Python's is called."""
-    pid: int = ctypes.PyDLL(None).fork()
+def fork_without_hooks() -> int:
+    """As under uWSGI, neither the client nor `random` is notified.
+
+    A bare fork would deadlock the child whenever the fake cluster's thread waits for the GIL.
+    tests/hosts/bare_forks.py makes real ones.
+    """
+    state = random.getstate()
+    with mock.patch("raftkv.client.forks._watched", set()):
+        pid = os.fork()
+    random.setstate(state)
     return pid
 
 
-forks = pytest.mark.parametrize("fork", [os.fork, fork_without_python])
+forks = pytest.mark.parametrize("fork", [os.fork, fork_without_hooks])
 
 
 def in_child(action: Callable[[], object], fork: Callable[[], int] = os.fork) -> str:
@@ -54,6 +61,7 @@ def in_child(action: Callable[[], object], fork: Callable[[], int] = os.fork) ->
     reader, writer = os.pipe()
     pid = fork()
     if pid == 0:
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)  # pytest-timeout's handler can't run in a deadlock
         signal.alarm(CHILD_S)
         try:
             said = repr(action())
@@ -119,7 +127,7 @@ def test_without_disturbing_the_loop_of_the_parent(
 
 
 def test_threads_that_first_use_a_forked_client_together_reset_it_once(served: Served, monkeypatch) -> None:
-    """As under uWSGI. The fork is only pretended, because threads can't start safely after a bare one here."""
+    """As under uWSGI. The fork is simulated by a new process ID."""
 
     def slowly(pool: Pool) -> Pool:
         resets.append(pool)
@@ -195,7 +203,7 @@ def test_while_another_thread_holds_the_lock_of_a_session(served: Served) -> Non
         lock = kv._kv._cluster.sessions.of_shard(held.asked[0].command[1])._lock
         with ThreadPoolExecutor(1) as holder:
             holder.submit(lock.acquire).result()
-            said = in_child(lambda: kv.get(b"k"), fork_without_python)
+            said = in_child(lambda: kv.get(b"k"), fork_without_hooks)
             holder.submit(lock.release).result()
         held.answer()
         assert (said, writing.result(HANG_S)) == ("None", 1)

@@ -90,6 +90,11 @@ def test_signal_exceptions_reach_the_caller(shared_cluster, mode, count):
     assert figures["arrived"] >= count and figures["slowest_s"] < HANG_S
 
 
+def test_idle_client_has_no_threads_and_survives_a_bare_fork(shared_cluster):
+    ran = python(HERE / "bare_forks.py", shared_cluster.addresses)
+    assert (ran.stdout, ran.stderr) == ("ok\n", "")
+
+
 AT_EXIT = """
 import atexit, os, raftkv
 kv = raftkv.connect()
