@@ -22,12 +22,12 @@ from typing import Any
 from setuptools import setup
 from setuptools.command.build_ext import build_ext
 
-PACKAGES = ("raft", "machines", "machines/collections")
+PACKAGES = ("raft", "machines", "machines/collections", "machines/control", "machines/group")
 MODULES = (
     "storage/disk", "storage/engine", "storage/memory", "storage/rocks", "storage/store", "storage/wal",
     "storage/wal_format",
-    "protocol/connection", "protocol/frames", "protocol/item_count", "protocol/messages", "protocol/peer_link",
-    "protocol/raft_codec", "protocol/txn_messages", "protocol/users", "protocol/watch_messages",
+    "protocol/frames", "protocol/item_count", "protocol/messages", "protocol/raft_codec", "protocol/txn_messages",
+    "protocol/users", "protocol/watch_messages", "protocol/transport/connection", "protocol/transport/peer_link",
     "daemons/client_connection", "daemons/histogram", "daemons/service", "daemons/metrics/meters",
     "daemons/access/checks", "daemons/access/logins",
     "daemons/replica/applying", "daemons/replica/compaction", "daemons/replica/reads",

@@ -44,8 +44,8 @@ from bench.common import (
 from bench.native import Workload
 from bench.timeline import Done, Latency, Timeline
 from raftkv.daemons.options import SNAPSHOT_ENTRIES_DEFAULT
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.transport.channel import Channel
 from tests.system.cluster import Cluster, Process
 
 LOAD_SHARE = 0.3

@@ -39,9 +39,9 @@ from bench.common import (
 from bench.native import Workload
 from raftkv.daemons.options import SNAPSHOT_BYTES_DEFAULT, SNAPSHOT_ENTRIES_DEFAULT
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import FOLLOWER_OK, Hello, ReadOp, Verb
+from raftkv.protocol.transport.channel import Channel
 from tests.system.cluster import Cluster, Process
 
 MEMORY_MB_MAX = 300

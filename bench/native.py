@@ -24,10 +24,10 @@ from raftkv.machines.kv import PUT
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.channel import settle
-from raftkv.protocol.connection import Connection
 from raftkv.protocol.errors import ConnectionLost
 from raftkv.protocol.messages import Hello, ReadOp, Verb, decode_reply, encode_hello, encode_request
+from raftkv.protocol.transport.channel import settle
+from raftkv.protocol.transport.connection import Connection
 from tests.system.cluster import Cluster, Process
 
 BUDGET_US = {("put", 64): "≤ 125 (goal 80)", ("put", 256): "≤ 85 (goal 50)", ("get", 64): "≤ 45 (goal 25)"}

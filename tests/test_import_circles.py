@@ -20,7 +20,7 @@ KNOW_EACH_OTHER = {
         "raft.catch_up", "raft.changes", "raft.election", "raft.following", "raft.plans", "raft.reads",
         "raft.replication", "raft.snapshots", "raft.state", "raft.transfer",
     ),
-    "a shard has its locks, and they are loaded from its rows": ("machines.locks", "machines.shards"),
+    "a shard has its locks, and they are loaded from its rows": ("machines.group.locks", "machines.group.shards"),
     "a replica owns the others, and they tell it when they are done": (
         "daemons.replica.catch_up", "daemons.replica.compaction", "daemons.replica.replica",
         "daemons.replica.halts", "daemons.replica.snapshots",

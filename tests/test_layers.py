@@ -53,7 +53,7 @@ THREAD_MAKERS = {
 THREADS_ALLOWED = {
     "storage/disk.py",
     "storage/rocks.py",
-    "protocol/lookup.py",
+    "protocol/transport/lookup.py",
     "protocol/native_thread.py",
     "daemons/log_writer.py",
     "client/direct.py",

@@ -22,5 +22,6 @@ Files:
     scratch     temporary directories that do not outlive the process
     errors      the exceptions
 
-`raftkv/raft/halt.py` defines the write barrier ("halt"), and `raftkv/machines/restores.py` the steps of a restore.
+`raftkv/raft/halt.py` defines the write barrier ("halt"), and `raftkv/machines/group/restores.py` the steps of a
+restore.
 """

@@ -12,11 +12,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from raftkv.backup.at_rest import Saved, SavedCollection, ShardAtRest
 from raftkv.backup.manifest import Manifest
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
+from raftkv.machines.group.locks import Prepared, outcome_key, unpack_outcome
+from raftkv.machines.group.receipts import Requeued
+from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.locks import Prepared, outcome_key, unpack_outcome
-from raftkv.machines.receipts import Requeued
 from raftkv.machines.records import Root
-from raftkv.machines.shards import Shard
 from raftkv.protocol.users import User
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.store import read_level

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import GroupFiles, Manifest, parts_of
 from raftkv.backup.requests import ANSWER_S, BackupClient
-from raftkv.client.cluster import bad_reply
 from raftkv.client.members import Group, View, groups_of, look
 from raftkv.client.past_owners import look_back
+from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState

@@ -1,4 +1,4 @@
-"""The client requests used only by backups and restores. `machines/restores.py` describes the restore commands."""
+"""The client requests that only backups and restores use. `machines/group/restores.py` describes their commands."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from raftkv.client.calls import Route
-from raftkv.client.cluster import bad_reply, result_of
 from raftkv.client.controllers import Controllers
-from raftkv.client.retry import Call
+from raftkv.client.rpc.calls import Route
+from raftkv.client.rpc.cluster import bad_reply, result_of
+from raftkv.client.rpc.retry import Call
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.users import Rollout, UserChange, standing, submit
 from raftkv.machines.commands import (

@@ -1,7 +1,7 @@
 """Restores a backup: all keys into an empty cluster, or selected keys into a cluster that is in use.
 
-`raftkv/machines/restores.py` defines the steps of a full restore. Each is idempotent, and any client with the backup
-may run it, so an interrupted restore is simply started again. Raises BackupError and RaftKVError.
+`raftkv/machines/group/restores.py` defines the steps of a full restore. Each is idempotent, and any client with the
+backup may run it, so an interrupted restore is simply started again. Raises BackupError and RaftKVError.
 """
 
 from __future__ import annotations

@@ -14,8 +14,7 @@ From arguments to an exit code:
     confirmation   confirmation prompts for destructive commands
     interrupts     SIGINT and SIGTERM handling
     jobs/          runs and supervises the command of lock, elect, keep and watch
-    results, forms, printers
-                   result types, output formats, and writing to standard output
+    output/        result types, output formats, and writing to standard output
     exit_codes     maps an error to an exit code and a one-line message
     denials        makes a denial name the permission that the whole command needs
 
@@ -29,8 +28,8 @@ Other commands of `raftkv`:
     verification   `sim` and `check`, the front ends of `raftkv/sim`
     completion     shell completion scripts
 
-Helpers: lines (line reader), open_quote (multi-line script commands), folding (line wrapping), config_file (option
-defaults from the configuration file), tls_files (TLS options) and credentials (user and key options, password prompt).
+Helpers: lines (line reader), open_quote (multi-line script commands), config_file (option defaults from the
+configuration file), tls_files (TLS options) and credentials (user and key options, password prompt).
 `client/settings.py` reads the configuration file and locates the cluster. The modules reference and limits generate
 docs/commands.md and docs/limits.md; reference uses catalogue, which lists all commands and options as data.
 """

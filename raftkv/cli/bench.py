@@ -27,7 +27,7 @@ from raftkv.cli.credentials import click_access, client_arguments, credential_op
 from raftkv.cli.daemons import CONTROLLERS_HELP, AddressesType, Seconds, tls_options
 from raftkv.cli.daemons import option as setting
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
-from raftkv.cli.printers import note
+from raftkv.cli.output.printers import note
 from raftkv.cli.session import NO_CONTROLLERS, TIMEOUT_S_DEFAULT
 from raftkv.client.settings import local_controllers
 from raftkv.protocol.errors import RaftKVError

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Call, InTransaction
-from raftkv.cli.commands.key_hints import hint_at_absent_key
+from raftkv.cli.commands.data.key_hints import hint_at_absent_key
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.results import Missing, Result
+from raftkv.cli.output.results import Missing, Result
 from raftkv.cli.words import show_word
 
 if TYPE_CHECKING:

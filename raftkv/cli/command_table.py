@@ -13,11 +13,11 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.forms import OK, Forms
+from raftkv.cli.output.forms import OK, Forms
 from raftkv.cli.words import SHELL_SYNTAX, Word, show_word
 
 if TYPE_CHECKING:
-    from raftkv.cli.results import Result
+    from raftkv.cli.output.results import Result
     from raftkv.cli.session import Session
 
 PROGRAM_USAGE = "[-- COMMAND …]"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Call, Handler, Option
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.results import Done, Nothing, Result
+from raftkv.cli.output.results import Done, Nothing, Result
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import click
 
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.printers import settle_stdout
+from raftkv.cli.output.printers import settle_stdout
 from raftkv.cli.tls_files import TLS_OPTIONS, daemon_tls
 from raftkv.client.settings import parse_controllers, parse_seconds
 from raftkv.daemons.options import (

@@ -62,7 +62,7 @@ _TRANSACTIONS = (
         "the transaction is larger than",
     ),
     Limit(
-        "machines.locks.LOCKS_MAX",
+        "machines.group.locks.LOCKS_MAX",
         "explicitly locked keys per group",
         "*busy:* the group's limit of",
         1,

@@ -179,7 +179,7 @@ def _run_click(arguments: Sequence[str]) -> int:
 
     from raftkv.cli import interrupts
     from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, LocalFailure, UsageError, describe_bug
-    from raftkv.cli.printers import note, settle_stdout
+    from raftkv.cli.output.printers import note, settle_stdout
 
     try:
         status = _root().main(args=list(arguments), prog_name="raftkv", standalone_mode=False)

@@ -10,8 +10,8 @@ import asyncio
 from raftkv.cli.calls import carry_out
 from raftkv.cli.command_table import Call
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, ProgramFailed, describe, exit_code_of
-from raftkv.cli.printers import OutputClosed, OutputFailed, Printer, note
-from raftkv.cli.results import Done, Result
+from raftkv.cli.output.printers import OutputClosed, OutputFailed, Printer, note
+from raftkv.cli.output.results import Done, Result
 from raftkv.cli.session import Session
 
 
@@ -87,7 +87,7 @@ def interrupted(session: Session, call: Call) -> str:
     if go_on is not None:
         return f"{call}: interrupted; {go_on}"
     if call.command.writes and made is not None:
-        from raftkv.cli.commands.arrival import GO_ON
+        from raftkv.cli.commands.admin.migration_wait import GO_ON
 
         return f"{call}: interrupted; configuration {made} was committed, and {GO_ON}"
     if call.command.writes and session.unsettled_at_interrupt:

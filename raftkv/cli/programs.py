@@ -29,10 +29,10 @@ from raftkv.cli.command_table import (
 from raftkv.cli.confirmation import after_preview, ask_once, can_ask, preview_of
 from raftkv.cli.credentials import CREDENTIAL_OPTIONS, client_arguments, reads_stdin, select_access
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
-from raftkv.cli.forms import TEXT, one_line_of
 from raftkv.cli.oneshot import LeaveShell, run_one
-from raftkv.cli.printers import OutputClosed, Printer, note, settle_stdout
-from raftkv.cli.results import Done, Result, Text
+from raftkv.cli.output.forms import TEXT, one_line_of
+from raftkv.cli.output.printers import OutputClosed, Printer, note, settle_stdout
+from raftkv.cli.output.results import Done, Result, Text
 from raftkv.cli.session import TIMEOUT_S_DEFAULT, SdkConnector, Session, Settings
 from raftkv.cli.tls_files import TLS_OPTIONS
 from raftkv.cli.words import Word
@@ -120,9 +120,9 @@ def command_table(program: str) -> CommandTable:
     """Return the command table of `raftkv-kv` or `raftkv-ctl`."""
     own: tuple[Command, ...]
     if program == "raftkv-kv":
-        from raftkv.cli.commands.kv import COMMANDS as own
+        from raftkv.cli.commands.data.kv import COMMANDS as own
     else:
-        from raftkv.cli.commands.ctl import COMMANDS as own
+        from raftkv.cli.commands.admin.ctl import COMMANDS as own
 
     async def show_help(session: Session, call: Call) -> Result:
         from raftkv.cli.help import help_text

@@ -76,7 +76,7 @@ def try_first(arguments: Sequence[str]) -> dict[str, Any] | None:
             _print_and_exit(output, NOT_FOUND if name == "get" and body[0] is None else 0, is_write=name != "get")
             deferral.is_printing = False
     first.spent_s = min(monotonic() - started, settings["timeout"] / 2)
-    from raftkv.client.calls import resume
+    from raftkv.client.rpc.calls import resume
 
     resume(first)
     return settings if first.address else None
@@ -238,7 +238,7 @@ def _print_and_exit(output: bytes, status: int, *, is_write: bool) -> None:
         if not written:
             return
         if is_write or not isinstance(error, BrokenPipeError):
-            from raftkv.cli.printers import note
+            from raftkv.cli.output.printers import note
 
             applied = "the command succeeded, but " if is_write else ""
             note(f"raftkv-kv: {applied}can't write to standard output: {error.strerror}")

@@ -17,14 +17,14 @@ from dataclasses import dataclass
 
 from raftkv.cli.calls import carry_out, with_values
 from raftkv.cli.command_table import Call, CommandTable, parse
-from raftkv.cli.commands.transaction import may_begin
+from raftkv.cli.commands.data.transaction import may_begin
 from raftkv.cli.confirmation import require_yes
 from raftkv.cli.exit_codes import ExitCode, UsageError, exit_code_of
 from raftkv.cli.lines import LineReader, LineTooLong
 from raftkv.cli.oneshot import LeaveShell, Unreported, complaint, interrupted, show
 from raftkv.cli.open_quote import OpenQuote
-from raftkv.cli.printers import OutputClosed, Printer, note
-from raftkv.cli.results import Result, count
+from raftkv.cli.output.printers import OutputClosed, Printer, note
+from raftkv.cli.output.results import Result, count
 from raftkv.cli.session import Session
 from raftkv.cli.words import UnfinishedQuote, WordError, is_comment_or_blank, show_word, split_words
 

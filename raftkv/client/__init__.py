@@ -17,13 +17,7 @@ Administration: users (changes users, and waits for the replicas to confirm).
 
 Single requests:
 
-    cluster            state shared by all client classes: connections, routing, sessions
-    calls              the retry loop that executes a request
-    retry              the retry policy
-    routing, replicas  the cached shard map, and each group's leader
-    sessions           sequence numbers, which let servers deduplicate retried writes
-    pool               the connection pool: one connection per server
-    patience           per-task deadlines and cancellation
+    rpc/               sends a request to the right leader, and retries it
     writes             builds the command for a write
     direct, shortcut   the fast path: a first attempt on a blocking socket, and its use by `sync`
 
@@ -36,10 +30,7 @@ Multiple keys:
 Transactions:
 
     transactions       the client side of one transaction
-    locking            explicit locks and their heartbeat
-    advisory_locks     queueing for contended keys
-    commit             the commit, at one group or through the coordinators
-    coordinators       requests to the coordinators
+    txn/               its locks and its commit
     attempts           retries a transaction until it commits
     txn_status         looks up a transaction's outcome
 

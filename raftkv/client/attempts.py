@@ -18,8 +18,8 @@ import inspect
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from raftkv.client.cluster import Cluster
-from raftkv.client.patience import present_patience
+from raftkv.client.rpc.cluster import Cluster
+from raftkv.client.rpc.patience import present_patience
 from raftkv.client.transactions import ReadAt, Transaction, TxnPhase
 from raftkv.protocol.errors import Aborted, Conflict, Denied, TooOld
 from raftkv.protocol.messages import TELL_CONTENDED, UNCONFIRMED

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgpack
 
-from raftkv.client.cluster import bad_reply
+from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.values import Collection, Value, as_key, decode_value, expiring
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import Chunks

@@ -13,8 +13,6 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self
 
-from raftkv.client.calls import Route
-from raftkv.client.cluster import CONTROLLERS_SHARD, TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.losses import (
     Forecast,
     HeldShard,
@@ -25,9 +23,11 @@ from raftkv.client.losses import (
     status_unless_dead,
 )
 from raftkv.client.members import MemberChange
-from raftkv.client.replicas import Replicas
-from raftkv.client.retry import Call
-from raftkv.client.routing import LATEST
+from raftkv.client.rpc.calls import Route
+from raftkv.client.rpc.cluster import CONTROLLERS_SHARD, TIMEOUT_S_DEFAULT, Cluster, bad_reply
+from raftkv.client.rpc.replicas import Replicas
+from raftkv.client.rpc.retry import Call
+from raftkv.client.rpc.routing import LATEST
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.users import Rollout, UserChange, Users, commit, commit_secret, list_users, submit
 from raftkv.client.values import as_key

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     import ssl
     from typing import Any
 
-    from raftkv.client.replicas import Replicas
+    from raftkv.client.rpc.replicas import Replicas
 
 KIND_HELLO, KIND_HELLO_REPLY, KIND_REFUSED, KIND_REQUEST, KIND_REPLY = 1, 2, 3, 10, 11
 BY_PASSWORD = 1

@@ -14,8 +14,8 @@ from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Callable
 from typing import Any
 
-from raftkv.protocol.happy_eyeballs import connect_to
 from raftkv.protocol.signal_errors import Suppress
+from raftkv.protocol.transport.happy_eyeballs import connect_to
 from raftkv.protocol.unpatched import select
 
 

@@ -18,8 +18,8 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from raftkv.client import forks
-from raftkv.client.cluster import last_write
 from raftkv.client.isolated_loop import IsolatedLoop
+from raftkv.client.rpc.cluster import last_write
 from raftkv.client.scan import PendingReport
 from raftkv.client.waiting import Flag, caller_id
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, Unavailable

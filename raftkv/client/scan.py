@@ -12,8 +12,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Seque
 from contextlib import aclosing
 from typing import Any, NamedTuple
 
-from raftkv.client.cluster import Cluster, ReadAt, bad_reply
-from raftkv.client.routing import split_by_group
+from raftkv.client.rpc.cluster import Cluster, ReadAt, bad_reply
+from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import Collection, Value, as_key, decode_value
 from raftkv.machines.shard_map import NO_GROUP

@@ -16,17 +16,17 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.client import forks
-from raftkv.client.calls import resume
 from raftkv.client.direct import FirstAttempt, Link, answer_in, attempt_timeout_s
+from raftkv.client.rpc.calls import resume
 from raftkv.client.runner import REENTERED
 from raftkv.client.values import Value, decode_value
 from raftkv.client.waiting import caller_id
 from raftkv.machines.commands import INCR
-from raftkv.protocol.connection import keep_alive
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, ServerError, Unavailable, show
 from raftkv.protocol.levels import INCR_LEVEL
 from raftkv.protocol.signal_errors import Suppress, is_from_signal_handler
+from raftkv.protocol.transport.connection import keep_alive
 from raftkv.protocol.unpatched import green_library, select
 
 if TYPE_CHECKING:

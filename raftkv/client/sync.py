@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Literal, TypeVar, overload
 
 from raftkv.client import writes
 from raftkv.client.batches import BulkWrite, ByKey, Pairs, chunks
-from raftkv.client.cluster import TIMEOUT_S_DEFAULT
 from raftkv.client.controllers import Controllers, Status
 from raftkv.client.kv import RaftKV, Value
 from raftkv.client.members import MemberChange
+from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT
 from raftkv.client.runner import Runner
 from raftkv.client.scan import strings_in
 from raftkv.client.shortcut import Shortcut

@@ -22,14 +22,14 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from raftkv.client.advisory_locks import AdvisoryLocks, Found
-from raftkv.client.cluster import Cluster, bad_reply
-from raftkv.client.cluster import ReadAt as ReadAt
-from raftkv.client.commit import Commit
-from raftkv.client.locking import Locks
-from raftkv.client.retry import Call
-from raftkv.client.routing import split_by_group
+from raftkv.client.rpc.cluster import Cluster, bad_reply
+from raftkv.client.rpc.cluster import ReadAt as ReadAt
+from raftkv.client.rpc.retry import Call
+from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
+from raftkv.client.txn.advisory_locks import AdvisoryLocks, Found
+from raftkv.client.txn.commit import Commit
+from raftkv.client.txn.locking import Locks
 from raftkv.client.values import (
     Collection,
     ExpiringValue,

@@ -8,9 +8,9 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Any
 
-from raftkv.client.cluster import Cluster, ReadAt, bad_reply
-from raftkv.client.coordinators import coordinators_of, resolve_at, status_at
+from raftkv.client.rpc.cluster import Cluster, ReadAt, bad_reply
 from raftkv.client.tasks import gather_ordered
+from raftkv.client.txn.coordinators import coordinators_of, resolve_at, status_at
 from raftkv.machines.txn_commands import is_txid, txid_ms
 from raftkv.protocol.errors import BadRequest, OutcomeUnknown, RaftKVError, Timeout, Unavailable
 from raftkv.protocol.messages import ReadOp

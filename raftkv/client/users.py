@@ -11,12 +11,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
-from raftkv.client.cluster import CONTROLLERS_SHARD, Cluster, bad_reply
 from raftkv.client.members import UNFORMED
 from raftkv.client.past_owners import LOOK_BACK_MAX, Queried, look_back
-from raftkv.client.pool import Pool
-from raftkv.client.retry import brief
-from raftkv.client.routing import LATEST
+from raftkv.client.rpc.cluster import CONTROLLERS_SHARD, Cluster, bad_reply
+from raftkv.client.rpc.pool import Pool
+from raftkv.client.rpc.retry import brief
+from raftkv.client.rpc.routing import LATEST
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands import SECRET
 from raftkv.machines.shard_map import ShardMap

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 from typing import Any, NamedTuple, TypeVar, overload
 
-from raftkv.client.cluster import bad_reply
+from raftkv.client.rpc.cluster import bad_reply
 from raftkv.machines.counters import is_step
 from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX

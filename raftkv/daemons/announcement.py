@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable
 
 from raftkv.daemons.group_calls import named_client
 from raftkv.daemons.options import DaemonOptions
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.transport.channel import Channel
 from raftkv.storage.store import Store
 
 AGAIN_S = 5.0

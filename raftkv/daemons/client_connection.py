@@ -11,10 +11,10 @@ from typing import Any, Final
 
 from raftkv.daemons.access.logins import Login
 from raftkv.machines.machine import Command, decode_command
-from raftkv.protocol.connection import Connection
 from raftkv.protocol.errors import Locked, RaftKVError, from_wire
 from raftkv.protocol.limits import NUMBER_MAX
 from raftkv.protocol.messages import encode_error_reply, encode_reply
+from raftkv.protocol.transport.connection import Connection
 
 Verb = Callable[["ClientConnection", int, list[Any]], None]
 """The handler of a verb, which is a kind of request. It is called as verb(client, request_id, body). A RaftKVError that

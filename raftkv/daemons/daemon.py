@@ -40,11 +40,11 @@ from raftkv.daemons.status import PUBLIC_STATUS, StatusReporter
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.connection import Connection, Server
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable
-from raftkv.protocol.holdings import Holdings
 from raftkv.protocol.levels import PRESENT, Release
 from raftkv.protocol.messages import Verb, decode_transfer_body
+from raftkv.protocol.transport.connection import Connection, Server
+from raftkv.protocol.transport.holdings import Holdings
 from raftkv.protocol.users import MONITOR, UsersOp, decode_users_body
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from raftkv.daemons.redis.gateway import Gateway
     from raftkv.daemons.redis.listener import RedisListener
     from raftkv.daemons.redis.scripting.pool import Launch
-    from raftkv.protocol.strangers import Strangers
+    from raftkv.protocol.transport.strangers import Strangers
 
 log = logging.getLogger(__name__)
 

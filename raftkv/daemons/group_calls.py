@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.daemons.access.node import node_key
 from raftkv.daemons.options import DaemonOptions
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import (
     ConnectFailed,
@@ -33,6 +32,7 @@ from raftkv.protocol.errors import (
 from raftkv.protocol.levels import RELAYING_LEVEL
 from raftkv.protocol.limits import MEMBERS_MAX
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.transport.channel import Channel
 from raftkv.storage.store import Store
 
 if TYPE_CHECKING:

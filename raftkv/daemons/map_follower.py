@@ -30,11 +30,11 @@ from raftkv.machines.kv import CONFIG, CONFIG_LOST, MAP_TIME, KvMachine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.users import UserTable
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable, WrongPeer
 from raftkv.protocol.levels import USERS_LEVEL, VOTES_LEVEL
 from raftkv.protocol.losses import NOTHING_LOST
 from raftkv.protocol.messages import ConfigReply, Hello, Verb, decode_config_reply
+from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.users import Mode, UsersOp
 from raftkv.raft.membership import Membership
 from raftkv.storage.store import Store

@@ -34,8 +34,8 @@ from raftkv.daemons.last_words import ForGood, last_words
 from raftkv.daemons.logs import configure_logging, flush, open_audit_log, say_last
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.service_manager import ServiceManager
-from raftkv.protocol.descriptors import raise_limit
-from raftkv.protocol.strangers import Strangers
+from raftkv.protocol.transport.descriptors import raise_limit
+from raftkv.protocol.transport.strangers import Strangers
 from raftkv.raft import core
 from raftkv.raft.errors import SafetyViolation
 from raftkv.storage.disk import OsDisk, Worker

@@ -19,7 +19,6 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol import messages
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import (
     Busy,
     ConnectFailed,
@@ -30,6 +29,7 @@ from raftkv.protocol.errors import (
     RaftKVError,
     Unavailable,
 )
+from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.users import UsersOp, decode_users_body
 from raftkv.storage.store import Store
 

@@ -16,7 +16,6 @@ from raftkv.daemons.access.handshake import Handshake
 from raftkv.daemons.access.logins import NO_CREDENTIALS, Login, Logins
 from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.replica.peers.peers import Peers
-from raftkv.protocol.connection import Connection
 from raftkv.protocol.errors import (
     BadRequest,
     BadVersion,
@@ -35,6 +34,7 @@ from raftkv.protocol.messages import (
     decode_request,
     encode_hello_reply,
 )
+from raftkv.protocol.transport.connection import Connection
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
-from raftkv.machines.balance import rebalance
 from raftkv.machines.commands import (
     BACKED_UP,
     CONTROLLER_COMMANDS,
@@ -35,12 +34,14 @@ from raftkv.machines.commands import LOCATE as LOCATE
 from raftkv.machines.commands import LOSE as LOSE
 from raftkv.machines.commands import MOVE as MOVE
 from raftkv.machines.commands import REGISTER as REGISTER
-from raftkv.machines.directory import LISTINGS_MAX, Directory
-from raftkv.machines.drains import Intents
+from raftkv.machines.control.balance import rebalance
+from raftkv.machines.control.directory import LISTINGS_MAX, Directory
+from raftkv.machines.control.losses import LossBook
+from raftkv.machines.control.user_changes import USER_OPS, UserChanges, refuse_user_fields
+from raftkv.machines.group.drains import Intents
+from raftkv.machines.group.restores import BACKUP_OPS, RestoreBook, refuse_backup_fields
 from raftkv.machines.header import CLIENT_ID, SHARD, header_problem
-from raftkv.machines.losses import LossBook
 from raftkv.machines.machine import Command, SessionedMachine
-from raftkv.machines.restores import BACKUP_OPS, RestoreBook, refuse_backup_fields
 from raftkv.machines.results import (
     BAD_SHARD,
     DRAIN_OVER,
@@ -68,7 +69,6 @@ from raftkv.machines.rows import (
 )
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
-from raftkv.machines.user_changes import USER_OPS, UserChanges, refuse_user_fields
 from raftkv.machines.users import UserTable
 from raftkv.protocol import errors
 from raftkv.protocol.limits import GID_MAX, ID_BYTES, NUMBER_MAX, SHARDS_MAX

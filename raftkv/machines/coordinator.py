@@ -31,9 +31,9 @@ from raftkv.machines.commands import MAP_TIME as MAP_TIME
 from raftkv.machines.commands import SETTLE as SETTLE
 from raftkv.machines.commands import TAKE_OVER as TAKE_OVER
 from raftkv.machines.commands import UNFENCE as UNFENCE
+from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.leveled import Leveled
 from raftkv.machines.machine import Command, decode_commands
-from raftkv.machines.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.results import EXPIRED, OK, Result, bad_request
 from raftkv.machines.rows import (
     MAP_TIME_KEY,

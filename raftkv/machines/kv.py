@@ -11,8 +11,6 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raftkv.machines import commands as op
-from raftkv.machines.collection_rows import CollectionRows
-from raftkv.machines.collection_writes import CollectionWrites
 from raftkv.machines.commands import APPEND as APPEND
 from raftkv.machines.commands import APPEND_IF as APPEND_IF
 from raftkv.machines.commands import CAS as CAS
@@ -24,27 +22,29 @@ from raftkv.machines.commands import MAP_TIME as MAP_TIME
 from raftkv.machines.commands import PUT as PUT
 from raftkv.machines.commands import PUT_EXPIRING as PUT_EXPIRING
 from raftkv.machines.commands import SET as SET
-from raftkv.machines.configs import Configs
-from raftkv.machines.drains import Drain
-from raftkv.machines.exports import Exports
+from raftkv.machines.group.collection_rows import CollectionRows
+from raftkv.machines.group.collection_writes import CollectionWrites
+from raftkv.machines.group.configs import Configs
+from raftkv.machines.group.drains import Drain
+from raftkv.machines.group.exports import Exports
+from raftkv.machines.group.imports import Counters, Imports, Rows
+from raftkv.machines.group.keyspace import Keyspace
+from raftkv.machines.group.kv_reads import Reads
+from raftkv.machines.group.kv_writes import Writes
+from raftkv.machines.group.participants import Participants
+from raftkv.machines.group.placement import Placement
+from raftkv.machines.group.receipts import Receipts
+from raftkv.machines.group.restores import Refill
+from raftkv.machines.group.shards import Shards
+from raftkv.machines.group.watch_reads import WatchReads
 from raftkv.machines.header import CLIENT_ID, SHARD
-from raftkv.machines.imports import Counters, Imports, Rows
-from raftkv.machines.keyspace import Keyspace
-from raftkv.machines.kv_reads import Reads
-from raftkv.machines.kv_writes import Writes
 from raftkv.machines.machine import Command, SessionedMachine
-from raftkv.machines.participants import Participants
-from raftkv.machines.placement import Placement
-from raftkv.machines.receipts import Receipts
-from raftkv.machines.restores import Refill
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import MAP_TIME_KEY, pack_u64, prefix_end, unpack_u64
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS
 from raftkv.machines.shapes import refuse_shape
 from raftkv.machines.shard_map import ShardMap
-from raftkv.machines.shards import Shards
 from raftkv.machines.users import UserTable
-from raftkv.machines.watch_reads import WatchReads
 from raftkv.protocol.limits import GID_MAX
 from raftkv.raft.entry import Entry, EntryKind
 

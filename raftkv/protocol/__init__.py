@@ -24,19 +24,12 @@ Messages:
 
 Connections:
 
-    connection        framed connections over a transport, for clients and servers
-    channel           the client side: connects, performs the handshake, multiplexes requests
-    peer_link         the outbound link from a replica to a Raft peer
-    addresses, lookup, happy_eyeballs
-                      HOST:PORT parsing, DNS resolution, connecting to a host with several addresses
+    transport/        asyncio connections between clients and daemons, and between replicas
+    addresses         HOST:PORT parsing
+    tls               TLS contexts; pem_files reads the TLS files, which may be pipes
+    certificates      certificate expiry dates
     unpatched         threads, locks and `poll` that gevent and eventlet haven't replaced
     native_thread     the SDK's threads, which exit before the program may fork
-    tls, tls_layer    TLS contexts; the TLS layer between a transport and a connection
-    pem_files         reads the TLS files, which may be pipes
-    certificates      certificate expiry dates
-    descriptors, holdings
-                      limits on the file descriptors and memory that clients use in a daemon
-    strangers         limits on the CPU, connections and memory used before login
 
 This package never interprets commands.
 """

@@ -58,9 +58,9 @@ sent. The next column is the class's `retry` policy:
     never     a retry would get the same result
 
 `definite` means that *this attempt* was not applied and never will be. It says nothing about earlier attempts of the
-same request, which `raftkv.client.retry` tracks. A server that stops waiting for a proposal in its log must therefore
-reply `OutcomeUnknown`, never NotLeader or Unavailable. `final` means that the error was logged as the request's reply,
-so it holds for every attempt.
+same request, which `raftkv.client.rpc.retry` tracks. A server that stops waiting for a proposal in its log must
+therefore reply `OutcomeUnknown`, never NotLeader or Unavailable. `final` means that the error was logged as the
+request's reply, so it holds for every attempt.
 
 `str()` of an error is one human-readable line: what happened, where, and what to do.
 """

@@ -7,8 +7,8 @@
     TURN   […, shard, wait_ms]               → [whether the key never expires, or holds a collection]
     CHANGE […, shard, wait_ms, version]      → [version, type, length], all 0 if the wait has ended
 
-A *position* is a point in a group's history of changes, and is the same at all replicas (`machines/history.py`). START
-returns the current position and the shards that the group serves there. `shards` is a little-endian bitmap.
+A *position* is a point in a group's history of changes, and is the same at all replicas (`machines/group/history.py`).
+START returns the current position and the shards that the group serves there. `shards` is a little-endian bitmap.
 
 POLL returns the matching changes in `shards` from `position` on, and waits up to `wait_ms` if there are none.
 

@@ -22,10 +22,10 @@ import msgpack
 
 from raftkv.backup.contents import Contents
 from raftkv.machines.coordinator import CoordinatorMachine, Record, TxnState
-from raftkv.machines.locks import Prepared, outcome_key, unpack_outcome
-from raftkv.machines.participants import OUTCOME_LIFETIME_MS
+from raftkv.machines.group.locks import Prepared, outcome_key, unpack_outcome
+from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
+from raftkv.machines.group.shards import Shard
 from raftkv.machines.rows import RECORD_PREFIX, prefix_end
-from raftkv.machines.shards import Shard
 from raftkv.machines.txn_commands import TXN_COMMIT, TXN_PREPARE, TXN_VOTE, make_txid, refuse_txn_shape, txid_ms
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import ID_BYTES

@@ -15,16 +15,16 @@ import msgpack
 
 from raftkv.machines import commands as op
 from raftkv.machines import rows
-from raftkv.machines.clearing import ranges_to_clear
 from raftkv.machines.collections.editor import generation_of
-from raftkv.machines.keyspace import locate
+from raftkv.machines.group.clearing import ranges_to_clear
+from raftkv.machines.group.keyspace import locate
+from raftkv.machines.group.locks import outcome_key, pack_prepared, prepared_key
+from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.locks import outcome_key, pack_prepared, prepared_key
 from raftkv.machines.machine import Command
 from raftkv.machines.records import Root
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import prefix_end
-from raftkv.machines.shards import Shard
 from raftkv.protocol.errors import RaftKVError
 from raftkv.raft.entry import Entry
 from raftkv.salvage.holes import Holes, only

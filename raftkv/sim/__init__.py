@@ -6,13 +6,8 @@
     disk        durability across kills and power losses; slow, stalled, failing, full and corrupted disks
     process     daemons and clients as processes that crash and restart
     cluster     the controllers, groups and clients of one run, and the final health check
-    workload    the client processes; their operations are in users, redis_user, script_user, gateway_workload,
-                txn_workload, expiry_workload and counter_workload
+    workloads/  the client processes and their operations
     workers     the worker processes in which the daemons run Lua scripts
-    backup_workload
-                a client that takes backups, each checked as a read of every key
-    restore_workload
-                an interrupted restore, and a client that checks its atomicity
     salvage/    salvage from power-failure images of the disks, checked against a plain replay and the history
     auth/       an admin who grants and revokes, and clients that try what they must not be allowed
     watch/      watchers, writers and lock holders, checked against the committed changes

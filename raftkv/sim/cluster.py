@@ -17,17 +17,14 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
+from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
-from raftkv.machines.shards import Shard
 from raftkv.protocol.errors import GroupExists, RaftKVError
 from raftkv.protocol.levels import PRESENT
 from raftkv.sim.auth.credentials import SeededKey
 from raftkv.sim.auth.workload import AuthWorkload
-from raftkv.sim.backup_workload import BackupUser
-from raftkv.sim.counter_workload import CounterRecorder
 from raftkv.sim.disk import DiskProfile
-from raftkv.sim.expiry_workload import ExpiryRecorder
 from raftkv.sim.integrity import IntegrityChecker
 from raftkv.sim.invariants import GroupInvariants, ShardInvariants
 from raftkv.sim.network import Network, NetworkProfile
@@ -36,14 +33,17 @@ from raftkv.sim.probes import Probes
 from raftkv.sim.process import ClientProcess, DaemonProcess, Process, World
 from raftkv.sim.queues.workload import QueueWorkload
 from raftkv.sim.recorder import Recorder
-from raftkv.sim.redis_user import REDIS_PORT
-from raftkv.sim.restore_workload import RestoreUser
 from raftkv.sim.scenario import Scenario, draw
 from raftkv.sim.scheduler import Scheduler
 from raftkv.sim.txn_invariants import EndInvariant, decisions_differ, locks_left
-from raftkv.sim.txn_workload import TxnRecorder
 from raftkv.sim.watch.workload import WatchWorkload
-from raftkv.sim.workload import Workload
+from raftkv.sim.workloads.backup_workload import BackupUser
+from raftkv.sim.workloads.counter_workload import CounterRecorder
+from raftkv.sim.workloads.expiry_workload import ExpiryRecorder
+from raftkv.sim.workloads.redis_user import REDIS_PORT
+from raftkv.sim.workloads.restore_workload import RestoreUser
+from raftkv.sim.workloads.txn_workload import TxnRecorder
+from raftkv.sim.workloads.workload import Workload
 from raftkv.storage.engine import StorageEngine
 
 PORT = 7000

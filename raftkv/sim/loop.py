@@ -318,7 +318,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def look_up(self, host: str) -> list[str]:
         """Return the host itself as its only address, because the simulated network knows hosts by name.
 
-        `protocol/lookup.py` calls this.
+        `protocol/transport/lookup.py` calls this.
         """
         return [host]
 

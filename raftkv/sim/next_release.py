@@ -18,7 +18,7 @@ from raftkv.machines.rows import DATA_PREFIX, Incarnation, UnknownRowFormat, pac
 from raftkv.protocol.levels import PRESENT, Release
 
 if TYPE_CHECKING:
-    from raftkv.machines.shards import Shard
+    from raftkv.machines.group.shards import Shard
     from raftkv.storage.engine import Overlay
 
 NEXT: Final = Release("9.0.0", (*PRESENT.first, "9.0.0"))

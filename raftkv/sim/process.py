@@ -17,12 +17,12 @@ from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.collections.operations import Operation
+from raftkv.machines.group.receipts import Receipts
+from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command
-from raftkv.machines.receipts import Receipts
 from raftkv.machines.results import Result
 from raftkv.machines.rows import DATA_END, DATA_PREFIX, prefix_end
-from raftkv.machines.shards import Shard
 from raftkv.protocol.levels import PRESENT
 from raftkv.raft.entry import Entry
 from raftkv.sim.disk import DiskProfile, Media, SimDisk

@@ -24,7 +24,7 @@ from raftkv.sim.process import ClientProcess
 from raftkv.sim.salvage.workload import SalvageWorkload
 from raftkv.sim.scenario import Scenario
 from raftkv.sim.scheduler import VirtualTimeStandsStill
-from raftkv.sim.workload import read_all_transactions, read_everything
+from raftkv.sim.workloads.workload import read_all_transactions, read_everything
 
 SLICE_S = 0.25
 QUIET_TIMEOUT_S = 40.0

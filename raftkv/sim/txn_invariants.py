@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
+from raftkv.machines.group.locks import unpack_outcome
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.locks import unpack_outcome
 from raftkv.machines.rows import KIND_OUTCOME, RECORD_PREFIX, prefix_end
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.raft.invariants import violated

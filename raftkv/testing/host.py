@@ -31,9 +31,9 @@ from raftkv.daemons.logs import configure_logging, say_last
 from raftkv.daemons.options import ELECTION_TIMEOUT_MS_MIN, BadOptions, DaemonOptions
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.protocol.credentials import ClusterKey, new_secret
-from raftkv.protocol.descriptors import raise_limit
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.transport.descriptors import raise_limit
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.errors import StorageError
 from raftkv.storage.rocks import RocksEngine

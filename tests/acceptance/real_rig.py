@@ -29,11 +29,11 @@ from unittest.mock import patch
 
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV, Value
-from raftkv.client.pool import Pool
+from raftkv.client.rpc.pool import Pool
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import FOLLOWER_OK, Hello, ReadOp, Verb
+from raftkv.protocol.transport.channel import Channel
 from raftkv.sim.check.linearizability import check_linearizability
 from raftkv.sim.cluster import ALL_KEYS
 from raftkv.sim.probes import Probes
@@ -102,7 +102,7 @@ class RealClerk(BaseClerk):
             rig.run(rig.network.listen(port, private, daemon.name, self.host))
             self._ways[daemon.public] = f"127.0.0.1:{port}"
         known = rig.cluster.controller_addresses
-        with patch("raftkv.client.cluster.Pool", lambda _ssl: Ways(self._ways)):
+        with patch("raftkv.client.rpc.cluster.Pool", lambda _ssl: Ways(self._ways)):
             self.kv = RaftKV(known, timeout_s=timeout_s, rng=self.rng)
             self.controllers = Controllers(known, timeout_s=timeout_s, rng=self.rng)
 

@@ -19,10 +19,10 @@ import msgpack
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV, Value
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError, VersionMismatch
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.transport.channel import Channel
 from raftkv.sim.check.history import Kind, Output
 from raftkv.sim.recorder import Recorder
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines.imports import Imports
+from raftkv.machines.group.imports import Imports
 from raftkv.machines.kv import APPEND, KvMachine
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of

@@ -22,7 +22,7 @@ import pytest
 from raftkv.backup.instant import Copy, Instant
 from raftkv.backup.manifest import Manifest, decode_manifest
 from raftkv.backup.requests import BackupClient
-from raftkv.cli.commands import backing_up
+from raftkv.cli.commands.admin import backup as backup_command
 from raftkv.cli.programs import main
 from tests.system.test_backups import KEPT
 
@@ -75,7 +75,7 @@ class Recording:
     def back_up(self, directory: Path, store: str, *options: str) -> int:
         group = self._manifest.groups[0]._replace(store=store * 32)
         instant = Instant(self._manifest._replace(groups=(group,)), (Copy(group, "replica:1", 0, {}),), 0.0)
-        self._patch.setattr(backing_up, "take", lambda *_: nullcontext(instant))
+        self._patch.setattr(backup_command, "take", lambda *_: nullcontext(instant))
         return main("raftkv-ctl", ["--controllers", "127.0.0.1:1", "backup", str(directory), *options])
 
 

@@ -14,10 +14,10 @@ from typing import Any
 from raftkv.client.kv import RaftKV
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError, WrongGroup
 from raftkv.protocol.limits import SCAN_PAIRS_MAX
 from raftkv.protocol.messages import FOLLOWER_OK, Hello, ReadOp, Verb
+from raftkv.protocol.transport.channel import Channel
 from raftkv.sim.check.tokens import show
 from raftkv.sim.txn_invariants import decisions_differ, locks_left
 from raftkv.storage.rocks import RocksEngine

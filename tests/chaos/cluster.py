@@ -24,10 +24,10 @@ from typing import Any
 from raftkv import __version__
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.transport.channel import Channel
 from tests.chaos.proxy import Network
 from tests.compiled import DAEMONS_ENVIRONMENT
 from tests.ports import free_port

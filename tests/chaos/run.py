@@ -18,14 +18,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
-from raftkv.protocol import descriptors
+from raftkv.protocol.transport import descriptors
 from raftkv.sim.check.appends import check_appends
 from raftkv.sim.check.history import History, Kind, Status
 from raftkv.sim.check.linearizability import check_linearizability
 from raftkv.sim.check.transactions import check_transactions
 from raftkv.sim.scenario import TxnPlan
-from raftkv.sim.txn_workload import TxnRecorder
-from raftkv.sim.workload import read_all_transactions
+from raftkv.sim.workloads.txn_workload import TxnRecorder
+from raftkv.sim.workloads.workload import read_all_transactions
 from tests.chaos import checks
 from tests.chaos.cluster import ChaosCluster, Release
 from tests.chaos.everything.features import Features

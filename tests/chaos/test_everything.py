@@ -14,9 +14,9 @@ from raftkv.daemons.shardkv.role import _REQUEUED
 from raftkv.protocol.errors import Denied, OutcomeUnknown, show
 from raftkv.sim.auth.revocations import ANONYMOUS
 from raftkv.sim.check.history import Status
-from raftkv.sim.counter_workload import CounterHistory, Observation
 from raftkv.sim.queues.checker import Operation, QueueHistory
 from raftkv.sim.queues.users import Records
+from raftkv.sim.workloads.counter_workload import CounterHistory, Observation
 from tests.chaos.everything.backups import Snapshot
 from tests.chaos.everything.features import REQUIRED, missing
 from tests.chaos.everything.gateway import Connection

@@ -17,8 +17,8 @@ import pytest
 from raftkv.client.kv import RaftKV
 from raftkv.sim.check.history import Status
 from raftkv.sim.scenario import TxnPlan
-from raftkv.sim.txn_workload import TxnRecorder, TxnUser, elements_of
-from raftkv.sim.workload import read_all_transactions
+from raftkv.sim.workloads.txn_workload import TxnRecorder, TxnUser, elements_of
+from raftkv.sim.workloads.workload import read_all_transactions
 from tests.chaos.checks import wait_unlocked
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.run import Report, transaction_lines, verdict_lines

@@ -21,7 +21,7 @@ from raftkv.protocol.errors import CasMismatch, RaftKVError, VersionMismatch
 from raftkv.sim.check.history import History, Kind, Operation, Output, Status
 from raftkv.sim.probes import Probes
 from raftkv.sim.scenario import draw
-from raftkv.sim.txn_workload import TxnRecorder, TxnUser
+from raftkv.sim.workloads.txn_workload import TxnRecorder, TxnUser
 
 USERS_PER_KEY = 4
 OPERATIONS_PER_KEY = 120

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from io import BytesIO
 from typing import Any, NamedTuple, TypeVar
 
-from raftkv.cli.printers import Printer
+from raftkv.cli.output.printers import Printer
 from raftkv.cli.programs import command_table
 from raftkv.cli.session import Session, Settings
 from raftkv.client.losses import Forecast

@@ -32,18 +32,18 @@ from raftkv.cli.command_table import Call
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.local.state import new_state, save
 from raftkv.cli.oneshot import execute
-from raftkv.cli.printers import Printer
-from raftkv.cli.results import Done, Found, Missing, Result
+from raftkv.cli.output.printers import Printer
+from raftkv.cli.output.results import Done, Found, Missing, Result
 from raftkv.client import writes
 from raftkv.client.kv import RaftKV
 from raftkv.client.settings import CLIENT_KEYS, OUTPUTS
 from raftkv.machines import commands
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol import errors, levels
-from raftkv.protocol.connection import Server
 from raftkv.protocol.limits import KEY_BYTES_MAX
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.tls import server_context
+from raftkv.protocol.transport.connection import Server
 from tests.cli.clusters import clean_environment
 from tests.client.fakes import Asked, FakeCluster, FakeServer, apply_and_reset, first, on_verb, refusing
 from tests.client.served import Held, Served
@@ -529,7 +529,7 @@ def test_repeated_ctrl_c_ends_a_command_whose_output_blocks(served: Served, line
 
 
 AT_EVERY_LINE = f"""{PATIENT}
-import itertools, signal, raftkv.cli.commands.kv, raftkv.cli.programs, raftkv.cli.quick, raftkv.client.kv
+import itertools, signal, raftkv.cli.commands.data.kv, raftkv.cli.programs, raftkv.cli.quick, raftkv.client.kv
 os.getpid = lambda: 0  # every run asks the same replicas
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])  # as scripts/start-quietly does
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.lines import LINE_BYTES_MAX
-from raftkv.cli.printers import OutputClosed, Printer
+from raftkv.cli.output.printers import OutputClosed, Printer
 from raftkv.cli.script import Script
 from raftkv.protocol.errors import Busy, OutcomeUnknown, Timeout
 from tests.cli.fakes import Shell

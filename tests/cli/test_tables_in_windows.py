@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.cli.forms import PAIRS, VALUE, table, width_of
-from raftkv.cli.results import Found
+from raftkv.cli.output.forms import PAIRS, VALUE, table, width_of
+from raftkv.cli.output.results import Found
 
 
 def shown(key: bytes, value: bytes, columns: int | None) -> list[str]:

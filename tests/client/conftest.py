@@ -25,12 +25,12 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
         "direct.READ_ATTEMPT_S",
         "direct.WRITE_ATTEMPT_S",
         "direct.DIAL_PATIENCE_S",
-        "calls.DIAL_PATIENCE_S",
-        "calls.CONNECT_TIMEOUT_S",
-        "pool.CONNECT_TIMEOUT_S",
+        "rpc.calls.DIAL_PATIENCE_S",
+        "rpc.calls.CONNECT_TIMEOUT_S",
+        "rpc.pool.CONNECT_TIMEOUT_S",
         "controllers.CONNECT_TIMEOUT_S",
-        "locking.RELEASE_S",
-        "routing.MAP_TIME_OLD_S",
+        "txn.locking.RELEASE_S",
+        "rpc.routing.MAP_TIME_OLD_S",
     ):
         monkeypatch.setattr(f"raftkv.client.{name}", NEVER_S)
 

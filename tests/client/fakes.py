@@ -19,7 +19,6 @@ import msgpack
 from raftkv.machines.commands import APPEND, APPEND_IF, CAS, DELETE, PUT
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol import errors
-from raftkv.protocol.connection import Connection, Server
 from raftkv.protocol.messages import (
     KIND_HELLO,
     ExistsBody,
@@ -37,6 +36,7 @@ from raftkv.protocol.messages import (
     encode_hello_reply,
     encode_reply,
 )
+from raftkv.protocol.transport.connection import Connection, Server
 from raftkv.protocol.txn_messages import CoordinateOp
 from tests.virtual import run_virtual
 

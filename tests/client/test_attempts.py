@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.client import attempts, replicas
+from raftkv.client import attempts
 from raftkv.client.kv import RaftKV, Value
+from raftkv.client.rpc import replicas
 from raftkv.client.transactions import Transaction
 from raftkv.client.txn_status import TxnStatus
 from raftkv.machines import coordinator as coord

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.client.cluster import CONTROLLERS_SHARD
 from raftkv.client.controllers import Controllers
 from raftkv.client.members import MemberChange
-from raftkv.client.sessions import WINDOW
+from raftkv.client.rpc.cluster import CONTROLLERS_SHARD
+from raftkv.client.rpc.sessions import WINDOW
 from raftkv.machines import controller
 from raftkv.machines.commands import GIVE_UP, JOIN, LEAVE, MOVE
 from raftkv.machines.sessions import SESSION_REPLIES_MAX

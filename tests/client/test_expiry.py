@@ -9,7 +9,7 @@ import pickle
 import pytest
 
 from raftkv.client.kv import ExpiringValue, Value
-from raftkv.machines.expiry import PURGE
+from raftkv.machines.group.expiry import PURGE
 from raftkv.protocol.errors import BadRequest, Conflict, VersionMismatch
 from tests.client.test_transactions import A, B, C, client
 from tests.client.txn_fakes import TxnCluster, key_at, with_txn_cluster

@@ -18,7 +18,7 @@ import uvloop
 
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
-from raftkv.client.pool import Pool
+from raftkv.client.rpc.pool import Pool
 from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.machines.commands import TXN_BEAT
 from raftkv.protocol.messages import Verb

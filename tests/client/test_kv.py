@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.client import retry
 from raftkv.client.kv import RaftKV, Value
-from raftkv.client.sessions import WINDOW
+from raftkv.client.rpc import retry
+from raftkv.client.rpc.sessions import WINDOW
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, Timeout, Unavailable

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.retry import BACKOFF_S_MAX
-from raftkv.client.routing import REFRESH_S_MIN
+from raftkv.client.rpc.retry import BACKOFF_S_MAX
+from raftkv.client.rpc.routing import REFRESH_S_MIN
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import WrongPeer
 from raftkv.protocol.messages import Hello, Verb

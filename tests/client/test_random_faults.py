@@ -15,9 +15,9 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.client import retry
-from raftkv.client.calls import Caller
 from raftkv.client.kv import RaftKV
+from raftkv.client.rpc import retry
+from raftkv.client.rpc.calls import Caller
 from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.messages import Verb

@@ -9,7 +9,7 @@ import pytest
 import raftkv
 from raftkv.cli.credentials import client_arguments
 from raftkv.client.access import Access
-from raftkv.client.pool import ROTATION_GRACE_S
+from raftkv.client.rpc.pool import ROTATION_GRACE_S
 from tests.cli.commands.secured import CONTROLLERS, WITH_KEY, Simulated, command
 
 pytestmark = pytest.mark.long

@@ -17,22 +17,22 @@ from typing import Any
 import pytest
 
 from raftkv.client import direct, shortcut
-from raftkv.client.calls import resume
 from raftkv.client.direct import FirstAttempt, Link
 from raftkv.client.kv import RaftKV
-from raftkv.client.retry import Call
+from raftkv.client.rpc.calls import resume
+from raftkv.client.rpc.retry import Call
 from raftkv.client.runner import Runner
 from raftkv.client.sync import SyncRaftKV
 from raftkv.machines.commands import APPEND
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors, messages, unpatched
-from raftkv.protocol.connection import Server
 from raftkv.protocol.credentials import Password
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown
 from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.messages import Hello, ReadOp, Verb
 from raftkv.protocol.tls import client_context, server_context
+from raftkv.protocol.transport.connection import Server
 from tests.client.fakes import (
     Asked,
     FakeCluster,
@@ -431,7 +431,7 @@ def test_ctrl_c_right_after_the_retry_of_a_write(
 
 def test_repeated_ctrl_c_does_not_leak_a_sequence_number(served: Served, kv: SyncRaftKV) -> None:
     with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr("raftkv.client.sessions.ShardSession.end_of", lambda *_: signal.raise_signal(signal.SIGINT))
+        patch.setattr("raftkv.client.rpc.sessions.ShardSession.end_of", lambda *_: signal.raise_signal(signal.SIGINT))
         kv.append(b"k", b"+")
     assert kv.append(b"k", b"+") == 3
     assert served.cluster.applied[-1][3:5] == [3, 3]

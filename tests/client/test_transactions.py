@@ -8,10 +8,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.client import locking, replicas, transactions
+from raftkv.client import transactions
 from raftkv.client.kv import RaftKV, Value
+from raftkv.client.rpc import replicas
 from raftkv.client.transactions import TxnPhase
-from raftkv.machines.locks import LOCK_MS
+from raftkv.client.txn import locking
+from raftkv.machines.group.locks import LOCK_MS
 from raftkv.machines.txn_commands import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE, make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Aborted, BadRequest, Conflict, Locked, Timeout, TooLarge

@@ -14,9 +14,10 @@ from collections import Counter
 import msgpack
 import pytest
 
-from raftkv.client import locking, replicas, retry
 from raftkv.client.kv import RaftKV
+from raftkv.client.rpc import replicas, retry
 from raftkv.client.transactions import Transaction
+from raftkv.client.txn import locking
 from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.messages import Verb

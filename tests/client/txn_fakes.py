@@ -17,8 +17,8 @@ import msgpack
 from raftkv.client.kv import RaftKV
 from raftkv.machines import coordinator as coord
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
+from raftkv.machines.group.participants import NOT_HERE, YES
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.participants import NOT_HERE, YES
 from raftkv.machines.rows import Incarnation, shard_prefix, unpack_meta
 from raftkv.machines.shard_states import ShardEvent, ShardState
 from raftkv.machines.slots import shard_of

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from raftkv.cli.commands.members import Place
+from raftkv.cli.commands.admin.members import Place
 from raftkv.cli.local import notes as local_notes
 from raftkv.cli.local.members import new_process
 from raftkv.cli.local.state import add_metrics, add_redis, load, new_state, save

@@ -13,16 +13,16 @@ import pytest
 
 from raftkv.daemons.founding import may_found
 from raftkv.machines.controller import ShardMapMachine
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.transport.channel import Channel
 from raftkv.raft.membership import FIRST_GIVEN
 from raftkv.sim.cluster import redis_address, shards_of
 from raftkv.sim.process import DaemonProcess
 from raftkv.sim.queues.connection import Connection
-from raftkv.sim.redis_user import REDIS_PORT
+from raftkv.sim.workloads.redis_user import REDIS_PORT
 from raftkv.storage.disk import Disk
 from raftkv.storage.identity import Identity, mint
 from tests.acceptance.kv_rig import Rig

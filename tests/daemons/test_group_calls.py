@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftkv.daemons.group_calls import GroupCalls
-from raftkv.protocol.connection import Connection, Server
 from raftkv.protocol.errors import TlsRefused, Unavailable
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.transport.connection import Connection, Server
 from tests.virtual import run_virtual
 
 

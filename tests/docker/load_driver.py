@@ -14,8 +14,8 @@ import sys
 
 from raftkv.client.kv import RaftKV
 from raftkv.sim.scenario import TxnPlan
-from raftkv.sim.txn_workload import TxnRecorder
-from raftkv.sim.workload import read_all_transactions
+from raftkv.sim.workloads.txn_workload import TxnRecorder
+from raftkv.sim.workloads.workload import read_all_transactions
 from tests.chaos.workload import Recorder, Workload, visit_all
 
 CLIENTS = 2

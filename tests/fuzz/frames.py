@@ -18,7 +18,6 @@ from raftkv.machines.txn_commands import TXN_OPS, refuse_parts, refuse_txn_shape
 from raftkv.machines.users import UserTable
 from raftkv.protocol import messages
 from raftkv.protocol.backup_messages import decode_backup_body
-from raftkv.protocol.connection import Server, _Accepted
 from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, Challenge, Password, answer_challenge, hash_secret
 from raftkv.protocol.frames import FrameParser, encode_frame
 from raftkv.protocol.item_count import UNCOUNTED_BYTES_MAX
@@ -26,6 +25,7 @@ from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.member_messages import decode_members_body
 from raftkv.protocol.messages import Hello, ReadOp, Verb, encode_hello, encode_request, hello_array
 from raftkv.protocol.move_messages import decode_shard_body
+from raftkv.protocol.transport.connection import Server, _Accepted
 from raftkv.protocol.txn_messages import decode_coordinate_body, decode_txn_body
 from raftkv.protocol.users import ADMIN, WRITE, Mode, User, decode_users_body
 from raftkv.protocol.watch_messages import PollBody

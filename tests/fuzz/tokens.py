@@ -5,14 +5,14 @@ from contextlib import suppress
 
 import msgpack
 
-from raftkv.cli.commands.watch_state import StateFile
+from raftkv.cli.commands.data.watch_state import StateFile
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.client.watch.cursors import COMPRESSED, PLAIN, Cursor, Scope, _text, covers_once, decode_token, encode_token
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.limits import SHARDS_MAX
 from tests.fuzz.mutations import MSGPACK
 
-INSTRUMENTED = ("client.watch.cursors", "cli.commands.watch_state")
+INSTRUMENTED = ("client.watch.cursors", "cli.commands.data.watch_state")
 CODEC = MSGPACK
 STATE_FILE = StateFile("never-opened")
 

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import raftkv
 from raftkv.client import direct
-from raftkv.protocol import lookup, native_thread, unpatched
+from raftkv.protocol import native_thread, unpatched
+from raftkv.protocol.transport import lookup
 from tests.waiting import HANG_S
 
 

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from typing import Any
 
 from raftkv.machines import moves as op
-from raftkv.machines.balance import rebalance
-from raftkv.machines.exports import LIST_IDLE_MS
+from raftkv.machines.control.balance import rebalance
+from raftkv.machines.group.exports import LIST_IDLE_MS
 from raftkv.machines.kv import APPEND, CAS, DELETE, PUT, KvMachine
 from raftkv.machines.results import EXPIRED, LIST_LOST, NOT_HOLDER, OK, SUPERSEDED, WRONG_GROUP
 from raftkv.machines.rows import Incarnation, shard_prefix, unpack_meta

@@ -21,7 +21,6 @@ from raftkv.machines import moves as op
 from raftkv.machines import txn_commands
 from raftkv.machines.controller import INIT, JOIN, LEAVE, MOVE, REGISTER, ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.expiry import PURGE
 from raftkv.machines.kv import APPEND, CAS, DELETE, PUT, PUT_EXPIRING, KvMachine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
@@ -39,7 +38,7 @@ from tests.machines.support import CLUSTER_ID, Replica, addresses_of, config_com
 
 KINDS = [EntryKind.COMMANDS, EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.TICK]
 """Those of release 0.1.0, so that the streams are the same there."""
-INCR, OPERATE = 11, 12
+INCR, OPERATE, PURGE = 11, 12, 45
 """Not imported, because this module also runs with the code of earlier releases."""
 SHARDS = 10
 LIFETIME_MS = 5_000

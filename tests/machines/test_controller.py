@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines.balance import moves
+from raftkv.machines.control.balance import moves
 from raftkv.machines.controller import COORDINATORS_MAX, INIT, JOIN, LEAVE, MOVE, REGISTER, ShardMapMachine
 from raftkv.machines.machine import Machine
 from raftkv.machines.shard_map import ShardMap

@@ -9,7 +9,7 @@ import pytest
 from raftkv.machines import coordinator as coord
 from raftkv.machines import sweeps
 from raftkv.machines.coordinator import BEGIN, DECIDE, END, FENCE, MAP_TIME, SETTLE, TAKE_OVER, TxnState
-from raftkv.machines.participants import OUTCOME_LIFETIME_MS
+from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.txn_commands import make_txid
 from tests.machines.support import Replica
 

@@ -25,8 +25,8 @@ from raftkv.machines.txn_commands import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.levels import INCR_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from tests.machines.group.test_moves import KEYS, SHARD, Group
 from tests.machines.support import Client, DictEngine, read_key
-from tests.machines.test_moves import KEYS, SHARD, Group
 
 KEY, OTHER = KEYS[:2]
 TXID = make_txid(5, b"entropy8")

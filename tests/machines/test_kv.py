@@ -7,6 +7,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from raftkv.machines.group.kv_writes import CAS_CURRENT_BYTES_MAX
 from raftkv.machines.kv import (
     APPEND,
     CAS,
@@ -16,7 +17,6 @@ from raftkv.machines.kv import (
     PUT,
     KvMachine,
 )
-from raftkv.machines.kv_writes import CAS_CURRENT_BYTES_MAX
 from raftkv.machines.machine import Machine, decode_command, join_commands
 from raftkv.machines.rows import meta_key, pack_meta, unpack_meta
 from raftkv.machines.shard_map import ShardMap

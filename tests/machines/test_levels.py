@@ -141,7 +141,7 @@ def test_the_same_commands_leave_the_same_rows(level: int) -> None:
 
 
 def value_of(constant: str) -> Any:
-    """`machines.locks.LOCK_MS`, or `raft.entry.EntryKind.TICK`."""
+    """`machines.group.locks.LOCK_MS`, or `raft.entry.EntryKind.TICK`."""
     return pkgutil.resolve_name(f"raftkv.{constant}")
 
 
@@ -172,7 +172,7 @@ def test_no_limit_is_without_a_level() -> None:
 
 
 def formats_in_use() -> Iterator[str]:
-    for name in ("rows", "sessions", "locks", "coordinator"):
+    for name in ("rows", "sessions", "group.locks", "coordinator"):
         module = importlib.import_module(f"raftkv.machines.{name}")
         for constant, value in vars(module).items():
             is_format = constant.endswith(("_KEY", "_PREFIX", "_FORMAT")) or constant.startswith(

@@ -14,7 +14,7 @@ from raftkv.machines import coordinator as coord
 from raftkv.machines import moves as op
 from raftkv.machines.controller import JOIN, LEAVE, MOVE, REGISTER
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.expiry import PURGE
+from raftkv.machines.group.expiry import PURGE
 from raftkv.machines.kv import APPEND, CAS, CONFIG, DELETE, MAP_TIME, PUT, PUT_EXPIRING, SET
 from raftkv.machines.machine import decode_command
 from raftkv.machines.slots import shard_of

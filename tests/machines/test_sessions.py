@@ -8,8 +8,8 @@ import msgpack
 import pytest
 
 from raftkv.machines import sessions
+from raftkv.machines.group.kv_writes import CAS_CURRENT_BYTES_MAX
 from raftkv.machines.kv import APPEND, CAS, DELETE, MAP_TIME, PUT, KvMachine
-from raftkv.machines.kv_writes import CAS_CURRENT_BYTES_MAX
 from raftkv.machines.rows import (
     KIND_SESSION,
     SWEEP_CURSOR_KEY,

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from raftkv.daemons.coordinator.voting import verdict
 from raftkv.machines import coordinator as coord
 from raftkv.machines.coordinator import CoordinatorMachine, Record, TxnState
-from raftkv.machines.participants import COMMITTED, FORGOTTEN, NO, NOT_HERE, VOTED, YES
+from raftkv.machines.group.participants import COMMITTED, FORGOTTEN, NO, NOT_HERE, VOTED, YES
 from raftkv.machines.results import ABORTED, CONFLICT, EXPIRED, OK, WRONG_GROUP, Result
 from raftkv.machines.txn_commands import (
     TXN_ABORT,

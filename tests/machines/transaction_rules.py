@@ -8,10 +8,10 @@ import pytest
 
 from raftkv.backup.contents import Contents
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
-from raftkv.machines.locks import ShardLocks, outcome_key, unpack_outcome
-from raftkv.machines.participants import NOT_HERE, Participants
+from raftkv.machines.group.locks import ShardLocks, outcome_key, unpack_outcome
+from raftkv.machines.group.participants import NOT_HERE, Participants
+from raftkv.machines.group.shards import Shard
 from raftkv.machines.rows import KIND_PREPARED, prefix_end
-from raftkv.machines.shards import Shard
 from raftkv.machines.txn_commands import txid_ms
 
 

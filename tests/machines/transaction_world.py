@@ -24,7 +24,7 @@ import msgpack
 
 from raftkv.machines import coordinator as coord
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
-from raftkv.machines.participants import OUTCOME_LIFETIME_MS
+from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.results import ABORTED, CONFLICT, EXPIRED, OK, WRONG_GROUP
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, make_txid, txid_ms

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftkv.protocol import connection, peer_link
-from raftkv.protocol.channel import Channel
+from raftkv.protocol.transport import connection, peer_link
+from raftkv.protocol.transport.channel import Channel
 from tests.virtual import NEVER_S
 
 

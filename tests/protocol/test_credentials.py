@@ -8,8 +8,6 @@ from typing import Any
 
 import pytest
 
-from raftkv.protocol.channel import Channel
-from raftkv.protocol.connection import Connection, Server
 from raftkv.protocol.credentials import (
     KIND_CHALLENGE,
     KIND_PROOF,
@@ -32,6 +30,8 @@ from raftkv.protocol.errors import (
 )
 from raftkv.protocol.frames import FrameParser, encode_frame
 from raftkv.protocol.messages import Hello, decode_hello, encode_hello_reply, encode_refused, hello_array
+from raftkv.protocol.transport.channel import Channel
+from raftkv.protocol.transport.connection import Connection, Server
 from tests.virtual import run_virtual
 
 OLD, NEW, THIRD = (f"rkv_{digit * 64}" for digit in "abc")

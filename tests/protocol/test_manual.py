@@ -9,7 +9,8 @@ from typing import Any
 
 import msgpack
 
-from raftkv.client import direct, retry, routing, settings
+from raftkv.client import direct, settings
+from raftkv.client.rpc import retry, routing
 from raftkv.machines.commands import GROUP_COMMANDS, PUT
 from raftkv.machines.sessions import SESSION_LIFETIME_MS, SESSION_REPLIES_MAX
 from raftkv.machines.shapes import refuse_shape

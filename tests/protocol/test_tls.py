@@ -14,16 +14,16 @@ from typing import Any
 
 import pytest
 
-from raftkv.protocol import peer_link
-from raftkv.protocol.channel import Channel
-from raftkv.protocol.connection import Connection, Server, accepting
 from raftkv.protocol.errors import ConnectFailed, RaftKVError, TlsRefused
 from raftkv.protocol.limits import STRANGERS_HELD_BYTES_MAX
 from raftkv.protocol.messages import Hello, decode_request, encode_hello_reply, encode_reply
-from raftkv.protocol.peer_link import PeerLink
-from raftkv.protocol.strangers import Strangers
 from raftkv.protocol.tls import BadTls, Tls, client_context
-from raftkv.protocol.tls_layer import ANNOUNCED_BYTES_MAX, STATE_BYTES, TlsLayer
+from raftkv.protocol.transport import peer_link
+from raftkv.protocol.transport.channel import Channel
+from raftkv.protocol.transport.connection import Connection, Server, accepting
+from raftkv.protocol.transport.peer_link import PeerLink
+from raftkv.protocol.transport.strangers import Strangers
+from raftkv.protocol.transport.tls_layer import ANNOUNCED_BYTES_MAX, STATE_BYTES, TlsLayer
 from tests.protocol.certificates import Authority, Files, needs_openssl, openssl
 from tests.protocol.loops import both_loops, run, until
 from tests.virtual import NEVER_S, about, now

@@ -22,10 +22,10 @@ from raftkv.backup.at_rest import SavedCollection
 from raftkv.backup.contents import Contents
 from raftkv.backup.manifest import GroupFiles, Manifest
 from raftkv.daemons.replica.applying import Applier
-from raftkv.machines import clearing
 from raftkv.machines import commands as op
 from raftkv.machines.collections import operations
 from raftkv.machines.collections.copying import operations_adding
+from raftkv.machines.group import clearing
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import make_txid

@@ -9,7 +9,7 @@ import pytest
 from raftkv.machines import commands as op
 from raftkv.machines.collections.editor import digest_of
 from raftkv.machines.collections.operations import LIST_PUSH, encode_operations
-from raftkv.machines.participants import OUTCOME_LIFETIME_MS
+from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.txn_commands import ABSENT_MARK, make_txid
 from raftkv.salvage import findings as findings_module
 from raftkv.salvage.findings import Findings

@@ -19,7 +19,7 @@ from raftkv.daemons.replica.halts import Halts
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.shardkv import decisions
-from raftkv.machines.restores import Refill, RestoreBook
+from raftkv.machines.group.restores import Refill, RestoreBook
 from raftkv.machines.shard_states import ShardState
 from raftkv.sim.scenario import load
 from raftkv.storage.store import EngineCopy

@@ -9,9 +9,9 @@ import pytest
 
 from raftkv.client.kv import RaftKV
 from raftkv.machines.commands import INCR
+from raftkv.machines.group.kv_writes import Writes
 from raftkv.machines.header import SHARD
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.kv_writes import Writes
 from raftkv.machines.results import Result
 from raftkv.protocol.errors import OutcomeUnknown
 from raftkv.sim.scenario import load

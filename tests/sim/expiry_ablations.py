@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines.imports import Imports
-from raftkv.machines.keyspace import Keyspace
+from raftkv.machines.group.imports import Imports
+from raftkv.machines.group.keyspace import Keyspace
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import expiry_key, split_expiry_key
 from raftkv.sim.scenario import load

@@ -14,13 +14,13 @@ from raftkv.client.collections import Collections
 from raftkv.daemons.redis.blocking import BlockingCommands
 from raftkv.daemons.redis.commands.collections import pops
 from raftkv.daemons.redis.execution.operations import OperationStore
-from raftkv.machines import keyspace
-from raftkv.machines.collection_rows import CollectionRows
-from raftkv.machines.collection_writes import CollectionWrites
 from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE, decode_operations
-from raftkv.machines.exports import Exports
+from raftkv.machines.group import keyspace
+from raftkv.machines.group.collection_rows import CollectionRows
+from raftkv.machines.group.collection_writes import CollectionWrites
+from raftkv.machines.group.exports import Exports
+from raftkv.machines.group.receipts import Receipts
 from raftkv.machines.header import KEY
-from raftkv.machines.receipts import Receipts
 from raftkv.machines.rows import KIND_PAGE, KIND_RECEIPT
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.sim.queues import users

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.protocol.peer_link import BACKOFF_S_MAX, PeerLink
+from raftkv.protocol.transport.peer_link import BACKOFF_S_MAX, PeerLink
 from raftkv.sim.process import DaemonProcess
 from tests.acceptance.kv_rig import Rig
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.commit import Commit, _SeveralGroups
 from raftkv.client.transactions import Transaction
+from raftkv.client.txn.commit import Commit, _SeveralGroups
 from raftkv.daemons import map_follower
 from raftkv.daemons.coordinator import open_transactions, safe_point
 from raftkv.daemons.coordinator import role as coordinator_daemon
@@ -21,10 +21,11 @@ from raftkv.daemons.coordinator.broadcasts import StateRequests
 from raftkv.daemons.coordinator.open_transactions import OpenTransactions
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.coordinator.voting import Ballot
-from raftkv.machines import coordinator, participants
+from raftkv.machines import coordinator
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
-from raftkv.machines.locks import unpack_outcome
-from raftkv.machines.participants import Participants
+from raftkv.machines.group import participants
+from raftkv.machines.group.locks import unpack_outcome
+from raftkv.machines.group.participants import Participants
 from raftkv.machines.results import EXPIRED
 from raftkv.machines.txn_commands import TXN_DECIDE, txid_ms
 from raftkv.protocol.errors import Aborted, Expired, OutcomeUnknown, Timeout

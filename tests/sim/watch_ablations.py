@@ -11,8 +11,8 @@ import pytest
 from raftkv.client.transactions import Transaction
 from raftkv.client.watch import stream
 from raftkv.daemons.shardkv.watches import Watches
-from raftkv.machines.history import LEFT, UNKNOWN, History
-from raftkv.machines.watch_reads import WatchReads
+from raftkv.machines.group.history import LEFT, UNKNOWN, History
+from raftkv.machines.group.watch_reads import WatchReads
 from raftkv.sim.scenario import Scenario, load
 from tests.sim.ablations import Ablation
 

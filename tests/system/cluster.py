@@ -18,13 +18,13 @@ from pathlib import Path
 from ssl import SSLContext
 from typing import Any
 
-from raftkv.cli.commands.arrival import wait_for_level
+from raftkv.cli.commands.admin.migration_wait import wait_for_level
 from raftkv.client.controllers import Controllers
 from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.transport.channel import Channel
 from tests.cli.clusters import Ran, run
 from tests.compiled import DAEMONS_ENVIRONMENT
 from tests.ports import free_port

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from raftkv.machines.group.shards import META_KEY_BYTES
 from raftkv.machines.rows import DATA_PREFIX, KIND_FENCE, META_PREFIX, unpack_meta
 from raftkv.machines.shard_states import ShardState
-from raftkv.machines.shards import META_KEY_BYTES
 from raftkv.storage.rocks import RocksEngine
 from raftkv.storage.store import APPLIED_KEY, read_applied
 

@@ -18,11 +18,11 @@ from typing import NamedTuple
 import uvloop
 
 from raftkv.protocol.credentials import KIND_PROOF, ClusterKey, Password
-from raftkv.protocol.descriptors import raise_limit
 from raftkv.protocol.frames import LENGTH, encode_frame
 from raftkv.protocol.messages import Hello, Verb, encode_hello, encode_request, hello_array
 from raftkv.protocol.tls import client_context
-from raftkv.protocol.tls_layer import TlsLayer
+from raftkv.protocol.transport.descriptors import raise_limit
+from raftkv.protocol.transport.tls_layer import TlsLayer
 
 LINGER_S = 1.0
 HANDSHAKES_MAX = 300

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from raftkv import Controllers
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.credentials import ClusterKey, Password, new_secret
 from raftkv.protocol.errors import Denied, NotAuthenticated
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.tls import client_context
+from raftkv.protocol.transport.channel import Channel
 from tests.ports import free_port
 from tests.protocol.certificates import Authority, needs_openssl
 from tests.system.cluster import Cluster, running

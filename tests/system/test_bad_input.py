@@ -18,7 +18,6 @@ import msgpack
 import pytest
 
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import (
     BadRequest,
     HandshakeRefused,
@@ -36,6 +35,7 @@ from raftkv.protocol.messages import (
     encode_hello,
     encode_request,
 )
+from raftkv.protocol.transport.channel import Channel
 from tests.nobody import NOBODY
 from tests.ports import free_port
 from tests.system.cluster import Cluster, Process, running

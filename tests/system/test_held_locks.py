@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.client.sync import SyncRaftKV
-from raftkv.machines.locks import LOCK_MS
+from raftkv.machines.group.locks import LOCK_MS
 from raftkv.protocol.errors import Locked
 from tests.system.cluster import Cluster
 from tests.system.test_blocking_locks import is_idle

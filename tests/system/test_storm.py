@@ -1,6 +1,6 @@
 """A storm of connections that never log in causes no election, takes bounded memory, and locks out no user.
 
-`pytest -s` prints the figures. tests/protocol/test_strangers.py tests the mechanisms deterministically.
+`pytest -s` prints the figures. tests/protocol/transport/test_strangers.py tests the mechanisms deterministically.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ import pytest
 
 from raftkv import Controllers, RaftKV
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.credentials import ClusterKey, new_secret
 from raftkv.protocol.limits import STRANGERS_HELD_BYTES_MAX
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.tls import client_context
+from raftkv.protocol.transport.channel import Channel
 from tests.compiled import DAEMONS_ENVIRONMENT
 from tests.protocol.certificates import Authority, needs_openssl
 from tests.system.cluster import Cluster, running

@@ -20,7 +20,7 @@ import pytest
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.secure.directory import INSTALLED, daemon_settings
 from raftkv.daemons.process import STOP_S_MAX
-from raftkv.protocol.descriptors import WANTED
+from raftkv.protocol.transport.descriptors import WANTED
 from tests.cli.clusters import BIN, clean_environment, until_it_works
 from tests.cli.secure.handshakes import settings_in
 from tests.manual import ROOT, script_with

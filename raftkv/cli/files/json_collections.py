@@ -18,8 +18,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.files.records import EXPIRES, Part, Record, Unreadable, excerpt
-from raftkv.cli.forms import json_bytes, json_score
-from raftkv.cli.results import count
+from raftkv.cli.output.forms import json_bytes, json_score
+from raftkv.cli.output.results import count
 from raftkv.cli.words import show_word
 from raftkv.machines.collections.operations import HASH, LIST, SET, SORTED_SET, STREAM, TYPE_NAMES
 from raftkv.protocol.limits import VALUE_BYTES_MAX

@@ -22,8 +22,8 @@ from typing import Any
 from raftkv.cli.files.json_collections import Continuity, is_collection, part_in
 from raftkv.cli.files.records import EXPIRES, NO_VALUE, Part, Record, Unreadable
 from raftkv.cli.files.stores import STORES
-from raftkv.cli.forms import json_bytes
 from raftkv.cli.lines import LINE_BYTES_MAX
+from raftkv.cli.output.forms import json_bytes
 from raftkv.cli.words import show_word
 
 

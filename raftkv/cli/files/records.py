@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol
 
-from raftkv.cli.forms import printable
+from raftkv.cli.output.forms import printable
 
 EXPIRES = "expires_unix_ms"
 NO_VALUE = "skipped: the value is null"

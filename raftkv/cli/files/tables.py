@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from raftkv.cli.files.records import Record, Unreadable, excerpt
 from raftkv.cli.lines import LINE_BYTES_MAX, LineBuffer, LineTooLong
-from raftkv.cli.results import count
+from raftkv.cli.output.results import count
 from raftkv.cli.words import show_word
 
 csv.field_size_limit(LINE_BYTES_MAX)

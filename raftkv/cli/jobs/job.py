@@ -23,7 +23,7 @@ from raftkv.cli.jobs.orphans import Reaper
 from raftkv.cli.jobs.processes import ProcessTree, children_of, hides_terminal_stop, is_awaited, signal_group
 from raftkv.cli.jobs.signals import ENDING, STOP_S, TERMINATING, Signals
 from raftkv.cli.jobs.terminal import Terminal
-from raftkv.cli.printers import note
+from raftkv.cli.output.printers import note
 from raftkv.client.recipes.kept_key import LOST_AT, KeptKey
 from raftkv.protocol.errors import LockLost
 

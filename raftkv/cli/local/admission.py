@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from raftkv.cli.commands.members import Place, change, find_group
+from raftkv.cli.commands.admin.members import Place, change, find_group
 from raftkv.cli.local.security import Access
 from raftkv.cli.local.state import LocalProcess, LocalState
 from raftkv.cli.session import SdkConnector, Session, Settings

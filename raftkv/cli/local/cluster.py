@@ -21,7 +21,7 @@ from typing import Any
 
 from raftkv import __version__
 from raftkv.cli import interrupts
-from raftkv.cli.commands.health import ask
+from raftkv.cli.commands.admin.status import ask
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.local import notes as local_notes
 from raftkv.cli.local import security
@@ -37,7 +37,7 @@ from raftkv.cli.local.ready import (
 )
 from raftkv.cli.local.state import LocalProcess, LocalState, is_running
 from raftkv.cli.local.wiping import wipe_cluster
-from raftkv.cli.results import count
+from raftkv.cli.output.results import count
 from raftkv.client import settings
 
 STOP_TIMEOUT_S = 15.0

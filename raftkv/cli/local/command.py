@@ -10,16 +10,16 @@ from pathlib import Path
 import click
 
 from raftkv.cli import interrupts
-from raftkv.cli.commands.members import parse_place
+from raftkv.cli.commands.admin.members import parse_place
 from raftkv.cli.daemons import Seconds, option
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.forms import table
 from raftkv.cli.local import cluster as local_cluster
 from raftkv.cli.local import members as local_members
 from raftkv.cli.local import security
 from raftkv.cli.local.ready import STATUS_TIMEOUT_S
 from raftkv.cli.local.state import COORDINATORS, COORDINATORS_MAX
-from raftkv.cli.printers import note
+from raftkv.cli.output.forms import table
+from raftkv.cli.output.printers import note
 from raftkv.client.settings import local_data_dir
 
 UP_TIMEOUT_S = "60"

@@ -6,7 +6,7 @@ import shlex
 from pathlib import Path
 
 from raftkv.cli import interrupts
-from raftkv.cli.commands.members import Place
+from raftkv.cli.commands.admin.members import Place
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.local import cluster
 from raftkv.cli.local import state as local_state

@@ -14,13 +14,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftkv.cli.commands.arrival import wait_for_level
-from raftkv.cli.commands.health import ask, coordinators_of
+from raftkv.cli.commands.admin.migration_wait import wait_for_level
+from raftkv.cli.commands.admin.status import ask, coordinators_of
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.local.admission import admit, can_admit, place_of
 from raftkv.cli.local.security import Access
 from raftkv.cli.local.state import LocalProcess, LocalState
-from raftkv.cli.printers import note
+from raftkv.cli.output.printers import note
 
 if TYPE_CHECKING:
     from raftkv.cli.session import ControllersClient

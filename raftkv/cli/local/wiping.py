@@ -15,7 +15,7 @@ from raftkv.cli.local.notes import NOTES_FILE
 from raftkv.cli.local.ready import LOG_DIRECTORY
 from raftkv.cli.local.state import STATE_FILE, LocalProcess
 from raftkv.cli.local.traces import daemon_logs
-from raftkv.cli.printers import note
+from raftkv.cli.output.printers import note
 
 EXIT_WAIT_S = 5.0
 """How long a daemon that was stopped may take to release the lock on its data directory."""

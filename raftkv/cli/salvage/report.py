@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from raftkv.backup.manifest import utc_text
-from raftkv.cli.forms import as_typed, json_bytes, printable, ranges, shards_text, table
-from raftkv.cli.results import count
+from raftkv.cli.output.forms import as_typed, json_bytes, printable, ranges, shards_text, table
+from raftkv.cli.output.results import count
 from raftkv.salvage.findings import Findings
 from raftkv.salvage.holders import Condition, Holding
 from raftkv.salvage.survivors import Survivor

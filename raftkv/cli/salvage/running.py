@@ -18,13 +18,13 @@ from raftkv.backup.errors import BackupError
 from raftkv.backup.scratch import scratch_directory
 from raftkv.backup.stream import write_stream
 from raftkv.cli import interrupts
-from raftkv.cli.commands.backing_up import bytes_bar, os_error_text, shown, size_text, terminated_as_by_ctrl_c
+from raftkv.cli.commands.admin.backup import bytes_bar, os_error_text, shown, size_text, terminated_as_by_ctrl_c
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
-from raftkv.cli.forms import printable, ranges, shards_text
-from raftkv.cli.results import count
+from raftkv.cli.output.forms import printable, ranges, shards_text
+from raftkv.cli.output.results import count
 from raftkv.cli.salvage import report
-from raftkv.protocol.descriptors import raise_limit
+from raftkv.protocol.transport.descriptors import raise_limit
 from raftkv.salvage import sources, writing
 from raftkv.salvage.copies import Workspace
 from raftkv.salvage.findings import Findings, examine

@@ -13,14 +13,14 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTransaction
-from raftkv.cli.commands.expiry import expiry_of
+from raftkv.cli.commands.data.expiry import expiry_of
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.folding import folded
-from raftkv.cli.forms import TEXT
 from raftkv.cli.help import help_text, overview
 from raftkv.cli.oneshot import complaint
-from raftkv.cli.printers import note
-from raftkv.cli.results import Done, Nothing, Result, Text
+from raftkv.cli.output.folding import folded
+from raftkv.cli.output.forms import TEXT
+from raftkv.cli.output.printers import note
+from raftkv.cli.output.results import Done, Nothing, Result, Text
 from raftkv.cli.shell.editor import edit, find_editor, kept_unless_stored
 from raftkv.cli.words import WordError, show_word
 from raftkv.client.settings import OUTPUTS, parse_seconds

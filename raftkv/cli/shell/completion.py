@@ -15,7 +15,7 @@ from prompt_toolkit.completion import CompleteEvent, Completer, Completion
 from prompt_toolkit.document import Document
 
 from raftkv.cli.command_table import Argument, Command, CommandTable
-from raftkv.cli.forms import as_typed, ranges
+from raftkv.cli.output.forms import as_typed, ranges
 from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.typed_line import Role, TypedWord, begin_word, typed_commands
 from raftkv.cli.words import quote_word

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raftkv.cli.exit_codes import LocalFailure
-from raftkv.cli.printers import note
+from raftkv.cli.output.printers import note
 
 
 def find_editor(environment: Mapping[str, str]) -> list[str]:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from prompt_toolkit.history import FileHistory, History, InMemoryHistory
 
-from raftkv.cli.printers import note
+from raftkv.cli.output.printers import note
 from raftkv.protocol.credentials import SECRET_PREFIX
 
 HISTORY_BYTES_MAX = 1_000_000

@@ -20,7 +20,7 @@ from typing import Any, BinaryIO, TypeVar, cast
 from prompt_toolkit.utils import get_cwidth
 
 from raftkv.cli.exit_codes import LocalFailure
-from raftkv.cli.results import Emit, Feed, Lines, Pairs, Result, Values
+from raftkv.cli.output.results import Emit, Feed, Lines, Pairs, Result, Values
 
 T = TypeVar("T")
 

@@ -33,12 +33,12 @@ from prompt_toolkit.utils import is_dumb_terminal
 
 from raftkv.cli.calls import carry_out, with_values
 from raftkv.cli.command_table import Call, CommandTable, InTransaction, parse
-from raftkv.cli.commands.transaction import may_begin
+from raftkv.cli.commands.data.transaction import may_begin
 from raftkv.cli.confirmation import after_preview, is_yes, preview_of, question_about, require_yes
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.oneshot import LeaveShell, complaint, interrupted
-from raftkv.cli.printers import OutputClosed, Printer, note
-from raftkv.cli.results import Configuration, Done, DoneSoFar, Feed, Found, Result, UserList
+from raftkv.cli.output.printers import OutputClosed, Printer, note
+from raftkv.cli.output.results import Configuration, Done, DoneSoFar, Feed, Found, Result, UserList
 from raftkv.cli.session import Session, TransactionClient
 from raftkv.cli.shell.backslash import with_backslash_commands
 from raftkv.cli.shell.completion import LineCompleter

@@ -12,8 +12,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.cli.commands.health import all_members, ask
-from raftkv.cli.results import count
+from raftkv.cli.commands.admin.status import all_members, ask
+from raftkv.cli.output.results import count
 from raftkv.client.members import Answer, members_of
 
 if TYPE_CHECKING:

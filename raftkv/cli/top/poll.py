@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
-from raftkv.cli.commands.health import ask, cluster_health, replicas_of
-from raftkv.cli.results import ClusterHealth
+from raftkv.cli.commands.admin.status import ask, cluster_health, replicas_of
+from raftkv.cli.output.results import ClusterHealth
 from raftkv.client.members import Answer
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 

@@ -12,8 +12,8 @@ from rich.table import Table
 from rich.text import Text
 
 from raftkv.cli.exit_codes import one_line
-from raftkv.cli.forms import ranges
-from raftkv.cli.results import MoveHealth, ReplicaHealth, count
+from raftkv.cli.output.forms import ranges
+from raftkv.cli.output.results import MoveHealth, ReplicaHealth, count
 from raftkv.cli.top.poll import Group, Sample, rates
 
 SORTS = ("group", "state", "lag", "rate", "ms")

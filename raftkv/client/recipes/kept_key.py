@@ -13,9 +13,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from types import TracebackType
 from typing import Final, Protocol, Self
 
-from raftkv.client.cluster import Cluster
-from raftkv.client.patience import with_patience
 from raftkv.client.recipes.observers import KeyState
+from raftkv.client.rpc.cluster import Cluster
+from raftkv.client.rpc.patience import with_patience
 from raftkv.client.values import Value, as_key, as_value
 from raftkv.client.watch.stream import Watch
 from raftkv.protocol.errors import (

@@ -11,9 +11,9 @@ import contextlib
 import math
 from typing import Any, Final
 
-from raftkv.client.cluster import bad_reply
 from raftkv.client.recipes.kept_key import RETRY_S, TRANSIENT, KeptKey, Store
 from raftkv.client.recipes.observers import HOLDER_ID_BYTES, decode_holder
+from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.values import as_value
 from raftkv.client.watch.polls import TICK_SLACK_S, WAIT_S_MAX
 from raftkv.machines.slots import shard_of

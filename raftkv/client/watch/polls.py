@@ -12,10 +12,10 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
-from raftkv.client.calls import Route
-from raftkv.client.cluster import Cluster, bad_reply
-from raftkv.client.replicas import Replicas
-from raftkv.client.retry import Call
+from raftkv.client.rpc.calls import Route
+from raftkv.client.rpc.cluster import Cluster, bad_reply
+from raftkv.client.rpc.replicas import Replicas
+from raftkv.client.rpc.retry import Call
 from raftkv.client.watch.cursors import Cursor
 from raftkv.client.watch.events import Change
 from raftkv.machines.collections.events import EVENTS

@@ -18,8 +18,8 @@ from itertools import islice
 from types import TracebackType
 from typing import Any, Final
 
-from raftkv.client.cluster import Cluster
-from raftkv.client.patience import with_patience
+from raftkv.client.rpc.cluster import Cluster
+from raftkv.client.rpc.patience import with_patience
 from raftkv.client.scan import has_tag
 from raftkv.client.values import as_key
 from raftkv.client.watch.cursors import Cursor, Cursors, Scope, covers_once, decode_token

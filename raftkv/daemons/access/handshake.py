@@ -17,8 +17,8 @@ from raftkv.protocol.users import NODE, Mode
 
 if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Login, Logins
-    from raftkv.protocol.connection import Connection
     from raftkv.protocol.messages import Hello
+    from raftkv.protocol.transport.connection import Connection
 
 NO_KEY = "a daemon must prove the cluster key; start it with --cluster-key"
 

@@ -16,7 +16,7 @@ from raftkv.daemons.coordinator.locations import ShardLocations
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.participants import FORGOTTEN, NOT_HERE, VOTED
+from raftkv.machines.group.participants import FORGOTTEN, NOT_HERE, VOTED
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.txn_commands import TXN_DECIDE, txid_ms
 from raftkv.protocol.errors import (

@@ -29,10 +29,10 @@ from raftkv.machines.controller import REGISTER
 from raftkv.machines.coordinator import MAP_TIME, CoordinatorMachine, TxnState
 from raftkv.machines.txn_commands import txid_ms
 from raftkv.protocol import messages
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import ConfigReply
+from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.txn_messages import CoordinateOp, State, decode_coordinate_body
 from raftkv.storage.store import Store
 

@@ -35,7 +35,7 @@ from raftkv.daemons.replica.proposals import propose, submit
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines import coordinator as op
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
-from raftkv.machines.participants import FORGOTTEN, YES
+from raftkv.machines.group.participants import FORGOTTEN, YES
 from raftkv.machines.results import raise_if_refused
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.txn_commands import (

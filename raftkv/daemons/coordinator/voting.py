@@ -19,7 +19,7 @@ from raftkv.daemons.coordinator import open_transactions
 from raftkv.daemons.coordinator.broadcasts import Broadcast, Groups, StateRequests, VoteRequests
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction, OpenTransactions
 from raftkv.machines.coordinator import TxnState
-from raftkv.machines.participants import COMMITTED, FORGOTTEN, NO, YES
+from raftkv.machines.group.participants import COMMITTED, FORGOTTEN, NO, YES
 from raftkv.machines.txn_commands import TXN_ABORT, TXN_DECIDE, TXN_PROBE, TXN_VOTE
 from raftkv.protocol.errors import Aborted, Conflict, Expired, OutcomeUnknown, RaftKVError
 

@@ -13,8 +13,8 @@ from http import HTTPStatus
 from typing import NamedTuple, cast
 
 from raftkv.protocol.addresses import listening_hosts
-from raftkv.protocol.connection import keep_alive
-from raftkv.protocol.descriptors import backlog, shortage
+from raftkv.protocol.transport.connection import keep_alive
+from raftkv.protocol.transport.descriptors import backlog, shortage
 
 log = logging.getLogger("raftkv.daemons.http_server")
 

@@ -16,8 +16,8 @@ from typing import Any
 from raftkv.daemons.access.logins import Login
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.histogram import LAG_BOUNDS_S, LONG_BOUNDS_S, REQUEST_BOUNDS_S, SYNC_BOUNDS_S, Histogram
-from raftkv.protocol.connection import Connection
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.transport.connection import Connection
 from raftkv.storage.disk import DiskFile, Done, OsDisk
 from raftkv.storage.rocks import RocksEngine
 

@@ -3,7 +3,7 @@
 Waiters are never logged. They form a FIFO queue for each key at their gateway, which long-polls the key's leader. A
 wake-up is only a hint: each attempt is an ordinary command, so elections and migrations need no special handling.
 
-A pop leaves a receipt (`machines/receipts.py`). If the client disconnects before the reply has been handed to the
+A pop leaves a receipt (`machines/group/receipts.py`). If the client disconnects before the reply has been handed to the
 kernel, the element is requeued at once. Otherwise the receipt is acknowledged when the client sends its next command or
 disconnects, or after CONFIRM_S.
 """
@@ -17,7 +17,7 @@ from functools import partial
 from itertools import count
 from typing import Any, Final
 
-from raftkv.client.patience import Patience, with_patience
+from raftkv.client.rpc.patience import Patience, with_patience
 from raftkv.daemons.redis.execution.command import Blocking, Command, Served
 from raftkv.daemons.redis.execution.executor import Executor
 from raftkv.daemons.redis.execution.jobs import FunctionJob, Job, OperationJob

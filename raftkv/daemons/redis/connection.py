@@ -17,10 +17,7 @@ from raftkv.daemons.redis.wire.errors import DISCONNECT
 from raftkv.daemons.redis.wire.parser import Parser, ProtocolError
 from raftkv.daemons.redis.wire.replies import error_line
 from raftkv.protocol.addresses import format_address
-from raftkv.protocol.connection import keep_alive
-from raftkv.protocol.descriptors import shortage
 from raftkv.protocol.errors import Busy, RaftKVError
-from raftkv.protocol.holdings import NOTED_BYTES_MIN, Holdings
 from raftkv.protocol.limits import (
     CLIENT_HIGH_WATER_BYTES,
     CLIENT_LOW_WATER_BYTES,
@@ -29,10 +26,13 @@ from raftkv.protocol.limits import (
     LOGIN_TIMEOUT_S,
     WRITE_HIGH_WATER_BYTES,
 )
+from raftkv.protocol.transport.connection import keep_alive
+from raftkv.protocol.transport.descriptors import shortage
+from raftkv.protocol.transport.holdings import NOTED_BYTES_MIN, Holdings
 
 if TYPE_CHECKING:
     from raftkv.daemons.redis.gateway import Gateway
-    from raftkv.protocol.strangers import Strangers
+    from raftkv.protocol.transport.strangers import Strangers
 
 log = logging.getLogger(__name__)
 

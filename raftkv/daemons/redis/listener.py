@@ -21,16 +21,16 @@ from raftkv.daemons.redis.wire.errors import resolve
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import SYNTAX, Refusal
 from raftkv.protocol.addresses import listening_hosts, parse_address
-from raftkv.protocol.connection import accepting
-from raftkv.protocol.descriptors import backlog
+from raftkv.protocol.transport.connection import accepting
+from raftkv.protocol.transport.descriptors import backlog
 
 if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Logins
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.daemons.tasks import Tasks
-    from raftkv.protocol.holdings import Holdings
-    from raftkv.protocol.strangers import Strangers
+    from raftkv.protocol.transport.holdings import Holdings
+    from raftkv.protocol.transport.strangers import Strangers
     from raftkv.storage.store import Store
 
 LACKS_MAX = 1_024

@@ -17,9 +17,9 @@ from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import SLOTS
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.transport.channel import Channel
 
 if TYPE_CHECKING:
     from raftkv.daemons.options import DaemonOptions

@@ -17,7 +17,7 @@ from inspect import isawaitable
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, final
 
-from raftkv.client.patience import with_patience
+from raftkv.client.rpc.patience import with_patience
 from raftkv.daemons.redis.admission import admit
 from raftkv.daemons.redis.commands import pubsub, scripts, transactions
 from raftkv.daemons.redis.execution.command import COSTLY_MAX, Command, Kind, no_collections

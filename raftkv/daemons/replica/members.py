@@ -22,11 +22,11 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.controller import ADDRESSES_MAX
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.channel import Channel, settle
 from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, RaftKVError, Unavailable
 from raftkv.protocol.levels import MEMBERS_LEVEL, too_old
 from raftkv.protocol.member_messages import MemberOp, MembersBody, decode_members_body
 from raftkv.protocol.messages import Hello
+from raftkv.protocol.transport.channel import Channel, settle
 from raftkv.raft.changes import RecordSeats
 from raftkv.raft.entry import Entry
 from raftkv.raft.errors import RaftRefusal

@@ -8,8 +8,8 @@ from typing import Any
 import msgpack
 
 from raftkv.daemons.replica.replica import Replica
-from raftkv.protocol.channel import settle
 from raftkv.protocol.errors import from_result
+from raftkv.protocol.transport.channel import settle
 from raftkv.raft.level import Level
 
 

@@ -1,7 +1,7 @@
 """Removes expired keys on time: the leader logs a PURGE command when the next key is due.
 
-Only the timestamps of log entries determine expiry (machines/expiry.py), so no key would expire in a group without
-writes. The purge entry both advances group time and removes the key.
+Only the timestamps of log entries determine expiry (machines/group/expiry.py), so no key would expire in a group
+without writes. The purge entry both advances group time and removes the key.
 
 While any key has an expiry time and nothing else is logged, the leader logs an empty entry (a *tick*) every second. A
 new leader continues from the last timestamp in its log, so a leader change counts at most one second of a key's TTL
@@ -16,7 +16,7 @@ from typing import Any
 import msgpack
 
 from raftkv.daemons.replica.replica import Replica
-from raftkv.machines.expiry import PURGE
+from raftkv.machines.group.expiry import PURGE
 from raftkv.machines.kv import KvMachine
 
 GAP_S = 0.05

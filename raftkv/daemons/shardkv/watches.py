@@ -22,11 +22,11 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.key_waits import KeyWaits
 from raftkv.daemons.shardkv.lock_queues import LockQueues
 from raftkv.daemons.shardkv.lock_waits import LockWaits
-from raftkv.machines.history import LEFT, UNKNOWN, Record, position_after
+from raftkv.machines.group.history import LEFT, UNKNOWN, Record, position_after
+from raftkv.machines.group.shards import Shard
+from raftkv.machines.group.watch_reads import EXAMINED_MAX
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
-from raftkv.machines.shards import Shard
-from raftkv.machines.watch_reads import EXAMINED_MAX
 from raftkv.protocol.errors import Busy, Locked, Malformed, RaftKVError, ShuttingDown, Unavailable
 from raftkv.protocol.limits import NUMBER_MAX, SHARDS_MAX, WATCH_CONFIRM_S, WATCH_POLLS_MAX, WATCH_WAIT_MS_MAX
 from raftkv.protocol.messages import FOLLOWER_OK

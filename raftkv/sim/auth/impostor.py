@@ -9,10 +9,9 @@ import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from raftkv.client.pool import Pool
+from raftkv.client.rpc.pool import Pool
 from raftkv.machines.commands import TXN_DECIDE, TXN_PREPARE, TXN_VOTE
 from raftkv.machines.txn_commands import make_txid
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.errors import (
     ConnectFailed,
     ConnectionLost,
@@ -24,6 +23,7 @@ from raftkv.protocol.errors import (
 from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.move_messages import ShardBody, ShardOp, encode_shard_body
+from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.txn_messages import CoordinateOp
 from raftkv.protocol.users import UsersOp
 from raftkv.sim.auth.credentials import SeededKey

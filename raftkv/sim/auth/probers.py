@@ -11,7 +11,7 @@ import random
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from raftkv.client.pool import Pool
+from raftkv.client.rpc.pool import Pool
 from raftkv.machines.commands import PUT, TXN_COMMIT
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.slots import shard_of
@@ -24,8 +24,8 @@ from raftkv.protocol.messages import FOLLOWER_OK, UNCONFIRMED, ReadOp, Verb
 from raftkv.protocol.txn_messages import CoordinateOp
 from raftkv.sim.auth.revocations import ANONYMOUS, PROBER, Access, Revocations
 from raftkv.sim.process import ClientProcess, DaemonProcess
-from raftkv.sim.redis_user import Gateways
 from raftkv.sim.scenario import draw
+from raftkv.sim.workloads.redis_user import Gateways
 
 if TYPE_CHECKING:
     from raftkv.sim.cluster import Cluster

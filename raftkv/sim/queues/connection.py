@@ -13,7 +13,7 @@ from typing import Any
 import hiredis
 
 from raftkv.sim.network import SimTransport
-from raftkv.sim.redis_user import encode_command
+from raftkv.sim.workloads.redis_user import encode_command
 
 Arguments = Sequence[bytes]
 

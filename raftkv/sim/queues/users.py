@@ -18,13 +18,13 @@ from zlib import crc32
 import hiredis
 
 from raftkv.machines.commands import OPERATE
-from raftkv.machines.keyspace import TRACE_BUCKETS
+from raftkv.machines.group.keyspace import TRACE_BUCKETS
 from raftkv.machines.kv import KvMachine
 from raftkv.sim.check.history import Status
-from raftkv.sim.counter_workload import CounterHistory, Observation
 from raftkv.sim.queues.checker import PADDING, Operation, QueueHistory, StreamRead
 from raftkv.sim.queues.connection import Arguments, Connection
-from raftkv.sim.redis_user import REDIS_PORT
+from raftkv.sim.workloads.counter_workload import CounterHistory, Observation
+from raftkv.sim.workloads.redis_user import REDIS_PORT
 
 if TYPE_CHECKING:
     from raftkv.sim.cluster import Cluster

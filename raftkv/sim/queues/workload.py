@@ -18,11 +18,11 @@ from raftkv.backup.at_rest import SavedCollection
 from raftkv.backup.contents import Contents
 from raftkv.client.kv import RaftKV
 from raftkv.sim.check.history import Status
-from raftkv.sim.counter_workload import Observation
 from raftkv.sim.queues.checker import Backup, Operation, StreamRead
 from raftkv.sim.queues.storage import Storage
 from raftkv.sim.queues.users import ACCOUNTS, COUNTERS, LATE_FAMILIES, QUEUES, STREAM, Records, User
 from raftkv.sim.scenario import draw
+from raftkv.sim.workloads.counter_workload import Observation
 
 if TYPE_CHECKING:
     from raftkv.sim.cluster import Cluster

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
+from raftkv.machines.group.locks import Outcome, outcome_key, unpack_outcome
+from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.locks import Outcome, outcome_key, unpack_outcome
 from raftkv.machines.machine import decode_commands
 from raftkv.machines.rows import unpack_value
-from raftkv.machines.shards import Shard
 from raftkv.raft.entry import EntryKind
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership

@@ -12,15 +12,14 @@ from typing import NamedTuple
 
 from raftkv.backup.errors import BackupError
 from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
-from raftkv.machines.shards import Shard
 from raftkv.machines.slots import shard_of
 from raftkv.salvage.copies import Workspace
 from raftkv.salvage.findings import Findings, examine
 from raftkv.salvage.holders import Condition
 from raftkv.salvage.sources import Source
-from raftkv.sim.backup_workload import pairs_of, read_keys, read_transactions
 from raftkv.sim.check.history import History, Operation
 from raftkv.sim.check.verdict import Verdict
 from raftkv.sim.cluster import Cluster, Group
@@ -29,6 +28,7 @@ from raftkv.sim.loop import SimLoop
 from raftkv.sim.salvage.images import Image, newest, some_majority
 from raftkv.sim.salvage.oracle import Oracle
 from raftkv.sim.scenario import draw
+from raftkv.sim.workloads.backup_workload import pairs_of, read_keys, read_transactions
 from raftkv.storage.memory import MemoryEngine
 
 HOST = "salvage"

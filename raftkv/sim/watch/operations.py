@@ -11,7 +11,7 @@ from typing import Final
 
 from raftkv.machines.collections import operations as op
 from raftkv.machines.commands import EXPIRE_IF, OPERATE
-from raftkv.machines.locks import Prepared
+from raftkv.machines.group.locks import Prepared
 from raftkv.machines.machine import Command
 from raftkv.machines.records import item_from_wire
 from raftkv.machines.txn_commands import TXN_COMMIT

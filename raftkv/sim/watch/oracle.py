@@ -17,11 +17,11 @@ from raftkv.client.watch.events import Change
 from raftkv.machines.collections.editor import Editor
 from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.machines.commands import CLEAR, CONFIG, CONFIG_LOST, EXPIRE_IF, OPERATE, PURGE, PUT_EXPIRING, RESTORE_OPEN
+from raftkv.machines.group.locks import Prepared
+from raftkv.machines.group.shards import Shard
 from raftkv.machines.header import KEY
-from raftkv.machines.locks import Prepared
 from raftkv.machines.machine import Command
 from raftkv.machines.rows import expiry_of, kind_of, unpack_value
-from raftkv.machines.shards import Shard
 from raftkv.machines.slots import shard_of
 from raftkv.sim.process import ObservedKvMachine, rows_under
 from raftkv.sim.watch.operations import event_names, operations_on

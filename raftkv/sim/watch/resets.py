@@ -11,11 +11,11 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from raftkv.client.retry import Call, brief
+from raftkv.client.rpc.retry import Call, brief
 from raftkv.client.watch.cursors import Cursor
 from raftkv.client.watch.polls import Polls, Reply
 from raftkv.client.watch.stream import Watch, _Feed
-from raftkv.machines.history import ENTRY_POSITIONS, LARGE_BYTES_MIN
+from raftkv.machines.group.history import ENTRY_POSITIONS, LARGE_BYTES_MIN
 from raftkv.protocol.errors import NotLeader
 from raftkv.sim.probes import Probes
 from raftkv.sim.process import DaemonProcess, ObservedKvMachine

@@ -10,8 +10,8 @@ from typing import NamedTuple
 from raftkv.backup.at_rest import SavedCollection
 from raftkv.backup.directory import Directory
 from raftkv.cli.exit_codes import ExitCode
-from raftkv.sim.backup_workload import pairs_of, read_keys, read_transactions
 from raftkv.sim.queues.workload import record_backup
+from raftkv.sim.workloads.backup_workload import pairs_of, read_keys, read_transactions
 from tests.chaos.checks import bad_logs
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.everything.stage import RETRY_S

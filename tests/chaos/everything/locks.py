@@ -16,7 +16,7 @@ from functools import partial
 from itertools import pairwise
 
 from raftkv.protocol.errors import Conflict, LockLost
-from raftkv.sim.counter_workload import Observation
+from raftkv.sim.workloads.counter_workload import Observation
 
 LOCK = b"g/{l}"
 RESOURCES = (b"g/{l}/", b"g/{m}/", b"g/{n}/")

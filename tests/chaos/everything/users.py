@@ -12,7 +12,7 @@ import hiredis
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, OutcomeUnknown, RaftKVError, Unavailable
 from raftkv.protocol.levels import PRESENT
 from raftkv.sim.auth.revocations import ANONYMOUS, PROBER, Revocations
-from raftkv.sim.redis_user import ERRORS
+from raftkv.sim.workloads.redis_user import ERRORS
 from tests.chaos.everything.gateway import Connection
 from tests.chaos.everything.stage import until_done
 

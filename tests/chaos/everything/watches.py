@@ -12,7 +12,7 @@ from functools import partial
 
 from raftkv.client.watch.events import Changes, Progress, Reset, Synced
 from raftkv.protocol.errors import RaftKVError
-from raftkv.sim.counter_workload import CounterHistory, Observation
+from raftkv.sim.workloads.counter_workload import CounterHistory, Observation
 from tests.chaos.everything.stage import until_done
 
 PREFIX = b"w/"

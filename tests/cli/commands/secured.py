@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from raftkv.cli.command_table import parse
 from raftkv.cli.oneshot import run_one
-from raftkv.cli.printers import Printer
+from raftkv.cli.output.printers import Printer
 from raftkv.cli.programs import command_table
 from raftkv.cli.session import SdkConnector, Session, Settings
 from raftkv.cli.words import split_words

@@ -19,7 +19,7 @@ from raftkv.cli.files.dialects import (
     encode_tsv,
 )
 from raftkv.cli.files.records import Record, Unreadable
-from raftkv.cli.forms import PAIRS
+from raftkv.cli.output.forms import PAIRS
 
 ANY = st.one_of(st.binary(max_size=60), st.text(max_size=30).map(lambda text: text.encode("utf-8", "replace")))
 ENCODERS = {"tsv": encode_tsv, "text": encode_text}

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.commands.exporting import ENCODERS
+from raftkv.cli.commands.data.exporting import ENCODERS
 from raftkv.cli.files import pair_file
 from raftkv.cli.files.dialects import TEXT_HEADER
 from raftkv.cli.files.pair_file import PairFile
 from raftkv.cli.files.recognition import Stated, is_recognisable
 from raftkv.cli.files.records import Record, Unreadable
-from raftkv.cli.forms import PAIRS
+from raftkv.cli.output.forms import PAIRS
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 from tests.seeds import seeds
 

@@ -12,7 +12,7 @@ from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, encode_tsv
 from raftkv.cli.files.json_pairs import encode_jsonl
 from raftkv.cli.files.recognition import FirstPart, Stated, needs_more_rows, recognise
 from raftkv.cli.files.records import Misread, RecordReader, Unreadable
-from raftkv.cli.forms import PAIRS
+from raftkv.cli.output.forms import PAIRS
 from tests.cli.files.test_dialects import ANY
 
 Found = list[tuple[bytes, bytes | None]]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.commands.members import Place
+from raftkv.cli.commands.admin.members import Place
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.local.members import new_process
 from raftkv.cli.local.state import add_groups, add_metrics, add_redis, new_state

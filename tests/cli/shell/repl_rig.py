@@ -18,7 +18,7 @@ from prompt_toolkit.input import PipeInput, create_pipe_input
 from prompt_toolkit.output.vt100 import Vt100_Output
 
 from raftkv.cli.exit_codes import ExitCode
-from raftkv.cli.printers import Printer
+from raftkv.cli.output.printers import Printer
 from raftkv.cli.shell import repl
 from tests.cli.fakes import Fakes, Shell
 from tests.waiting import HANG_S

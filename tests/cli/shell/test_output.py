@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.forms import LINES, PAIRS, TEXT
-from raftkv.cli.printers import OutputClosed, Printer
-from raftkv.cli.results import Lines, Pairs, Result, Text
+from raftkv.cli.output.forms import LINES, PAIRS, TEXT
+from raftkv.cli.output.printers import OutputClosed, Printer
+from raftkv.cli.output.results import Lines, Pairs, Result, Text
 from raftkv.cli.shell.output import Paged, ShellPipe, Sink, find_pager, paced
 
 COLUMNS, ROWS = 40, 12  # ten rows are left for output

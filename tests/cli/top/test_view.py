@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 from rich.console import Console
 
-from raftkv.cli.results import ClusterHealth, MoveHealth, ReplicaHealth, ShardHealth
+from raftkv.cli.output.results import ClusterHealth, MoveHealth, ReplicaHealth, ShardHealth
 from raftkv.cli.top.keyboard import keys_of
 from raftkv.cli.top.poll import Load, Sample, Watch, rates
 from raftkv.cli.top.screen import Display, _print_once

@@ -15,12 +15,12 @@ from raftkv.client.kv import RaftKV
 from raftkv.daemons.daemon import Daemon
 from raftkv.machines.txn_commands import make_txid
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.channel import Channel
-from raftkv.protocol.connection import Connection
 from raftkv.protocol.credentials import ClusterKey, Credentials, Password
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.messages import KIND_REFUSED, Hello, ReadOp, Verb, decode_refused
+from raftkv.protocol.transport.channel import Channel
+from raftkv.protocol.transport.connection import Connection
 from raftkv.sim.cluster import Group
 from raftkv.sim.probes import listening
 from raftkv.sim.process import DaemonProcess

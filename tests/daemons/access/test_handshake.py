@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from raftkv.machines.commands import PUT
-from raftkv.protocol.connection import Connection, Server
 from raftkv.protocol.credentials import KIND_CHALLENGE, KIND_PROOF, ClusterKey, Password, answer_challenge
 from raftkv.protocol.errors import Malformed, NotAuthenticated, ReplicaMustBeReplaced, WrongCluster, WrongPeer
 from raftkv.protocol.frames import LENGTH
@@ -28,6 +27,7 @@ from raftkv.protocol.messages import (
     encode_refused,
     hello_array,
 )
+from raftkv.protocol.transport.connection import Connection, Server
 from raftkv.sim.cluster import PORT
 from raftkv.sim.process import ClientProcess
 from tests.daemons.access.rig import KEY, OTHER_KEY, SecureRig, Wire, daemon_of, packed, read

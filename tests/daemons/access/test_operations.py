@@ -22,12 +22,12 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import decode_command
 from raftkv.machines.txn_commands import TXN_OPS, refuse_parts, refuse_txn_shape
 from raftkv.protocol.backup_messages import BackupOp
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.credentials import Credentials
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import ReadOp, Verb, decode_read_body, decode_write_body
+from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.txn_messages import CoordinateOp, decode_coordinate_body, decode_txn_body
 from raftkv.protocol.users import ADMIN, CHANNEL, READ, WRITE, Permissions, User, UsersOp
 from raftkv.protocol.watch_messages import WatchOp

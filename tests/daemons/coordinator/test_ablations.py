@@ -15,7 +15,7 @@ from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit, Votes
 from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.machines.coordinator import TxnState
-from raftkv.machines.participants import COMMITTED, NO
+from raftkv.machines.group.participants import COMMITTED, NO
 from raftkv.protocol.levels import VOTES_LEVEL
 from tests.daemons.coordinator.rig import LOGGED_LEVEL
 from tests.daemons.coordinator.test_random_transactions import run

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.daemons.coordinator import open_transactions
 from raftkv.daemons.shardkv import lock_waits
-from raftkv.machines.locks import LOCK_MS
+from raftkv.machines.group.locks import LOCK_MS
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import ABSENT_MARK, TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE, make_txid
 from raftkv.protocol.errors import (

@@ -15,10 +15,11 @@ from raftkv.daemons.coordinator.broadcasts import Broadcast
 from raftkv.daemons.coordinator.open_transactions import PREPARE_TIMEOUT_S, OpenTransaction
 from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.daemons.shardkv import decisions
-from raftkv.machines import coordinator, participants, sweeps
+from raftkv.machines import coordinator, sweeps
 from raftkv.machines.commands import BEGIN, DECIDE
+from raftkv.machines.group import participants
+from raftkv.machines.group.participants import VOTED
 from raftkv.machines.machine import decode_commands
-from raftkv.machines.participants import VOTED
 from raftkv.machines.rows import KIND_OUTCOME
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import TXN_DECIDE, TXN_PREPARE, TXN_VOTE

@@ -10,9 +10,9 @@ from typing import Any, cast
 from raftkv.daemons.access.logins import Login
 from raftkv.daemons.metrics.meters import EngineMeter, LoopMeter, MeteredDisk, RequestMeter
 from raftkv.daemons.service import Service
-from raftkv.protocol.connection import Connection
 from raftkv.protocol.errors import Busy, Conflict
 from raftkv.protocol.messages import Hello, Verb, encode_reply
+from raftkv.protocol.transport.connection import Connection
 from raftkv.protocol.users import EVERYTHING
 
 

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import hiredis
 
-from raftkv.client.patience import Waiting
+from raftkv.client.rpc.patience import Waiting
 from raftkv.daemons.access.logins import Logins
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.redis.admission import admit
@@ -35,8 +35,8 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.records import Found, Item
 from raftkv.machines.txn_commands import TXN_PREPARE, make_txid
 from raftkv.protocol.credentials import ClusterKey
-from raftkv.protocol.holdings import Holdings
 from raftkv.protocol.levels import GATEWAY_LEVEL
+from raftkv.protocol.transport.holdings import Holdings
 from raftkv.raft.messages import RequestVote
 from tests.daemons.rig import Rig
 from tests.system.resp import packed

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftkv.client.patience import Patience
+from raftkv.client.rpc.patience import Patience
 from raftkv.daemons.redis.execution.jobs import ExecJob
 from raftkv.daemons.redis.execution.queues import Batch, KeyQueue
 from raftkv.daemons.redis.execution.remote import RERUNS_FREE, RemoteStore

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftkv.client.patience import Patience
+from raftkv.client.rpc.patience import Patience
 from raftkv.daemons.redis.execution.executor import Executor
 from raftkv.daemons.redis.execution.jobs import ExecJob, Job, WatchJob, WorkerJob
 from raftkv.daemons.redis.execution.remote import RemoteStore

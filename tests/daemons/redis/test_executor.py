@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.patience import Patience
+from raftkv.client.rpc.patience import Patience
 from raftkv.daemons.redis.execution import queues
 from raftkv.daemons.redis.execution.executor import OPTIMISTIC_S, RETRY_PAUSE_S
 from raftkv.daemons.redis.execution.jobs import NEVER, CommandJob

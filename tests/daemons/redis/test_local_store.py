@@ -8,7 +8,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.client.patience import Patience
+from raftkv.client.rpc.patience import Patience
 from raftkv.daemons.redis.execution import local
 from raftkv.daemons.replica.writes import ENTRIES_IN_FLIGHT_MAX
 from raftkv.machines.commands import PUT

@@ -15,7 +15,7 @@ from raftkv.daemons.redis.session.login import LOADING, WRONGPASS
 from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import Unavailable
 from raftkv.protocol.limits import HELLO_BYTES_MAX, LOGIN_TIMEOUT_S
-from raftkv.protocol.strangers import Strangers
+from raftkv.protocol.transport.strangers import Strangers
 from raftkv.protocol.users import ADMIN, CERTIFICATE, CHANNEL, READ, SCRIPT, WRITE, Mode, User
 from tests.daemons.redis.auth_rig import NO_KEY, NOAUTH, SECRET, AuthRig, with_users
 from tests.daemons.redis.rig import FakeTransport, many

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from raftkv.daemons.shardkv import in_doubt
 from raftkv.machines.txn_commands import TXN_DECIDE, TXN_VOTE
 from raftkv.protocol.txn_messages import CoordinateOp
-from tests.machines.test_participants import ONE, S1, S2, TWO, A, B, group, part
+from tests.machines.group.test_participants import ONE, S1, S2, TWO, A, B, group, part
 
 
 def test_a_vote_is_never_asked_about_with_doubt(monkeypatch):

@@ -12,14 +12,14 @@ from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.editor import digest_of
 from raftkv.machines.collections.operations import Operation, encode_operations
 from raftkv.machines.commands import OPERATE, PURGE, REAP
+from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
 from raftkv.machines.rows import KIND_TOUCHED
-from raftkv.machines.shards import Shard
 from raftkv.machines.txn_commands import TXN_COMMIT, TXN_DECIDE, TXN_PREPARE, make_txid
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
+from tests.machines.group.test_moves import KEYS, SHARD, Group
 from tests.machines.support import Client
-from tests.machines.test_moves import KEYS, SHARD, Group
 
 KEY, OTHER, THIRD = KEYS[:3]
 MANY = [b"element-%04d" % number for number in range(1_000)]

@@ -24,7 +24,7 @@ from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.errors import resolve, suits_a_worker
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK, QUEUED, Refusal, Status, shown
-from raftkv.protocol.holdings import NOTED_BYTES_MIN
+from raftkv.protocol.transport.holdings import NOTED_BYTES_MIN
 
 if TYPE_CHECKING:
     from raftkv.daemons.redis.gateway import Gateway

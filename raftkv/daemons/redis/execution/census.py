@@ -10,7 +10,7 @@ import asyncio
 from collections import defaultdict
 from dataclasses import dataclass
 
-from raftkv.client.patience import with_patience
+from raftkv.client.rpc.patience import with_patience
 from raftkv.daemons.redis.execution.databases import split
 from raftkv.daemons.redis.execution.scanning import Scanner
 from raftkv.daemons.tasks import Tasks

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftkv.client.patience import Patience
+from raftkv.client.rpc.patience import Patience
 from raftkv.daemons.redis.execution.command import Command
 from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.execution.view import State, View, has_changed, state_of

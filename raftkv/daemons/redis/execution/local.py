@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, final
 
 import msgpack
 
-from raftkv.client.patience import Waiting
+from raftkv.client.rpc.patience import Waiting
 from raftkv.daemons.redis.execution.edits import FetchPage
 from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.view import NOT_KEPT, REPLY_BYTES_MAX, View, Write, has_changed, state_of

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from raftkv.client.patience import JointPatience, Waiting
+from raftkv.client.rpc.patience import JointPatience, Waiting
 from raftkv.daemons.redis.execution.edits import FetchPage
 from raftkv.daemons.redis.execution.jobs import Job, WorkerJob
 from raftkv.daemons.redis.execution.view import View

@@ -12,11 +12,11 @@ from functools import partial
 from typing import Any, final
 
 from raftkv.client.collections import Collections
-from raftkv.client.commit import Commit
 from raftkv.client.kv import RaftKV, Value
-from raftkv.client.patience import Waiting, with_patience
+from raftkv.client.rpc.patience import Waiting, with_patience
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.transactions import Transaction
+from raftkv.client.txn.commit import Commit
 from raftkv.client.values import Collection
 from raftkv.daemons.redis.execution.edits import PageCache
 from raftkv.daemons.redis.execution.jobs import FunctionJob, WatchJob, WorkerJob

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Any, Final, final
 
-from raftkv.client.patience import Patience
+from raftkv.client.rpc.patience import Patience
 from raftkv.daemons.redis.execution.command import Command, Kind
 from raftkv.daemons.redis.execution.executor import Executor
 from raftkv.daemons.redis.execution.jobs import CommandJob, Job, OperationJob, PipelineJob

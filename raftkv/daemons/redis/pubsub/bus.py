@@ -22,17 +22,17 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from raftkv.client.patience import present_patience
+from raftkv.client.rpc.patience import present_patience
 from raftkv.client.tasks import gather_ordered
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.redis.pubsub.senders import Senders
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriptions, Topic
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.tasks import Tasks
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import BadRequest, ConnectFailed, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.transport.channel import Channel
 
 MESSAGES: Final = 1
 QUESTION: Final = 2

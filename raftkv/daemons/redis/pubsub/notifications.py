@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftkv.client.patience import with_patience
+from raftkv.client.rpc.patience import with_patience
 from raftkv.client.watch.events import Change, Changes, Reset
 from raftkv.daemons.options import DaemonOptions, normalised_event_flags
 from raftkv.daemons.redis.execution.databases import split

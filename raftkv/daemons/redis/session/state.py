@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol, final
 
-from raftkv.client.patience import Patience
+from raftkv.client.rpc.patience import Patience
 from raftkv.daemons.access.logins import Login
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriber
 from raftkv.daemons.redis.session.multi import Multi

@@ -13,10 +13,10 @@ from raftkv.daemons.replica.peers.bootstrap import Bootstrap
 from raftkv.daemons.replica.peers.directory import Directory
 from raftkv.daemons.replica.peers.identity import IdentityCheck, JoinRequests
 from raftkv.daemons.replica.peers.transport import Transport
-from raftkv.protocol.channel import Channel
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello
+from raftkv.protocol.transport.channel import Channel
 from raftkv.raft.membership import Seat
 
 

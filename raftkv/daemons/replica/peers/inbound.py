@@ -18,9 +18,9 @@ from raftkv.daemons.replica.peers.hello import OwnHello
 from raftkv.daemons.replica.peers.identity import IdentityCheck
 from raftkv.daemons.replica.peers.transport import Transport
 from raftkv.daemons.tasks import Tasks
-from raftkv.protocol.connection import Connection
 from raftkv.protocol.errors import RaftKVError, ReplicaMustBeReplaced, WrongPeer
 from raftkv.protocol.messages import Hello, encode_hello_reply
+from raftkv.protocol.transport.connection import Connection
 from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.peers")

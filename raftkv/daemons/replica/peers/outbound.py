@@ -20,7 +20,7 @@ from raftkv.daemons.replica.peers.identity import IdentityCheck
 from raftkv.daemons.replica.peers.transport import Transport
 from raftkv.protocol.errors import RaftKVError, ReplicaMustBeReplaced, WrongCluster, WrongPeer
 from raftkv.protocol.messages import Hello
-from raftkv.protocol.peer_link import PeerLink
+from raftkv.protocol.transport.peer_link import PeerLink
 
 log = logging.getLogger("raftkv.daemons.peers")
 

@@ -11,10 +11,10 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.daemons.replica.replica import Replica
-from raftkv.protocol.connection import Connection
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.messages import Hello, decode_raft
-from raftkv.protocol.peer_link import PeerLink
+from raftkv.protocol.transport.connection import Connection
+from raftkv.protocol.transport.peer_link import PeerLink
 
 
 class Transport:

@@ -1,0 +1,15 @@
+"""The commands of `raftkv-ctl`.
+
+ctl                Join, Leave, Move and Query; the list of all commands
+join_check         validates the addresses of a Join before it is sent
+migration_wait     waits for shard migrations to finish
+losses             Leave --lost; endangered_transactions lists the transactions that it may abort
+status             Status; past_owners finds former owners that still hold a shard's data
+open_transactions  Txns
+members            Replace, Add, Remove and Lead
+upgrade            Upgrade
+verify             Verify
+backup, restore    Backup and Restore; backup_table has their entries
+users              Users, Secret, Allow, Deny and Auth; users_table has their entries
+local_admin        keeps the admin of a secure local cluster from being locked out
+"""

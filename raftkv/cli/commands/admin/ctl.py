@@ -1,0 +1,479 @@
+"""The commands of `raftkv-ctl`: their handlers and command table entries."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING
+
+from raftkv.cli.command_table import Argument, Call, Command, Option, parse_count
+from raftkv.cli.commands.admin.backup_table import BACKUP, RESTORE
+from raftkv.cli.commands.admin.users_table import USER_COMMANDS
+from raftkv.cli.commands.admin.verify import VERIFY
+from raftkv.cli.exit_codes import LocalFailure, UsageError
+from raftkv.cli.output.forms import CONFIGURATION, HEALTH, MOVES, RELEASES, TRANSACTIONS, ranges
+from raftkv.cli.output.printers import note
+from raftkv.cli.output.results import Configuration, Done, Moves, Result
+from raftkv.cli.words import show_word
+from raftkv.protocol.addresses import split_address
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftkv.cli.session import Session
+
+_INTEGER_MAX = (1 << 63) - 1
+
+
+async def join(session: Session, call: Call) -> Result:
+    """Add groups to the shard map, so that shards move to them. Their addresses are checked first."""
+    groups = parse_groups(call.words)
+    from raftkv.cli.commands.admin.join_check import look_before_join
+
+    client = session.controllers(call.options)
+    timeout_s = session.timeout_s(call.options)
+    silent, unnamed = await look_before_join(client, session.settings.controllers, groups, timeout_s)
+    config = await client.join(groups)
+    if unnamed:
+        note(
+            f"{session.settings.program}: joined, but the shard map omits the group's replicas at "
+            f"{', '.join(unnamed)}; clients can't find the group while only those are up; to fix this, Leave and Join "
+            "it again with all of its replicas"
+        )
+    if silent:
+        note(f"{session.settings.program}: joined, but no response yet from {', '.join(silent)}; check the addresses")
+    return await _done(session, call, config, joined=[address for group in groups.values() for address in group])
+
+
+async def leave(session: Session, call: Call) -> Result:
+    """Remove groups from the shard map, so that their shards move to the others.
+
+    With --force even the last group is removed, and all data with it. With --lost the groups are gone with their disks.
+    """
+    if call.options.get("lost"):
+        if call.options.get("force"):
+            raise UsageError(
+                "Leave: use --lost for lost groups while other groups remain, or --force for the last group, not both"
+            )
+        from raftkv.cli.commands.admin.losses import give_up
+
+        config, shards = await give_up(session, call)
+        return Done({"config": config}) if shards is None else await _done(session, call, config, also=shards)
+    gids, force = parse_gids(call.words), bool(call.options.get("force"))
+    from raftkv.protocol.errors import NoSuchGroup
+
+    client = session.controllers(call.options)
+    before = await client.query() if force else None
+    try:
+        config = await client.leave(gids, force=force)
+    except NoSuchGroup as error:
+        if error.gid <= 0:
+            raise
+        raise LocalFailure(
+            f"Leave: {error}; if the group has already left, `Wait` waits for its shards to finish migrating"
+        ) from None
+    if before is not None and not before.groups.keys() - set(gids):
+        lost = ranges([shard for shard, gid in enumerate(before.owners) if gid])
+        note(f"{session.settings.program}: shards {lost} were declared lost, with all their data")
+    return await _done(session, call, config)
+
+
+async def move(session: Session, call: Call) -> Result:
+    """Give a shard to another group, which then fetches it."""
+    shard, gid = _integer("SHARD", call.words[0]), _integer("GID", call.words[1])
+    client = session.controllers(call.options)
+    before = await client.query()
+    config_num = await client.move(shard, gid)
+    made = "" if config_num > before.num else f"shard {shard} already belongs to group {gid}"
+    if made:
+        note(f"{session.settings.program}: {call}: {made}; nothing was changed")
+    return await _done(session, call, config_num, shard, made)
+
+
+async def wait(session: Session, call: Call) -> Result:
+    """Wait until every shard is served by its owner."""
+    from raftkv.cli.commands.admin.migration_wait import wait_for_all
+
+    await wait_for_all(session.controllers(call.options), str(call), session.timeout_s(call.options))
+    return Done()
+
+
+async def _done(
+    session: Session,
+    call: Call,
+    config_num: int,
+    shard: int | None = None,
+    made: str = "",
+    also: Sequence[int] = (),
+    joined: Sequence[str] = (),
+) -> Result:
+    """End a Join, Leave or Move: wait until the shards that it moves have arrived, unless --no-wait is given.
+
+    `made` is empty if there is a new configuration. If nothing had to be changed, it says what holds already:
+    `shard 3 already belongs to group 2`. `also` are further shards to wait for, `joined` the addresses of new groups.
+    """
+    if not call.options.get("no_wait"):
+        from raftkv.cli.commands.admin.migration_wait import wait_for_change, wait_for_level
+
+        client = session.controllers(call.options)
+        session.config_made = None if made else config_num
+        made = made or f"configuration {config_num} is committed"
+        timeout_s = session.timeout_s(call.options)
+        try:
+            await wait_for_change(client, str(call), config_num, made, timeout_s, shard, also)
+            if joined and (behind := await wait_for_level(client, session.settings.controllers, joined, timeout_s)):
+                note(f"{session.settings.program}: {behind}")
+        except Exception:
+            session.config_made = None
+            raise
+        session.config_made = None  # not after Ctrl-C (CancelledError), whose message names it
+    return Done({"config": config_num})
+
+
+async def plan(session: Session, call: Call) -> Result:
+    """Return the shards that a Join or Leave would move, without changing anything."""
+    change, words = call.words[0].decode("utf-8", "replace").lower(), call.words[1:]
+    if change not in ("join", "leave"):
+        raise UsageError(f"Plan: {show_word(call.words[0])} is neither Join nor Leave")
+    if not words:
+        raise UsageError(f"Plan {change.title()} needs at least one group")
+    joining = parse_groups(words) if change == "join" else {}
+    leaving = parse_gids(words) if change == "leave" else []
+    from raftkv.machines.control.balance import moves, rebalance
+    from raftkv.protocol.errors import GroupExists, NoSuchGroup
+
+    latest = await session.controllers(call.options).query()
+    for gid in joining:
+        if gid in latest.groups:
+            raise GroupExists(gid)
+    for gid in leaving:
+        if gid not in latest.groups:
+            raise NoSuchGroup(gid)
+    after = rebalance(latest.owners, {*latest.groups, *joining} - set(leaving))
+    return Moves(moves(latest.owners, after))
+
+
+async def query(session: Session, call: Call) -> Result:
+    """Return the shard map: the configuration with the given number, or the latest."""
+    number = _integer("NUM", call.words[0], least=-1) if call.words else -1
+    return Configuration(await session.controllers(call.options).query(None if number == -1 else number))
+
+
+async def status(session: Session, call: Call) -> Result:
+    """Return the health of the whole cluster."""
+    from raftkv.cli.commands.admin.status import client_certificate, cluster_health
+
+    settings, timeout_s = session.settings, session.timeout_s(call.options)
+    health = await cluster_health(session.controllers(call.options), settings.controllers, timeout_s)
+    notices = [*client_certificate(settings.tls_cert, settings.tls_ca), *health.notices]
+    return dataclasses.replace(health, notices=notices)
+
+
+async def upgrade_cluster(session: Session, call: Call) -> Result:
+    """Let the cluster use what a new release brings: raise its level.
+
+    With --dry-run, only show what that would change.
+    """
+    from raftkv.cli.commands.admin.upgrade import look, upgrade
+
+    controllers = session.settings.controllers
+    if call.options.get("dry_run"):
+        return await look(session, controllers, call.options)
+    return await upgrade(session, controllers, call.options)
+
+
+async def replace(session: Session, call: Call) -> Result:
+    """Let a daemon that waits with an empty directory take the place of a replica."""
+    from raftkv.cli.commands.admin import members
+
+    return await members.replace(session, call)
+
+
+async def add(session: Session, call: Call) -> Result:
+    """Let a daemon that waits with an empty directory become one more replica of its group."""
+    from raftkv.cli.commands.admin import members
+
+    return await members.add(session, call)
+
+
+async def remove(session: Session, call: Call) -> Result:
+    """Let a replica leave its group."""
+    from raftkv.cli.commands.admin import members
+
+    return await members.remove(session, call)
+
+
+async def lead(session: Session, call: Call) -> Result:
+    """Let a replica lead its group."""
+    from raftkv.cli.commands.admin import members
+
+    return await members.lead(session, call)
+
+
+async def txns(session: Session, call: Call) -> Result:
+    """Return the open transactions, and the locks that transactions hold."""
+    from raftkv.cli.commands.admin.open_transactions import open_transactions
+
+    return await open_transactions(session.controllers(call.options), session.timeout_s(call.options))
+
+
+def parse_groups(words: Sequence[bytes]) -> dict[int, list[str]]:
+    """Parse the groups of a Join, such as `1:h1:7001,h2:7001`, and return the addresses of each by gid.
+
+    Raises UsageError.
+    """
+    groups: dict[int, list[str]] = {}
+    for word in words:
+        gid, addresses = parse_group(word)
+        if gid in groups:
+            raise UsageError(f"Join: group {gid} is listed twice")
+        groups[gid] = addresses
+    return groups
+
+
+def parse_gids(words: Sequence[bytes]) -> list[int]:
+    """Parse gids with spaces or commas between them, such as `1 2,3`. Raises UsageError."""
+    gids = [_integer("GID", part) for word in words for part in word.split(b",")]
+    if len(set(gids)) != len(gids):
+        raise UsageError("Leave: a group is listed twice")
+    return gids
+
+
+def parse_group(word: bytes) -> tuple[int, list[str]]:
+    """Parse one group of a Join, `GID:ADDR,ADDR,…`: return its gid and addresses. Raises UsageError."""
+    gid_text, colon, rest = word.partition(b":")
+    if not colon:
+        raise UsageError(f"Join: {show_word(word)} is not GID:HOST:PORT,HOST:PORT,…")
+    gid = _integer("GID", gid_text)
+    addresses = rest.decode("utf-8", "replace").split(",")
+    for address in addresses:
+        try:
+            split_address(address)
+        except ValueError as error:
+            raise UsageError(f"Join: group {gid}: {error}") from None
+    if len(set(addresses)) != len(addresses):
+        raise UsageError(f"Join: group {gid} lists an address twice")
+    return gid, addresses
+
+
+def _integer(name: str, word: bytes, least: int = -_INTEGER_MAX) -> int:
+    """Convert the number of a group, shard or configuration. Raises UsageError, which begins with `name`.
+
+    Whether there is one with that number is for the controllers to check.
+    """
+    try:
+        return parse_count(word.decode("utf-8", "replace"), least, _INTEGER_MAX)
+    except ValueError as error:
+        raise UsageError(f"{name}: {error}") from None
+
+
+_NO_WAIT = Option(
+    ("--no-wait",),
+    "return once the new configuration is committed, without waiting for shards to migrate",
+    variable=False,
+)
+_FORCE = Option(
+    ("--force",),
+    "remove the last group after it was lost, abandoning all data; prompts on a terminal, otherwise requires --yes",
+    variable=False,
+    danger="if no other group remains, all data is lost",
+)
+_YES = Option(("--yes",), "skip the confirmation prompt of --force and --lost", variable=False)
+
+
+async def _show_loss(session: Session, call: Call) -> Result:
+    from raftkv.cli.commands.admin.losses import show_loss
+
+    return await show_loss(session, call)
+
+
+_LOST = Option(
+    ("--lost",),
+    "declare groups lost when all their disks are gone and other groups remain; reports the data loss, then prompts "
+    "like --force",
+    variable=False,
+    danger="data held only by these groups is permanently lost",
+    preview=_show_loss,
+)
+_BEGIN_ONLY = Option(("--no-wait",), "return once the membership change has started", variable=False)
+_PLACE = Argument("GROUP/ID", completes="places")
+_MEMBERS = (
+    "GROUP is a group ID, controller or coordinator; ID is the replica ID. The membership change is refused if it\n"
+    "could leave the group without a quorum. Once started, it continues automatically, even if the leader changes.\n"
+    "Run the same command to resume waiting. --timeout limits the time without progress."
+)
+_WAITS = "Waits until the migrated shards are served by their new owners. --timeout limits the time without progress."
+
+COMMANDS = (
+    Command(
+        "Join",
+        "add groups and rebalance the shards",
+        join,
+        (Argument("GID:ADDR,ADDR,…", many=True),),
+        (_NO_WAIT,),
+        "Rebalancing migrates as few shards as possible. Each address is checked first; a daemon of another group\n"
+        "or cluster is refused.\n"
+        f"{_WAITS}\n"
+        "Then waits up to 10 s for the new groups to reach the cluster version (`level` in output and JSON). If they\n"
+        "are still behind, Join succeeds with a warning, and they catch up automatically. --no-wait skips both waits.",
+        ("Join 1:10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001", "Join 1:h1:7001 2:h2:7001"),
+        writes=True,
+        topic="Groups and shards",
+    ),
+    Command(
+        "Leave",
+        "decommission groups and rebalance their shards",
+        leave,
+        (Argument("GID[,GID…]", many=True, completes="gids"),),
+        (_NO_WAIT, _FORCE, _LOST, _YES),
+        _WAITS
+        + "\nThe last group can leave only if it is empty. If it is lost, --force removes it and abandons all data;"
+        + "\nthis is refused while any of its replicas responds."
+        + "\nWith --lost, GID may also be coordinator, or coordinator-3 for one of several coordinator groups.",
+        ("Leave 2", "Leave 2,3", "Leave 2 --lost", "Leave coordinator --lost", "Leave 2 --force --yes"),
+        danger="don't stop a group's replicas before Leave returns: until then they hold its data",
+        writes=True,
+        topic="Groups and shards",
+    ),
+    Command(
+        "Move",
+        "migrate SHARD to group GID",
+        move,
+        (Argument("SHARD", completes="shards"), Argument("GID", completes="gids")),
+        (_NO_WAIT,),
+        "The next Join or Leave rebalances, and may migrate the shard again.\n" + _WAITS,
+        ("Move 3 2",),
+        writes=True,
+        topic="Groups and shards",
+    ),
+    Command(
+        "Wait",
+        "wait until every shard is served by its owner",
+        wait,
+        details=(
+            "Use it after a Join, Leave or Move that was interrupted or run with --no-wait. Returns immediately if no\n"
+            "shard is migrating. --timeout limits the time without progress."
+        ),
+        examples=("Wait", "Wait --timeout 60"),
+        topic="Groups and shards",
+    ),
+    Command(
+        "Plan",
+        "preview the rebalancing of a Join or Leave",
+        plan,
+        (Argument("Join|Leave", choices=("Join", "Leave")), Argument("GROUP", many=True, completes="gids")),
+        (),
+        "A dry run: prints the shard, source group and destination group of each migration. Changes nothing.",
+        ("Plan Join 3:10.0.0.7:7001", "Plan Leave 2"),
+        forms=MOVES,
+        topic="Groups and shards",
+    ),
+    Command(
+        "Replace",
+        "replace a replica with a new, empty daemon",
+        replace,
+        (_PLACE, Argument("HOST:PORT", required=False)),
+        (_BEGIN_ONLY,),
+        "Use it after a disk failure, or to move a replica to another machine. First start the new daemon with the\n"
+        "replica's ID and an empty data directory. HOST:PORT defaults to the daemon that is waiting with this ID.\n"
+        "If the old replica is still running, it keeps serving during the replacement.\n" + _MEMBERS,
+        ("Replace 1/2", "Replace 1/2 10.0.0.9:7100", "Replace controller/0"),
+        danger="never restart a replaced replica with its old data directory",
+        writes=True,
+        topic="Replicas",
+    ),
+    Command(
+        "Add",
+        "add a new, empty daemon to a group as a replica",
+        add,
+        (Argument("GROUP/ID=HOST:PORT", completes="waiting"),),
+        (_BEGIN_ONLY,),
+        "Start the daemon first, with an empty data directory.\n" + _MEMBERS,
+        ("Add 1/3=10.0.0.4:7100",),
+        writes=True,
+        topic="Replicas",
+    ),
+    Command(
+        "Remove",
+        "remove a replica, or cancel its replacement",
+        remove,
+        (_PLACE,),
+        (_BEGIN_ONLY,),
+        "Idempotent: removing a replica that isn't a member succeeds and changes nothing.\n" + _MEMBERS,
+        ("Remove 1/3", "Remove coordinator/2"),
+        danger="a group with fewer replicas tolerates fewer failures",
+        writes=True,
+        topic="Replicas",
+    ),
+    Command(
+        "Lead",
+        "transfer a group's leadership to a replica",
+        lead,
+        (_PLACE,),
+        examples=("Lead 1/2",),
+        writes=True,
+        topic="Replicas",
+    ),
+    Command(
+        "Query",
+        "print shard map configuration NUM, or the latest",
+        query,
+        (Argument("NUM", required=False),),
+        details="Without NUM, or with -1, prints the latest configuration.",
+        examples=("Query", "Query 0", "Query -o json"),
+        forms=CONFIGURATION,
+        topic="Monitoring",
+    ),
+    Command(
+        "Status",
+        "print replica, shard and migration health",
+        status,
+        details="Shows leaders, terms, commit and applied indexes, and lag. Exit code 5 if anything is unhealthy.",
+        examples=("Status", "Status -o json"),
+        forms=HEALTH,
+        aliases=("health",),
+        topic="Monitoring",
+    ),
+    Command(
+        "Upgrade",
+        "raise the cluster version (finalise an upgrade)",
+        upgrade_cluster,
+        (),
+        (
+            Option(
+                ("--dry-run",),
+                "only show each daemon's release and what the upgrade would change",
+                variable=False,
+                forms=RELEASES,
+            ),
+            Option(
+                ("--no-wait",),
+                "return once the controllers have the new cluster version, without waiting for the groups",
+                variable=False,
+            ),
+        ),
+        "The last step of a rolling upgrade: enables the features of a new release once every daemon runs it.\n"
+        "Output calls the cluster version `level`. Refused while a daemon is not responding or runs an earlier\n"
+        "release. Earlier releases can't open the data afterwards, but their clients keep working.\n"
+        "--timeout limits the time without progress.",
+        ("Upgrade --dry-run", "Upgrade"),
+        danger="rollback to the earlier release is impossible afterwards",
+        writes=True,
+        topic="Maintenance",
+    ),
+    VERIFY,
+    BACKUP,
+    RESTORE,
+    Command(
+        "Txns",
+        "list open cross-group transactions, and locks",
+        txns,
+        details=(
+            "Lists the coordinators' unfinished transactions, and each group's prepared transactions and explicit\n"
+            "locks with their keys. Exit code 5 if a group or the coordinators have no reachable leader."
+        ),
+        examples=("Txns", "Txns -o json"),
+        forms=TRANSACTIONS,
+        topic="Monitoring",
+    ),
+    *USER_COMMANDS,
+)

@@ -1,0 +1,123 @@
+"""`Leave --lost`: declares groups lost after all their disks are gone. It reports the data loss first."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from raftkv.cli.commands.admin.ctl import parse_gids
+from raftkv.cli.commands.admin.endangered_transactions import find_endangered, warning_lines
+from raftkv.cli.exit_codes import LocalFailure, UsageError
+from raftkv.cli.output.forms import ranges
+from raftkv.cli.output.printers import note
+from raftkv.cli.output.results import Nothing, Result, count
+
+if TYPE_CHECKING:
+    from raftkv.cli.command_table import Call
+    from raftkv.cli.session import ControllersClient, Session
+    from raftkv.client.losses import Forecast
+
+
+async def show_loss(session: Session, call: Call) -> Result:
+    """Tell the user what the call would lose, before it is confirmed."""
+    session.forecast = await _foresee(session, call)
+    await _tell(session, call, session.forecast)
+    return Nothing()
+
+
+async def give_up(session: Session, call: Call) -> tuple[int, list[int] | None]:
+    """Give the groups up, and return the number of the latest configuration.
+
+    After that come the shards that others serve in their place; None if the groups were coordinators. Raises
+    LocalFailure if more would be lost, or less, than the user has seen.
+    """
+    seen = None if call.options.get("yes") else session.forecast
+    forecast = await _foresee(session, call)
+    if seen is None:
+        await _tell(session, call, forecast)
+    elif seen._replace(in_doubt=0) != forecast._replace(in_doubt=0):
+        raise LocalFailure(
+            f"{call}: the expected loss has changed since it was shown; nothing was declared lost; run the command "
+            "again"
+        )
+    config_num = await session.controllers(call.options).give_up_lost(forecast)
+    if forecast.role == "coordinator":
+        return config_num, None
+    return config_num, [*forecast.shards, *(shard for shard, _ in forecast.kept)]
+
+
+async def _foresee(session: Session, call: Call) -> Forecast:
+    client = session.controllers(call.options)
+    names = [name for word in call.words for name in word.decode("utf-8", "replace").lower().split(",")]
+    if not any(name.startswith("coordinator") for name in names):
+        return await client.foresee_loss(parse_gids(call.words))
+    return await client.foresee_loss(await _coordinators(client, names), role="coordinator")
+
+
+async def _coordinators(client: ControllersClient, names: Sequence[str]) -> list[int]:
+    """Return the gids of coordinators by their names, such as `coordinator-3`. Raises UsageError.
+
+    Without a number it is the only group that has registered, or the one that a new cluster has.
+    """
+    gids = []
+    for name in names:
+        found = re.fullmatch(r"coordinator(?:-([1-9][0-9]{0,9}))?", name, re.ASCII)
+        if found is None:
+            raise UsageError(
+                f"Leave: {name!r} is neither coordinator nor coordinator-3; declare other groups lost in a separate "
+                "command"
+            )
+        registered = sorted(await client.coordinators()) if found[1] is None else []
+        if len(registered) > 1:
+            raise UsageError(f"Leave: specify the lost group: {', '.join(f'coordinator-{gid}' for gid in registered)}")
+        gids.append(int(found[1]) if found[1] else registered[0] if registered else 1)
+    return gids
+
+
+async def _tell(session: Session, call: Call, forecast: Forecast) -> None:
+    endangered = await find_endangered(session.controllers(call.options), forecast)
+    for line in (*lines_of(forecast), *warning_lines(endangered, forecast)):
+        note(f"{session.settings.program}: {line}")
+
+
+def lines_of(forecast: Forecast) -> list[str]:
+    """Return what a forecast says, as lines for people."""
+    gids = forecast.gids
+    groups = f"{'group' if len(gids) == 1 else 'groups'} {', '.join(map(str, gids))}"
+    if forecast.role == "coordinator":
+        return _coordinator_lines(forecast)
+    lines = []
+    if forecast.shards:
+        lines.append(f"shards {ranges(forecast.shards)} restart empty: their data is lost with {groups}")
+    for gid in sorted({gid for _, gid in forecast.kept}):
+        shards = ranges([shard for shard, keeper in forecast.kept if keeper == gid])
+        lines.append(f"shards {shards} revert to the copy that group {gid} had at the handoff: later writes are lost")
+    if forecast.silent:
+        silent = ", ".join(map(str, forecast.silent))
+        lines.append(f"former groups not responding: {silent}; their copies of these shards are also lost")
+    if forecast.shards:
+        restore = f"raftkv-ctl Restore BACKUP --shards {ranges(forecast.shards)}"
+        lines.append(
+            f"to refill the empty shards afterwards, run `{restore}`; `raftkv salvage` makes a backup from a remaining "
+            "data directory; see docs/recovery.md"
+        )
+    return lines or [f"no data is lost with {groups}: other groups hold all shards"]
+
+
+def _coordinator_lines(forecast: Forecast) -> list[str]:
+    lines = []
+    if forecast.in_doubt:
+        lines.append(
+            f"at most {count(forecast.in_doubt, 'transaction')} in doubt, which `raftkv-ctl Txns` shows as prepared"
+        )
+    if forecast.silent:
+        silent = ", ".join(f"group {gid}" for gid in forecast.silent)
+        lines.append(f"transactions in doubt could not be counted in {silent}: no leader responds")
+    if not lines:
+        return ["no transaction is waiting for a decision from these coordinators"]
+    return [
+        *lines,
+        "each is committed if one of its shards has committed it or, from cluster version 2, if all its shards voted "
+        "yes; below cluster version 2 the rest are aborted, regardless of what their clients were told",
+    ]

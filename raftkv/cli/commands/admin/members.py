@@ -1,0 +1,490 @@
+"""`Replace`, `Add`, `Remove` and `Lead`: membership changes and leadership transfer.
+
+The group's leader executes a membership change, whose plan is stored in the Raft log. So a new leader continues it,
+interrupting the wait never undoes anything, and running the command again attaches to the change in progress.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from raftkv.cli.command_table import Call
+from raftkv.cli.commands.progress import progress
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, exit_code_of
+from raftkv.cli.output.printers import note
+from raftkv.cli.output.results import Done, Result, count
+from raftkv.cli.words import show_word
+from raftkv.client.members import UNFORMED, Answer, Group, Members, View, groups_of, look
+from raftkv.protocol.addresses import split_address
+from raftkv.protocol.errors import BadRequest, Busy, NotLeader, OutcomeUnknown, Unavailable
+from raftkv.protocol.levels import MEMBERS_LEVEL
+from raftkv.protocol.limits import REPLICA_MAX
+from raftkv.protocol.member_messages import MemberOp
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import ControllersClient, Session
+
+POLL_S = 0.2
+HANDOVER_S = 3.0
+"""How long a leader may take to hand over before it is asked again."""
+REJECTIONS_MAX = 3
+"""After the new replica has rejected so many snapshots during a wait, further transfers don't count as progress."""
+
+
+class Place(NamedTuple):
+    """A replica as operators write it: 1/2, controller/0."""
+
+    group: str
+    id: int
+
+    def __str__(self) -> str:
+        return f"{self.group}/{self.id}"
+
+
+def parse_place(command: str, word: bytes) -> Place:
+    """Parse a word such as `1/2` or `coordinator/0`. Raises UsageError, which begins with the `command`."""
+    text = word.decode("utf-8", "replace").lower()
+    found = re.fullmatch(r"([1-9][0-9]{0,9}|controller|coordinator(?:-[1-9][0-9]{0,9})?)/([0-9]{1,9})", text, re.ASCII)
+    if found is None:
+        shown = show_word(word)
+        raise UsageError(f"{command}: {shown} is not GROUP/ID, such as 1/2, controller/0 or coordinator/2")
+    if int(found[2]) > REPLICA_MAX:
+        raise UsageError(f"{command}: {show_word(word)}: a replica ID is at most {REPLICA_MAX}")
+    return Place(found[1], int(found[2]))
+
+
+def parse_address(command: str, word: bytes) -> str:
+    """Return the HOST:PORT in `word`. Raises UsageError, which begins with the `command`."""
+    address = word.decode("utf-8", "replace")
+    try:
+        split_address(address)
+    except ValueError as error:
+        raise UsageError(f"{command}: {error}") from None
+    return address
+
+
+# ---- the commands
+
+
+async def replace(session: Session, call: Call) -> Result:
+    """Let a daemon that waits with an empty directory take the place of a replica."""
+    place = parse_place("Replace", call.words[0])
+    address = parse_address("Replace", call.words[1]) if len(call.words) > 1 else None
+    return await change(session, str(call), MemberOp.REPLACE, place, address, call.options)
+
+
+async def add(session: Session, call: Call) -> Result:
+    """Let a daemon that waits with an empty directory become one more replica of its group."""
+    word, equals, address = call.words[0].partition(b"=")
+    if not equals:
+        raise UsageError(f"Add: {show_word(call.words[0])} is not GROUP/ID=HOST:PORT, such as 1/3=10.0.0.4:7100")
+    place = parse_place("Add", word)
+    return await change(session, f"Add {place}", MemberOp.ADD, place, parse_address("Add", address), call.options)
+
+
+async def remove(session: Session, call: Call) -> Result:
+    """Let a replica leave its group."""
+    place = parse_place("Remove", call.words[0])
+    return await change(session, str(call), MemberOp.REMOVE, place, None, call.options)
+
+
+async def lead(session: Session, call: Call) -> Result:
+    """Let a replica lead its group."""
+    place = parse_place("Lead", call.words[0])
+    try:
+        result = await _lead(session, str(call), place, call.options)
+    except Exception:
+        session.go_on = None
+        raise
+    session.go_on = None  # not after Ctrl-C (CancelledError), whose message has it
+    return result
+
+
+async def _lead(session: Session, what: str, place: Place, options: Mapping[str, Any]) -> Result:
+    client, timeout_s = session.controllers(options), session.timeout_s(options)
+    loop = asyncio.get_running_loop()
+    deadline_s, asked_s = loop.time() + timeout_s, float("-inf")
+    group = await find_group(client, session.settings.controllers, what, place)
+    refusal = ""
+    with progress(what, None) as show:
+        while True:
+            view = await look(client, group.addresses)
+            leader = view.leader
+            _check_intact(what, place, view)
+            if leader is not None and leader["replica"] == place.id:
+                return Done({"replica": str(place), "addr": str(leader["address"])})
+            if view.members is not None and not view.members.at(place.id):
+                raise LocalFailure(f"{what}: {_no_such_place(group, place, view.members)}")
+            if loop.time() > deadline_s:
+                if leader is None:
+                    raise _without_leader(what, group, view)
+                reason = refusal or f"{_named(group, leader)} is still the leader; check the log of {place}"
+                raise LocalFailure(f"{what}: {reason}", ExitCode.UNAVAILABLE)
+            if view.leader_address is not None and leader is not None and loop.time() - asked_s > HANDOVER_S:
+                if session.go_on is None:
+                    note(
+                        f"{session.settings.program}: transferring leadership of {group} from {_named(group, leader)} "
+                        f"to {place}"
+                    )
+                    session.go_on = "leadership may have been transferred: `raftkv-ctl Status` shows the current leader"
+                try:
+                    await client.transfer(view.leader_address, place.id)
+                    asked_s = loop.time()
+                except (Busy, NotLeader, Unavailable) as error:  # another transfer may be under way
+                    refusal = str(error)
+            show(0, refusal)
+            await asyncio.sleep(POLL_S)
+
+
+async def change(
+    session: Session, what: str, op: MemberOp, place: Place, address: str | None, options: Mapping[str, Any]
+) -> Result:
+    """Replace, add or remove the replica in a place, and wait until that is done, unless --no-wait is given.
+
+    Raises LocalFailure, whose text begins with `what`, the command.
+    """
+    client, timeout_s = session.controllers(options), session.timeout_s(options)
+    group = await find_group(client, session.settings.controllers, what, place)
+    view = await _with_leader(client, what, group, timeout_s)
+    members, leader = view.members, view.leader
+    assert members is not None and leader is not None
+    seen = members.index
+    _check_release(what, op, group, place, view, leader)
+    if op is MemberOp.REPLACE and address is None:
+        address = _who_waits(what, place, view, members)
+    if op is not MemberOp.REMOVE:
+        _check_intact(what, place, view, address)
+    note(f"{session.settings.program}: {_announcement(op, group, place, address, view, members)}")
+    session.go_on = (
+        "if the membership change has started, it continues automatically: `raftkv-ctl Status` shows its progress, "
+        "and the same command resumes waiting"
+    )
+    try:
+        try:
+            begun = await client.change_members(group.role, group.gid, op, place.id, address, seen=seen)
+        except BadRequest as error:
+            view = await look(client, group.addresses)
+            if view.leader is not None:
+                _check_release(what, op, group, place, view, view.leader)  # another one may lead by now
+            raise _refused(what, group, members, view.members, error) from None
+        except Busy as error:
+            raise LocalFailure(f"{what}: {error.what}") from None
+        except (Unavailable, OutcomeUnknown) as error:
+            raise await _unanswered(client, what, group, error) from None
+        if not begun.is_over and not options.get("no_wait"):
+            there = [*view.answers, *([] if address is None else [address])]
+            await _wait(client, what, op, group._replace(addresses=(*there,)), place, begun.number, seen, timeout_s)
+    except Exception:
+        session.go_on = None
+        raise
+    session.go_on = None  # not after Ctrl-C (CancelledError), whose message has it
+    return Done({"replica": str(place), "number": begun.number})
+
+
+async def _wait(
+    client: ControllersClient,
+    what: str,
+    op: MemberOp,
+    group: Group,
+    place: Place,
+    number: int,
+    seen: int,
+    timeout_s: float,
+) -> None:
+    """Wait until replica `number` has its vote, or for a Remove until it has left, and the plan is over.
+
+    Only a committed membership after index `seen` tells that; if the change was under way already, that is its own.
+    Raises LocalFailure after `timeout_s` without progress, or if somebody has ended the change.
+    """
+    loop = asyncio.get_running_loop()
+    deadline_s, before = loop.time() + timeout_s, None
+    earlier_rejections: int | None = None
+    with progress(what, None) as show:
+        while True:
+            view = await look(client, group.addresses)
+            leader, members = view.leader, view.members
+            reason = f"no leader of {group} responds"
+            if leader is not None and members is not None:
+                reason = members.plan.waits_for if members.plan is not None else ""
+                member, is_over = members.numbered(number), members.plan is None
+                if seen < members.index <= int(leader["commit_index"]):
+                    if is_over and (member is None if op is MemberOp.REMOVE else member is not None and member.votes):
+                        return
+                    if member is None and op is not MemberOp.REMOVE:
+                        raise LocalFailure(
+                            f"{what}: another command cancelled the membership change; {_roll(group, members)}"
+                        )
+            joining = members.numbered(number) if members is not None else None
+            newest = view.answer_of(joining) if joining is not None else None
+            if newest is not None:
+                rejections = int(newest.get("snapshot_rejections", 0))
+                earlier_rejections = rejections if earlier_rejections is None else earlier_rejections
+                if rejections >= earlier_rejections + REJECTIONS_MAX:
+                    reason = "the new replica keeps rejecting snapshots, so check its log and its disk"
+            show(0, reason)
+            state = (members and members.index, reason, newest and newest.get("last_index"))
+            if state != before:
+                deadline_s, before = loop.time() + timeout_s, state
+            elif loop.time() > deadline_s:
+                raise LocalFailure(
+                    f"{what}: the membership change has started, but made no progress for {timeout_s:g} s: "
+                    f"{reason or 'no reason reported'}; it continues as soon as it can; run the same command to wait "
+                    f"for it, or `raftkv-ctl Remove {place}` to cancel it",
+                    ExitCode.UNAVAILABLE,
+                )
+            await asyncio.sleep(POLL_S)
+
+
+# ---- who is who
+
+
+async def find_group(client: ControllersClient, controllers: tuple[str, ...], what: str, place: Place) -> Group:
+    """Return the group of a place. Raises LocalFailure if there is none, and RaftKVError if no controller answers."""
+    if place.group == "controller":
+        return Group("controller", "controller", 0, controllers)
+    groups = await groups_of(client, controllers)
+    for group in groups:
+        if place.group in (group.name, f"{group.role}-{group.gid}"):
+            return group
+    known = ", ".join(group.name for group in groups)
+    raise LocalFailure(
+        f"{what}: there is no group {place.group} (the groups are {known}); add a new group with `raftkv-ctl Join`"
+    )
+
+
+async def _with_leader(client: ControllersClient, what: str, group: Group, timeout_s: float) -> View:
+    """Return the answers of a group's replicas once one of them leads. Raises LocalFailure after `timeout_s`."""
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + timeout_s
+    while True:
+        view = await look(client, group.addresses)
+        if view.leader is not None:
+            return view
+        if loop.time() > deadline_s:
+            raise _without_leader(what, group, view)
+        await asyncio.sleep(POLL_S)
+
+
+def _who_waits(what: str, place: Place, view: View, members: Members) -> str | None:
+    """Return where the daemon is that a Replace without an address means; None if it is where the replica lives.
+
+    Raises LocalFailure if there are several.
+    """
+    present = members.at(place.id)
+    if members.plan is not None and present and present[-1].number == members.plan.joins:
+        return present[-1].address
+    waiting = [address for address, waits_for in view.waiting.items() if waits_for == place.id]
+    if not waiting or any(member.address in waiting for member in present):
+        return None
+    if len(waiting) > 1:
+        raise LocalFailure(f"{what}: several daemons are waiting with this replica ID: specify {' or '.join(waiting)}")
+    return waiting[0]
+
+
+def _named(group: Group, answer: Answer) -> str:
+    return f"{group.name}/{answer['replica']}"
+
+
+def _no_such_place(group: Group, place: Place, members: Members) -> str:
+    return f"there is no {place}; {_roll(group, members)}"
+
+
+def _roll(group: Group, members: Members) -> str:
+    """Return who belongs to a group: `the members are 1/0 at h1:7100 and 1/1 at h2:7100`."""
+    names = [f"{group.name}/{member.place} at {member.address}" for member in sorted(members.members)]
+    return f"the members are {' and '.join(filter(None, [', '.join(names[:-1]), names[-1]]))}"
+
+
+# ---- what people are told
+
+
+def endurance(voters: int) -> str:
+    """Return what a group with so many replicas can lose, as the end of a line about a change that leads there."""
+    if voters == 1:
+        return "afterwards the only replica's disk must not be lost"
+    return f"afterwards {(voters - 1) // 2 or 'none'} of the {voters} replicas may be down"
+
+
+def _announcement(op: MemberOp, group: Group, place: Place, address: str | None, view: View, members: Members) -> str:
+    """Return what a command is about to do, and for Add and Remove what the group can lose afterwards."""
+    present = members.at(place.id)
+    if not present:
+        if op is MemberOp.ADD:
+            return f"{place} at {address} joins {group}: {endurance(members.voters + 1)}"
+        if op is MemberOp.REMOVE:  # succeeds, so that an interrupted Remove can be repeated
+            return f"nothing to remove: {place} is already absent from {group}; {_roll(group, members)}"
+        return _no_such_place(group, place, members)
+    old, new = present[0], present[-1]
+    if op is MemberOp.REMOVE:
+        if len(present) > 1:
+            return (
+                f"cancelling the replacement of {place}: it stays at {old.address}, and the new replica at "
+                f"{new.address} is removed"
+            )
+        after = members.voters - old.votes
+        return f"{place} at {old.address} leaves {group}" + (f": {endurance(after)}" if after else "")
+    if address not in (None, new.address):
+        if op is MemberOp.ADD:
+            return f"{place} already exists, at {new.address}"
+        return f"the daemon at {address} replaces {place}, which is at {old.address}"
+    if new is not old:
+        return f"{place} is already being replaced by the daemon at {new.address}"
+    if view.answer_of(old) is not None:
+        mistake = f"; {mistake_text(old.address)}" if old.address in view.mistaken else ""
+        return f"{place} at {old.address} is already a member of {group}{mistake}"
+    return f"the daemon at {old.address}, whose data directory is empty, replaces {place}"
+
+
+def _check_intact(what: str, place: Place, view: View, address: str | None = None) -> None:
+    """Raise LocalFailure if the replica reports damage, unless `address` is that of another daemon.
+
+    Such a replica hands its leadership back at once, and replacing it with itself succeeds without doing anything.
+    """
+    members = view.members
+    if members is None or not (present := members.at(place.id)) or address not in (None, present[-1].address):
+        return
+    answer = view.answer_of(present[-1])
+    if answer is None or not answer.get("damaged"):
+        return
+    if members.voters == 1:
+        advice = "it has the only copy, so keep its data directory, and see docs/recovery.md"
+    elif len(set(view.living) - {present[-1]}) < members.quorum:
+        advice = (
+            "its group needs it for a majority, so start a daemon with an empty data directory at another address, "
+            f"and run `raftkv-ctl Replace {place} HOST:PORT`"
+        )
+    else:
+        advice = f"restart it with an empty data directory, and run `raftkv-ctl Replace {place}`"
+    raise LocalFailure(f"{what}: {place} is running with a damaged file, {answer['damaged']}: {advice}")
+
+
+def _check_release(what: str, op: MemberOp, group: Group, place: Place, view: View, leader: Answer) -> None:
+    """Raise LocalFailure if the group can't do this yet: its leader, or its level, is that of an earlier release."""
+    if "membership" not in leader:
+        newer = next((answer for answer in view.answers.values() if "membership" in answer), None)
+        advice = "restart its replicas with a later release, then run the command again"
+        if newer is not None:
+            advice = (
+                f"transfer leadership to a newer replica with `raftkv-ctl Lead {_named(group, newer)}`, then run the "
+                "command again"
+            )
+        raise LocalFailure(
+            f"{what}: {_named(group, leader)} leads {group} and runs release {leader['version']}, which doesn't "
+            f"support membership changes: {advice}"
+        )
+    if op is not MemberOp.REMOVE and int(leader["level"]) < MEMBERS_LEVEL:
+        raise LocalFailure(
+            f"{what}: adding a replica requires cluster version {MEMBERS_LEVEL}, and {group} has version "
+            f"{leader['level']}: run `raftkv-ctl Upgrade` first; if a dead replica blocks the upgrade, run "
+            f"`raftkv-ctl Remove {place}`, then Upgrade, then `raftkv-ctl Add {place}=HOST:PORT`"
+        )
+
+
+def _without_leader(what: str, group: Group, view: View) -> LocalFailure:
+    """Return the error for a group that can't change anything, because it has no leader. It says what is left to do."""
+    members = view.members
+    if members is None:
+        text = f"no replica of {group} responds at {', '.join(group.addresses)}"
+        if group.role == "controller":
+            return LocalFailure(
+                f"{what}: {text}: restart them with their existing data directories; if they have moved, specify "
+                "their addresses with --controllers",
+                ExitCode.UNAVAILABLE,
+            )
+    elif all(answer["state"] == UNFORMED for answer in view.answers.values()):
+        reasons = [str(answer["admission"]) for answer in view.answers.values() if answer.get("admission")]
+        if not reasons or all(address in view.answers for address in group.addresses):
+            reason = next(iter(reasons), "a new group bootstraps once all its replicas have started")
+            return LocalFailure(f"{what}: no replica of {group} has data: {reason}", ExitCode.UNAVAILABLE)
+        # What they were told while others answered is no way any more.
+        text = f"in {group}, only daemons with empty data directories respond, and no member is available to admit them"
+    else:
+        names = " and ".join(f"{group.name}/{member.place}" for member in view.living)
+        if len(view.living) >= members.quorum:
+            return LocalFailure(
+                f"{what}: there is no leader of {group}, although a majority responds ({names}): check their logs",
+                ExitCode.UNAVAILABLE,
+            )
+        who = f"only {names}" if names else "none"
+        answer = "respond" if len(view.living) > 1 else "responds"
+        text = f"of the {count(members.voters, 'voting replica')} of {group}, {who} {answer}"
+        text += f", but the group needs a quorum of {members.quorum}"
+    text += ": restart the others with their existing data directories"
+    if group.role == "shardkv":
+        text += (
+            ". If their disks are permanently lost and other groups remain, stop the group's remaining replicas and "
+            f"run `raftkv-ctl Leave {group.name} --lost`, which abandons its data"
+        )
+    elif group.role == "coordinator":
+        text += (
+            ". If their disks are permanently lost, start all coordinators of the group with empty data directories "
+            f"and run `raftkv-ctl Leave {group.name} --lost`"
+        )
+    return LocalFailure(f"{what}: {text}", ExitCode.UNAVAILABLE)
+
+
+def _refused(what: str, group: Group, seen: Members, members: Members | None, error: BadRequest) -> LocalFailure:
+    """Return the error for a change that the leader refuses. If the group has changed meanwhile it says who is there.
+
+    `seen` are the members before the change, and `members` those after the refusal.
+    """
+    if members is None or members.index == seen.index:
+        return LocalFailure(f"{what}: {error}")
+    return LocalFailure(f"{what}: {error}; {_roll(group, members)}")
+
+
+async def _unanswered(
+    client: ControllersClient, what: str, group: Group, error: Unavailable | OutcomeUnknown
+) -> LocalFailure:
+    """Return the error for a change of which the leader didn't say that it has begun."""
+    view = await look(client, group.addresses)
+    if view.leader is None:
+        failure = _without_leader(what, group, view)
+        return LocalFailure(str(failure), exit_code_of(error))
+    text = (
+        f"{what}: {error}; `raftkv-ctl Status` shows whether the change has started; it is safe to run the command "
+        "again"
+    )
+    return LocalFailure(text, exit_code_of(error))
+
+
+def plan_text(name: str, members: Members) -> str:
+    """Return a line on the change of members that is under way in the group that operators call `name`."""
+    plan = members.plan
+    assert plan is not None
+    joins, leaves = members.numbered(plan.joins), members.numbered(plan.leaves)
+    waits = f": {plan.waits_for}" if plan.waits_for else ""
+    if joins is None:
+        return f"a change of members is under way{waits}"
+    if plan.leaves < 0:
+        return f"{name}/{joins.place} at {joins.address} is being added{waits}"
+    old = f", which was at {leaves.address}," if leaves is not None and leaves.address != joins.address else ""
+    return f"{name}/{joins.place}{old} is being replaced by the daemon at {joins.address}{waits}"
+
+
+def admission_text(name: str, place: int, address: str, view: View) -> str:
+    """Return a line on a daemon with an empty directory that waits for a place, with the command that admits it.
+
+    `name` is what operators call the group, and `view` what its replicas have answered.
+    """
+    members = view.members
+    assert members is not None
+    waits = f"the daemon at {address} has an empty directory, and waits"
+    if len(view.living) < members.quorum:
+        return f"{waits}: nobody can admit it without a majority of the group's replicas; bring its own directory back"
+    present = members.at(place)
+    if not present:
+        return f"{waits}: `raftkv-ctl Add {name}/{place}={address}` adds it"
+    where = "" if any(member.address == address for member in present) else f" {address}"
+    return f"{waits}: `raftkv-ctl Replace {name}/{place}{where}` makes it {name}/{place}"
+
+
+def mistake_text(address: str) -> str:
+    """Return a line on a daemon with an empty directory that was started with the address of a living member."""
+    return (
+        f"another daemon waits with an empty directory, and says that it is at {address}, where a member answers: "
+        "start it with its own address in --peers"
+    )

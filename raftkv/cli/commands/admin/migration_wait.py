@@ -1,0 +1,166 @@
+"""Waits for shard migrations to finish: those started by a Join, Leave or Move, or all of them for Wait.
+
+Waiting only polls the status of the group leaders. Migrations run independently of the client, so interrupting the
+wait never undoes anything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from raftkv.cli.commands.admin.status import ask, leaders_of
+from raftkv.cli.commands.progress import progress
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, exit_code_of
+from raftkv.cli.output.results import count
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import ControllersClient
+    from raftkv.machines.shard_map import ShardMap
+
+POLL_S = 0.1
+POLL_S_MAX = 0.5
+LOOK_TIMEOUT_S = 2.0
+LEVEL_PATIENCE_S = 10.0
+
+GO_ON = "the migration continues: `raftkv-ctl Status` shows its progress, `raftkv-ctl Wait` waits for it"
+"""What the user is told if the waiting ends before all shards have arrived."""
+
+
+async def wait_for_change(
+    client: ControllersClient,
+    what: str,
+    config_num: int,
+    made: str,
+    timeout_s: float,
+    shard: int | None = None,
+    also: Sequence[int] = (),
+) -> None:
+    """Wait until every shard that configuration `config_num` has moved, or only `shard`, is served by its owner.
+
+    The same goes for the shards in `also`.
+
+    Raises LocalFailure after `timeout_s` without progress, or if no controller answers. Its message begins with the
+    command (`what`) and with what has been achieved all the same (`made`).
+    """
+    from raftkv.protocol.errors import RaftKVError
+
+    try:
+        moved = await _moved_by(client, config_num) if shard is None else [shard]
+        await _wait(client, what, sorted({*moved, *also}), timeout_s, f"{made}, but ")
+    except RaftKVError as error:
+        raise LocalFailure(f"{what}: {made}, but waiting failed: {error}; {GO_ON}", exit_code_of(error)) from None
+
+
+async def wait_for_all(client: ControllersClient, what: str, timeout_s: float) -> None:
+    """Wait until every shard that has an owner is served by it.
+
+    Raises LocalFailure after `timeout_s` without progress, and RaftKVError if no controller answers.
+    """
+    await _wait(client, what, range((await client.query()).shards), timeout_s, "")
+
+
+async def wait_for_level(
+    client: ControllersClient, controllers: Sequence[str], addresses: Sequence[str], timeout_s: float
+) -> str | None:
+    """Wait until the daemons of new groups are at the cluster's level. Return a line for people if they aren't.
+
+    A group serves with a majority, but raises its level only when its leader is connected to all. Until then a lost
+    disk can't be replaced. While one of the `addresses` doesn't answer nothing is waited for.
+    """
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + min(timeout_s, LEVEL_PATIENCE_S)
+    while True:
+        answers = await ask(client, list(dict.fromkeys((*controllers, *addresses))), min(timeout_s, LOOK_TIMEOUT_S))
+        members = {address: said for address, said in answers.items() if said and said["state"] != "unformed"}
+        levels = {address: int(said.get("level", 0)) for address, said in members.items()}
+        behind = [address for address in addresses if address in levels and levels[address] < max(levels.values())]
+        if not behind:
+            return None
+        if members.keys() >= set(addresses) and loop.time() < deadline_s:
+            await asyncio.sleep(POLL_S)
+            continue
+        reasons = (members[address].get("level_waits_for") for address in behind)
+        reason = next(filter(None, reasons), f"{behind[0]} is behind")
+        return f"a group has not reached the cluster version yet and will catch up automatically: {reason}"
+
+
+async def _moved_by(client: ControllersClient, config_num: int) -> list[int]:
+    from raftkv.machines.control.balance import moves
+
+    if config_num == 0:
+        return []
+    before, after = await client.query(config_num - 1), await client.query(config_num)
+    return [shard for shard, _, new in moves(before.owners, after.owners) if new != 0]
+
+
+async def _wait(client: ControllersClient, what: str, shards: Sequence[int], timeout_s: float, made: str) -> None:
+    """Wait until the owners in the latest configuration serve the `shards`.
+
+    Raises LocalFailure after `timeout_s` without progress. Its text begins with `what` and `made`.
+    """
+    if not shards:
+        return
+    loop = asyncio.get_running_loop()
+    deadline_s, seen, pause_s = loop.time() + timeout_s, None, POLL_S
+    with progress(what, len(shards)) as show:
+        while True:
+            latest = await client.query()
+            waiting, state, reason = await _look(client, latest, shards)
+            show(len(shards) - len(waiting), reason)
+            if not waiting:
+                return
+            if state != seen:
+                deadline_s, seen, pause_s = loop.time() + timeout_s, state, POLL_S
+            elif loop.time() > deadline_s:
+                have = "has" if len(waiting) == 1 else "have"
+                raise LocalFailure(
+                    f"{what}: {made}{count(len(waiting), 'shard')} of {len(shards)} {have} not migrated; no progress "
+                    f"for {timeout_s:g} s: {reason}; {GO_ON}",
+                    ExitCode.UNAVAILABLE,
+                )
+            await asyncio.sleep(pause_s)
+            pause_s = min(POLL_S_MAX, 1.5 * pause_s)
+
+
+async def _look(
+    client: ControllersClient, latest: ShardMap, moved: Sequence[int]
+) -> tuple[list[int], tuple[Any, ...], str]:
+    """Ask the groups how far the `moved` shards are.
+
+    Returns the shards that haven't arrived, a value that changes with any progress, and what the first of them waits
+    for.
+    """
+    gids = sorted({latest.owner(shard) for shard in moved if latest.owner(shard)})
+    addresses = [address for gid in gids for address in latest.groups[gid]]
+    leaders = leaders_of(latest.groups, await ask(client, addresses, LOOK_TIMEOUT_S))
+    waiting = [shard for shard in moved if latest.owner(shard) and not _serves(leaders.get(latest.owner(shard)), shard)]
+    rows = [row for answer in leaders.values() for row in answer.get("migrations", ())]
+    moving = {int(row["shard"]): row for row in rows if row["phase"] != "release"}
+    state = (latest.num, waiting, [(shard, moving[shard]["bytes"]) for shard in waiting if shard in moving])
+    return waiting, state, _reason(latest, waiting, moving, leaders)
+
+
+def _serves(leader: Mapping[str, Any] | None, shard: int) -> bool:
+    return leader is not None and [shard, "serving"] in [list(row) for row in leader["shards"]]
+
+
+def _reason(
+    latest: ShardMap, waiting: Sequence[int], moving: Mapping[int, Any], leaders: Mapping[int, Mapping[str, Any]]
+) -> str:
+    """Return why the first of the `waiting` shards hasn't arrived: `group 2 has no leader that answers`."""
+    if not waiting:
+        return ""
+    shard = waiting[0]
+    gid = latest.owner(shard)
+    if gid not in leaders:
+        return f"group {gid} has no reachable leader"
+    if [shard, "restoring"] in leaders[gid]["shards"]:
+        return f"group {gid} is closed while a backup is restored"
+    row = moving.get(shard)
+    if row is None:
+        return f"group {gid} has not started fetching shard {shard}"
+    return (
+        f"shard {shard} from group {row['from']} to {gid}: {row['waits_for'] or row.get('slowed_by') or row['phase']}"
+    )

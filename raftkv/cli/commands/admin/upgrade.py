@@ -1,0 +1,140 @@
+"""`raftkv-ctl Upgrade`: raises the cluster version (`level`) and waits until every daemon has reached it.
+
+The cluster version determines the commands, limits and formats that all daemons support. The controllers reach it first
+and each group follows automatically, so interrupting the wait never undoes anything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from raftkv.cli.commands.progress import progress
+from raftkv.cli.exit_codes import ExitCode, LocalFailure
+from raftkv.cli.output.printers import note
+from raftkv.cli.output.results import ClusterReleases, Done, Result, count
+from raftkv.client.upgrade import REFUSES, Releases, releases
+from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
+from raftkv.protocol.levels import DATABASES_PREFIX, GATEWAY_LEVEL
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import ControllersClient, Session
+    from raftkv.raft.level import Level
+
+POLL_S = 0.2
+GO_ON = "the groups follow automatically: `raftkv-ctl Upgrade` shows their progress"
+
+
+async def look(session: Session, controllers: Sequence[str], options: Mapping[str, Any]) -> ClusterReleases:
+    """Return the release of each daemon, what an upgrade would change, and why it would be refused."""
+    client = session.controllers(options)
+    found = await releases(client, controllers)
+    highest = found.highest
+    refusals = found.refusals(highest) if found.ordered < highest.number else []
+    if not refusals and found.ordered < GATEWAY_LEVEL <= highest.number and (await client.query()).groups:
+        refusals = await _prefix_refusals(session, options)
+    return ClusterReleases(found, refusals, consequences(found))
+
+
+async def _prefix_refusals(session: Session, options: Mapping[str, Any]) -> list[str]:
+    """Return a refusal if there are keys with the prefix of Redis' databases.
+
+    A shard that nobody serves is none: its group may be lost, and can be given up only after the upgrade.
+    """
+    rule = (
+        f"from level {GATEWAY_LEVEL} on, keys that begin with {DATABASES_PREFIX.decode(errors='backslashreplace')} "
+        "belong to the databases of Redis clients"
+    )
+    try:
+        pairs = session.kv(options).scan(DATABASES_PREFIX, limit=1)
+        return [f"{rule}, and there are such keys: give them other names" async for _ in pairs]
+    except (NotAuthenticated, Denied):
+        raise
+    except RaftKVError:
+        note(f"{session.settings.program}: {rule}; could not check for such keys, because a shard is not responding")
+        return []
+
+
+def consequences(found: Releases) -> str:
+    """Return a line on what `Upgrade` would change for ever.
+
+    If the controllers have been upgraded already, it says how far the other daemons are.
+    """
+    highest = found.highest
+    if found.ordered < highest.number:
+        return (
+            f"from level {found.level} to {highest.number}: releases before {highest.release} can't open the data "
+            "afterwards, and there is no way back; clients of any release go on working"
+        )
+    if behind := found.behind(highest):
+        if all(daemon.release is None for daemon in behind):  # whole groups are down: nothing is known to be behind
+            groups = " or ".join(f"group {name}" for name in dict.fromkeys(daemon.group for daemon in behind))
+            return (
+                f"every daemon that answers is at {highest}, the highest that they know; no replica of {groups} "
+                "answers, and a group that is behind catches up automatically after a restart"
+            )
+        reason = next((daemon.waits_for for daemon in behind if daemon.waits_for), f"{behind[0]} isn't there yet")
+        return f"the controllers are at {highest}, there is no way back, and the others follow: {reason}"
+    silent = "".join(
+        f"; {daemon} {REFUSES if daemon.refuses else 'is silent, and follows when it is started again'}"
+        for daemon in found.silent()
+    )
+    return f"the cluster is at {highest}, the highest that its daemons know: there is nothing to do{silent}"
+
+
+async def upgrade(session: Session, controllers: Sequence[str], options: Mapping[str, Any]) -> Result:
+    """Let the cluster use what its newest release brings: raise it to the highest level that any daemon knows.
+
+    Raises LocalFailure, before anything changes, unless all daemons answer and know that level.
+    """
+    client = session.controllers(options)
+    seen = await look(session, controllers, options)
+    level = seen.found.highest
+    if seen.refusals:
+        raise LocalFailure(f"Upgrade: {'; '.join(seen.refusals)}; then run the command again. Nothing was changed")
+    note(f"{session.settings.program}: {seen.consequences}")
+    if seen.found.behind(level):
+        session.go_on = (
+            f"the controllers have reached cluster version {level.number} or may soon, after which rollback is "
+            f"impossible; {GO_ON}"
+        )
+        try:
+            await client.raise_level(level.number)
+            if not options.get("no_wait"):
+                await _wait(client, controllers, level, session.timeout_s(options))
+        except Exception:
+            session.go_on = None
+            raise
+        session.go_on = None  # not after Ctrl-C (CancelledError), whose message has it
+    return Done({"level": level.number})
+
+
+async def _wait(client: ControllersClient, controllers: Sequence[str], level: Level, timeout_s: float) -> None:
+    """Wait until every daemon has reached `level`. Raises LocalFailure after `timeout_s` without progress.
+
+    A silent daemon isn't waited for if others of its group are there.
+    """
+    loop = asyncio.get_running_loop()
+    deadline_s, before = loop.time() + timeout_s, -1
+    with progress("Upgrade", None) as show:
+        while True:
+            found = await releases(client, controllers)
+            behind = found.behind(level)
+            reason = next((daemon.waits_for for daemon in behind if daemon.waits_for), "")
+            show(len(found.daemons) - len(behind), reason)
+            if not behind:
+                for daemon in found.silent():
+                    state = REFUSES if daemon.refuses else "is not responding, and will catch up when it is restarted"
+                    note(f"{daemon} {state}")
+                return
+            if len(behind) != before:
+                deadline_s, before = loop.time() + timeout_s, len(behind)
+            elif loop.time() > deadline_s:
+                raise LocalFailure(
+                    f"Upgrade: the controllers have reached cluster version {level.number}; still behind: "
+                    f"{count(len(behind), 'daemon')} of {len(found.daemons)}, including {behind[0]}: "
+                    f"{reason or 'no response'}; {GO_ON}",
+                    ExitCode.UNAVAILABLE,
+                )
+            await asyncio.sleep(POLL_S)

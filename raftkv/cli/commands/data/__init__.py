@@ -1,0 +1,13 @@
+"""The commands of `raftkv-kv`.
+
+kv           Get, Put, Delete and the other commands on individual keys; the list of all commands
+show         Show, which prints a key of any type
+ranges       Scan, Count, Delete --prefix
+key_hints    hints for an absent key that looks escaped or like a glob pattern
+expiry       Ttl, Expire, Persist
+transaction  Begin, Commit, Abort, Txn
+locks        Lock, Elect and Keep; locks_table has their entries
+watch        Watch, with watch_program (COMMAND) and watch_state (--state); watch_table has its entry
+importing    Import; bulk_writes counts its keys and lines, and rebuilds collections
+exporting    Export
+"""

@@ -1,0 +1,123 @@
+"""The `raftkv-kv` commands for key expiry (TTL): Ttl, Expire, Persist.
+
+The commands that write values share two helpers from here: `expiry_of` preserves a key's existing expiry, and
+`in_one_transaction` runs a read-modify-write atomically.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any
+
+from raftkv.cli.command_table import Argument, Call, Command, InTransaction, parse_lifetime
+from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.output.forms import LIFETIME, OK_OR_MISSING
+from raftkv.cli.output.results import Done, Lifetime, Missing, Result
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session, TransactionClient, VersionedValue
+
+
+def expiry_of(found: VersionedValue | None) -> dict[str, Any]:
+    """Return the arguments with which `put` lets a new value expire when the one that was `found` would have."""
+    if found is None:
+        return {}
+    return {"ttl_s": found.ttl_s} if found.expires_ms is None else {"expires_ms": found.expires_ms}
+
+
+async def in_one_transaction(
+    session: Session, call: Call, body: Callable[[TransactionClient], Awaitable[Result]]
+) -> Result:
+    """Run `body` in the transaction that is open, or else in one of its own, which is tried until it commits."""
+    txn = session.open_transaction(call.options)
+    return await (session.kv(call.options).run_transaction(body) if txn is None else body(txn))
+
+
+async def ttl(session: Session, call: Call) -> Result:
+    """Return how long a key still lives."""
+    (key,) = call.words
+    found = await session.look_up(call.options, key)
+    return Missing(key) if found is None else Lifetime(key, found.ttl_s)
+
+
+async def expire(session: Session, call: Call) -> Result:
+    """Let a key expire some time from now."""
+    key, text = call.words
+    try:
+        ttl_s = parse_lifetime(text.decode("utf-8", "replace"))
+    except ValueError as error:
+        raise UsageError(f"Expire: {error}") from None
+    return await _expire(session, call, key, ttl_s)
+
+
+async def persist(session: Session, call: Call) -> Result:
+    """Let a key stay until it is deleted."""
+    return await _expire(session, call, call.words[0], None)
+
+
+async def _expire(session: Session, call: Call, key: bytes, ttl_s: float | None) -> Result:
+    from raftkv.client.values import Collection
+    from raftkv.protocol.errors import BadRequest, VersionMismatch
+
+    if session.open_transaction(call.options) is None:
+        try:
+            return Done({"version": await session.kv(call.options).expire(key, ttl_s)})
+        except VersionMismatch:
+            return Missing(key)
+        except BadRequest:
+            pass  # a group below level 1 doesn't have this command: there the value is written again
+
+    async def write_again(txn: Any) -> Result:
+        found = await session.look_up(call.options, key, txn)
+        if found is None:
+            return Missing(key)
+        if isinstance(found, Collection):
+            session.collections(call.options).expire(txn, key, found, ttl_s)
+        else:
+            await txn.put(key, found.value, ttl_s=ttl_s)
+        return Done()
+
+    return await in_one_transaction(session, call, write_again)
+
+
+_KEY = Argument("KEY", completes="keys")
+
+EXPIRY_COMMANDS = (
+    Command(
+        "Ttl",
+        "print the TTL of KEY in seconds, or - if it has none",
+        ttl,
+        (_KEY,),
+        examples=("Ttl session:17",),
+        pipelines=True,
+        forms=LIFETIME,
+        in_transaction=InTransaction.PART,
+        topic="Expiry",
+    ),
+    Command(
+        "Expire",
+        "set the TTL (time to live) of KEY to TIME",
+        expire,
+        (_KEY, Argument("TIME")),
+        details="TIME is a duration such as 30 (seconds), 30s, 10m, 1h or 7d. Exit code 4 if the key doesn't exist.",
+        examples=("Expire session:17 30m",),
+        writes=True,
+        pipelines=True,
+        forms=OK_OR_MISSING,
+        in_transaction=InTransaction.PART,
+        topic="Expiry",
+    ),
+    Command(
+        "Persist",
+        "remove the TTL of KEY, so that it never expires",
+        persist,
+        (_KEY,),
+        details="Exit code 4 if the key doesn't exist.",
+        examples=("Persist session:17",),
+        writes=True,
+        pipelines=True,
+        forms=OK_OR_MISSING,
+        in_transaction=InTransaction.PART,
+        topic="Expiry",
+    ),
+)

@@ -1,0 +1,210 @@
+"""`Export` prints key-value pairs in a format that Import reads. `Scan --format text` shares its text format."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+import sys
+import time
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, aclosing, suppress
+from functools import partial
+from typing import IO, TYPE_CHECKING, TextIO
+
+from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_choice
+from raftkv.cli.commands.progress import progress
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, describe, exit_code_of
+from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, encode_tsv
+from raftkv.cli.files.json_collections import encode_collection
+from raftkv.cli.files.json_pairs import encode_jsonl
+from raftkv.cli.output.forms import LINES
+from raftkv.cli.output.printers import note
+from raftkv.cli.output.results import Lines, Result, count
+from raftkv.cli.words import escape_exactly, show_word, unescape
+from raftkv.client.tasks import gather_ordered
+from raftkv.client.values import Collection, Value
+from raftkv.protocol.errors import Conflict, RaftKVError
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session, VersionedValue
+    from raftkv.client.collections import Collections
+
+ENCODERS = {"tsv": encode_tsv, "text": encode_text, "jsonl": encode_jsonl}
+_FORM_OF_OUTPUT = {"plain": "tsv", "json": "jsonl", "table": "tsv"}
+"""The format of exported lines for each output form. An Export without --format uses it."""
+SHOWN_EVERY = 64
+KEYS_AT_ONCE = 16
+"""The collections among so many consecutive keys are read concurrently."""
+ATTEMPTS_MAX = 5
+PAUSE_S = 0.1
+SPOOLED_BYTES_MAX = 1 << 20
+
+
+async def export(session: Session, call: Call) -> Result:
+    """Return the pairs whose keys begin with PREFIX, as lines that Import reads."""
+    prefix = call.words[0] if call.words else b""
+    output = call.options.get("output", session.settings.output)
+    form = call.options.get("format") or _FORM_OF_OUTPUT[output]
+    return Lines(_exported(session, call, prefix, form))
+
+
+async def _exported(session: Session, call: Call, prefix: bytes, form: str) -> AsyncIterator[bytes]:
+    encode = ENCODERS[form]
+    last: bytes | None = call.options.get("after")
+    number = size_bytes = expiring = skipped = 0
+    skips = bool(call.options.get("skip_collections"))
+    if form == "text":
+        yield TEXT_HEADER
+    with progress(str(call), None, counted=False, wanted=_is_file(sys.stdout)) as show:
+        try:
+            async for key, found, spool in _read(session.collections(call.options), prefix, last, form, skips):
+                if spool is not None:
+                    for line in spool:
+                        yield line[:-1]
+                    size_bytes += spool.tell()
+                elif type(found) is not Collection:
+                    expires_ms = expiry_in_files(found)
+                    yield (line := encode(key, found.value, expires_ms))
+                    size_bytes += len(line) + 1
+                    expiring += expires_ms is not None
+                elif skips:
+                    skipped += 1
+                else:
+                    raise LocalFailure(
+                        f"{call}: key {show_word(key)} holds a {found.type_name}, which {form} can't store, so the "
+                        "output is incomplete; use --format jsonl, or --skip-collections to export only strings"
+                    )
+                last, number = key, number + 1
+                if number % SHOWN_EVERY == 0:
+                    show(size_bytes, f"{count(number, 'pair')}, {size_bytes / 1e6:.1f} MB")
+        except asyncio.CancelledError:
+            session.go_on = _go_on_after(last)
+            raise
+        except Conflict as error:
+            raise LocalFailure(
+                f"{call}: key {show_word(error.keys[0])} is too large for one read, and changed during each of "
+                f"{ATTEMPTS_MAX} attempts; pause its writers, or use `raftkv-ctl Backup`; {_go_on_after(last)}",
+                ExitCode.CONFLICT,
+            ) from None
+        except RaftKVError as error:
+            text = describe(error, controllers=session.settings.controllers)
+            raise LocalFailure(f"{call}: {text}; {_go_on_after(last)}", exit_code_of(error)) from None
+        except OSError as error:
+            problem = f"can't buffer a collection: {error.strerror}; set TMPDIR"
+            raise LocalFailure(f"{call}: {problem}; {_go_on_after(last)}") from None
+    if skipped:
+        note(f"{session.settings.program}: {call}: skipped {count(skipped, 'collection')}")
+    if expiring and form == "tsv":
+        note(
+            f"{session.settings.program}: {call}: the TTL of {count(expiring, 'key')} was omitted, because tsv can't "
+            "store it; use --format text or jsonl"
+        )
+
+
+async def _read(
+    client: Collections, prefix: bytes, after: bytes | None, form: str, skips: bool
+) -> AsyncIterator[tuple[bytes, Value, IO[bytes] | None]]:
+    """Yield each key and its value, and for a collection that is to be exported, a file with its lines."""
+    from tempfile import SpooledTemporaryFile
+
+    async with aclosing(client.scan(prefix, after=after)) as batches:
+        async for batch in batches:
+            for at in range(0, len(batch), KEYS_AT_ONCE):
+                pairs = dict(batch[at : at + KEYS_AT_ONCE])
+                wanted = [key for key in pairs if form == "jsonl" and not skips and type(pairs[key]) is Collection]
+                with ExitStack() as stack:
+                    spools = {key: stack.enter_context(SpooledTemporaryFile(SPOOLED_BYTES_MAX)) for key in wanted}
+                    reads = (_spool(client, key, pairs[key], spools[key]) for key in wanted)
+                    failures = dict(zip(wanted, await gather_ordered(reads, KEYS_AT_ONCE), strict=True))
+                    for key, found in pairs.items():
+                        if failures.get(key):
+                            raise Conflict([key])
+                        yield key, found, spools.get(key)
+
+
+async def _spool(client: Collections, key: bytes, found: Value | None, spool: IO[bytes]) -> bool:
+    """Write the lines of one version of a key to `spool`, and rewind it. Return True if the key kept changing.
+
+    The lines are buffered because printed ones could not be taken back for the next attempt.
+    """
+    from raftkv.client.collections import AT_ONCE_ELEMENTS, CHUNK_ELEMENTS
+
+    for attempt in range(ATTEMPTS_MAX):
+        if attempt:
+            await asyncio.sleep(PAUSE_S * (attempt - 1))
+            found = await client.get(key)
+        with suppress(Conflict):
+            if isinstance(found, Collection):
+                contents = await client.contents(key, found, AT_ONCE_ELEMENTS if attempt else CHUNK_ELEMENTS)
+                if contents is not None:
+                    async for line in encode_collection(key, contents, expiry_in_files(contents.found)):
+                        spool.write(line + b"\n")
+            elif found is not None:
+                spool.write(encode_jsonl(key, found.value, expiry_in_files(found)) + b"\n")
+            spool.seek(0)
+            return False
+        spool.seek(0)
+        spool.truncate()
+    return True
+
+
+def expiry_in_files(found: VersionedValue) -> int | None:
+    """Return when a value expires, as files have it: in Unix time, by this machine's clock."""
+    return None if found.ttl_s is None else round((getattr(found, "_read_s", time.time()) + found.ttl_s) * 1000)
+
+
+def _is_file(stream: TextIO | None) -> bool:
+    """Return whether the output goes to a regular file, so that Export may show a progress bar.
+
+    At the end of a pipe there may be a pager, whose screen the bar would spoil.
+    """
+    try:
+        return stream is not None and stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
+    except (OSError, ValueError):
+        return False
+
+
+def _go_on_after(last: bytes | None) -> str:
+    import shlex
+
+    if last is None:
+        return "no key was read: start again"
+    after = shlex.quote(escape_exactly(last).decode("ascii").replace("'", "\\x27"))
+    return f"to resume, run the same command with --after {after} and append its output (>>)"
+
+
+def _parse_key(text: str) -> bytes:
+    return unescape(text.encode("utf-8", "surrogateescape"))
+
+
+EXPORT = Command(
+    "Export",
+    "print keys and values in a format that Import reads",
+    export,
+    (Argument("PREFIX", required=False, completes="keys"),),
+    (
+        Option(
+            ("--format",),
+            "output format: tsv (the default), text or jsonl",
+            partial(parse_choice, choices=tuple(ENCODERS)),
+            "FORM",
+            variable=False,
+            choices=tuple(ENCODERS),
+        ),
+        Option(("--after",), "export only keys after KEY, which uses tsv escapes", _parse_key, "KEY", variable=False),
+        Option(("--skip-collections",), "export only strings, and report how many keys were skipped", variable=False),
+    ),
+    "All formats are lossless for binary data:\n"
+    "tsv is KEY<TAB>VALUE in ASCII, with the escapes \\\\ \\n \\r \\t \\0 \\xHH for other bytes.\n"
+    "text is like tsv, but leaves non-ASCII letters unescaped and includes expiry times.\n"
+    'jsonl is {"key": …, "value": …}, with {"b64": "…"} for non-UTF-8 data, and includes expiry times.\n'
+    "Only jsonl can store hashes, lists, sets, sorted sets and streams; the other formats fail at such a key.\n"
+    "Output is streamed in key order across all shards. Each shard is read linearizably, but the export is not a\n"
+    "consistent snapshot (use `raftkv-ctl Backup` for that).\n"
+    "From a shell: raftkv-kv export --format text > all.txt",
+    ("Export", "Export user: --format text", "Export --after user:4711"),
+    forms=LINES,
+    in_transaction=InTransaction.REFUSED,
+    topic="Files",
+)

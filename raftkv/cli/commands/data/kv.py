@@ -1,0 +1,320 @@
+"""The commands of `raftkv-kv`: the handlers for individual keys, and the list of all command table entries."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_count, parse_lifetime
+from raftkv.cli.commands.data.expiry import EXPIRY_COMMANDS, expiry_of, in_one_transaction
+from raftkv.cli.commands.data.exporting import EXPORT
+from raftkv.cli.commands.data.importing import IMPORT
+from raftkv.cli.commands.data.key_hints import hint_at_absent_key
+from raftkv.cli.commands.data.locks_table import LOCK_COMMANDS
+from raftkv.cli.commands.data.ranges import PREFIX_OPTIONS, RANGE_COMMANDS, delete_prefix
+from raftkv.cli.commands.data.show import SHOW
+from raftkv.cli.commands.data.transaction import TRANSACTION_COMMANDS
+from raftkv.cli.commands.data.watch_table import WATCH
+from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.output.forms import DELETION, EXISTENCE, VALUE, VALUES, one_line_of
+from raftkv.cli.output.results import Done, Existence, Found, Missing, Result, Values
+from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session, TransactionClient
+
+KEYS_AT_ONCE = 64
+"""How many keys of one command are asked for at the same time, and how many values are held."""
+
+
+async def put(session: Session, call: Call) -> Result:
+    """Store a value."""
+    key, value = call.words
+    if_version, ttl_s = call.options.get("if_version"), call.options.get("ttl")
+    keeps_ttl = bool(call.options.get("keep_ttl"))
+    if keeps_ttl and ttl_s is not None:
+        raise UsageError("Put takes --ttl or --keep-ttl, not both")
+    txn = session.open_transaction(call.options)
+    _check_if_version(call, txn)
+    if keeps_ttl and if_version is None:
+
+        async def replace(txn: TransactionClient) -> Result:
+            await txn.put(key, value, **expiry_of(await session.look_up(call.options, key, txn)))
+            return Done()
+
+        return await in_one_transaction(session, call, replace)
+    if txn is not None:
+        await txn.put(key, value, ttl_s=ttl_s)
+        return Done()
+    client = session.kv(call.options)
+    if keeps_ttl:  # what is found counts only if it has the expected version, and that the server checks
+        expiry = expiry_of(await session.look_up(call.options, key))
+        return Done({"version": await client.put(key, value, if_version=if_version, **expiry)})
+    return Done({"version": await client.put(key, value, if_version=if_version, ttl_s=ttl_s)})
+
+
+def _check_if_version(call: Call, txn: TransactionClient | None) -> None:
+    if txn is not None and "if_version" in call.options:
+        raise UsageError(
+            f"{call.command.name} --if-version is not allowed inside a transaction: Get the key instead, and Commit "
+            "checks that it is unchanged"
+        )
+
+
+def _noting_absence(session: Session, key: bytes, existed: bool) -> bool:
+    if not existed:
+        hint_at_absent_key(session.settings.program, key)
+    return existed
+
+
+async def get(session: Session, call: Call) -> Result:
+    """Read a value, or several."""
+    txn, for_update = session.open_transaction(call.options), bool(call.options.get("for_update"))
+    if txn is None and for_update:
+        raise UsageError("Get --for-update is only allowed between Begin and Commit")
+    if txn is not None and for_update:
+        await txn.lock(*call.words)
+    if len(call.words) > 1:
+        return Values(_values(session, call))
+    return await _value(session, call, call.words[0])
+
+
+async def _value(session: Session, call: Call, key: bytes) -> Found | Missing:
+    txn = session.open_transaction(call.options)
+    found = await (session.kv(call.options) if txn is None else txn).get(key)
+    return Missing(key) if found is None else Found(key, found.value, found.version)
+
+
+async def _values(session: Session, call: Call) -> AsyncIterator[Found | Missing]:
+    from raftkv.client.tasks import gather_ordered
+
+    for keys in _parts(call.words):
+        for value in await gather_ordered((_value(session, call, key) for key in keys), KEYS_AT_ONCE):
+            _noting_absence(session, value.key, isinstance(value, Found))
+            yield value
+
+
+def _parts(keys: Sequence[bytes]) -> list[Sequence[bytes]]:
+    return [keys[at : at + KEYS_AT_ONCE] for at in range(0, len(keys), KEYS_AT_ONCE)]
+
+
+async def exists(session: Session, call: Call) -> Result:
+    """Return how many of the keys exist."""
+    from raftkv.client.tasks import gather_ordered
+
+    async def is_there(key: bytes) -> bool:
+        return _noting_absence(session, key, await session.look_up(call.options, key) is not None)
+
+    return Existence(sum(await gather_ordered((is_there(key) for key in call.words), KEYS_AT_ONCE)), len(call.words))
+
+
+async def append(session: Session, call: Call) -> Result:
+    """Add bytes to the end of a value."""
+    key, suffix = call.words
+    txn = session.open_transaction(call.options)
+    if txn is not None:
+        await txn.append(key, suffix)
+        return Done()
+    return Done({"version": await session.kv(call.options).append(key, suffix)})
+
+
+async def delete(session: Session, call: Call) -> Result:
+    """Remove keys."""
+    if "prefix" in call.options:
+        return await delete_prefix(session, call)
+    if not call.words:
+        raise UsageError(f"Delete needs more arguments: usage: {call.command.usage}")
+    if_version = call.options.get("if_version")
+    if if_version is not None and len(call.words) > 1:
+        raise UsageError("Delete --if-version takes one key; for several, Get and Delete them in a transaction")
+    txn = session.open_transaction(call.options)
+    _check_if_version(call, txn)
+    if txn is not None:
+        for key in call.words:
+            await txn.delete(key)
+        return Done()
+    client = session.kv(call.options)
+
+    async def delete_one(key: bytes) -> bool:
+        return _noting_absence(session, key, await client.delete(key, if_version=if_version))
+
+    if len(call.words) == 1:
+        return Done({"existed": await delete_one(call.words[0])})
+    from raftkv.client.tasks import gather_ordered
+    from raftkv.client.values import as_keys
+
+    keys = as_keys(call.words)  # a key that is too large must be refused before any other is deleted
+    return Done({"deleted": sum(await gather_ordered((delete_one(key) for key in keys), KEYS_AT_ONCE))})
+
+
+async def cas(session: Session, call: Call) -> Result:
+    """Replace a value if it is the expected one (compare and set)."""
+    key, expected, new = call.words
+    client = session.kv(call.options)
+    if not call.options.get("keep_ttl"):
+        return Done({"version": await client.cas(key, expected, new)})
+
+    async def replace(txn: TransactionClient) -> Result:
+        from raftkv.protocol.errors import CasMismatch
+
+        found = await txn.get(key)
+        if found is None or found.value != expected:
+            raise CasMismatch(None if found is None else found.value, 0 if found is None else found.version)
+        await txn.put(key, new, **expiry_of(found))
+        return Done()
+
+    return await client.run_transaction(replace)
+
+
+async def incr(session: Session, call: Call) -> Result:
+    """Add to a number, which keeps its expiry. A missing key counts as 0."""
+    key, *rest = call.words
+    try:
+        step = parse_count(rest[0].decode("utf-8", "replace"), COUNTER_MIN, COUNTER_MAX) if rest else 1
+    except ValueError as error:
+        raise UsageError(f"Incr: {error}") from None
+
+    txn = session.open_transaction(call.options)
+    return Done({"value": await (session.kv(call.options) if txn is None else txn).incr(key, step)})
+
+
+_KEY = Argument("KEY", completes="keys")
+_KEYS = Argument("KEY", many=True, completes="keys")
+_VALUE_HELP = (
+    "`@FILE` reads a value from a file; `@@` is a literal @. `-` reads it from standard input, but only on the\n"
+    'command line; in scripts and the shell, "-" in quotes is a literal dash.\n'
+    "In scripts and the shell, quote spaces and special bytes: \"a b\\n\\x00\" or 'a b'."
+)
+_IF_VERSION = Option(
+    ("--if-version",),
+    "conditional write: only if the key has version N (0: only if it is absent)",
+    partial(parse_count, least=0),
+    "N",
+    variable=False,
+)
+_KEEP_TTL = Option(("--keep-ttl",), "keep the key's existing TTL", variable=False)
+
+COMMANDS = (
+    Command(
+        "Put",
+        "store VALUE under KEY",
+        put,
+        (_KEY, Argument("VALUE", is_value=True)),
+        (
+            _IF_VERSION,
+            Option(
+                ("--ttl",),
+                "set a TTL: expire the key after TIME, such as 30, 30s, 10m, 1h or 7d",
+                parse_lifetime,
+                "TIME",
+                variable=False,
+            ),
+            _KEEP_TTL,
+        ),
+        _VALUE_HELP,
+        (
+            "Put greeting hello",
+            'Put "a key" "two\\nlines"',
+            "Put photo @cat.jpg",
+            "Put lock me --if-version 0 --ttl 30s",
+        ),
+        writes=True,
+        pipelines=True,
+        in_transaction=InTransaction.PART,
+        aliases=("set",),
+        topic="Keys",
+    ),
+    Command(
+        "Get",
+        "print the value of KEY",
+        get,
+        (_KEYS,),
+        (Option(("--for-update",), "in a transaction: lock the key first, as Lock does", variable=False),),
+        "For a missing key, prints nothing and exits with code 4. `-o json` also shows the version (0 if the open\n"
+        "transaction wrote the value). With several keys, prints one KEY<TAB>VALUE line per existing key, as Scan\n"
+        "does. Outside a transaction, reading several keys is not atomic. For a collection, use Show.",
+        ("Get greeting", "Get greeting -o json", "Get user:1 user:2", "Get account --for-update"),
+        pipelines=True,
+        forms=VALUE,
+        forms_of_many=VALUES,
+        in_transaction=InTransaction.PART,
+        topic="Keys",
+    ),
+    SHOW,
+    Command(
+        "Exists",
+        "print how many of the KEYs exist",
+        exists,
+        (_KEYS,),
+        details="Exit code 4 unless all of them exist.",
+        examples=("Exists greeting", "Exists user:1 user:2"),
+        pipelines=True,
+        forms=EXISTENCE,
+        in_transaction=InTransaction.PART,
+        topic="Keys",
+    ),
+    Command(
+        "Append",
+        "append SUFFIX to the value of KEY",
+        append,
+        (_KEY, Argument("SUFFIX", is_value=True)),
+        (),
+        "A missing key counts as empty.\n" + _VALUE_HELP,
+        ('Append log "one more line\\n"',),
+        writes=True,
+        pipelines=True,
+        in_transaction=InTransaction.PART,
+        topic="Keys",
+    ),
+    Command(
+        "Incr",
+        "add N (default 1) to a counter and print the result",
+        incr,
+        (_KEY, Argument("N", required=False)),
+        details="An atomic increment; a negative N decrements. A missing key counts as 0. The key keeps its TTL.",
+        examples=("Incr visits", "Incr stock:4711 -3"),
+        writes=True,
+        pipelines=True,
+        forms=one_line_of("{value}"),
+        in_transaction=InTransaction.PART,
+        topic="Keys",
+    ),
+    Command(
+        "Delete",
+        "delete KEYs, or all keys with a --prefix",
+        delete,
+        (Argument("KEY", required=False, many=True, completes="keys", is_destructive=True),),
+        (*PREFIX_OPTIONS, _IF_VERSION),
+        "Prints the number of deleted keys on a terminal, and OK in a pipe or inside a transaction.\n"
+        "A missing key is not an error. Outside a transaction, deleting several keys is not atomic.\n"
+        "In scripts and the shell, quote a key that starts with #, >, &> or digits and > (2>), and the keys | and ||.",
+        ("Delete greeting", "Delete user:1 user:2", "Delete lock --if-version 7", "Delete --prefix session:"),
+        writes=True,
+        pipelines=True,
+        in_transaction=InTransaction.PART,
+        forms=DELETION,
+        aliases=("del",),
+        topic="Keys",
+    ),
+    Command(
+        "Cas",
+        "compare-and-swap: set KEY to NEW if it is EXPECTED",
+        cas,
+        (_KEY, Argument("EXPECTED", is_value=True), Argument("NEW", is_value=True)),
+        (_KEEP_TTL,),
+        "Atomic. Fails with exit code 1 if the key has another value or doesn't exist.\n" + _VALUE_HELP,
+        ("Cas counter 41 42",),
+        writes=True,
+        pipelines=True,
+        in_transaction=InTransaction.REFUSED,
+        topic="Keys",
+    ),
+    *RANGE_COMMANDS,
+    WATCH,
+    *EXPIRY_COMMANDS,
+    IMPORT,
+    EXPORT,
+    *TRANSACTION_COMMANDS,
+    *LOCK_COMMANDS,
+)

@@ -1,0 +1,203 @@
+"""The command table entries of Lock, Elect and Keep. `holding` implements them, and is imported on first use."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any
+
+from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_lifetime
+from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.output.forms import Forms, json_bytes, printable
+from raftkv.cli.output.results import Done, Result
+from raftkv.cli.words import escape_bytes
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session
+
+TTL_S_DEFAULT = 10.0
+KILL_MODES = ("group", "mixed")
+
+
+async def lock(session: Session, call: Call) -> Result:
+    """In a transaction, lock keys until it ends. Otherwise run a program while holding a named lock."""
+    txn = session.open_transaction(call.options)
+    if txn is not None:
+        _refuse_options(call, "in a transaction")
+        await txn.lock(*call.words)
+        return Done()
+    if not call.program:
+        where = "one-shot commands can't use one" if session.one_shot else "Begin opens one"
+        raise UsageError(f"Lock: no transaction is open; {where}; for a named lock, use Lock NAME -- COMMAND")
+    if len(call.words) > 1:
+        raise UsageError("Lock takes one NAME before -- COMMAND; nest Lock commands to hold several locks")
+    from raftkv.cli.commands.data.locks import hold
+
+    kv = session.kv(call.options)
+    return await hold(session, call, kv.lock(call.words[0], ttl_s=_ttl_s(call), wait_s=call.options.get("wait")))
+
+
+async def elect(session: Session, call: Call) -> Result:
+    """Run a program as the leader of an election, or report the election's leaders."""
+    from raftkv.cli.commands.data.locks import hold, observe
+
+    if call.options.get("observe"):
+        if len(call.words) > 1 or call.program:
+            raise UsageError("Elect --observe takes no VALUE and no COMMAND")
+        _refuse_options(call, "with --observe")
+        return observe(session, call)
+    if len(call.words) < 2 or not call.program:
+        raise UsageError("Elect needs either VALUE -- COMMAND, or --observe")
+    name, value = call.words
+    if not value:
+        raise UsageError("Elect: VALUE is empty, which observers would read as no leader")
+    kv = session.kv(call.options)
+    return await hold(session, call, kv.campaign(name, value, ttl_s=_ttl_s(call), wait_s=call.options.get("wait")))
+
+
+async def keep(session: Session, call: Call) -> Result:
+    """Keep a key alive while a program runs, or until a signal arrives."""
+    from raftkv.cli.commands.data.locks import hold
+
+    check_kill_mode(call)
+    key, value = call.words
+    return await hold(session, call, session.kv(call.options).keep(key, value, ttl_s=_ttl_s(call)))
+
+
+def check_kill_mode(call: Call) -> None:
+    """Raise UsageError if --kill-mode has no command to apply to."""
+    if KILL_MODE.key in call.options and not call.program:
+        raise UsageError(f"{call.command.name}: --kill-mode needs -- COMMAND")
+
+
+def _ttl_s(call: Call) -> float:
+    from raftkv.client.recipes.kept_key import TTL_S_MIN
+
+    ttl_s: float = call.options.get("ttl", TTL_S_DEFAULT)
+    if ttl_s < TTL_S_MIN:
+        raise UsageError(f"{call.command.name}: --ttl must be at least {TTL_S_MIN * 1000:g}ms")
+    return ttl_s
+
+
+def _refuse_options(call: Call, where: str) -> None:
+    for option in (_TTL, _WAIT, KILL_MODE):
+        if option.key in call.options:
+            raise UsageError(f"{call.command.name}: {option.names[0]} is not allowed {where}")
+
+
+def _parse_wait(text: str) -> float:
+    try:
+        return 0.0 if re.fullmatch(r"0+(\.0+)?(ms|s|m|h|d)?", text) else parse_lifetime(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is not a duration; use 0, 500ms, 30s, 10m or 1h") from None
+
+
+def _parse_kill_mode(text: str) -> str:
+    if text not in KILL_MODES:
+        raise ValueError(f"{text!r} is not a kill mode; use group or mixed")
+    return text
+
+
+def _leader_object(change: tuple[bytes, Any]) -> dict[str, Any]:
+    name, leader = change
+    return {
+        "name": json_bytes(name),
+        "value": None if leader is None else json_bytes(leader.value),
+        "holder_id": None if leader is None else leader.holder_id,
+    }
+
+
+_LEADERS = Forms(
+    plain=lambda change: [b"" if change[1] is None else escape_bytes(change[1].value)],
+    json=_leader_object,
+    table=lambda change: ["(no leader)" if change[1] is None else printable(change[1].value)],
+)
+_TTL = Option(
+    ("--ttl",),
+    "how long the key survives without a renewal",
+    parse_lifetime,
+    "TIME",
+    f"{TTL_S_DEFAULT:g}s",
+    variable=False,
+)
+_WAIT = Option(
+    ("--wait",),
+    "exit with code 1 if another client still holds it after TIME; 0 tries once",
+    _parse_wait,
+    "TIME",
+    "no limit",
+    variable=False,
+)
+KILL_MODE = Option(
+    ("--kill-mode",),
+    "group also signals COMMAND's children; mixed signals only COMMAND, until the final SIGKILL",
+    _parse_kill_mode,
+    "MODE",
+    "group",
+    variable=False,
+    choices=KILL_MODES,
+)
+_TOPIC = "Locks and elections"
+
+LOCK_COMMANDS = (
+    Command(
+        "Lock",
+        "run a command under a lock, or lock in a transaction",
+        lock,
+        (Argument("KEY", many=True, completes="keys"),),
+        (_TTL, _WAIT, KILL_MODE),
+        details=(
+            "Lock NAME -- COMMAND waits for the lock NAME, which is a key, runs COMMAND, and releases the lock.\n"
+            "RAFTKV_FENCE holds the fencing token, which exceeds that of every earlier holder.\n"
+            "Exits with COMMAND's status. If the lock is lost, COMMAND and its descendants get SIGTERM and then\n"
+            "SIGKILL, and the exit code is 8.\n"
+            "\n"
+            "In a transaction, Lock KEY … takes pessimistic write locks until Commit or Abort; other clients can\n"
+            "still read the keys. It waits for the current holder, unless that transaction is younger (it requested\n"
+            "its first lock later). The younger one is then aborted with exit code 7 and should be retried\n"
+            "(wound-wait deadlock prevention).\n"
+            "A dead client's locks are released within seconds, provided that a majority of the controllers is up."
+        ),
+        examples=(
+            "Lock migration -- ./migrate.sh --verbose",
+            "Lock report --wait 0 --ttl 30s -- make report",
+            "Lock account:1 account:2",
+        ),
+        in_transaction=InTransaction.PART,
+        topic=_TOPIC,
+        takes_program=True,
+    ),
+    Command(
+        "Elect",
+        "run a command as leader, or observe the leader",
+        elect,
+        (Argument("NAME", completes="keys"), Argument("VALUE", required=False, is_value=True)),
+        (
+            _TTL,
+            _WAIT,
+            KILL_MODE,
+            Option(("--observe",), "print the leader's VALUE, and then each change", variable=False, forms=_LEADERS),
+        ),
+        details=(
+            "Works like Lock NAME -- COMMAND, and publishes VALUE, such as an address, while it is the leader.\n"
+            "--observe runs until it is interrupted. In plain output, an empty line means that there is no leader."
+        ),
+        examples=("Elect scheduler host1:8080 -- ./scheduler", "Elect scheduler --observe"),
+        topic=_TOPIC,
+        takes_program=True,
+    ),
+    Command(
+        "Keep",
+        "keep KEY alive while a command runs, or until Ctrl-C",
+        keep,
+        (Argument("KEY", completes="keys"), Argument("VALUE", is_value=True)),
+        (_TTL, KILL_MODE),
+        details=(
+            "Stores VALUE with a TTL, overwriting any previous value, renews it, and deletes KEY at the end.\n"
+            "Exits with COMMAND's status. If KEY is deleted, overwritten or not renewed in time, COMMAND is stopped\n"
+            "as with Lock, and the exit code is 8."
+        ),
+        examples=("Keep web:host1 10.0.0.1:8080 -- ./server", "Keep maintenance on --ttl 30s"),
+        topic=_TOPIC,
+        takes_program=True,
+    ),
+)

@@ -1,0 +1,253 @@
+"""The `raftkv-kv` commands on key prefixes: Scan, Count and `Delete --prefix`."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from raftkv.cli.command_table import (
+    Argument,
+    Call,
+    Command,
+    InTransaction,
+    Option,
+    parse_bytes,
+    parse_choice,
+    parse_count,
+)
+from raftkv.cli.commands.data.exporting import expiry_in_files
+from raftkv.cli.commands.data.key_hints import hint_at_escapes
+from raftkv.cli.commands.progress import progress
+from raftkv.cli.denials import for_command
+from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
+from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, readable
+from raftkv.cli.output.forms import KEYS, LINES, NUL_TERMINATED_KEYS, PAIRS, one_line_of
+from raftkv.cli.output.printers import note
+from raftkv.cli.output.results import Done, Lines, Nothing, Pairs, Result, count
+from raftkv.cli.words import show_word
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session, VersionedValue
+
+    Pair = tuple[bytes, VersionedValue]
+
+
+async def scan(session: Session, call: Call) -> Result:
+    """Return the keys that begin with PREFIX, and their values, in key order."""
+    prefix = call.words[0] if call.words else b""
+    option = call.options.get
+    if option("null") and option("format"):
+        raise UsageError("Scan takes --null or --format, not both")
+    bounds: dict[str, Any] = {"limit": option("limit"), "start": option("from"), "end": option("to")}
+    skipped = 0
+
+    def skip(key: bytes) -> None:
+        nonlocal skipped
+        skipped += 1
+
+    async def noting(pairs: AsyncIterator[Pair]) -> AsyncIterator[Pair]:
+        is_empty = True
+        async for pair in pairs:
+            is_empty = False
+            yield pair
+        if skipped:
+            advice = "`Scan --keys` lists keys of all types, and `Show KEY` prints one"
+            note(f"{session.settings.program}: {call}: skipped {count(skipped, 'collection')}; {advice}")
+        elif is_empty and prefix == b"-0":
+            note(f"{session.settings.program}: -0 was taken as the prefix; for `xargs -0`, use --null")
+        elif is_empty and "from" not in call.options and "to" not in call.options:  # either may be why
+            hint_at_glob(session, prefix)
+
+    if option("keys") or option("null"):
+        batches = session.collections(call.options).scan(prefix, keys_only=True, **bounds)
+        pairs = noting(pair async for batch in batches for pair in batch)
+    else:
+        pairs = noting(session.kv(call.options).scan(prefix, skipped=skip, **bounds))
+    if call.options.get("format"):
+        return Lines(_as_text(pairs, only_keys=call.options.get("keys", False)))
+    return Pairs((key, found.value) async for key, found in (_without_nul(pairs) if option("null") else pairs))
+
+
+async def _without_nul(pairs: AsyncIterator[Pair]) -> AsyncIterator[Pair]:
+    """Omit the keys that contain NUL, which a reader would split into other keys. Then fail if there were any."""
+    omitted, example = 0, b""
+    async for key, found in pairs:
+        if b"\0" in key:
+            omitted, example = omitted + 1, example or key
+        else:
+            yield key, found
+    if omitted:
+        raise LocalFailure(
+            f"Scan --null omitted {count(omitted, 'key')} with a NUL byte, such as {show_word(example)}; "
+            "`Scan --keys -o json` lists all keys"
+        )
+
+
+def hint_at_glob(session: Session, prefix: bytes, *, suggest: bool = True) -> None:
+    """Explain on standard error why `prefix` matched no key, if it looks like a glob pattern or escaped.
+
+    Delete must not `suggest` the part before the wildcard: it may match more keys than the pattern was meant to.
+    """
+    hint_at_escapes(session.settings.program, prefix)
+    wildcard = re.search(rb"[*?\[]", prefix)
+    if wildcard is None:
+        return
+    stem = prefix[: wildcard.start()]
+    advice = f"; try {show_word(stem)}" if stem else "; omit it to match all keys"
+    hint = f"{show_word(prefix)} is a literal prefix, not a glob pattern{advice if suggest else ''}"
+    note(f"{session.settings.program}: {hint}")
+
+
+async def _as_text(pairs: AsyncIterator[Pair], *, only_keys: bool) -> AsyncIterator[bytes]:
+    """Yield the lines of `--format text`, which are those of Export."""
+    yield TEXT_HEADER
+    async for key, found in pairs:
+        yield readable(key) if only_keys else encode_text(key, found.value, expiry_in_files(found))
+
+
+async def count_keys(session: Session, call: Call) -> Result:
+    """Return how many keys begin with PREFIX."""
+    prefix = call.words[0] if call.words else b""
+    number = await _count(session, call, prefix)
+    if number == 0:
+        hint_at_glob(session, prefix)
+    return Done({"count": number})
+
+
+async def _count(session: Session, call: Call, prefix: bytes) -> int:
+    with progress(str(call), None) as show:
+        return await session.kv(call.options).count(prefix, progress=lambda number: show(number, ""))
+
+
+async def show_prefix(session: Session, call: Call) -> Result:
+    """Tell the user how many keys `Delete --prefix` would delete, before it is confirmed.
+
+    If there are none, return the final result. The deletion must not run then: it would find keys created since.
+    """
+    _check_prefix(session, call)
+    prefix = call.options["prefix"]
+    number = await _count(session, call, prefix)
+    keys = (
+        f"{count(number, 'key')} begin{'s' if number == 1 else ''} with {show_word(prefix)}"
+        if prefix
+        else (f"there {'is' if number == 1 else 'are'} {count(number, 'key')}, and the prefix is empty")
+    )
+    note(f"{session.settings.program}: {keys}")
+    if number == 0:
+        hint_at_glob(session, prefix, suggest=False)
+        return Done({"deleted": 0})
+    return Nothing()
+
+
+async def delete_prefix(session: Session, call: Call) -> Result:
+    """Delete all keys that begin with --prefix, some at a time. Return how many there were."""
+    from raftkv.protocol.errors import CommitUnknown, Denied, NotAuthenticated, RaftKVError
+
+    _check_prefix(session, call)
+    client, deleted = session.kv(call.options), 0
+
+    def how_to_go_on() -> str:
+        return f"at least {count(deleted, 'key')} deleted; run the same command again to delete the rest"
+
+    with progress(str(call), None) as show:
+
+        def note_deleted(number: int) -> None:
+            nonlocal deleted
+            deleted = number
+            show(number, "")
+
+        try:
+            deleted = await client.delete_prefix(call.options["prefix"], progress=note_deleted)
+        except asyncio.CancelledError:
+            session.go_on = how_to_go_on()
+            raise
+        except RaftKVError as failure:
+            error = failure.__cause__ or failure  # the exit code says why it stopped, the text that a part is done
+            text = describe(for_command(call, error), controllers=session.settings.controllers)
+            if isinstance(error, CommitUnknown):  # its advice is not to repeat the transaction, which is safe here
+                text = error.problem
+            is_refused = isinstance(error, Denied | NotAuthenticated) and not deleted
+            raise LocalFailure(
+                f"{call}: {text}" + ("" if is_refused else f"; {how_to_go_on()}"), exit_code_of(error)
+            ) from None
+    if deleted == 0:
+        hint_at_glob(session, call.options["prefix"], suggest=False)
+    return Done({"deleted": deleted})
+
+
+def _check_prefix(session: Session, call: Call) -> None:
+    """Raise UsageError if a Delete with --prefix names keys, too, or stands in a transaction."""
+    if call.words:
+        raise UsageError("Delete takes keys or --prefix, not both")
+    if "if_version" in call.options:
+        raise UsageError("Delete takes --if-version or --prefix, not both")
+    if session.in_transaction:
+        raise UsageError("Delete --prefix is not allowed inside a transaction; Commit or Abort it first")
+
+
+_PREFIX = Argument("PREFIX", required=False, completes="keys")
+
+PREFIX_OPTIONS = (
+    Option(
+        ("--prefix",),
+        "delete all keys that begin with P; reports their number and prompts on a terminal, otherwise requires --yes",
+        parse_bytes,
+        "P",
+        variable=False,
+        danger="these keys will be permanently deleted",
+        preview=show_prefix,
+    ),
+    Option(("--yes",), "skip the confirmation prompt of --prefix", variable=False),
+)
+
+RANGE_COMMANDS = (
+    Command(
+        "Scan",
+        "print the keys that begin with PREFIX, with values",
+        scan,
+        (_PREFIX,),
+        (
+            Option(("--limit",), "at most N pairs", parse_count, "N", variable=False),
+            Option(
+                ("--format",),
+                "text: Export's lossless text format, which leaves non-ASCII letters unescaped",
+                partial(parse_choice, choices=("text",)),
+                "FORM",
+                variable=False,
+                choices=("text",),
+                forms=LINES,
+            ),
+            Option(
+                ("-z", "--null"),
+                "print only the keys, unescaped and NUL-terminated, for `xargs -0`",
+                variable=False,
+                forms=NUL_TERMINATED_KEYS,
+            ),
+            Option(("--keys",), "print only the keys, including those of collections", variable=False, forms=KEYS),
+            Option(("--from",), "start of the key range (inclusive)", parse_bytes, "KEY", variable=False),
+            Option(("--to",), "end of the key range (exclusive)", parse_bytes, "KEY", variable=False),
+        ),
+        "Streams one KEY<TAB>VALUE line per key, in key order across all shards. Bytes outside printable ASCII are\n"
+        "escaped as \\xHH; `--format text` and `-o json` are lossless. Collections are skipped, and counted on\n"
+        "standard error.\n"
+        "Each shard is read linearizably, but the scan is not a consistent snapshot.",
+        ("Scan user: --limit 10", "Scan --keys --from user:100 --to user:200", "Scan -o json"),
+        forms=PAIRS,
+        in_transaction=InTransaction.REFUSED,
+        topic="Ranges",
+    ),
+    Command(
+        "Count",
+        "print how many keys begin with PREFIX",
+        count_keys,
+        (_PREFIX,),
+        details="Scans the keys without their values. A collection is one key. The count is not atomic.",
+        examples=("Count", "Count user:"),
+        forms=one_line_of("{count}"),
+        in_transaction=InTransaction.REFUSED,
+        topic="Ranges",
+    ),
+)

@@ -1,0 +1,7 @@
+"""What commands print.
+
+results   the result types of commands
+forms     formats a result as plain text, JSON or a table
+printers  writes results to standard output, and notices and errors to standard error
+folding   wraps lines to the terminal width
+"""

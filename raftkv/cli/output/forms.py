@@ -1,0 +1,683 @@
+"""Output formats for command results: plain (exact), json (one object per line) and table (human-readable).
+
+Each entry of the command table specifies its `Forms`: pure functions from a result to lines, which `printers.py`
+writes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Self
+from unicodedata import category, east_asian_width
+
+from raftkv.cli.exit_codes import one_line
+from raftkv.cli.output.results import (
+    ClusterHealth,
+    ClusterReleases,
+    Configuration,
+    Done,
+    Element,
+    Existence,
+    Found,
+    HeldLocks,
+    Lifetime,
+    Missing,
+    MoveHealth,
+    ReplicaHealth,
+    Summary,
+    Transactions,
+    WatchEvent,
+    count,
+)
+from raftkv.cli.words import escape_bytes, escape_exactly, quote_word
+
+LINE_END = "\N{DOWNWARDS ARROW WITH CORNER LEFTWARDS}"
+CELL_CHARS_MAX = 200
+"""Keys and values that are longer than this are cut in tables for people."""
+
+KEY_COLUMNS = 24
+"""Where keys and their values arrive one by one, the keys have a column of this width."""
+
+Shown = Iterable[str | bytes]
+"""Lines of output without their line ends. Bytes are written unchanged, whatever they hold."""
+
+
+@dataclass(frozen=True, slots=True)
+class Forms:
+    """How the result of a command is shown in each output form.
+
+    A result that arrives in parts, such as the pairs of Scan, is shown part by part: the functions then take one part.
+    """
+
+    plain: Callable[[Any], Shown]
+    json: Callable[[Any], Mapping[str, Any]] | None  # None: as plain
+    table: Callable[[Any], Shown] | None = None  # None: as plain
+    coloured: Callable[[str], str] | None = None  # a line of the table on a terminal with colours
+    terminal: Callable[[Any], Shown] | None = None  # the table, if it is shown on a terminal; None: as table
+    terminator: bytes = b"\n"
+
+    def lines(self, result: Any, form: str, *, colours: bool = False, columns: int | None = None) -> Iterable[bytes]:
+        """Yield the lines of `result` in the output form `form`: plain, json or table.
+
+        A table fits into a window with so many `columns`; None if the output is not a terminal.
+        """
+        if form == "json" and self.json is not None:
+            yield _json(self.json(result))
+            return
+        if form != "table":
+            yield from (line if isinstance(line, bytes) else line.encode() for line in self.plain(result))
+            return
+        for line in ((self.terminal if columns else None) or self.table or self.plain)(result):
+            if isinstance(line, bytes):
+                yield line
+                continue
+            for part in line.in_window(columns) if isinstance(line, Row) and columns else (line,):
+                yield (self.coloured(part) if colours and self.coloured is not None else part).encode()
+
+
+def _json(value: Mapping[str, Any]) -> bytes:
+    import json
+
+    return json.dumps(value, ensure_ascii=False).encode("utf-8")
+
+
+def json_bytes(data: bytes) -> str | dict[str, str]:
+    """Return bytes as a JSON value: a string if they are UTF-8, else {"b64": …}."""
+    try:
+        return data.decode("utf-8")
+    except UnicodeDecodeError:
+        import base64
+
+        return {"b64": base64.b64encode(data).decode("ascii")}
+
+
+def printable(data: bytes) -> str:
+    """Return bytes as text for a terminal: UTF-8 as it is, with anything escaped that could steer the terminal."""
+    text = data.decode("utf-8", "backslashreplace")
+    return text if text.isprintable() else "".join(map(_printable_char, text))
+
+
+def as_typed(data: bytes) -> str:
+    """Return a word that the shell reads back as `data`. Letters of any script stay, and invisible ones are escaped."""
+    chars = [(char, char.encode("utf-8", "surrogateescape")) for char in data.decode("utf-8", "surrogateescape")]
+    kept = [not char.isascii() and char.isprintable() for char, _ in chars]
+    masked = b"".join(b"a" if is_kept else raw for (_, raw), is_kept in zip(chars, kept, strict=True))
+    if quote_word(masked) == masked:
+        return data.decode()
+    inside = (
+        char if is_kept else quote_word(b" " + raw)[2:-1].decode()
+        for (char, raw), is_kept in zip(chars, kept, strict=True)
+    )
+    return f'"{"".join(inside)}"'
+
+
+def _cell(data: bytes, line_end: str = "\\n") -> str:
+    """Return bytes as a cell of a table for people, cut when long. The other output forms show all of them."""
+    text = line_end.join(map(printable, data[:CELL_CHARS_MAX].split(b"\n")))
+    if len(data) <= CELL_CHARS_MAX and len(text) <= CELL_CHARS_MAX:
+        return text
+    return f"{text[:CELL_CHARS_MAX]}… ({len(data)} bytes)"
+
+
+def _printable_char(char: str) -> str:
+    return char if char.isprintable() else char.encode("unicode_escape").decode("ascii")
+
+
+def width_of(text: str) -> int:
+    """Return how many columns of a terminal a text takes."""
+    if text.isascii():
+        return len(text)
+    return sum(0 if category(char) in ("Mn", "Me", "Cf") else 1 + (east_asian_width(char) in "WF") for char in text)
+
+
+def _padded(text: str, width: int) -> str:
+    return text + " " * (width - width_of(text))
+
+
+class Row(str):
+    """A line of a table, in which each cell begins where the one above does, two spaces after the longest before it."""
+
+    _cells: Sequence[str]
+    _widths: Sequence[int]
+
+    def __new__(cls, cells: Sequence[str], widths: Sequence[int]) -> Self:
+        row = super().__new__(cls, "  ".join(map(_padded, cells, widths)).rstrip())
+        row._cells, row._widths = cells, widths
+        return row
+
+    def in_window(self, columns: int) -> list[str]:
+        """Return the lines that show the row in a window. In a narrow one the widest column is below the others."""
+        if sum(self._widths) + 2 * len(self._widths) - 2 <= columns:
+            return [self]
+        widest = self._widths.index(max(self._widths))
+        others = [position for position in range(len(self._cells)) if position != widest]
+        first = Row([self._cells[position] for position in others], [self._widths[position] for position in others])
+        return [str(first), *(f"    {line}" for line in broken(self._cells[widest], columns - 4))]
+
+
+def broken(text: str, columns: int) -> list[str]:
+    """Break a text between words into lines of at most so many columns. A longer word has a line of its own."""
+    lines = [""]
+    for word in text.split(" "):
+        if lines[-1] and width_of(lines[-1]) + 1 + width_of(word) > columns:
+            lines.append(word)
+        else:
+            lines[-1] += f" {word}" if lines[-1] else word
+    return lines
+
+
+class PairRow(Row):
+    """A key and its value in a table that grows while it is shown, so that nobody knows the longest key."""
+
+    def in_window(self, columns: int) -> list[str]:
+        """Return the lines that show the pair. A long key has one for itself, and a long value is cut."""
+        key, value = self._cells
+        room = max(columns - KEY_COLUMNS - 2, columns // 2)
+        if width_of(value) > room:
+            value = value[: room - 1]
+            while width_of(value) >= room:
+                value = value[:-1]
+            value += "…"
+        key_room = columns - room - 2
+        if width_of(key) > key_room:
+            return [key, " " * (columns - room) + value]
+        return [f"{_padded(key, key_room)}  {value}".rstrip()]
+
+
+def _pair_row(key: bytes, value: bytes | None) -> PairRow:
+    """Return a key and its value as a row. A line end in the value is an arrow: `\\n` could be two characters of it."""
+    return PairRow((_cell(key), "(nil)" if value is None else _cell(value, LINE_END)), (KEY_COLUMNS, 0))
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> list[Row]:
+    """Lay out a header and rows of cells as lines with aligned columns, two spaces between them."""
+    lines = [tuple(header), *map(tuple, rows)]
+    widths = tuple(max(map(width_of, column)) for column in zip(*lines, strict=True))
+    return [Row(cells, widths) for cells in lines]
+
+
+def ranges(numbers: Sequence[int]) -> str:
+    """Return numbers as a text in which neighbours are a range: `[0, 1, 2, 5]` becomes `0-2,5`."""
+    parts: list[str] = []
+    ordered = sorted(numbers)
+    start = 0
+    for position, number in enumerate(ordered):
+        if position + 1 == len(ordered) or ordered[position + 1] != number + 1:
+            parts.append(str(number) if position == start else f"{ordered[start]}-{number}")
+            start = position + 1
+    return ",".join(parts)
+
+
+def shards_text(numbers: Sequence[int]) -> str:
+    return f"{'shard' if len(numbers) == 1 else 'shards'} {ranges(numbers)}"
+
+
+# ---- what most commands show
+
+
+def one_line_of(template: str) -> Forms:
+    """Return the output forms of a command that prints one line once it has succeeded.
+
+    `{name}` in `template` stands for a field of its result (`Done`), as in `OK {txid}`. In the form json all fields are
+    shown.
+    """
+    return Forms(
+        plain=lambda done: [template.format_map(done.fields)],
+        json=lambda done: {"ok": True, **done.fields},
+    )
+
+
+OK = one_line_of("OK")
+
+TEXT = Forms(plain=lambda result: [result.text], json=None)
+"""How help and other texts for people are printed: the same in all output forms."""
+
+LINES = Forms(plain=lambda line: [line], json=None)
+"""How a line of an Export is printed: as it is, in all output forms."""
+
+
+# ---- keys and values
+
+
+def _value_object(result: Found | Missing) -> Mapping[str, Any]:
+    if isinstance(result, Missing):
+        return {"key": json_bytes(result.key), "value": None}
+    return {"key": json_bytes(result.key), "value": json_bytes(result.value), "version": result.version}
+
+
+def _value_lines(value: bytes) -> list[str]:
+    """Return a value as lines for a terminal. Line ends and tabs are shown as such, and not as `\\n` and `\\t`."""
+    return ["\t".join(map(printable, line.split(b"\t"))) for line in value.split(b"\n")]
+
+
+VALUE = Forms(
+    plain=lambda result: [] if isinstance(result, Missing) else [result.value],
+    json=_value_object,
+    table=lambda result: [] if isinstance(result, Missing) else _value_lines(result.value),
+)
+"""How Get prints the value of a key. For a missing key it prints nothing, or in the form json null."""
+
+PAIRS = Forms(
+    plain=lambda pair: [escape_bytes(pair[0]) + b"\t" + escape_bytes(pair[1])],
+    json=lambda pair: {"key": json_bytes(pair[0]), "value": json_bytes(pair[1])},
+    table=lambda pair: [_pair_row(*pair)],
+)
+"""How Scan prints one key and its value."""
+
+KEYS = Forms(
+    plain=lambda pair: [escape_bytes(pair[0])],
+    json=lambda pair: {"key": json_bytes(pair[0])},
+    table=lambda pair: [printable(pair[0])],
+)
+"""How `Scan --keys` prints one key."""
+
+NUL_TERMINATED_KEYS = Forms(plain=lambda pair: [pair[0]], json=None, terminator=b"\0")
+"""How `Scan --null` prints one key: unescaped, in all output forms."""
+
+VALUES = Forms(
+    plain=lambda one: [] if isinstance(one, Missing) else PAIRS.plain((one.key, one.value)),
+    json=_value_object,
+    table=lambda one: [_pair_row(one.key, None if isinstance(one, Missing) else one.value)],
+)
+"""How Get prints each of several keys: as Scan does. Only a table and json show that one is missing."""
+
+
+def _deletion_line(done: Done) -> list[str]:
+    number = done.fields.get("deleted", done.fields.get("existed"))
+    return ["OK" if number is None else f"{count(int(number), 'key')} deleted"]
+
+
+DELETION = Forms(plain=OK.plain, json=OK.json, terminal=_deletion_line)
+"""How Delete reports its result. A transaction deletes without reading, so it has no number to show."""
+
+
+def _existence_object(result: Existence) -> Mapping[str, Any]:
+    return {"found": result.found, "asked": result.asked}
+
+
+EXISTENCE = Forms(plain=lambda result: [str(result.found)], json=_existence_object)
+"""How Exists prints how many keys there are."""
+
+
+def _lifetime_line(result: Lifetime | Missing) -> list[str]:
+    """Return the seconds that a key still lives, rounded up: so what lives never has 0."""
+    if isinstance(result, Missing):
+        return []
+    return ["-" if result.ttl_s is None else str(math.ceil(result.ttl_s))]
+
+
+def _lifetime_object(result: Lifetime | Missing) -> Mapping[str, Any]:
+    if isinstance(result, Missing):
+        return {"key": json_bytes(result.key), "exists": False}
+    return {"key": json_bytes(result.key), "exists": True, "ttl_s": result.ttl_s}
+
+
+LIFETIME = Forms(plain=_lifetime_line, json=_lifetime_object)
+"""How Ttl prints how long a key still lives. For a missing key it prints nothing."""
+
+
+def _ok_object(result: Done | Missing) -> Mapping[str, Any]:
+    if isinstance(result, Missing):
+        return {"ok": False, "key": json_bytes(result.key), "exists": False}
+    return {"ok": True, **result.fields}
+
+
+OK_OR_MISSING = Forms(plain=lambda result: [] if isinstance(result, Missing) else ["OK"], json=_ok_object)
+"""How Expire and Persist print that it is done. For a missing key they print nothing."""
+
+
+def json_score(score: float) -> float | str:
+    """Return a score as a JSON value. JSON has no infinite numbers, so they are the strings "inf" and "-inf"."""
+    return score if math.isfinite(score) else str(score)
+
+
+def _member_json(member: Any) -> Any:
+    if isinstance(member, list):
+        return [_member_json(item) for item in member]
+    if isinstance(member, bytes):
+        return json_bytes(member)
+    return json_score(member) if isinstance(member, float) else member
+
+
+def _contents_object(part: Summary | Element | Missing) -> Mapping[str, Any]:
+    if isinstance(part, Missing):
+        return {"key": json_bytes(part.key), "type": None}
+    if isinstance(part, Summary):
+        key = json_bytes(part.key)
+        return {"key": key, "type": part.type_name, "length": part.length, "ttl_s": part.ttl_s, "version": part.version}
+    return {name: _member_json(member) for name, member in part.items()}
+
+
+def _columns(element: Element) -> list[bytes]:
+    columns: list[bytes] = []
+    for member in element.values():
+        if isinstance(member, list):
+            columns += [item for pair in member for item in pair]
+        else:
+            columns.append(member if isinstance(member, bytes) else str(member).removesuffix(".0").encode())
+    return columns
+
+
+def _contents_line(part: Summary | Element | Missing) -> Shown:
+    if isinstance(part, Missing):
+        return []
+    if isinstance(part, Summary):
+        return [f"{part.type_name}\t{part.length}\t{_lifetime_line(Lifetime(part.key, part.ttl_s))[0]}"]
+    return [b"\t".join(map(escape_exactly, _columns(part)))]
+
+
+def _contents_rows(part: Summary | Element | Missing) -> Shown:
+    if isinstance(part, Missing):
+        return []
+    if isinstance(part, Summary):
+        length = count(part.length, "byte" if part.type_name == "string" else "element")
+        return [f"{part.type_name}, {length}, {'no TTL' if part.ttl_s is None else f'TTL {math.ceil(part.ttl_s)} s'}"]
+    first, *rest = _columns(part)
+    if "fields" in part:
+        return [first.decode(), *(_pair_row(b"  " + field, value) for field, value in part["fields"])]
+    if "index" in part:
+        return [f"{first.decode():>4}  {_cell(rest[0], LINE_END)}"]
+    if rest:
+        return [_pair_row(first, rest[0])]
+    return _value_lines(first) if "value" in part else [_cell(first, LINE_END)]
+
+
+CONTENTS = Forms(plain=_contents_line, json=_contents_object, table=_contents_rows)
+"""How Show prints the summary of a key, and then each element."""
+
+
+def _event_object(event: WatchEvent) -> Mapping[str, Any]:
+    members = {
+        "event": event.kind,
+        "key": None if event.key is None else json_bytes(event.key),
+        "value": None if event.value is None else json_bytes(event.value),
+        "revision": event.revision,
+        "shard": event.shard,
+        "ttl_s": event.ttl_s,
+        "type": event.type,
+        "operations": list(event.operations) or None,
+        "reason": event.reason,
+        "token": event.token(),
+    }
+    return {name: value for name, value in members.items() if value is not None}
+
+
+def _event_line(event: WatchEvent) -> list[bytes]:
+    fields = (escape_exactly(field) for field in (event.key, event.value) if field is not None)
+    collection = [] if event.type is None else [b"", event.type.encode(), ",".join(event.operations).encode()]
+    return [b"\t".join([event.kind.encode(), *fields, *collection])]
+
+
+def _event_row(event: WatchEvent) -> list[str]:
+    if event.key is None:
+        return [f"{event.kind:<6}  {one_line(event.reason or '')}".rstrip()]
+    expiry = f"  (TTL {event.ttl_s:.12g} s)" if event.ttl_s else "  (no TTL)" if event.kind == "ttl" else ""
+    summary = ": ".join(filter(None, (event.type, ", ".join(event.operations))))
+    shown = f"({summary})".encode() if summary else event.value or b""
+    return [f"{event.kind:<6}  {_pair_row(event.key, shown)}{expiry}"]
+
+
+EVENTS = Forms(plain=_event_line, json=_event_object, table=_event_row)
+"""How Watch prints one event: always as one line."""
+
+
+# ---- the shard map
+
+
+def _configuration_object(result: Configuration) -> Mapping[str, Any]:
+    shown = result.shard_map
+    groups = {str(gid): list(shown.groups[gid]) for gid in sorted(shown.groups)}
+    return {"num": shown.num, "shards": list(shown.owners), "groups": groups}
+
+
+def _configuration_table(result: Configuration) -> list[str]:
+    """Return a configuration of the shard map as lines for people, with a row for each group."""
+    shown = result.shard_map
+    rows = [
+        [str(gid), ranges(shown.shards_of(gid)) or "-", " ".join(shown.groups[gid])] for gid in sorted(shown.groups)
+    ]
+    if not rows:
+        return [f"Configuration {shown.num}: no groups, {shown.shards} shards without an owner"]
+    return [f"Configuration {shown.num}", *table(["GROUP", "SHARDS", "ADDRESSES"], rows)]
+
+
+CONFIGURATION = Forms(
+    plain=lambda result: [f"Config #{result.shard_map.num}: {result.shard_map}"],
+    json=_configuration_object,
+    table=_configuration_table,
+)
+
+MOVES = Forms(
+    plain=lambda result: ["\t".join(map(str, move)) for move in result.moves],
+    json=lambda result: {"moves": [{"shard": shard, "from": old, "to": new} for shard, old, new in result.moves]},
+    table=lambda result: table(["SHARD", "FROM", "TO"], [[str(number) for number in move] for move in result.moves]),
+)
+
+
+# ---- Status
+
+
+def _health_lines(health: ClusterHealth) -> list[str]:
+    """Return the cluster's health as lines, for the forms plain and table.
+
+    Fields have two or more spaces between them.
+    """
+    rows = [_replica_row(replica) for replica in health.replicas]
+    header = ["GROUP", "ID", "ADDRESS", "STATE", "TERM", "COMMIT", "APPLIED", "LAG"]
+    if any(replica.change for replica in health.replicas):
+        header.append("CHANGE")
+        rows = [[*row, replica.change or "-"] for row, replica in zip(rows, health.replicas, strict=True)]
+    lines: list[str] = [*table(header, rows)]
+    number = "unknown" if health.config_number is None else f"#{health.config_number}"
+    lines += ["", f"Configuration {number}"]
+    by_group: dict[tuple[int, str], list[int]] = {}
+    for shard in health.shards:
+        by_group.setdefault((shard.gid, shard.state), []).append(shard.shard)
+    if by_group:
+        shard_rows = [
+            [str(gid) if gid else "-", state, ranges(shards)] for (gid, state), shards in sorted(by_group.items())
+        ]
+        lines += table(["GROUP", "STATE", "SHARDS"], shard_rows)
+    if health.moves:
+        lines += [
+            "",
+            *table(["SHARD", "FROM", "TO", "PHASE", "BYTES", "SECONDS", "WAITS FOR"], map(_move_row, health.moves)),
+        ]
+    lines.append("")
+    lines += health.notices
+    if health.problems:
+        lines += [f"UNHEALTHY: {problem}" for problem in health.problems]
+    else:
+        lines.append("healthy")
+    return lines
+
+
+_COLOURS = {
+    "down": 31,
+    "refuses": 31,
+    "UNHEALTHY:": 31,
+    "unformed": 33,
+    "waiting": 33,
+    "arriving": 33,
+    "healthy": 32,
+    "leader": 1,
+}
+"""The colours of Status, as codes of the terminal (SGR): a word colours the line in which it stands.
+
+If a line has several of them, the first counts.
+"""
+
+
+def _coloured(line: str) -> str:
+    """Colour a line of Status by the state in it. A line with `UNHEALTHY:` is red, whatever words follow."""
+    words = line.split()
+    found = words[0] if words[:1] == ["UNHEALTHY:"] else next((word for word in words if word in _COLOURS), None)
+    return line if found is None else f"\x1b[{_COLOURS[found]}m{line}\x1b[0m"
+
+
+def _replica_row(replica: ReplicaHealth) -> list[str]:
+    name = replica.role if replica.gid is None else str(replica.gid)
+    if replica.has_left:
+        name += " (left)"
+    numbers = [replica.replica, replica.term, replica.commit_index, replica.applied_index, replica.lag]
+    shown = ["-" if number is None else str(number) for number in numbers]
+    return [name, shown[0], replica.address, replica.state, *shown[1:]]
+
+
+def _move_row(move: MoveHealth) -> list[str]:
+    numbers = [str(move.shard), "-" if move.source < 0 else str(move.source), str(move.target)]
+    age = "-" if move.age_s is None else f"{move.age_s:.0f}"
+    return [*numbers, move.phase, str(move.size_bytes), age, one_line(move.waits_for or move.slowed_by or "-")]
+
+
+def _health_object(result: ClusterHealth) -> Mapping[str, Any]:
+    return {
+        "healthy": not result.problems,
+        "problems": list(result.problems),
+        "notices": list(result.notices),
+        "config": result.config_number,
+        "auth": result.auth,
+        "replicas": [
+            {
+                "role": replica.role,
+                "gid": replica.gid,
+                "id": replica.replica,
+                "addr": replica.address,
+                "state": replica.state,
+                "term": replica.term,
+                "commit_index": replica.commit_index,
+                "applied_index": replica.applied_index,
+                "lag": replica.lag,
+                "left": replica.has_left,
+                "change": replica.change,
+                "code": replica.code,
+            }
+            for replica in result.replicas
+        ],
+        "shards": [{"shard": shard.shard, "gid": shard.gid, "state": shard.state} for shard in result.shards],
+        "migrations": [
+            {
+                "shard": move.shard,
+                "from": move.source,
+                "to": move.target,
+                "config": move.config_number,
+                "phase": move.phase,
+                "bytes": move.size_bytes,
+                "age_s": move.age_s,
+                "waits_for": move.waits_for,
+                "slowed_by": move.slowed_by,
+            }
+            for move in result.moves
+        ],
+    }
+
+
+HEALTH = Forms(plain=_health_lines, json=_health_object, coloured=_coloured)
+
+
+# ---- Upgrade
+
+
+def _releases_object(result: ClusterReleases) -> Mapping[str, Any]:
+    return {
+        "level": result.found.level,
+        "highest_level": result.found.highest.number,
+        "refusals": list(result.refusals),
+        "daemons": [
+            {
+                "replica": daemon.place,
+                "addr": daemon.address,
+                "release": daemon.release,
+                "level": daemon.level if daemon.release else None,
+                "highest_level": len(daemon.levels) - 1 if daemon.release else None,
+            }
+            for daemon in result.found.daemons
+        ],
+    }
+
+
+def _release_lines(result: ClusterReleases) -> list[str]:
+    """Return the release of each daemon as lines, for the forms plain and table."""
+    rows = [
+        [daemon.place, daemon.address, daemon.release, str(daemon.level), str(len(daemon.levels) - 1)]
+        if daemon.release
+        else [daemon.place, daemon.address, "refuses" if daemon.refuses else "silent", "-", "-"]
+        for daemon in result.found.daemons
+    ]
+    lines = [*table(["REPLICA", "ADDRESS", "RELEASE", "LEVEL", "KNOWS"], rows), ""]
+    lines += [f"REFUSED: {refusal}" for refusal in result.refusals]
+    return [*lines, result.consequences]
+
+
+RELEASES = Forms(plain=_release_lines, json=_releases_object)
+
+
+# ---- Txns
+
+
+def _transactions_object(result: Transactions) -> Mapping[str, Any]:
+    return {
+        "transactions": [
+            {
+                "txid": txn.txid,
+                "state": txn.state,
+                "coordinator": txn.coordinator,
+                "shards": list(txn.shards),
+                "age_s": txn.age_s,
+            }
+            for txn in result.transactions
+        ],
+        "locks": [
+            {
+                "txid": lock.txid,
+                "gid": lock.gid,
+                "shard": lock.shard,
+                "kind": lock.kind,
+                "keys": [json_bytes(key) for key in lock.keys],
+                "age_s": lock.age_s,
+            }
+            for lock in result.locks
+        ],
+        "unlisted": list(result.unlisted),
+        "unanswered": list(result.unanswered),
+    }
+
+
+def _keys_cell(lock: HeldLocks) -> str:
+    return " ".join(map(_cell, lock.keys)) if lock.txid else "-"
+
+
+def _transaction_lines(result: Transactions) -> list[str]:
+    """Return the open transactions and locks as lines, for the forms plain and table.
+
+    Keys come last in a line, because they may hold spaces.
+    """
+    lines: list[str] = []
+    if result.transactions:
+        rows = [
+            [txn.txid or "-", txn.state, str(txn.coordinator), ranges(txn.shards), f"{txn.age_s:.0f}"]
+            for txn in result.transactions
+        ]
+        lines += [*table(["TXID", "STATE", "COORDINATOR", "SHARDS", "SECONDS"], rows), ""]
+    if result.locks:
+        rows = [
+            [lock.txid or "-", str(lock.gid), str(lock.shard), lock.kind, f"{lock.age_s:.0f}", _keys_cell(lock)]
+            for lock in result.locks
+        ]
+        lines += [*table(["TXID", "GROUP", "SHARD", "LOCKS", "SECONDS", "KEYS"], rows), ""]
+    if not all(txn.txid for txn in result.transactions) or not all(lock.txid for lock in result.locks):
+        lines.append("transaction IDs and keys are shown only to admins")
+    lines += [f"not listed: {text}" for text in result.unlisted]
+    lines += [f"UNKNOWN: no leader of {name} answers" for name in result.unanswered]
+    if not result.unanswered and not result.unlisted:
+        holders = {lock.txid for lock in result.locks}
+        number = count(len(result.transactions), "open transaction")
+        shards = {lock.shard for lock in result.locks}
+        locked = count(len(shards), "shard") if "" in holders else count(len(holders), "transaction")
+        lines.append(f"{number} over several groups; {locked} with locks")
+    return lines
+
+
+TRANSACTIONS = Forms(plain=_transaction_lines, json=_transactions_object)

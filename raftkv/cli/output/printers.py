@@ -1,0 +1,176 @@
+"""Writes results to standard output, and notices and errors to standard error (`note`).
+
+Standard output carries data only. Each result is flushed before the next command is read, so that another program can
+drive a script line by line. The output formats are in `forms.py`.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import shutil
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import IO, Any, BinaryIO
+
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, one_line
+from raftkv.cli.output.forms import Forms
+from raftkv.cli.output.results import DoneSoFar, Feed, Lines, Missing, Nothing, Pairs, Result, Text, Values
+from raftkv.client.access import SECRET_PREFIX
+from raftkv.client.settings import OUTPUTS
+
+NARROWEST = 60
+"""Shorter lines needn't be broken: no window is that narrow."""
+
+
+class OutputClosed(Exception):
+    """Nobody reads standard output any more."""
+
+
+class OutputFailed(LocalFailure):
+    """Standard output can't be written to: its disk is full, say."""
+
+
+class Printer:
+    """Prints the results of commands to one stream, in one of the output forms: plain, json or table."""
+
+    def __init__(self, output: str, stream: BinaryIO, *, nil: bool = False) -> None:
+        assert output in OUTPUTS
+        self.output = output
+        self.nil = nil  # the shell shows a missing key as (nil)
+        self._stream = stream
+        self._colours = colours_wanted(stream, os.environ)
+
+    async def show(self, result: Result, forms: Forms, output: str | None = None) -> ExitCode:
+        """Print and flush one result, and return its exit code. Raises OutputClosed, LocalFailure.
+
+        `forms` has the functions that make lines of the command's results. `output` is the form to use in place of the
+        printer's own, such as json.
+        """
+        form = output or self.output
+        columns = shutil.get_terminal_size().columns if form == "table" and self._stream.isatty() else None
+        try:
+            if isinstance(result, Values):
+                code = ExitCode.DONE
+                async for value in result.values:
+                    self._write(forms.lines(value, form, columns=columns))
+                    code = max(code, value.exit_code)
+                return code
+            if isinstance(result, Pairs | Lines):
+                async for part in result.pairs if isinstance(result, Pairs) else result.lines:
+                    self._write(forms.lines(part, form, columns=columns), forms.terminator)
+            elif isinstance(result, Feed):
+                await result.run(partial(self._emit, forms, form))
+            elif isinstance(result, Missing) and self.nil and form != "json":
+                self._write([b"(nil)"])
+            elif not isinstance(result, Nothing):
+                lines = forms.lines(result, form, colours=self._colours, columns=columns)
+                self._write(_folded(lines, columns) if isinstance(result, Text) and columns else lines)
+        finally:  # also after an error, which may say how to go on behind what was shown
+            self._flush()
+        if isinstance(result, DoneSoFar):
+            await result.rest()
+        return result.exit_code
+
+    async def _emit(self, forms: Forms, form: str, parts: Sequence[Any]) -> None:
+        if not parts and _has_lost_reader(self._stream):
+            raise OutputClosed
+        self._write(line for part in parts for line in forms.lines(part, form))
+        self._flush()
+
+    def _flush(self) -> None:
+        try:
+            self._stream.flush()
+        except OSError as error:
+            raise _cannot_write(error) from None
+
+    def _write(self, lines: Iterable[bytes], terminator: bytes = b"\n") -> None:
+        data = b"".join([line + terminator for line in lines])
+        if not data:
+            return
+        try:
+            self._stream.write(data)
+        except OSError as error:
+            raise _cannot_write(error) from None
+
+    @property
+    def stream(self) -> BinaryIO:
+        """The stream that this printer writes to."""
+        return self._stream
+
+    def onto(self, stream: BinaryIO, output: str) -> Printer:
+        """Return a printer that writes to `stream` in the form `output`, and is otherwise like this one."""
+        return Printer(output, stream, nil=self.nil)
+
+
+def _folded(lines: Iterable[bytes], columns: int) -> Iterator[bytes]:
+    """Break lines of text between words where they are wider than the window."""
+    from raftkv.cli.output.folding import fold
+
+    for text in lines:
+        for line in text.decode().split("\n"):
+            yield fold(line, columns).encode()
+
+
+def _has_lost_reader(stream: BinaryIO) -> bool:
+    """Return whether `stream` is a pipe, socket or terminal whose other end is closed, without writing to it."""
+    poll = select.poll()
+    try:
+        poll.register(stream, select.POLLOUT)
+    except (TypeError, OSError):  # it has no file descriptor
+        return False
+    return any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0))
+
+
+def _cannot_write(error: OSError) -> Exception:
+    """Return the exception to raise after a failed write to standard output.
+
+    It tells a reader who has gone (OutputClosed) from a failure such as a full disk (OutputFailed).
+    """
+    if isinstance(error, BrokenPipeError):
+        return OutputClosed()
+    return OutputFailed(f"can't write to standard output: {error.strerror}")
+
+
+def note(text: str) -> None:
+    """Write one line to standard error. If nobody reads it, that is no error."""
+    if sys.stderr is None:
+        return  # print would take standard output instead
+    try:
+        line = one_line(_without_secrets(text))
+        if len(line) > NARROWEST and sys.stderr.isatty():
+            from raftkv.cli.output.folding import folded
+
+            line = folded(line, sys.stderr)
+        print(line, file=sys.stderr, flush=True)
+    except (OSError, ValueError):
+        pass
+
+
+def _without_secrets(text: str) -> str:
+    """Mask secrets and cluster keys: an error may quote one that was pasted in place of a command or an argument."""
+    if SECRET_PREFIX not in text:
+        return text
+    import re
+
+    return re.sub(f"{SECRET_PREFIX}[0-9a-f]{{16,}}", f"{SECRET_PREFIX}***", text)
+
+
+def settle_stdout() -> None:
+    """Flush standard output, or drop what can't be written, so that the interpreter's last flush can't fail."""
+    try:
+        sys.stdout.flush()
+        return
+    except (OSError, ValueError):
+        pass
+    try:
+        nothing = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(nothing, sys.stdout.fileno())
+    except (OSError, ValueError):
+        pass
+
+
+def colours_wanted(stream: IO[Any], environment: Mapping[str, str]) -> bool:
+    """Whether `stream` is a terminal with colours, and NO_COLOR isn't set (no-color.org)."""
+    return stream.isatty() and not environment.get("NO_COLOR") and environment.get("TERM", "dumb") != "dumb"

@@ -1,0 +1,11 @@
+"""The path of one request: find the leader, send the request, and retry it until the deadline.
+
+cluster     state shared by all client classes: connections, routing, sessions
+calls       the retry loop that executes a request
+retry       the retry policy
+routing     the cached shard map
+replicas    each group's leader, and the replica to try next
+sessions    sequence numbers, which let servers deduplicate retried writes
+pool        the connection pool: one connection per server
+patience    per-task deadlines and cancellation
+"""

@@ -1,0 +1,270 @@
+"""The retry loop: attempts one request until it succeeds, fails permanently, or reaches its deadline.
+
+The same loop serves controllers, groups and coordinators; a `Route` selects the server. No attempt is sent after the
+request has ended. `retry` decides what follows a failed attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from typing import Any, NamedTuple, TypeVar
+
+from raftkv.client.direct import FirstAttempt
+from raftkv.client.rpc.pool import Pool, check_server
+from raftkv.client.rpc.replicas import Replicas
+from raftkv.client.rpc.retry import Call, Step
+from raftkv.protocol.errors import (
+    ConnectFailed,
+    ConnectionLost,
+    HandshakeRefused,
+    Malformed,
+    NoAnswer,
+    NotAuthenticated,
+    NotLeader,
+    RaftKVError,
+    TlsRefused,
+)
+from raftkv.protocol.frames import decode_body
+from raftkv.protocol.levels import RELAYING_LEVEL
+from raftkv.protocol.limits import CONNECT_TIMEOUT_S, DIAL_PATIENCE_S
+from raftkv.protocol.messages import Verb, decode_reply
+from raftkv.protocol.transport.channel import Channel, os_reason
+
+T = TypeVar("T")
+
+
+_resumed: ContextVar[FirstAttempt | None] = ContextVar("first attempt", default=None)
+
+
+def resume(first: FirstAttempt) -> None:
+    """Have the next request of this context that has the attempt's name and key continue it, instead of starting."""
+    _resumed.set(first)
+
+
+class Route(NamedTuple):
+    """The replicas to ask, and the number of the configuration (version of the shard map) that names them."""
+
+    config_num: int
+    replicas: Replicas
+
+
+class Caller:
+    """Carries out the requests of one client. `rng` is for the jitter of back-offs."""
+
+    def __init__(self, pool: Pool, rng: random.Random) -> None:
+        self.pool = pool
+        self.retries = 0
+        """How many attempts failed and were followed by another one, over all requests so far."""
+        self._rng = rng
+        self._looking: set[asyncio.Task[None]] = set()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def running_loop(self) -> asyncio.AbstractEventLoop:
+        """Return the running loop. Raise RuntimeError if this client's connections belong to another one."""
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            if self._loop is not None and self.pool.is_used:
+                raise RuntimeError(
+                    "this RaftKV client belongs to another event loop, such as that of an earlier asyncio.run(); "
+                    "create and close a client inside each loop, or use the blocking client, raftkv.connect()"
+                )
+            self._loop = loop
+        return loop
+
+    def call(
+        self, name: str, key: bytes | None, *, is_write: bool, timeout_s: float, command: str | None = None
+    ) -> Call:
+        """Return a new request, whose deadline is `timeout_s` from now."""
+        now = self.running_loop().time()
+        call = Call(name, key, is_write=is_write, now=now, timeout_s=timeout_s, rng=self._rng, command=command)
+        first = _resumed.get()
+        if first is not None and not first.is_taken and (first.name, first.key) == (name, key):
+            first.is_taken = True
+            call.deadline -= first.spent_s
+            if first.address:
+                call.first, call.in_flight, call.asked_gid = first, True, first.gid
+        return call
+
+    async def ask(
+        self,
+        call: Call,
+        route_of: Callable[[Call], Awaitable[Route]],
+        verb: int,
+        body: list[Any] | Callable[[Route], list[Any]],
+        decode: Callable[[Any], T],
+        *,
+        any_replica: bool = False,
+    ) -> T:
+        """Send a request until it is answered; return the decoded reply.
+
+        `route_of(call)` says before each attempt whom to ask; with `any_replica` followers may be asked, too. `decode`
+        raises a RaftKVError for a reply that it can't use, which then counts as the server's answer. Raise what `retry`
+        decides: a refusal, OutcomeUnknown or Timeout.
+        """
+        loop = asyncio.get_running_loop()
+        if call.first is not None:
+            first, call.first = call.first, None
+            try:
+                return decode(_outcome_of(first))
+            except RaftKVError as error:
+                if first.group is not None:
+                    self._learn(first.group, first.address, error, loop.time(), relayed=False)
+                first.may_have_applied = not error.definite
+                step = call.judge(error, first.address)
+                if isinstance(error, NoAnswer):
+                    call.mute_s = loop.time()
+            if first.group is not None:  # else a one-shot command has paused already, to import this module
+                await self._pause(call, first.group, first.address, step, any_replica)
+        while True:
+            if self.pool.closed:
+                raise call.judge_final(call.unavailable("the client was closed"))
+            route = await route_of(call)
+            replicas = route.replicas
+            now = loop.time()
+            if not call.has_time(now):
+                raise call.given_up(replicas.silence, "controllers" if replicas.role == "controller" else "replicas")
+            address = replicas.pick_any(now) if any_replica else replicas.pick(now)
+            relayed = not any_replica and address == replicas.relay
+            if relayed:
+                self._look_for_leader(replicas, now)
+            try:
+                channel = self.pool.ready(address)
+                if channel is not None and channel.opened_s < call.mute_s and not channel.in_flight:
+                    channel.abort(
+                        "the connection may be dead, like the previous one"
+                    )  # dialling tells sooner than waiting
+                    channel = None
+                if channel is None:
+                    patience_s = DIAL_PATIENCE_S if len(replicas.addresses) > 1 else CONNECT_TIMEOUT_S
+                    channel = await self.pool.get(address, timeout_s=min(patience_s, call.deadline - now))
+                    now = loop.time()
+                    if call.patience is not None and now >= call.patience.deadline_s:
+                        continue  # cancelled while dialling: the caller's permission may have been revoked
+                check_server(channel, replicas.role, replicas.gid)
+                question = body(route) if callable(body) else body
+                if relayed:
+                    reply = await self._attempt(call, channel, Verb.RELAY, [verb, *question], now)
+                else:
+                    reply = await self._attempt(call, channel, verb, question, now)
+                decoded = decode(reply)
+            except HandshakeRefused as error:
+                self._not_ours(call, replicas, address, error, loop.time())
+                step = "redirect"
+            except RaftKVError as error:
+                self._learn(replicas, address, error, loop.time(), relayed=relayed)
+                step = call.judge(error, address)
+                if call.denial is not None and address in call.unreached:
+                    _end_if_hopeless(call, replicas, call.denial)
+            else:
+                call.in_flight = False
+                if not any_replica and not relayed:
+                    replicas.answered(address)
+                return decoded
+            await self._pause(call, replicas, address, step, any_replica)
+
+    async def _attempt(self, call: Call, channel: Channel, verb: int, body: list[Any], now: float) -> Any:
+        heard = channel.replies_received
+        call.in_flight = True
+        try:
+            return await channel.request(verb, body, timeout_s=max(call.attempt_s(now), 0.001))
+        except NoAnswer:
+            if channel.replies_received == heard:
+                channel.abort("no answer")  # nothing came back at all: the connection is half-open, or the server hangs
+                call.mute_s = asyncio.get_running_loop().time()
+            raise
+
+    def _look_for_leader(self, replicas: Replicas, now: float) -> None:
+        """Now and then, dial the leader that this client can't reach, while another replica passes requests on to it.
+
+        Once the leader can be reached, requests go to it directly.
+        """
+        address = replicas.to_look_for(now)
+        if address is None:
+            return
+
+        async def look() -> None:
+            with contextlib.suppress(RaftKVError):
+                await self.pool.get(address, timeout_s=CONNECT_TIMEOUT_S)
+                replicas.found(address)
+
+        task = asyncio.get_running_loop().create_task(look(), name=f"look for {address}")
+        self._looking.add(task)
+        task.add_done_callback(self._looking.discard)
+
+    def _learn(self, replicas: Replicas, address: str, error: RaftKVError, now: float, *, relayed: bool) -> None:
+        if isinstance(error, NotLeader):
+            channel = self.pool.ready(address)
+            passes_on = channel is not None and channel.server_hello.highest >= RELAYING_LEVEL
+            replicas.not_leader(address, error.leader_address, now, passes_on=passes_on)
+        elif isinstance(error, (ConnectFailed, NoAnswer)):  # a lost connection alone says little: the next dial tells
+            replicas.failed(address, now, silent=isinstance(error, NoAnswer))
+        elif error.retry == "redirect":
+            replicas.not_leader(address, None, now)
+        elif error.final and not relayed:
+            replicas.answered(address)
+
+    def _not_ours(self, call: Call, replicas: Replicas, address: str, error: HandshakeRefused, now: float) -> None:
+        """Take note that another node answers at this address, or refuses our TLS or our login.
+
+        Other replicas of the group may still take the request: this one may not have the latest user table.
+        """
+        call.in_flight = False
+        call.last_error = error
+        call.note_tried(address, error)
+        call.refused.add(address)
+        replicas.failed(address, now, silent=False)
+        if isinstance(error, (TlsRefused, NotAuthenticated)):
+            call.denial = error
+        _end_if_hopeless(call, replicas, error)
+
+    async def _pause(self, call: Call, replicas: Replicas, address: str, step: Step, any_replica: bool) -> None:
+        """Wait before the next attempt, so that servers aren't flooded.
+
+        A request that is to try another replica goes on at once, as long as there is one that it hasn't asked since the
+        last pause.
+        """
+        loop = asyncio.get_running_loop()
+        self.retries += 1
+        call.visited.add(address)
+        now = loop.time()
+        if step == "redirect" and not any_replica and replicas.pick(now) not in call.visited:
+            return
+        if step == "redirect" and any_replica and not call.visited.issuperset(replicas.addresses):
+            return
+        call.visited.clear()
+        pause_s = min(call.next_backoff_s(), call.deadline - now)
+        if pause_s > 0:
+            await asyncio.sleep(pause_s)
+
+
+def _end_if_hopeless(call: Call, replicas: Replicas, error: HandshakeRefused) -> None:
+    """If all replicas refuse, the group may have moved: have its route fetched once more. Then raise `error`.
+
+    After a refusal of our TLS or login, unreachable replicas count as refusing, and controllers get no second round.
+    """
+    is_denied = isinstance(error, (TlsRefused, NotAuthenticated))
+    hopeless = call.refused | call.unreached if is_denied else call.refused
+    if hopeless.issuperset(replicas.addresses) and not call.refused.isdisjoint(replicas.addresses):
+        if call.is_lost or (is_denied and replicas.role == "controller"):
+            raise call.judge_final(error)
+        call.is_lost = True
+        call.visited.clear()  # the second round needs no backoff
+
+
+def _outcome_of(first: FirstAttempt) -> Any:
+    """Return or raise what `Channel.request` would have, had it made this attempt."""
+    if isinstance(first.failure, TimeoutError):
+        raise NoAnswer(f"{first.address}: no answer within {first.spent_s:.3g} s")
+    if first.reply is None:
+        raise ConnectionLost(f"{first.address}: {os_reason(first.failure) if first.failure else 'interrupted'}")
+    try:
+        _, error, body = decode_reply(decode_body(first.reply))
+    except Malformed as malformed:  # or the server's last word before it closes the connection
+        raise ConnectionLost(f"{first.address}: {malformed}") from None
+    if error is not None:
+        raise error
+    return body

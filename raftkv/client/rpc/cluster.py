@@ -1,0 +1,240 @@
+"""`Cluster`: the connections, routing and sessions that `RaftKV` and `Controllers` share."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import random
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from raftkv.client import forks
+from raftkv.client.rpc.calls import Caller
+from raftkv.client.rpc.pool import Pool
+from raftkv.client.rpc.retry import Call
+from raftkv.client.rpc.routing import Router
+from raftkv.client.rpc.sessions import Sessions
+from raftkv.client.settings import TIMEOUT_S_DEFAULT as TIMEOUT_S_DEFAULT
+from raftkv.machines.commands import GROUP_COMMANDS
+from raftkv.machines.header import KEY as HEADER_ITEMS
+from raftkv.protocol.addresses import parse_addresses
+from raftkv.protocol.credentials import Credentials
+from raftkv.protocol.errors import BadRequest, Expired, Malformed, RaftKVError, ServerError, from_result
+from raftkv.protocol.frames import encode_body
+from raftkv.protocol.messages import Verb
+
+if TYPE_CHECKING:
+    import ssl
+
+T = TypeVar("T")
+
+
+class ReadAt(Protocol):
+    """A read of one shard. It returns what `decode` makes of the reply. `flags` are added to the client's own."""
+
+    def __call__(
+        self, call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0, /
+    ) -> Awaitable[Any]: ...
+
+
+CONTROLLERS_SHARD = -1
+"""What the header's `shard` field holds in commands to the controllers, which belong to no shard."""
+
+last_write: ContextVar[list[str] | None] = ContextVar("last write", default=None)
+"""If set, the list receives the name of this context's latest write that has, or may have, been applied."""
+
+
+class Cluster:
+    """The connections, routing and sessions of one client. It belongs to the event loop in which it is first used.
+
+    In the child of a fork it becomes a new client, with its own id and connections. `process` is the id of the process
+    that it belongs to.
+    """
+
+    def __init__(
+        self,
+        controllers: Sequence[str],
+        *,
+        timeout_s: float = TIMEOUT_S_DEFAULT,
+        ssl: ssl.SSLContext | None = None,
+        rng: random.Random | None = None,
+        credentials: Credentials | None = None,
+    ) -> None:
+        """Raise BadRequest if there is no address, one isn't HOST:PORT, or the timeout isn't positive and finite."""
+        addresses = parse_addresses(controllers)
+        if not addresses:
+            raise BadRequest("no controller address was given")
+        if not 0 < timeout_s < math.inf:
+            raise BadRequest(f"the timeout must be a finite number of seconds above 0, not {timeout_s:g}")
+        self.timeout_s = timeout_s
+        self.addresses = addresses
+        self._begin(rng if rng is not None else random.SystemRandom(), Pool(ssl, credentials))
+        forks.watch(self)
+
+    def _begin(self, rng: random.Random, pool: Pool) -> None:
+        self.rng = rng
+        self.pool = pool
+        self.caller = Caller(pool, rng)
+        self.router = Router(self.addresses, self.caller, rng)
+        self.sessions = Sessions(rng)
+        self.on_close: dict[Callable[[], None], None] = {}
+        """Functions that stop tasks which use the connections. `close` calls them before it closes the connections."""
+        self.shared_polls: dict[Hashable, list[Any]] = {}
+        """For each poll of a watch that is in flight, the other watches that wait for its reply."""
+        self._unsettled: dict[Call, asyncio.Task[Any] | None] = {}
+        self.process = os.getpid()
+
+    def begin_anew(self) -> None:
+        """In the child of a fork, forget the parent's connections and sessions.
+
+        The random generator is replaced, too: one that was given would make the same client id in each child.
+        """
+        if self.process != os.getpid():
+            with forks.resetting():
+                if self.process != os.getpid():
+                    self._begin(random.SystemRandom(), self.pool.inherited())
+
+    def call(
+        self,
+        name: str,
+        key: bytes | None = None,
+        *,
+        is_write: bool = False,
+        timeout_s: float | None = None,
+        command: str | None = None,
+    ) -> Call:
+        """Return a new request. In the child of a fork, first make this object a new client: every request begins here.
+
+        `name` is what errors call the request. `command` is the name of the command-line command that makes it, if that
+        is another one.
+        """
+        if self.process != os.getpid():
+            self.begin_anew()
+        timeout_s = self.timeout_s if timeout_s is None else timeout_s
+        return self.caller.call(name, key, is_write=is_write, timeout_s=timeout_s, command=command)
+
+    async def write(
+        self,
+        call: Call,
+        shard: int,
+        op: int,
+        args: Sequence[Any],
+        result_type: type[T],
+    ) -> T:
+        """Have command `op` logged and applied exactly once; return its result, which must be of `result_type`.
+
+        All attempts carry the same client id, number (seq) and stamp, by which servers know a repetition. The stamp is
+        the controllers' clock (map time), as far as this client knows it. If the command was certainly refused because
+        its stamp is too old, it is sent again, once, with a new stamp.
+        """
+        router, session = self.router, self.sessions.of_shard(shard)
+        seq, has_failed = None, False
+        if call.first is not None:  # its maker holds the number
+            assert call.first.command is not None and call.first.command[HEADER_ITEMS:] == list(args)
+            command = call.first.command
+        else:
+            await router.freshen_map_time(call)
+            seq = session.try_begin()
+            if seq is None:
+                seq = await call.before_deadline(session.begin(), "earlier writes of the same client did not complete")
+            command = [op, shard, self.sessions.client_id, seq, session.first_unacked, router.map_time_ms, *args]
+        self._unsettled[call] = asyncio.current_task()
+        try:
+            try:
+                return await self._send(call, shard, command, result_type)
+            except Expired:  # nothing has applied: else the error would be OutcomeUnknown
+                await router.renew_map_time(call)
+                command[HEADER_ITEMS - 1] = router.map_time_ms
+                return await self._send(call, shard, command, result_type)
+        except BaseException:
+            has_failed = True
+            raise
+        finally:
+            self._settle(call, has_failed)
+            if seq is not None:
+                session.end(seq)
+
+    @contextlib.contextmanager
+    def unsettled(self, call: Call) -> Iterator[None]:
+        """Let `unsettled_writes` include `call`, a write, while the block runs."""
+        self._unsettled[call] = asyncio.current_task()
+        try:
+            yield
+        except BaseException:
+            self._settle(call, has_failed=True)
+            raise
+        self._settle(call, has_failed=False)
+
+    def _settle(self, call: Call, has_failed: bool) -> None:
+        self._unsettled.pop(call, None)  # in the child of a fork it is gone already
+        if (noted := last_write.get()) is not None and (call.may_have_applied or not has_failed):
+            noted[:] = [call.what]
+
+    def unsettled_writes(self, of: asyncio.Task[Any] | None = None) -> list[str]:
+        """Return the writes in progress that may have applied already, as text for the user who stops them with Ctrl-C.
+
+        If `of` is given, return only the writes of that task. Any thread may call this.
+        """
+        writes = list(self._unsettled.items())
+        return [call.what for call, task in writes if call.may_have_applied and of in (None, task)]
+
+    async def close(self) -> None:
+        self.begin_anew()
+        self.caller.running_loop()
+        self.pool.closed = True  # before the first wait, so that nothing joins `on_close` later
+        for stop in list(self.on_close):
+            stop()
+        await self.router.close()
+        await self.pool.close()
+
+    async def _send(self, call: Call, shard: int, command: list[Any], result_type: type[T]) -> T:
+        encoded = encode_body(command)
+        decode = result_of(result_type)
+        if shard == CONTROLLERS_SHARD:
+            return await self.caller.ask(call, self.router.controllers_route, Verb.CONTROL, [encoded], decode)
+        return await self.caller.ask(
+            call,
+            lambda call: self.router.route(call, shard),
+            Verb.WRITE,
+            lambda route: [route.config_num, encoded],
+            decode,
+        )
+
+
+def group_command(op: int, **fields: Any) -> list[Any]:
+    """Return a command for a group: its number and all of its fields, in the order of the table of commands."""
+    return [op, *(fields[name] for name in GROUP_COMMANDS[op].fields)]
+
+
+def result_of(result_type: type[T]) -> Callable[[Any], T]:
+    """Return a decoder for a command's result [0, value, …]. It returns the value, which must be of `result_type`.
+
+    The decoder raises the error that any other result stands for.
+    """
+
+    def decode(result: Any) -> T:
+        if type(result) is not list or not result or type(result[0]) is not int:
+            raise bad_reply("a write")
+        if result[0] != 0:
+            try:
+                error = from_result(result)
+            except Malformed:
+                raise bad_reply("a write") from None
+            raise error
+        if len(result) < 2 or type(result[1]) is not result_type:
+            raise bad_reply("a write")
+        value: T = result[1]
+        return value
+
+    return decode
+
+
+def bad_reply(to: str) -> RaftKVError:
+    """Return the error for a reply that can't be understood, which leaves open what the server did.
+
+    `to` says what was asked, for instance 'a write'.
+    """
+    return ServerError(ServerError.code, f"invalid reply to {to}")

@@ -1,0 +1,306 @@
+"""The retry policy: definite and indefinite failures, deadlines and backoff.
+
+An error is definite only for its own attempt. Once an attempt of a write has an unknown outcome, no later error means
+"not applied", unless it was logged as the request's reply. This module never does I/O: it decides, and `calls` acts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable
+from typing import Literal, NamedTuple, TypeVar
+
+from raftkv.client.direct import LOCKED_ATTEMPT_S, FirstAttempt, attempt_timeout_s
+from raftkv.client.rpc.patience import bounded_s, present_patience
+from raftkv.protocol.error_details import Details, Tried
+from raftkv.protocol.errors import (
+    Busy,
+    ConnectFailed,
+    HandshakeRefused,
+    Locked,
+    NoAnswer,
+    NotAuthenticated,
+    NotLeader,
+    OutcomeUnknown,
+    RaftKVError,
+    Timeout,
+    TlsRefused,
+    Unavailable,
+    show,
+)
+
+BACKOFF_S_MIN = 0.02
+BACKOFF_S_MAX = 0.25
+"""The longest pause between attempts: short enough that a new leader, elected within a second, is found at once."""
+
+ATTEMPT_S_MIN = 0.02
+"""With less time than this left there is no further attempt."""
+
+TRIED_TEXT_MAX = 80
+"""How many characters an error may have for each address that was tried."""
+
+T = TypeVar("T")
+
+Step = Literal["raise", "same", "redirect", "refresh"]
+
+
+class Verdict(NamedTuple):
+    """What follows from a failed attempt. `error` is what to raise; only the step 'raise' has one."""
+
+    step: Step
+    error: RaftKVError | None
+    unknown: bool
+    """Whether an attempt so far may have applied, or may still apply."""
+
+
+def judge(error: RaftKVError, *, is_write: bool, unknown: bool, what: str) -> Verdict:
+    """Return what follows from an attempt that ended with `error`.
+
+    `unknown` says that an earlier attempt may have applied, and `what` is what errors call the request.
+    """
+    if error.final:
+        return Verdict("raise", error, False)
+    unknown = is_write and (unknown or not error.definite)
+    if error.retry != "never":
+        return Verdict(error.retry, None, unknown)
+    if unknown:
+        return Verdict("raise", _unknown_after(error, what), True)
+    return Verdict("raise", error, False)
+
+
+def _unknown_after(last_answer: RaftKVError, what: str) -> OutcomeUnknown:
+    """Return the error for a write of which nobody can say whether an earlier attempt has carried it out.
+
+    `last_answer` is the error after which no further attempt is made.
+    """
+    problem = f"last error: {last_answer}"
+    return OutcomeUnknown(f"{what} ({problem})", details=Details(problem=problem))
+
+
+class Call:
+    """One request of the application, over all its attempts.
+
+    It knows, for people:
+
+        name, key    what the request is called in errors
+        command      the command of the command line that makes it
+        tried        how the last attempt at each address ended
+
+    how the write stands:
+
+        unknown      an earlier attempt may have applied, or may still apply
+        in_flight    an attempt has been sent, and nothing is known of it yet
+        first        an attempt that was made on a blocking socket, and hasn't been judged yet
+
+    which addresses and connections to leave out:
+
+        visited      they were asked since the last pause
+        refused      they answered that they aren't whom we mean, or with `denial`, a refusal of our TLS or login
+        is_lost      all known addresses of a group have refused so; it may live elsewhere by now
+        unreached    they gave no sign of life when they were asked last
+        mute_s       when a connection was last given up because nothing at all came back on it
+
+    which groups were asked, 0 for none:
+
+        asked_gid    the one that got the last attempt
+        silent_gid   the one of which no replica could be reached; the error names it, whoever else was asked since
+
+    and how long it lasts: until `deadline`, in loop time, or until the `patience` of whoever waits for it ends.
+    """
+
+    __slots__ = (
+        "_rng",
+        "asked_gid",
+        "backoff_s",
+        "command",
+        "deadline",
+        "denial",
+        "first",
+        "in_flight",
+        "is_lost",
+        "is_write",
+        "key",
+        "last_error",
+        "mute_s",
+        "name",
+        "patience",
+        "refused",
+        "revocation",
+        "silences",
+        "silent_gid",
+        "timeout_s",
+        "tried",
+        "unknown",
+        "unreached",
+        "visited",
+        "wait_s",
+    )
+
+    def __init__(
+        self,
+        name: str,
+        key: bytes | None,
+        *,
+        is_write: bool,
+        now: float,
+        timeout_s: float,
+        rng: random.Random,
+        command: str | None = None,
+    ) -> None:
+        self.name = name
+        self.key = key
+        self.command = name if command is None else command
+        self.is_write = is_write
+        self.timeout_s = bounded_s(timeout_s, now)
+        self.deadline = now + self.timeout_s
+        self.unknown = False
+        self.in_flight = False
+        self.first: FirstAttempt | None = None
+        self.last_error: RaftKVError | None = None
+        self.tried: dict[str, Tried] = {}
+        self.visited: set[str] = set()
+        self.refused: set[str] = set()
+        self.denial: HandshakeRefused | None = None
+        self.revocation: NotAuthenticated | None = None
+        """The refusal to report if the deadline passes while the pool waits for a new secret."""
+        self.is_lost = False
+        self.unreached: set[str] = set()
+        self.silences = 0
+        self.wait_s = 0.0
+        """How long the server may hold an attempt on purpose, as it does with a long poll."""
+        self.mute_s = float("-inf")
+        self.asked_gid = 0
+        self.silent_gid = 0
+        self.backoff_s = BACKOFF_S_MIN
+        self.patience = present_patience()
+        self._rng = rng
+
+    @property
+    def what(self) -> str:
+        return f"{self.name} {show(self.key)}" if self.key is not None else self.name
+
+    @property
+    def may_have_applied(self) -> bool:
+        """Whether the write may have applied, or may still apply, if the request were stopped now."""
+        return self.is_write and (self.unknown or self.in_flight)
+
+    def attempt_s(self, now: float) -> float:
+        """Return how long the next attempt may wait for its answer, in seconds."""
+        patience_s = attempt_timeout_s(self.timeout_s, self.is_write) * (2.0 if self.silences else 1.0)
+        return min(patience_s + self.wait_s, self.deadline - now)
+
+    def has_time(self, now: float) -> bool:
+        """Whether there is time for another attempt.
+
+        An attempt that isn't answered in time would only make a known outcome unknown. After the answer that a key is
+        locked, the next attempt may take as long as a group waits for a lock.
+        """
+        if self.patience is not None and now >= self.patience.deadline_s:
+            return False
+        if self.last_error is None or self.unknown:
+            return now < self.deadline
+        needed_s = LOCKED_ATTEMPT_S if type(self.last_error) is Locked else ATTEMPT_S_MIN
+        return now + needed_s < self.deadline
+
+    def judge(self, error: RaftKVError, address: str) -> Step:
+        """Take note of a failed attempt. Return the next step, or raise the error that the application gets."""
+        self.last_error = error
+        self.note_tried(address, error)
+        if type(error) is NoAnswer:
+            self.silences += 1
+        if not isinstance(error, ConnectFailed):
+            self.revocation = None
+        elif isinstance(error.__cause__, NotAuthenticated):
+            self.revocation = error.__cause__
+        if isinstance(error, (ConnectFailed, NoAnswer)):
+            self.unreached.add(address)
+        else:
+            self.unreached.discard(address)
+            if self.asked_gid == self.silent_gid:
+                self.silent_gid = 0
+        verdict = judge(error, is_write=self.is_write, unknown=self.unknown, what=self.what)
+        self.unknown = verdict.unknown
+        self.in_flight = False
+        if verdict.error is not None:
+            raise verdict.error
+        return verdict.step
+
+    def judge_final(self, error: RaftKVError) -> RaftKVError:
+        """Return the error for the application, after an `error` that makes any further attempt useless."""
+        return _unknown_after(error, self.what) if self.unknown else error
+
+    def note_tried(self, address: str, error: RaftKVError) -> None:
+        """Keep how the last attempt at `address` ended, for the text of the error that the application may get."""
+        is_refused = isinstance(error, ConnectFailed) and error.is_refused
+        self.tried[address] = Tried(address, brief(error), is_refused)
+
+    def subrequest(self, name: str) -> Call:
+        """Return a request whose answer this one needs, such as that for the shard map. It has the same deadline."""
+        now = self.deadline - self.timeout_s
+        return Call(name, None, is_write=False, now=now, timeout_s=self.timeout_s, rng=self._rng)
+
+    def next_backoff_s(self) -> float:
+        """Return the next pause between attempts, in seconds.
+
+        Pauses double, and up to half of each is taken off at random, so that clients don't move in step.
+        """
+        pause_s = self.backoff_s * (0.5 + self._rng.random() / 2)
+        self.backoff_s = min(2 * self.backoff_s, BACKOFF_S_MAX)
+        return pause_s
+
+    async def before_deadline(self, awaited: Awaitable[T], problem: str) -> T:
+        """Return the result of `awaited`; raise `given_up(problem)` if the deadline passes first."""
+        try:
+            async with asyncio.timeout_at(self.deadline):
+                return await awaited
+        except TimeoutError:
+            raise self.given_up(problem) from None
+
+    def unavailable(self, problem: str) -> Unavailable:
+        """Return the error for a request that nobody can carry out, and that certainly wasn't carried out."""
+        return Unavailable(f"{self.what}: {problem}", details=self._details(problem))
+
+    def timed_out(self, problem: str) -> Timeout:
+        """Return the error for a request that certainly wasn't carried out before the deadline."""
+        return Timeout(f"{self.what}: {problem}", details=self._details(problem))
+
+    def given_up(self, problem: str, sought: Literal["controllers", "replicas"] = "replicas") -> RaftKVError:
+        """Return the error for a request whose deadline has passed.
+
+        `problem` says why there is no result, for instance 'no leader of group 2 answered'. `sought` says who didn't
+        answer: the controllers, or the replicas of a group. If no replica of the shard's own group could be reached,
+        the error names that group instead: the shard was looked for elsewhere too, with no better result.
+        """
+        if self.revocation is not None and not self.in_flight:
+            return self.judge_final(self.revocation)
+        tried = tuple(self.tried.values())
+        advice = ""
+        if self.silent_gid:
+            problem, sought = f"no replica of group {self.silent_gid} answered", "replicas"
+            advice = ": start a majority of them again"
+        problem = f"{problem} within {round(self.timeout_s, 2):g} s{advice}"
+        if tried:
+            problem += f"; tried {', '.join(f'{one.address} ({one.ending})' for one in tried)}"
+        details = self._details(problem)._replace(tried=tried, sought=sought, advises_majority=bool(advice))
+        if self.may_have_applied:
+            return OutcomeUnknown(f"{self.what} ({problem})", details=details)
+        if isinstance(self.last_error, (Busy, Locked)):
+            return self.last_error
+        return Timeout(f"{self.what}: {problem}", details=details)
+
+    def _details(self, problem: str) -> Details:
+        return Details(self.command, self.key, problem)
+
+
+def brief(error: RaftKVError) -> str:
+    """Return how an attempt at one address ended, in a few words."""
+    if isinstance(error, NotLeader):
+        return "not the leader"
+    if isinstance(error, NoAnswer):
+        return "no answer"
+    if isinstance(error, ConnectFailed):
+        text = error.problem
+    else:
+        text = error.reason if isinstance(error, TlsRefused) else str(error)
+    return text if len(text) <= TRIED_TEXT_MAX else text[: TRIED_TEXT_MAX - 1] + "…"

@@ -1,0 +1,529 @@
+"""Request routing: caches the shard map, the cluster time (the controllers' clock) and each group's last known leader.
+
+The cache may be stale. Servers reject misrouted requests, and the caller then refreshes the shard map or tries another
+replica. The first request that needs the shard map fetches it, and the others wait for that fetch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+from raftkv.client.rpc.calls import Caller, Route
+from raftkv.client.rpc.patience import with_patience
+from raftkv.client.rpc.replicas import Replicas
+from raftkv.client.rpc.retry import Call
+from raftkv.machines.shard_map import NO_GROUP, ShardMap
+from raftkv.machines.slots import shard_of
+from raftkv.protocol.errors import (
+    ConnectFailed,
+    HandshakeRefused,
+    Malformed,
+    NoAnswer,
+    RaftKVError,
+    ServerError,
+    Timeout,
+    WrongGroup,
+)
+from raftkv.protocol.messages import Verb, decode_locations
+
+T = TypeVar("T")
+
+LATEST = -1
+"""Stands for the number of the latest configuration."""
+NO_WAIT = -1
+"""In a CONFIG request: the controller answers at once. With any other number in this place, it first waits for a
+configuration above that number."""
+
+OWNERLESS_POLL_MS = 1_000
+"""How long a controller may wait for a new configuration before it answers, while the map has no group."""
+
+ANSWER_S = 0.1
+"""A controller that waits for a new configuration has to answer so long before the client's attempt times out, even if
+there is none."""
+
+REFRESH_S_MIN = 0.5
+"""The least time between two looks for a newer map, when groups refuse shards that they have by the present map. It
+needn't be the map that is old: such a group may itself be behind it."""
+
+EARLIER_MAPS_MAX = 16
+"""How many earlier maps are looked at, and kept, to find out who else may have a shard."""
+EARLIER_MAP_WAIT_S = 1.0
+"""How long a search in earlier maps may wait for each of them. By then the group that was silent may be back."""
+
+MAP_TIME_OLD_S = 30.0
+"""From this age on a fresh map time (the controllers' clock) is fetched in the background, while writes go on with the
+old one. An old map time only makes a session seem older than it is, and a session lives for an hour of map time."""
+
+MAP_TIME_STALE_S = 600.0
+"""From this age on a write first waits for a fresh map time, if a controller answers soon."""
+
+MAP_TIME_WAIT_S = 2.0
+"""How long a write waits for a fresh map time."""
+
+
+class Fetched(NamedTuple):
+    """A controller's answer to a request for the shard map (CONFIG)."""
+
+    shard_map: ShardMap
+    map_time_ms: int
+    coordinators: Mapping[int, tuple[str, ...]] = {}
+    """The addresses of each group of coordinators, by gid; empty if no group has registered."""
+    controllers: tuple[str, ...] = ()
+    """Where the controllers live now; empty if a controller of an earlier release has answered."""
+    locations: Mapping[int, tuple[str, ...]] = {}
+    """Where groups live that have left the map and have moved since they joined, by gid."""
+    level: int = 0
+    """The controllers' level, which the groups follow."""
+
+
+class Router:
+    """The shard map and the leaders, as one client knows them."""
+
+    def __init__(self, controllers: Sequence[str], caller: Caller, rng: random.Random) -> None:
+        self._caller = caller
+        self._rng = rng
+        self._given = tuple(controllers)
+        self._controllers = Route(LATEST, Replicas("controller", 0, self._given, rng))
+        self._controllers_now: tuple[str, ...] = ()
+        """Where the controllers live, as the one that answered last has said."""
+        self.more_controllers: Callable[[], Sequence[str]] = lambda: ()
+        """Returns further controller addresses. A daemon sets it, because its client may be idle while they change."""
+        self._groups: dict[int, Replicas] = {}
+        self._departed: dict[int, Replicas] = {}
+        """Groups that have left the map, and may still hold shards that it gives to others."""
+        self._coordinators: dict[int, Replicas] = {}
+        self._earlier: dict[int, ShardMap] = {}
+        self._map: ShardMap | None = None
+        self._holders: dict[int, Replicas] = {}
+        self.level = 0
+        """The highest level that the controllers have reported."""
+        self._map_time_ms = 0
+        self._fetched_at = 0.0
+        self._looked_at = 0.0
+        self._freshen_due = 0.0
+        self._unanswered_until = 0.0
+        self._lock = asyncio.Lock()
+        self._freshening: asyncio.Task[None] | None = None
+
+    @property
+    def map_time_ms(self) -> int:
+        return self._map_time_ms
+
+    def fresh_map(self, now: float) -> ShardMap | None:
+        """The cached map, if neither it nor the map time has to be fetched before a transaction begins."""
+        return self._map if now < self._fetched_at + MAP_TIME_OLD_S else None
+
+    async def shard_map(self, call: Call) -> ShardMap:
+        """Return the map that was fetched last. Fetch one if there is none yet; raise when `call`'s deadline passes."""
+        if self._map is None:
+            await self._refresh(call, beyond=-1)
+            assert self._map is not None
+        return self._map
+
+    async def cluster_id(self, call: Call) -> bytes:
+        """Return the cluster's ID. Only a handshake tells it, so reconnect if the cluster had none at the last one."""
+        pool = self._caller.pool
+        while not pool.cluster_id:
+            pool.drop_unidentified()
+            await self.fetch(call, LATEST)
+        return pool.cluster_id
+
+    async def route(self, call: Call, shard: int) -> Route:
+        """Return where the shard is served, as far as is known. If the map has no group, wait until one joins."""
+        while True:
+            shard_map = self._map if self._map is not None else await self.shard_map(call)
+            refusal = call.last_error
+            if type(refusal) is WrongGroup:
+                call.last_error = None  # it is dealt with here
+                await self._after_wrong_group(call, shard_map, shard, refusal)
+            elif isinstance(refusal, (ConnectFailed, NoAnswer, HandshakeRefused)):
+                await self._after_silence(call, shard_map, shard)
+            shard_map = self._map or shard_map  # others may have fetched a newer one, and its groups, meanwhile
+            gid = shard_map.owner(shard)
+            group = self._holders.get(shard) or (self._groups[gid] if gid != NO_GROUP else None)
+            if group is not None:
+                call.asked_gid = group.gid
+                return Route(shard_map.num, group)
+            try:
+                await self._refresh(call, beyond=shard_map.num, wait_ms=OWNERLESS_POLL_MS)
+            except Timeout as error:
+                raise call.timed_out(
+                    f"no group serves the shards (configuration {shard_map.num}); "
+                    "add one with `raftkv-ctl Join GID:ADDR,…`"
+                ) from error
+
+    async def group_route(self, call: Call, gid: int) -> Route:
+        """Return the route to a group, which may have left the map. Raise Unavailable if its addresses are unknown."""
+        shard_map = self._map if self._map is not None else await self.shard_map(call)
+        group = self._groups.get(gid) or self._departed.get(gid)
+        if group is None or (call.last_error is not None and _all_gone(call, group)):
+            call.unreached.clear()
+            if group is None or call.is_lost or asyncio.get_running_loop().time() - self._looked_at >= REFRESH_S_MIN:
+                await self.look_again(call)
+            group = self._groups.get(gid) or self._departed.get(gid) or await self._find(call, gid)
+        if group is None:
+            raise call.unavailable(f"group {gid} is not in any recent configuration")
+        return Route(shard_map.num, group)
+
+    def cached_route(self, key: bytes) -> tuple[ShardMap, int, Replicas] | None:
+        """Return the cached map, the key's shard and its group; None if they aren't known. Any thread may call this."""
+        shard_map = self._map
+        if shard_map is None:
+            return None
+        shard = shard_of(key, len(shard_map.owners))
+        group = self._holders.get(shard) or self._groups.get(shard_map.owners[shard])
+        return None if group is None else (shard_map, shard, group)
+
+    def is_map_time_fresh(self, now: float) -> bool:
+        """Whether `freshen_map_time` would do nothing. Any thread may call this."""
+        return now < self._freshen_due
+
+    def are_apart(self, shards: Sequence[int]) -> bool:
+        """Whether the cached map has these shards at several groups, and none is known to be moving."""
+        return self._map is not None and not self._holders and len({self._map.owners[shard] for shard in shards}) > 1
+
+    async def common_route(self, call: Call, shards: Sequence[int]) -> Route | None:
+        """Return where all these shards are served, as far as is known; None if that isn't one group.
+
+        A WrongGroup doesn't say which of several shards it is about. So after one, this only looks for a newer map, and
+        not for a group that still serves a shard on the move.
+        """
+        if len(shards) == 1:
+            return await self.route(call, shards[0])
+        shard_map = await self.shard_map(call)
+        refusal = call.last_error
+        if type(refusal) is WrongGroup:
+            call.last_error = None  # it is dealt with here
+            if refusal.config_num > shard_map.num:
+                await self._refresh(call, beyond=shard_map.num)
+            elif asyncio.get_running_loop().time() - self._looked_at >= REFRESH_S_MIN:
+                await self._fetch(call, NO_WAIT, 0)
+        first = await self.route(call, shards[0])  # waits for a map that has groups
+        assert self._map is not None
+        for shard in shards[1:]:
+            group = self._holders.get(shard) or self._groups.get(self._map.owner(shard))
+            if group is None or group.gid != first.replicas.gid:
+                return None
+        return first
+
+    # ---- the coordinators
+
+    @property
+    def coordinator_gids(self) -> list[int]:
+        """The gids of the groups of coordinators that were registered when the map was fetched last, ascending."""
+        return sorted(self._coordinators)
+
+    async def find_coordinators(self, call: Call) -> list[int]:
+        """Return the gids of the coordinators' groups; empty if no group has registered.
+
+        Ask the controllers if this client doesn't know any group yet.
+        """
+        await self.shard_map(call)
+        if not self._coordinators:
+            await self._fetch(call, NO_WAIT, 0)
+        return self.coordinator_gids
+
+    async def coordinators_route(self, call: Call, gid: int) -> Route:
+        """Return the route to a group of coordinators.
+
+        If none of its replicas can be reached, ask the controllers again: the group may have other addresses by now.
+        """
+        group = self._coordinators.get(gid)
+        if group is not None and _all_gone(call, group):
+            call.unreached.clear()
+            await self.look_again(call)
+            group = self._coordinators.get(gid)
+        if group is None:
+            raise call.judge_final(call.unavailable(f"coordinator group {gid} is no longer registered"))
+        assert self._map is not None
+        return Route(self._map.num, group)
+
+    async def look_again(self, call: Call) -> None:
+        """Fetch the map and all addresses again, if a controller answers soon."""
+        now = asyncio.get_running_loop().time()
+        timeout_s = min(EARLIER_MAP_WAIT_S, call.deadline - now)
+        if timeout_s > 0:
+            subrequest = self._caller.call("the group's addresses", None, is_write=False, timeout_s=timeout_s)
+            with contextlib.suppress(RaftKVError):
+                self._take(await self.fetch(subrequest, LATEST), now)
+
+    # ---- map time
+
+    async def freshen_map_time(self, call: Call, stale_s: float | None = None) -> None:
+        """Fetch the controllers' clock (map time) again if it is old, before a write is sent for the first time.
+
+        The write doesn't wait for that unless the map time is older than `stale_s` (by default `MAP_TIME_STALE_S`).
+        Even then it waits for `MAP_TIME_WAIT_S` at most, and not at all if no controller answered lately.
+        """
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        is_stale = now - self._fetched_at >= (MAP_TIME_STALE_S if stale_s is None else stale_s)
+        if self._map is None or now < (self._unanswered_until if is_stale else self._freshen_due):
+            return
+        if self._freshening is None:
+            self._freshening = loop.create_task(self._freshen(), name="refresh cluster time")
+        if is_stale:
+            await asyncio.wait([self._freshening], timeout=min(MAP_TIME_WAIT_S, call.deadline - now))
+
+    async def renew_map_time(self, call: Call) -> None:
+        """Fetch the map time now, because a server found ours too old. Raise when `call`'s deadline passes."""
+        await self._fetch(call, NO_WAIT, 0)
+
+    async def controllers_route(self, call: Call) -> Route:
+        """Return the route to the controllers: at the given addresses, and if all are gone also where they live now.
+
+        The given ones may be published ports, and then the others can't be reached from here.
+        """
+        replicas = self._controllers.replicas
+        if _all_gone(call, replicas):
+            addresses = tuple(dict.fromkeys((*self._given, *self._controllers_now, *self.more_controllers())))
+            if addresses != replicas.addresses:
+                self._controllers = Route(LATEST, replicas.at(addresses))
+        return self._controllers
+
+    async def fetch(self, call: Call, num: int) -> Fetched:
+        """Ask a controller for shard map `num`, whatever is cached. Raise NoSuchConfig and what `calls` raises."""
+        return await self._ask(call, [num, NO_WAIT, 0])
+
+    async def fetch_beyond(self, call: Call, num: int) -> Fetched:
+        """Ask a controller for the latest shard map. Unless that is above `num`, the controller waits for the next.
+
+        The controller answers before the attempt times out, even if there is no new one.
+        """
+        wait_ms = int(1000 * (call.attempt_s(asyncio.get_running_loop().time()) - ANSWER_S))
+        body = [LATEST, num, max(0, wait_ms)]
+        return await self._ask(call, body)
+
+    async def close(self) -> None:
+        if self._freshening is not None:
+            self._freshening.cancel()
+            await asyncio.gather(self._freshening, return_exceptions=True)
+
+    # ---- inside
+
+    async def _ask(self, call: Call, body: list[Any]) -> Fetched:
+        """Send a CONFIG request, and remember where the controllers live by the answer."""
+        fetched = await self._caller.ask(call, self.controllers_route, Verb.CONFIG, body, _fetched)
+        self._controllers_now = fetched.controllers
+        return fetched
+
+    async def _after_wrong_group(self, call: Call, shard_map: ShardMap, shard: int, refusal: WrongGroup) -> None:
+        """Find out whom to ask after a group has answered that it doesn't serve the shard.
+
+        There may be a newer map. Besides, while a shard moves, its owner by the map isn't its holder, the group that
+        serves it and gets the requests. The refusal names the holder. That counts even if the refusing group is behind
+        the map: until it has caught up, no other group knows where the shard is.
+
+        When a holder refuses, the owner is asked again. If other requests have learned of a holder meanwhile, that one
+        is asked first.
+        """
+        if refusal.config_num > shard_map.num:
+            shard_map = await self._refresh(call, beyond=shard_map.num)
+        elif asyncio.get_running_loop().time() - self._looked_at >= REFRESH_S_MIN:
+            shard_map = await self._fetch(call, NO_WAIT, 0)
+        holder = self._holders.get(shard)
+        if holder is not None:
+            if holder.gid == call.asked_gid:
+                del self._holders[shard]
+        elif refusal.holder_gid not in (call.asked_gid, shard_map.owner(shard)):
+            holder = await self._find(call, refusal.holder_gid)
+            if holder is not None and shard_map is self._map:
+                self._holders[shard] = holder
+
+    async def _after_silence(self, call: Call, shard_map: ShardMap, shard: int) -> None:
+        """If no replica of the group that was asked can be found, ask the controllers whether the group has moved.
+
+        If it hasn't and is silent, let an earlier owner of the shard be asked. That one still serves the shard if the
+        silent group has never asked for it.
+        """
+        holder = self._holders.get(shard)
+        group = holder or self._groups.get(shard_map.owner(shard))
+        if group is None or not _all_gone(call, group):
+            return
+        call.unreached.clear()
+        call.last_error = None  # it is dealt with here
+        if call.is_lost or asyncio.get_running_loop().time() - self._looked_at >= REFRESH_S_MIN:
+            await self.look_again(call)
+        present = self._holders.get(shard) or self._groups.get((self._map or shard_map).owner(shard))
+        if call.is_lost or present is not group:
+            return
+        if holder is None or not call.silent_gid:  # the error names the owner rather than an earlier one
+            call.silent_gid = group.gid
+        self._holders.pop(shard, None)
+        await self._look_back(call, shard, group.gid)
+
+    async def _look_back(self, call: Call, shard: int, silent_gid: int) -> None:
+        """Find the latest other owner of the shard in earlier maps, and have requests for the shard go there.
+
+        That group still serves the shard if the silent one has never asked for it.
+        """
+        assert self._map is not None
+        newest = self._map
+        async for earlier in self._earlier_maps(call):
+            owner = earlier.owner(shard)
+            if owner not in (NO_GROUP, newest.owner(shard), silent_gid):
+                if self._map is newest:
+                    self._holders[shard] = self.replicas(earlier, owner)
+                return
+
+    async def _find(self, call: Call, gid: int) -> Replicas | None:
+        """Return the replicas of a group, or None if neither the latest map nor one of those before it has the group.
+
+        A group that has left the map is found, too: it serves its shards until they have moved.
+        """
+        if gid in self._groups or gid <= NO_GROUP:
+            return self._groups.get(gid)
+        async for earlier in self._earlier_maps(call):
+            if gid in earlier.groups:
+                return self.replicas(earlier, gid)
+        return None
+
+    def replicas(self, shard_map: ShardMap, gid: int) -> Replicas:
+        """Return the replicas of a group, with the addresses of the latest map that had it, or else of `shard_map`."""
+        known = self._groups.get(gid) or self._departed.get(gid)
+        if known is None:
+            known = self._departed[gid] = Replicas("shardkv", gid, shard_map.groups[gid], self._rng)
+        return known
+
+    async def _earlier_maps(self, call: Call) -> AsyncIterator[ShardMap]:
+        """Yield the maps before the latest one, backwards: EARLIER_MAPS_MAX of them, or until no controller answers."""
+        assert self._map is not None
+        for num in range(self._map.num - 1, max(0, self._map.num - 1 - EARLIER_MAPS_MAX), -1):
+            known = self._earlier.get(num)
+            if known is None:
+                left_s = call.deadline - asyncio.get_running_loop().time()
+                if left_s <= 0:
+                    return
+                timeout_s = min(EARLIER_MAP_WAIT_S, left_s)
+                subrequest = self._caller.call("an earlier shard map", None, is_write=False, timeout_s=timeout_s)
+                try:
+                    known = (await self.fetch(subrequest, num)).shard_map
+                except RaftKVError:
+                    return
+                if len(self._earlier) >= EARLIER_MAPS_MAX:
+                    del self._earlier[min(self._earlier)]
+                self._earlier[num] = known
+            yield known
+
+    async def _refresh(self, call: Call, *, beyond: int, wait_ms: int = 0) -> ShardMap:
+        """Return a map with a number above `beyond`, or the latest one if no such map is made within `wait_ms`."""
+        await call.before_deadline(self._lock.acquire(), "the shard map did not arrive")
+        try:
+            if self._map is not None and self._map.num > beyond:
+                return self._map  # somebody fetched it meanwhile
+            return await self._fetch(call, beyond if wait_ms else NO_WAIT, wait_ms)
+        finally:
+            self._lock.release()
+
+    async def _fetch(self, call: Call, wait_after: int, wait_ms: int) -> ShardMap:
+        loop = asyncio.get_running_loop()
+        subrequest = call.subrequest("the shard map")
+        wait_ms = max(0, min(wait_ms, int(1000 * (subrequest.attempt_s(loop.time()) - ANSWER_S))))
+        body = [LATEST, wait_after if wait_ms else NO_WAIT, wait_ms]
+        asked_at = loop.time()
+        try:
+            fetched = await self._ask(subrequest, body)
+        except RaftKVError as error:  # it says nothing of what became of `call` itself
+            call.tried.update(subrequest.tried)
+            if isinstance(error, Timeout):
+                hardly_asked = loop.time() - asked_at < call.timeout_s / 4
+                if call.asked_gid and hardly_asked:  # so it was the group that took the time
+                    raise call.given_up(f"group {call.asked_gid} did not serve the shard") from None
+                raise call.given_up("no leader of the controllers answered", "controllers") from None
+            raise call.judge_final(error) from None
+        self._take(fetched, asked_at)
+        assert self._map is not None
+        return self._map
+
+    def _take(self, fetched: Fetched, asked_at: float) -> None:
+        self._looked_at = asked_at
+        self.level = max(self.level, fetched.level)
+        if fetched.map_time_ms >= self._map_time_ms:
+            self._map_time_ms = fetched.map_time_ms
+            self._fetched_at = asked_at
+            self._freshen_due = asked_at + MAP_TIME_OLD_S
+        shard_map, latest = fetched.shard_map, self._map
+        if latest is not None and shard_map.num < latest.num:
+            return
+        self._locate("coordinator", self._coordinators, fetched.coordinators)
+        for gid in self._coordinators.keys() - fetched.coordinators.keys():
+            del self._coordinators[gid]
+        if latest is None or shard_map.num > latest.num:
+            self._holders.clear()
+            self._departed = {gid: group for gid, group in self._groups.items() if gid not in shard_map.groups}
+            for gid in self._departed:
+                del self._groups[gid]
+            self._map = shard_map
+        have_moved = self._locate("shardkv", self._groups, shard_map.groups)
+        have_moved |= self._locate("shardkv", self._departed, fetched.locations)
+        if latest is self._map and not have_moved:
+            return
+        self._map = shard_map
+        for shard, holder in self._holders.items():
+            self._holders[shard] = self._groups.get(holder.gid) or self._departed.get(holder.gid) or holder
+        known_now = [*self._groups.values(), *self._departed.values(), *self._coordinators.values()]
+        addresses_now = {address for group in known_now for address in group.addresses}
+        self._caller.pool.keep_only(addresses_now | {*self._controllers.replicas.addresses, *self._controllers_now})
+
+    def _locate(self, role: str, known: dict[int, Replicas], present: Mapping[int, tuple[str, ...]]) -> bool:
+        """Replace the `known` replicas of groups that live elsewhere now. Return whether there are any.
+
+        That may happen although the map is the same.
+        """
+        moved = {gid: at for gid, at in present.items() if gid not in known or known[gid].addresses != at}
+        for gid, addresses in moved.items():
+            group = known.get(gid)
+            known[gid] = Replicas(role, gid, addresses, self._rng) if group is None else group.at(addresses)
+        return bool(moved)
+
+    async def _freshen(self) -> None:
+        with_patience(None)  # the map time is for all requests
+        loop = asyncio.get_running_loop()
+        call = Call("cluster time", None, is_write=False, now=loop.time(), timeout_s=MAP_TIME_WAIT_S, rng=self._rng)
+        try:
+            await self._fetch(call, NO_WAIT, 0)
+        except RaftKVError:
+            self._freshen_due = self._unanswered_until = loop.time() + MAP_TIME_OLD_S  # go on with the old one
+        finally:
+            self._freshening = None
+
+
+def split_by_group(items: Iterable[T], gid_of: Callable[[T], int], most: int) -> list[tuple[int, list[T]]]:
+    """Divide keys or shards into requests: (gid, up to `most` items of that group), by ascending gid."""
+    by_group: dict[int, list[T]] = {}
+    for item in items:
+        by_group.setdefault(gid_of(item), []).append(item)
+    return [(gid, own[at : at + most]) for gid, own in sorted(by_group.items()) for at in range(0, len(own), most)]
+
+
+def _all_gone(call: Call, group: Replicas) -> bool:
+    """Whether no replica of the group is to be found at its known addresses: each is silent, or somebody else's."""
+    return (call.unreached | call.refused).issuperset(group.addresses)
+
+
+def _fetched(body: Any) -> Fetched:
+    """Decode a controller's answer to a request for the shard map. Raise ServerError if it has another form."""
+    if type(body) is not list or len(body) < 2 or type(body[0]) is not bytes or type(body[1]) is not int:
+        raise ServerError(ServerError.code, "its CONFIG reply does not contain a shard map and a cluster time")
+    left_out: list[Any] = [[], [], [], []]
+    coordinators, level, controllers, locations, *_ = [*body[3:], *left_out[max(0, len(body) - 3) :]]
+    try:
+        if type(controllers) is not list or not all(type(address) is str for address in controllers):
+            raise ValueError("the controllers' addresses are not an array of strings")
+        number = level[0] if type(level) is list and level and type(level[0]) is int else 0
+        shard_map = ShardMap.decode(body[0])
+        return Fetched(shard_map, body[1], _locations(coordinators), tuple(controllers), _locations(locations), number)
+    except ValueError as error:
+        raise ServerError(ServerError.code, str(error)) from None
+
+
+def _locations(groups: Any) -> dict[int, tuple[str, ...]]:
+    """Return the addresses of groups by gid, without those that have none. Raise ValueError if that can't be."""
+    try:
+        return {gid: addresses for gid, addresses in decode_locations(groups).items() if addresses}
+    except Malformed as error:
+        raise ValueError(str(error)) from None

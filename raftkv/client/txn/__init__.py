@@ -1,0 +1,7 @@
+"""The requests behind a `Transaction` (`client/transactions.py`).
+
+locking         explicit locks and their heartbeat
+advisory_locks  queueing for contended keys
+commit          the commit, at one group or through the coordinators
+coordinators    requests to the coordinators
+"""

@@ -1,0 +1,161 @@
+"""The commit path of a transaction: where the commit is sent, and how its outcome is resolved if the reply is lost.
+
+If one group serves all of the transaction's shards, the commit is a single request to that group. Otherwise it goes to
+the coordinators. A commit may be resent to the same receiver any number of times. The client switches from a group to
+the coordinators only if it is certain that *no* earlier attempt committed. Otherwise the coordinators resolve the
+outcome.
+
+Every error that this module raises, except CommitUnknown, means that nothing was or will be written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+from raftkv.client.rpc.calls import Route
+from raftkv.client.rpc.cluster import Cluster, group_command, result_of
+from raftkv.client.rpc.patience import bounded_s
+from raftkv.client.rpc.retry import Call
+from raftkv.client.txn.coordinators import commit_at, coordinators_of, resolve_at
+from raftkv.machines.txn_commands import TXN_COMMIT
+from raftkv.protocol.error_details import Details
+from raftkv.protocol.errors import (
+    Aborted,
+    CommitUnknown,
+    Expired,
+    OutcomeUnknown,
+    RaftKVError,
+    TooOld,
+    Unavailable,
+    WrongGroup,
+)
+from raftkv.protocol.frames import encode_body
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.txn_messages import State
+
+RESOLVE_SHARE = 0.25
+"""The share of a commit's timeout that is reserved for finding out its outcome, in case the answer is lost."""
+
+
+class _SeveralGroups(Exception):
+    """The commit has to go to the coordinators: its shards are not, or not yet, at one group.
+
+    It is certain that none of them has committed.
+    """
+
+
+class Commit:
+    """The commit of one transaction. Call `run` only once.
+
+    `parts` is what the transaction reads and writes in each shard, as `machines/commands.py` describes it.
+    """
+
+    def __init__(self, cluster: Cluster, txid: bytes, parts: list[list[Any]], timeout_s: float) -> None:
+        self._cluster = cluster
+        self._txid = txid
+        self._parts = parts
+        self._shards = [part[0] for part in parts]
+        now = asyncio.get_running_loop().time()
+        self._timeout_s = timeout_s = bounded_s(timeout_s, now)
+        self._deadline = now + timeout_s
+        commit_s = timeout_s * (1 - RESOLVE_SHARE) if cluster.router.coordinator_gids else timeout_s
+        name = f"commit of transaction {txid.hex()}"
+        self._call = cluster.call(name, None, is_write=True, timeout_s=commit_s, command="commit")
+        self._coordinators: int | None = None  # the gid, once it has gone to them
+        self._is_resolved = False
+
+    @property
+    def may_have_applied(self) -> bool:
+        """Whether the transaction may be committed already, or may still get committed, as far as the client knows."""
+        return self._call.may_have_applied and not self._is_resolved
+
+    async def run(self, was_sent: bool = False) -> None:
+        """Commit the transaction, and wait until that is done. Raise Conflict, Aborted, CommitUnknown, Timeout, …
+
+        `was_sent` says that the caller has submitted it to one group's log, with an unknown outcome.
+        """
+        self._call.unknown = was_sent
+        with self._cluster.unsettled(self._call):
+            try:
+                if was_sent or not self._cluster.router.are_apart(self._shards):
+                    with suppress(_SeveralGroups):
+                        return await self._at_one_group()
+                self._coordinators = await self._find_coordinators()
+                await self._at_coordinators()
+            except Expired as error:  # nothing has applied: else the error would be OutcomeUnknown
+                raise TooOld(error.reason) from None
+            except OutcomeUnknown as error:
+                await self._resolve(error.details)
+
+    # ---- one group
+
+    async def _at_one_group(self) -> None:
+        encoded = encode_body(group_command(TXN_COMMIT, txid=self._txid, parts=self._parts))
+        body = lambda route: [route.config_num, encoded]  # noqa: E731
+        await self._cluster.caller.ask(self._call, self._home, Verb.TXN, body, result_of(list))
+
+    async def _home(self, call: Call) -> Route:
+        """Return the route to the group that has all of the transaction's shards. Raise _SeveralGroups if none has."""
+        refused_by = call.asked_gid if type(call.last_error) is WrongGroup else None
+        route = await self._cluster.router.common_route(call, self._shards)
+        if route is None:
+            if call.unknown:
+                raise call.judge_final(Unavailable("the transaction's shards are no longer in one group"))
+            raise _SeveralGroups
+        on_its_way = refused_by == route.replicas.gid and len(self._shards) > 1
+        if on_its_way and not call.unknown and self._cluster.router.coordinator_gids:
+            raise _SeveralGroups  # the coordinators follow each shard by itself
+        return route
+
+    # ---- the coordinators
+
+    async def _find_coordinators(self) -> int:
+        router = self._cluster.router
+        gids = router.coordinator_gids or await router.find_coordinators(self._call)
+        if not gids:
+            raise self._call.unavailable(
+                "the keys span several groups, and no coordinator is registered; nothing was written; start "
+                "coordinators with `raftkv coordinator`"
+            )
+        return coordinators_of(self._txid, gids)
+
+    async def _at_coordinators(self) -> None:
+        assert self._coordinators is not None
+        await commit_at(self._cluster, self._call, self._coordinators, self._txid, self._parts)
+
+    # ---- an answer was lost
+
+    async def _resolve(self, lost: Details) -> None:
+        """Have the coordinators find out how the transaction ended, and make that final.
+
+        Return if it is committed; else raise Aborted or CommitUnknown. `lost` says why the commit was given up. Nothing
+        is sent any more that could commit the transaction.
+        """
+        left_s = self._deadline - asyncio.get_running_loop().time()
+        call = self._cluster.call(
+            f"outcome of transaction {self._txid.hex()}",
+            None,
+            is_write=True,  # so that an attempt lasts as long as a write's: the question goes to every shard
+            timeout_s=max(left_s, self._timeout_s * RESOLVE_SHARE),
+        )
+        try:
+            if self._coordinators is None:
+                gids = await self._cluster.router.find_coordinators(call)
+                if not gids:
+                    problem = f"{lost.problem}; no coordinator is registered to resolve the outcome"
+                    raise CommitUnknown(self._txid, problem, details=lost)
+                self._coordinators = coordinators_of(self._txid, gids)
+            state = await resolve_at(self._cluster, call, self._coordinators, self._txid, self._shards)
+        except CommitUnknown:
+            raise
+        except RaftKVError as error:
+            why = error.details.problem if isinstance(error, OutcomeUnknown) else str(error)
+            problem = f"{lost.problem}; the coordinators could not resolve the outcome either: {why}"
+            if len(error.details.tried) > 1:  # not only the group is silent: there is no one advice
+                lost = lost._replace(sought="")
+            raise CommitUnknown(self._txid, problem, details=lost) from None
+        self._is_resolved = True
+        if state == State.ABORTED:
+            raise Aborted("the reply to the commit was lost, and the outcome was resolved as aborted")

@@ -1,0 +1,85 @@
+"""Requests to the coordinators: commit a transaction, get its status, or resolve an unknown outcome.
+
+A transaction belongs permanently to one coordinator group. All requests about it must go to that group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from raftkv.client.rpc.calls import Route
+from raftkv.client.rpc.cluster import Cluster, bad_reply
+from raftkv.client.rpc.retry import Call
+from raftkv.protocol.errors import Aborted, Expired, Malformed
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.txn_messages import CoordinateOp, State, decode_state_reply
+
+T = TypeVar("T")
+
+
+def coordinators_of(txid: bytes, gids: Sequence[int]) -> int:
+    """Return the group of coordinators that a transaction belongs to. `gids` are all groups that have registered."""
+    return gids[txid[-1] % len(gids)]
+
+
+async def commit_at(cluster: Cluster, call: Call, gid: int, txid: bytes, parts: list[list[Any]]) -> None:
+    """Have the coordinators commit the transaction, and return when that is done.
+
+    Raise Conflict, Aborted and what `calls` raises.
+    """
+    await _ask(cluster, call, gid, [CoordinateOp.COMMIT, txid, parts], _committed)
+
+
+async def resolve_at(cluster: Cluster, call: Call, gid: int, txid: bytes, shards: Sequence[int]) -> State:
+    """Have the coordinators find out how the transaction ended, and return COMMITTED or ABORTED, which is final.
+
+    They abort a transaction that isn't committed yet. Raise Expired if it is so old that nobody knows how it ended.
+    """
+    return await _ask(cluster, call, gid, [CoordinateOp.RESOLVE, txid, list(shards)], _resolved)
+
+
+async def status_at(cluster: Cluster, call: Call, gid: int, txid: bytes) -> State:
+    """Return how the transaction stands as far as one replica of the coordinators knows. This changes nothing."""
+    return await _ask(cluster, call, gid, [CoordinateOp.STATUS, txid], _status, any_replica=True)
+
+
+async def _ask(
+    cluster: Cluster,
+    call: Call,
+    gid: int,
+    body: list[Any],
+    decode: Callable[[Any], T],
+    *,
+    any_replica: bool = False,
+) -> T:
+    async def route(call: Call) -> Route:
+        return await cluster.router.coordinators_route(call, gid)
+
+    return await cluster.caller.ask(call, route, Verb.COORDINATE, body, decode, any_replica=any_replica)
+
+
+def _committed(body: Any) -> None:
+    state = _state(body, "a commit")
+    if state == State.ABORTED:
+        raise Aborted("the coordinators decided to abort it")
+    if state != State.COMMITTED:
+        raise bad_reply("a commit")
+
+
+def _resolved(body: Any) -> State:
+    state = _status(body)
+    if state not in (State.COMMITTED, State.ABORTED):
+        raise Expired("the transaction's outcome is no longer recorded")
+    return state
+
+
+def _status(body: Any) -> State:
+    return _state(body, "a transaction status request")
+
+
+def _state(body: Any, question: str) -> State:
+    try:
+        return decode_state_reply(body)
+    except Malformed:
+        raise bad_reply(question) from None

@@ -1,0 +1,178 @@
+"""The explicit locks of one transaction: acquired shard by shard, renewed by a heartbeat, released at the end.
+
+If the reply to a lock request is lost, the lock may be held, so it is released like the others. A lost release request
+is harmless: a group releases the locks automatically when the heartbeat stops.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+from raftkv.client.rpc.cluster import Cluster, bad_reply, group_command, result_of
+from raftkv.client.rpc.patience import with_patience
+from raftkv.client.rpc.retry import Call
+from raftkv.client.tasks import gather_ordered
+from raftkv.machines.txn_commands import TXN_BEAT, TXN_DECIDE, TXN_LOCK
+from raftkv.protocol.errors import Aborted, NotAuthenticated, RaftKVError, WrongGroup
+from raftkv.protocol.frames import encode_body
+from raftkv.protocol.messages import Verb
+
+BEAT_S = 2.0
+"""The pause between two heartbeats: a third of the time that a group waits for the next one."""
+WAITING_BEAT_S = 0.5
+"""The pause between two heartbeats while the transaction waits for a lock.
+
+Meanwhile an older transaction may take away a lock that this one holds. The next heartbeat finds that out, and ends the
+waiting.
+"""
+RELEASE_S = 1.0
+"""How long the end of a transaction waits for the release of its locks."""
+SHARDS_AT_ONCE = 16
+
+_NOT_HERE = -1
+
+
+class Owner(Protocol):
+    def _lost(self, error: RaftKVError) -> None:
+        """Called once, if one of the locks is lost."""
+
+
+class Locks:
+    """The explicit locks of transaction `txid`."""
+
+    def __init__(self, cluster: Cluster, txid: bytes, owner: Owner) -> None:
+        self._cluster = cluster
+        self._txid = txid
+        self._owner = weakref.ref(owner)  # or the transaction and its locks would keep each other in memory
+        self._held: dict[int, None] = {}
+        self._maybe: dict[int, None] = {}
+        self._waiting: dict[asyncio.Task[list[int]], None] = {}
+        self._lost: RaftKVError | None = None
+        self._beating: asyncio.Task[None] | None = None
+
+    @property
+    def shards(self) -> list[int]:
+        """The shards in which the transaction holds locks, or may hold them because an answer was lost."""
+        return sorted(self._maybe)
+
+    @property
+    def heartbeat(self) -> asyncio.Task[None] | None:
+        """The task that sends heartbeats, from the first lock to the end of the transaction."""
+        return self._beating
+
+    async def take(self, shard: int, keys: Sequence[bytes], age: bytes, timeout_s: float) -> list[int]:
+        """Lock keys of one shard, and return the versions of these keys.
+
+        Raise Locked if another transaction holds a key for too long, Aborted if this transaction has lost its locks in
+        any shard to an older one, and Expired or Timeout.
+        """
+        call = self._cluster.call("lock", keys[0], timeout_s=timeout_s)
+        self._maybe[shard] = None
+        command = group_command(TXN_LOCK, txid=self._txid, age=age, shard=shard, keys=list(keys))
+        asking = self._ask(call, shard, command, lambda body: _versions(body, len(keys)))
+        task: asyncio.Task[list[int]] = asyncio.get_running_loop().create_task(asking, name="lock")
+        self._waiting[task] = None
+        try:
+            versions = await task
+        except asyncio.CancelledError:
+            current = asyncio.current_task()
+            if self._lost is None or (current is not None and current.cancelling()):
+                raise
+            raise self._lost from None
+        finally:
+            del self._waiting[task]
+            task.cancel()
+        self._held[shard] = None
+        if self._beating is None:
+            self._cluster.on_close[self.stop] = None
+            self._beating = asyncio.get_running_loop().create_task(self._beat(), name="heartbeat of a transaction")
+        return versions
+
+    async def release(self) -> None:
+        """Release all locks, because the transaction ends without a commit.
+
+        A group that can't be reached releases them by itself.
+        """
+        self.stop()
+        shards = self.shards
+        self._held.clear()
+        self._maybe.clear()
+        await gather_ordered([self._release(shard) for shard in shards], SHARDS_AT_ONCE)
+
+    def stop(self) -> None:
+        """Send no more heartbeats.
+
+        This method must not wait. Otherwise a cancellation right after a commit could hide that the commit has
+        succeeded.
+        """
+        self._cluster.on_close.pop(self.stop, None)
+        task, self._beating = self._beating, None
+        if task is not None:
+            task.cancel()
+
+    async def _release(self, shard: int) -> None:
+        with_patience(None)  # even if nobody waits for this transaction any more, others wait for its locks
+        call = self._cluster.call("release of locks", None, timeout_s=RELEASE_S)
+        try:
+            end = group_command(TXN_DECIDE, txid=self._txid, commit=False, shards=[shard])
+            await self._ask(call, shard, end, _heard)
+        except RaftKVError:
+            pass  # the group releases them by itself
+
+    async def _beat(self) -> None:
+        loop = asyncio.get_running_loop()
+        beat_s = loop.time()
+        while True:
+            await asyncio.sleep(min(WAITING_BEAT_S, BEAT_S))
+            if not self._waiting and loop.time() < beat_s + BEAT_S:
+                continue
+            beat_s = loop.time()
+            lost = await gather_ordered([self._beat_at(shard) for shard in sorted(self._held)], SHARDS_AT_ONCE)
+            self._lost = next((error for error in lost if error is not None), None)
+            if self._lost is not None:
+                if (owner := self._owner()) is not None:
+                    owner._lost(self._lost)
+                for task in self._waiting:
+                    task.cancel()
+                return
+
+    async def _beat_at(self, shard: int) -> RaftKVError | None:
+        """Send a heartbeat to one shard. Return the error if the transaction has lost its locks there, or will."""
+        call = self._cluster.call("heartbeat of a transaction", None, timeout_s=BEAT_S)
+        try:
+            beat = group_command(TXN_BEAT, txid=self._txid, shards=[shard])
+            await self._ask(call, shard, beat, result_of(int))
+        except (Aborted, NotAuthenticated) as error:
+            return error
+        except RaftKVError:
+            pass  # if the group stays silent, the commit fails
+        return None
+
+    async def _ask(self, call: Call, shard: int, command: list[Any], decode: Callable[[Any], Any]) -> Any:
+        encoded = encode_body(command)
+        cluster = self._cluster
+        return await cluster.caller.ask(
+            call,
+            lambda call: cluster.router.route(call, shard),
+            Verb.TXN,
+            lambda route: [route.config_num, encoded],
+            decode,
+        )
+
+
+def _versions(body: Any, count: int) -> list[int]:
+    versions: list[Any] = result_of(list)(body)
+    if len(versions) != count or not all(type(version) is int for version in versions):
+        raise bad_reply("a lock request")
+    return versions
+
+
+def _heard(body: Any) -> None:
+    states: list[Any] = result_of(list)(body)
+    if not all(type(state) is list and len(state) > 1 for state in states):
+        raise bad_reply("the end of a transaction")
+    if any(state[1] == _NOT_HERE for state in states):
+        raise WrongGroup(-1)

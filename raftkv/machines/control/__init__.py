@@ -1,0 +1,7 @@
+"""The parts of the controllers' state machine. `machines/controller.py` connects them.
+
+balance        assigns shards to groups evenly, with the fewest migrations
+directory      each group's initial members and current addresses
+losses         records of groups that were declared lost
+user_changes   the commands that change users, permissions and the authentication mode
+"""

@@ -1,0 +1,28 @@
+"""The parts of a shard group's state machine. `machines/kv.py` connects them.
+
+Keys:
+
+    keyspace       the only reader and writer of value rows; expiry holds its index of expiring keys
+    kv_writes      client writes outside transactions; clearing plans CLEAR
+    kv_reads       client reads and scans, and reads of a whole shard for a backup
+    collection_rows, collection_writes
+                   store collections in rows, and execute writes to them
+    receipts       the elements that blocking pops have taken, and large replies
+    delete_marks   the versions of recently deleted keys, for Redis' WATCH
+    history        the recent changes, in memory; watch_reads answers watchers' polls from them
+
+Shards:
+
+    shards         the group's shards and the ownership history
+    configs        applies the controllers' configurations
+    placement      locates shards that this group doesn't serve
+    imports        the destination side of a shard migration
+    exports        the source side of a shard migration
+    drains         closes the last group's empty shards, so that it can leave
+    restores       fills the shards from a backup
+
+Transactions:
+
+    participants   votes, commits and outcomes
+    locks          the locks of a shard, and their rows
+"""

@@ -1,0 +1,106 @@
+"""Applies the controllers' configurations to a shard group, in order.
+
+The group keeps serving a reassigned shard until the destination group requests the handoff. Only a configuration that
+discards shards stops this group from serving them immediately.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from raftkv.machines.control.losses import revision_after
+from raftkv.machines.results import OK, UNAVAILABLE, Result, bad_request
+from raftkv.machines.rows import Incarnation, ShardMeta
+from raftkv.machines.shard_map import ShardMap
+from raftkv.machines.shard_states import ShardEvent, ShardState
+from raftkv.protocol.levels import FENCES_LEVEL
+from raftkv.protocol.losses import NO_LOSS, Loss
+from raftkv.protocol.restores import CLOSED
+
+if TYPE_CHECKING:
+    from raftkv.machines.group.drains import Drain
+    from raftkv.machines.group.exports import Exports
+    from raftkv.machines.group.imports import Imports
+    from raftkv.machines.group.participants import Participants
+    from raftkv.machines.group.restores import Refill
+    from raftkv.machines.group.shards import Shards
+    from raftkv.storage.engine import Overlay
+
+
+class Configs:
+    """Executes CONFIG and CONFIG_LOST. Both answer [0, latest configuration's number], and ignore a duplicate."""
+
+    def __init__(
+        self,
+        shards: Shards,
+        imports: Imports,
+        exports: Exports,
+        drain: Drain,
+        refill: Refill,
+        participants: Participants,
+    ) -> None:
+        self._shards = shards
+        self._imports = imports
+        self._exports = exports
+        self._drain = drain
+        self._refill = refill
+        self._participants = participants
+
+    def take(self, view: Overlay, encoded_map: bytes) -> Result:
+        return self._take(view, encoded_map, NO_LOSS)
+
+    def take_lossy(
+        self,
+        view: Overlay,
+        encoded_map: bytes,
+        map_time_ms: int,
+        gids: list[int],
+        shards: list[int],
+        kept: list[list[int]],
+    ) -> Result:
+        """Take a configuration that declares groups lost, and with them the data of some shards."""
+        return self._take(view, encoded_map, Loss(map_time_ms, gids, shards, kept))
+
+    def _take(self, view: Overlay, encoded_map: bytes, loss: Loss) -> Result:
+        try:
+            config = ShardMap.decode(encoded_map)
+        except ValueError:
+            return bad_request("the configuration can't be decoded")
+        shards = self._shards
+        if config.num <= shards.config_num:
+            return [OK, shards.config_num]
+        if config.num != shards.config_num + 1:
+            return bad_request("this group has not applied the previous shard map configuration yet")
+        if shards.count not in (0, config.shards):
+            return bad_request("the configuration has a different number of shards")
+        lost = frozenset(loss.shards)
+        if max([*lost, *(number for number, _ in loss.kept)], default=0) >= config.shards:
+            return bad_request("the configuration declares a nonexistent shard lost")
+        if self._refill.closed_for:  # the restore is over, and the leader has to log first how it has ended
+            return [UNAVAILABLE, CLOSED]
+        self._drain.config_taken(view)
+        if config.given_up_ms or shards.gid in loss.gids:
+            self._drop(view, range(config.shards))
+        elif loss.gids:
+            self._drop(view, lost)
+            kept = [number for number, gid in loss.kept if gid == shards.gid]
+            self._exports.importers_lost(view, loss.gids, kept, revision_after(loss.map_time_ms))
+            self._participants.seal_votes(view, [shards.serving[number] for number in kept if number in shards.serving])
+            self._imports.sources_lost(view, loss.gids)
+        for number in shards.take_config(view, config, encoded_map, loss):
+            floor_ms = shards.floor_ms
+            revision = revision_after(floor_ms) if shards.level >= FENCES_LEVEL else 0
+            if number in lost:
+                revision, floor_ms = revision_after(loss.map_time_ms), loss.map_time_ms
+            meta = ShardMeta(ShardState.SERVING, Incarnation(config.num, 0), revision, revision, floor_ms)
+            shards.arrive(view, number, ShardEvent.FIRST_ASSIGNED, meta)
+        self._imports.config_taken(view)
+        self._exports.config_taken(view)
+        return [OK, config.num]
+
+    def _drop(self, view: Overlay, numbers: Collection[int]) -> None:
+        """Delete these shards with their imports and exports."""
+        self._imports.give_up(view, numbers)
+        self._exports.give_up(view, numbers)
+        self._shards.give_up(view, numbers)

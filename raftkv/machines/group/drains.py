@@ -1,0 +1,163 @@
+"""Drains: the protocol by which the last group leaves. No group can take its shards, so they must be and stay empty.
+
+A *drain* has three steps:
+
+1. DRAIN, at the controllers, starts the drain. It gets a number and is tied to the latest configuration.
+2. STOP_SERVING, at the group, closes the shards if the group is at that configuration and all shards are empty.
+3. LEAVE_DRAINED, at the controllers, removes the group if the drain is still active. The new configuration discards
+   all shards.
+
+A drain ends when the shard map changes, when the client cancels it (LIFT), or after `DRAIN_MAX_MS`. A group reopens its
+closed shards when it applies a later configuration, or when the controllers report that the drain has ended. Drain
+numbers only increase, so a delayed message can't be mistaken for one of the current drain.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgpack
+
+from raftkv.machines.group.keyspace import has_keys
+from raftkv.machines.results import DRAIN_OVER, LAST_GROUP, OK, UNAVAILABLE, Result
+from raftkv.machines.rows import DRAIN_KEY, KIND_LOCK, KIND_PREPARED, KIND_RECEIPT, pack_u64, prefix_end, unpack_u64
+from raftkv.machines.shard_states import ShardEvent, ShardState
+
+if TYPE_CHECKING:
+    from raftkv.machines.group.shards import Shard, Shards
+    from raftkv.storage.engine import Overlay, StorageEngine
+
+DRAIN_MAX_MS: Final = 10_000
+"""How long the last groups may take to leave, which is called a drain, in map time. There is a limit because the client
+that began the drain may have gone."""
+
+
+class Intent(NamedTuple):
+    """The latest drain that the controllers began, which lets all groups of the map leave.
+
+    `gids` are these groups, or empty once the drain is over.
+    """
+
+    num: int
+    gids: tuple[int, ...]
+    began_ms: int
+
+
+class Intents:
+    """What the controllers know of drains, by which the last groups leave: which is going on, and which are over."""
+
+    def __init__(self) -> None:
+        self.load(None)
+
+    def load(self, engine: StorageEngine | None) -> None:
+        row = None if engine is None else engine.get(DRAIN_KEY)
+        self._last = Intent(0, (), 0)
+        if row is not None:
+            num, gids, began_ms = msgpack.unpackb(row)
+            self._last = Intent(num, tuple(gids), began_ms)
+
+    @property
+    def over(self) -> int:
+        """The number of the latest drain that is over. All earlier drains are over, too."""
+        return self._last.num - 1 if self._last.gids else self._last.num
+
+    def begin(self, view: Overlay, gids: tuple[int, ...], map_time_ms: int) -> int:
+        """Begin to drain these groups, unless a drain of them is going on already, and return the drain's number."""
+        if self._last.gids != gids:
+            self._keep(view, Intent(self._last.num + 1, gids, map_time_ms))
+        return self._last.num
+
+    @property
+    def any_is_on(self) -> bool:
+        return bool(self._last.gids)
+
+    def is_on(self, num: int) -> bool:
+        return self.any_is_on and self._last.num == num
+
+    def end(self, view: Overlay, num: int | None = None) -> None:
+        """End drain `num`, or the one that is going on if `num` is None: its groups can't leave by it any more.
+
+        Do nothing if that drain is over already.
+        """
+        if self._last.gids and num in (None, self._last.num):
+            self._keep(view, self._last._replace(gids=()))
+
+    def end_forgotten(self, view: Overlay, map_time_ms: int) -> None:
+        if self._last.gids and map_time_ms - self._last.began_ms >= DRAIN_MAX_MS:
+            self.end(view)
+
+    def _keep(self, view: Overlay, intent: Intent) -> None:
+        self._last = intent
+        view.put(DRAIN_KEY, msgpack.packb(intent))
+
+
+class Drain:
+    """Closes the shards of a group that is about to leave as one of the last, and opens them again if it stays.
+
+    `num` is the number of the drain for which the shards are closed, or 0 if they are open.
+    """
+
+    def __init__(self, shards: Shards) -> None:
+        self._shards = shards
+        self.load(None)
+
+    def load(self, engine: StorageEngine | None) -> None:
+        row = None if engine is None else engine.get(DRAIN_KEY)
+        self.num = 0 if row is None else unpack_u64(row)
+
+    def begin(self, view: Overlay, num: int, config_num: int, lists: int) -> Result:
+        """Close all shards of this group for drain `num`, so that the group can leave.
+
+        This is refused if a shard has data, or is on its way to or from another group, or if `config_num` isn't the
+        latest configuration here. `lists` is the number of shards that other groups are copying.
+        """
+        shards = self._shards
+        if config_num > shards.config_num:
+            return [UNAVAILABLE, f"group {shards.gid} has not applied configuration {config_num} yet"]
+        if config_num < shards.config_num or num < self.num:
+            return [DRAIN_OVER]
+        if not self.num:
+            if lists or not shards.ours == shards.here.keys() == shards.serving.keys():
+                return [UNAVAILABLE, f"shards are migrating to or from group {shards.gid}"]
+            if any(holds_data(view, shard) for shard in shards.here.values()):
+                return [LAST_GROUP, shards.gid]
+            for shard in list(shards.here.values()):
+                shards.change(view, shard, ShardEvent.DRAINED)
+        self._set(view, num)
+        return [OK, num]
+
+    def lift(self, view: Overlay, drain: int) -> Result:
+        """Open the shards again if they are closed for drain `drain`, because the group stays.
+
+        Return [0, number of the drain for which the shards are closed after that, or 0 if they are open].
+        """
+        if drain == self.num != 0:
+            for shard in list(self._shards.here.values()):
+                self._shards.change(view, shard, ShardEvent.LIFTED)
+            self._set(view, 0)
+        return [OK, self.num]
+
+    def config_taken(self, view: Overlay) -> None:
+        """Open the shards again if they are closed: a new configuration ends the drain.
+
+        This has to be called before the configuration is taken.
+        """
+        if self.num:
+            self.lift(view, self.num)
+
+    def is_drained(self, number: int) -> bool:
+        return self._shards.state(number) == ShardState.DRAINED
+
+    def _set(self, view: Overlay, num: int) -> None:
+        self.num = num
+        view.put(DRAIN_KEY, pack_u64(num))
+
+
+def holds_data(view: Overlay, shard: Shard) -> bool:
+    """Whether the shard has any key, lock or receipt. Then it can't be drained or restored.
+
+    Sessions and outcomes of transactions don't count, and may be lost. When the shard begins again, it refuses every
+    request that was first sent before, so that none of them has to be recognized.
+    """
+    prefixes = [shard.prefix + kind for kind in (KIND_LOCK, KIND_PREPARED, KIND_RECEIPT)]
+    return has_keys(view, shard) or any(True for prefix in prefixes for _ in view.scan(prefix, prefix_end(prefix)))

@@ -1,0 +1,272 @@
+"""The destination side of a shard migration: the commands with which a group imports a shard from the source group.
+
+    Absent ── start ──> Importing ── ask ──> Importing, asked ── install ──> Serving
+                            └───────── drop ────────┘── drop ──> Absent
+
+During the copy nothing is frozen yet, so a configuration that assigns the shard to another group cancels the import.
+IMPORT_ASK records that this group is about to send the handoff request, which freezes the shard at the source. From
+then on the group must continue the import regardless of later configurations, because the source may have frozen the
+shard for it. Only a rejection by the source cancels the import, and is logged as IMPORT_DROP: either a later
+configuration supersedes the request, or the source has lost the change list on which the copy is based.
+
+Dropping an import because the change list is lost is safe, even if a duplicate of the request is still in flight. A
+request identifies its list by attempt and ID, and a lost list never returns: IDs are indices of the source's log, and
+the list of a higher attempt is never replaced by that of a lower one. The response comes from the source's log. If an
+earlier request had frozen the shard, the response would have been a success. A later request finds no such list and
+freezes nothing.
+
+This module must never serve a row before `install`, or forget a release that the source hasn't acknowledged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftkv.machines.group.shards import META_KEY_BYTES, Shard, Shards
+from raftkv.machines.results import OK, Result
+from raftkv.machines.rows import (
+    META_END,
+    META_PREFIX,
+    ImportProgress,
+    Incarnation,
+    ShardMeta,
+    import_key,
+    pack_gid,
+    pack_import,
+    release_key,
+    split_release_key,
+    unpack_gid,
+    unpack_import,
+)
+from raftkv.machines.shard_states import ShardEvent, ShardState
+
+if TYPE_CHECKING:
+    from raftkv.storage.engine import Overlay, StorageEngine
+
+
+Rows = list[list[bytes | None]]
+"""Rows of a shard that come from another group: an array of [suffix, row], with None for a row that was deleted. The
+suffix is what follows the shard's prefix in the row's key."""
+
+
+class Counters(NamedTuple):
+    """The counters that come with a frozen shard from the group that had it.
+
+    `clock_ms` is the time at which the shard's clock has stopped. It is 0 if no key in the shard expires.
+    """
+
+    revision: int
+    last_delete_revision: int
+    stamp_floor_ms: int
+    clock_ms: int
+
+
+class Release(NamedTuple):
+    """A shard that has arrived here by configuration `config_num`, and that group `source_gid` still has to delete."""
+
+    shard: int
+    config_num: int
+    source_gid: int
+
+
+class Imports:
+    """The shards that a group copies from others, and those that have arrived and that the others still have to delete.
+
+    The latter are called releases. Every command answers [0, whether it changed anything]. One that comes too late
+    changes nothing.
+    """
+
+    def __init__(self, shards: Shards) -> None:
+        self._shards = shards
+        self.progress: dict[int, ImportProgress] = {}
+        self.releases: dict[tuple[int, int], int] = {}
+        """For each shard that has arrived here, the gid of the group that still keeps its copy, by (shard,
+        configuration number). It is removed when that group has acknowledged the release of the shard."""
+
+    def load(self, engine: StorageEngine | None) -> None:
+        self.progress.clear()
+        self.releases.clear()
+        if engine is None:
+            return
+        for key, row in engine.scan(META_PREFIX, META_END):
+            kind = key[META_KEY_BYTES : META_KEY_BYTES + 1]
+            if kind == b"i":
+                self.progress[int.from_bytes(key[1:META_KEY_BYTES])] = unpack_import(row)
+            elif kind == b"r":
+                self.releases[split_release_key(key)] = unpack_gid(row)
+
+    def import_of(self, number: int) -> tuple[Incarnation, ImportProgress] | None:
+        """Return which import of the shard is in progress, and how far it is; None if there is none."""
+        progress = self.progress.get(number)
+        return None if progress is None else (self._shards.here[number].incarnation, progress)
+
+    def pending_releases(self) -> list[Release]:
+        """Return the releases that their sources haven't acknowledged yet, ascending."""
+        return [Release(number, config_num, gid) for (number, config_num), gid in sorted(self.releases.items())]
+
+    def config_taken(self, view: Overlay) -> None:
+        """End the imports of shards that the new configuration has given to other groups.
+
+        An import goes on if this group has logged that it asks the source for the shard: the source may have frozen it.
+        """
+        for number, progress in sorted(self.progress.items()):
+            shard = self._shards.here[number]
+            if not progress.asked and not self._shards.is_ours(number, shard.incarnation.config_num):
+                self._end(view, shard)
+
+    def give_up(self, view: Overlay, numbers: Collection[int]) -> None:
+        """Forget the imports and releases of these shards, since a configuration gives them up with their data."""
+        for number in [number for number in self.progress if number in numbers]:
+            del self.progress[number]
+            view.delete(import_key(number))
+        for number, config_num in [release for release in self.releases if release[0] in numbers]:
+            self._forget_release(view, number, config_num)
+
+    def sources_lost(self, view: Overlay, gids: Collection[int]) -> None:
+        """End what this group still has to do with groups that are lost: copy shards, and tell them to delete some."""
+        for number, progress in sorted(self.progress.items()):
+            if progress.source_gid in gids:
+                self._end(view, self._shards.here[number])
+        for number, config_num in [release for release, gid in self.releases.items() if gid in gids]:
+            self._forget_release(view, number, config_num)
+
+    # ---- commands
+
+    def start(self, view: Overlay, number: int, config_num: int, attempt: int, source_gid: int, list_id: int) -> Result:
+        """Begin to import a shard that the map has given to this group.
+
+        Group `source_gid` still has the shard, and notes in list `list_id` which keys change during the copy.
+        """
+        shards = self._shards
+        if number in shards.here or not shards.is_ours(number, config_num):
+            return [OK, False]
+        meta = ShardMeta(ShardState.IMPORTING, Incarnation(config_num, attempt), 0, 0, 0)
+        shards.arrive(view, number, ShardEvent.IMPORT_STARTED, meta)
+        self._keep(view, number, ImportProgress(source_gid, list_id, False, 0, 0, list_id, 0, 0, b""))
+        return [OK, True]
+
+    def chunk(
+        self,
+        view: Overlay,
+        number: int,
+        config_num: int,
+        attempt: int,
+        list_id: int,
+        chunk: int,
+        rows: Rows,
+        cursor: bytes | None,
+        source_index: int,
+    ) -> Result:
+        """Store a page of copied rows, if `chunk` is the number of the page that comes next.
+
+        `cursor` is None on the last page of a pass over the shard.
+        """
+        shard = self._find(number, config_num, attempt, list_id)
+        if shard is None or self.progress[number].chunks != chunk:
+            return [OK, False]
+        progress = self.progress[number]
+        size_bytes = _write(view, shard, rows)
+        next_since = progress.next_since or source_index
+        progress = progress._replace(
+            chunks=chunk + 1,
+            size_bytes=progress.size_bytes + size_bytes,
+            cursor=cursor or b"",
+            next_since=next_since,
+        )
+        if cursor is None and not progress.asked:
+            progress = progress._replace(passes=progress.passes + 1, since=next_since, next_since=0)
+        self._keep(view, number, progress)
+        return [OK, True]
+
+    def ask(self, view: Overlay, number: int, config_num: int, attempt: int, list_id: int) -> Result:
+        """Note that this group is about to ask the source to freeze the shard, and begin the last pass of the copy.
+
+        From now on only an answer of the source can end the import. The last pass brings all changes since the last
+        complete one. Pages that were read before this entry must not count towards it: this command counts as a page,
+        so they are refused for their earlier numbers.
+        """
+        shard = self._find(number, config_num, attempt, list_id)
+        if shard is None or self.progress[number].asked or self.progress[number].passes == 0:
+            return [OK, False]
+        progress = self.progress[number]
+        self._keep(view, number, progress._replace(asked=True, chunks=progress.chunks + 1, cursor=b""))
+        return [OK, True]
+
+    def install(
+        self,
+        view: Overlay,
+        number: int,
+        config_num: int,
+        attempt: int,
+        list_id: int,
+        chunk: int,
+        rows: Rows,
+        counters: Counters,
+    ) -> Result:
+        """Finish the import of a shard: store the last changes, which were copied after the source froze it, and serve
+        it from here on."""
+        shard = self._find(number, config_num, attempt, list_id)
+        if shard is None or not self.progress[number].asked or self.progress[number].chunks != chunk:
+            return [OK, False]
+        _write(view, shard, rows)
+        shard.revision, shard.last_delete_revision, shard.stamp_floor_ms, shard.clock_ms = counters
+        self._shards.change(view, shard, ShardEvent.INSTALLED)
+        self._shards.history.arrived(number, config_num)
+        source_gid = self.progress.pop(number).source_gid
+        view.delete(import_key(number))
+        self.releases[number, config_num] = source_gid
+        view.put(release_key(number, config_num), pack_gid(source_gid))
+        return [OK, True]
+
+    def drop(self, view: Overlay, number: int, config_num: int, attempt: int, list_id: int) -> Result:
+        """End this attempt to import the shard, and delete what was copied."""
+        shard = self._find(number, config_num, attempt, list_id)
+        if shard is None:
+            return [OK, False]
+        self._end(view, shard)
+        return [OK, True]
+
+    def released(self, view: Overlay, number: int, config_num: int) -> Result:
+        """Note that the source has acknowledged the release of the shard: it needn't be told again to delete it."""
+        if (number, config_num) not in self.releases:
+            return [OK, False]
+        self._forget_release(view, number, config_num)
+        self._shards.changes += 1
+        return [OK, True]
+
+    # ---- inside
+
+    def _find(self, number: int, config_num: int, attempt: int, list_id: int) -> Shard | None:
+        """Return the shard if exactly this attempt is importing it, with this list of changed keys; else None."""
+        progress = self.progress.get(number)
+        if progress is None or progress.list_id != list_id:
+            return None
+        shard = self._shards.here[number]
+        return shard if shard.incarnation == (config_num, attempt) else None
+
+    def _keep(self, view: Overlay, number: int, progress: ImportProgress) -> None:
+        self.progress[number] = progress
+        view.put(import_key(number), pack_import(progress))
+
+    def _forget_release(self, view: Overlay, number: int, config_num: int) -> None:
+        del self.releases[number, config_num]
+        view.delete(release_key(number, config_num))
+
+    def _end(self, view: Overlay, shard: Shard) -> None:
+        del self.progress[shard.number]
+        view.delete(import_key(shard.number))
+        self._shards.leave(view, shard, ShardEvent.SUPERSEDED)
+
+
+def _write(view: Overlay, shard: Shard, rows: Rows) -> int:
+    """Store copied rows under the shard's prefix at this group, and return their size in bytes."""
+    size_bytes = 0
+    for suffix, row in rows:
+        assert suffix is not None
+        if row is None:
+            view.delete(shard.prefix + suffix)
+        else:
+            view.put(shard.prefix + suffix, row)
+        size_bytes += len(suffix) + len(row or b"")
+    return size_bytes

@@ -1,0 +1,444 @@
+"""The keys and values of a group's shards: the only module that decodes, writes or deletes a value row.
+
+The exception is a whole shard, whose rows `imports.py` copies and `Shards.leave` drops without interpreting them.
+`tests/machines/group/test_keyspace.py` enforces this.
+
+There is one method for each kind of change, and each maintains the shard's revision, its delete traces, the expiry
+index and the history that watches read. Callers check that the shard is served and that no lock forbids the change.
+
+A key's version is the revision of its last write. An absent key has the shard's last-delete revision. An expired key
+that isn't purged yet has its own version with a flag set, so a transaction that read the value detects the expiry.
+
+The keys of a prepared transaction must not change after its vote. An expired key that such a transaction has locked is
+therefore not purged, and reads of that key fail with `Locked` until the transaction ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final
+from zlib import crc32
+
+from raftkv.machines.collections.events import event_of
+from raftkv.machines.collections.operations import EXPIRE as EXPIRE_COLLECTION
+from raftkv.machines.collections.operations import TYPE_NAMES
+from raftkv.machines.group.clearing import few_rows, ranges_to_clear
+from raftkv.machines.group.delete_marks import forget_marks, last_deleted_version, mark_deleted
+from raftkv.machines.group.expiry import HELD_MS, ExpiryIndex
+from raftkv.machines.group.history import CLEARED, LARGE_BYTES_MIN, RESTORED
+from raftkv.machines.records import Found, Item, Pair, Root
+from raftkv.machines.results import OK, Result
+from raftkv.machines.rows import (
+    VALUE_HEADER,
+    VALUE_HEADER_BYTES,
+    expiry_key,
+    expiry_of,
+    kind_of,
+    pack_value,
+    prefix_end,
+    unpack_value,
+)
+from raftkv.machines.txn_commands import EXPIRED_MARK
+from raftkv.protocol import errors
+from raftkv.protocol.levels import COLLECTIONS_LEVEL
+from raftkv.protocol.limits import NUMBER_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX
+from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, PUT, TTL
+
+if TYPE_CHECKING:
+    from raftkv.machines.group.shards import Shard, Shards
+    from raftkv.storage.engine import Overlay, StorageEngine
+
+TRACE_BUCKETS: Final = 1_024
+"""A shard's keys are hashed into so many buckets. For each, a replica remembers the revision of its last delete."""
+EXPIRED_MAX: Final = 1_000
+"""A page ends after skipping so many expired keys. That takes 2 ms: a skipped key costs as much as a returned one."""
+_ABSENT: Final = Found(None, 0)
+
+
+class Keyspace:
+    """Reads and changes the keys in the shards of one group. `expiry` knows when the next PURGE is due."""
+
+    def __init__(self, shards: Shards) -> None:
+        self._shards = shards
+        self._history = shards.history
+        self._history.decode_row = unpack_value
+        self.expiry = ExpiryIndex(shards)
+        self.on_rows_due: Callable[[Overlay, Shard, list[bytes]], None] | None = None
+        """PURGE calls this with the suffixes that were given to `expiry.schedule_row`."""
+
+    # ---- reads for clients
+
+    def read(self, engine: StorageEngine, shard: Shard, key: bytes) -> Found:
+        """Read a key. Its remaining time is that at the last entry applied.
+
+        Raise Locked if the key has expired while a prepared transaction holds it.
+        """
+        row = engine.get(shard.value_prefix + key)
+        if row is None:
+            traces = shard.delete_traces
+            trace = shard.last_delete_revision if traces is None else traces[crc32(key) % TRACE_BUCKETS]
+            return Found(None, self._absent_version(shard), 0, 0, trace)
+        if row[0]:
+            return self._read_flagged(shard, key, row)
+        return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[1:VALUE_HEADER_BYTES]))  # `unpack_value`, inlined
+
+    def value(self, engine: StorageEngine, shard: Shard, key: bytes) -> bytes | None:
+        """Return `read(...).value`, without the cost of the record. Raise WrongType for a collection."""
+        row = engine.get(shard.value_prefix + key)
+        if row is None:
+            return None
+        return as_string(self._read_flagged(shard, key, row)).value if row[0] else row[VALUE_HEADER_BYTES:]
+
+    def last_version(self, engine: StorageEngine, shard: Shard, key: bytes, absent: Found) -> int:
+        """Return an upper bound of the versions that a key has had, which `read` has found `absent`."""
+        if absent.trace & EXPIRED_MARK:
+            return absent.trace ^ EXPIRED_MARK
+        return min(absent.trace, last_deleted_version(engine, shard, self._shards.count, key))
+
+    def page(
+        self,
+        engine: StorageEngine,
+        shard: Shard,
+        prefix: bytes,
+        after_key: bytes | None,
+        max_pairs: int,
+        max_bytes: int,
+    ) -> tuple[list[list[Any]], bool | bytes]:
+        """Return a page of the keys that begin with `prefix` and follow `after_key`, and whether there are more.
+
+        The page is in wire form: for each key, ascending, the key followed by `Found.to_wire`. If True comes with it,
+        the next page begins after its last key. If a key comes instead, the next page begins after that key: a page
+        ends after skipping many expired keys, even if it is empty.
+
+        `max_pairs` and `max_bytes`, which counts keys and values, are capped at the protocol's limits. The first pair
+        is returned whatever its size, or the scan would never get past it. Raise Locked as `read` does.
+        """
+        base = shard.value_prefix
+        pairs_left = max(1, min(max_pairs, SCAN_PAIRS_MAX))
+        bytes_left = min(max_bytes, SCAN_BYTES_MAX)
+        expired_left = EXPIRED_MAX
+        start, end = base + prefix, prefix_end(base + prefix)
+        if after_key is not None:
+            start = max(start, base + after_key + b"\x00")
+        page: list[list[Any]] = []
+        if start >= end:
+            return page, False
+        for row_key, row in engine.scan(start, end):
+            key = row_key[len(base) :]
+            value, *rest = self._read_flagged(shard, key, row).to_wire() if row[0] else unpack_value(row)
+            if value is None:
+                expired_left -= 1
+                if expired_left:
+                    continue
+                return page, key
+            bytes_left -= len(key) + len(value)
+            if page and (pairs_left == 0 or bytes_left < 0):
+                return page, True
+            page.append([key, value, *rest])
+            pairs_left -= 1
+        return page, False
+
+    def pairs(self, rows: Overlay | StorageEngine, shard: Shard, start: bytes, clock_ms: int) -> Iterator[Pair | Root]:
+        """Yield the pairs from key `start` on that haven't expired at `clock_ms`, ascending. Locks are ignored."""
+        base = shard.value_prefix
+        for row_key, row in rows.scan(base + start, prefix_end(base)):
+            if not row[0]:
+                yield Pair(row_key[len(base) :], row[VALUE_HEADER_BYTES:], 0)  # `unpack_value`, inlined
+            elif not 0 < (expires_ms := expiry_of(row)) <= clock_ms:
+                key, value, left_ms = row_key[len(base) :], unpack_value(row)[0], expires_ms and expires_ms - clock_ms
+                if kind_of(row):
+                    yield Root(key, value, left_ms, kind_of(row))
+                else:
+                    yield Pair(key, value, left_ms)
+
+    def stored(
+        self, engine: StorageEngine, shard: Shard, prefix: bytes, after_key: bytes | None
+    ) -> Iterator[tuple[bytes, bytes, int, int]]:
+        """Yield (key, value, version, type) of the keys that begin with `prefix` and follow `after_key`, ascending.
+
+        This is the state that the history describes: locks are ignored, and an expired key remains until its purge.
+        """
+        base = shard.value_prefix
+        start, end = base + prefix, prefix_end(base + prefix)
+        if after_key is not None:
+            start = max(start, base + after_key + b"\x00")
+        if start < end:
+            for row_key, row in engine.scan(start, end):
+                value, version = unpack_value(row)
+                yield row_key[len(base) :], b"" if kind_of(row) else value, version, kind_of(row)
+
+    def _read_flagged(self, shard: Shard, key: bytes, row: bytes) -> Found:
+        value, version = unpack_value(row)
+        expires_ms = expiry_of(row)
+        ttl_ms = expires_ms - self._shards.clock_ms(shard)
+        if ttl_ms > 0 or not expires_ms:
+            return Found(value, version, ttl_ms if expires_ms else 0, expires_ms, 0, kind_of(row))
+        readers = shard.locks.readers.get(key)
+        if readers:
+            raise errors.Locked(min(readers))
+        return Found(None, version | EXPIRED_MARK, 0, 0, version | EXPIRED_MARK)
+
+    # ---- reads for commands, which check locks themselves
+
+    def live(self, view: Overlay, shard: Shard, key: bytes) -> Found:
+        """Read a key for a write outside transactions. To these, an absent or expired key has version 0."""
+        row = view.get(shard.value_prefix + key)
+        if row is None or (row[0] and self._has_expired(shard, row)):
+            return _ABSENT
+        if row[0]:
+            return self._read_flagged(shard, key, row)
+        return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[1:VALUE_HEADER_BYTES]))
+
+    def unpurged(self, rows: Overlay | StorageEngine, shard: Shard, key: bytes) -> Found:
+        """Like `live`, but an expired key remains until its purge. The result has no remaining time."""
+        row = rows.get(shard.value_prefix + key)
+        if row is None:
+            return _ABSENT
+        value, version = unpack_value(row)
+        return Found(value, version, 0, expiry_of(row), 0, kind_of(row))
+
+    def version(self, view: Overlay, shard: Shard, key: bytes) -> int:
+        """Return the key's version, by which a transaction detects whether the key has changed since it was read."""
+        row = view.get(shard.value_prefix + key)
+        if row is None:
+            return self._absent_version(shard)
+        version = unpack_value(row)[1]
+        return version | EXPIRED_MARK if row[0] and self._has_expired(shard, row) else version
+
+    def _has_expired(self, shard: Shard, row: bytes) -> bool:
+        return 0 < expiry_of(row) <= self._shards.clock_ms(shard)
+
+    def _absent_version(self, shard: Shard) -> int:
+        return shard.last_delete_revision | self._shards.absent_mark
+
+    # ---- changes
+
+    def put(self, view: Overlay, shard: Shard, key: bytes, value: bytes, ttl_ms: int, expires_ms: int) -> int:
+        """Store a value at the shard's next revision, and return that. The two times are those of an `Item`."""
+        self.next_revision(shard)
+        self._store(view, shard, PUT, key, value, ttl_ms, expires_ms)
+        return shard.revision
+
+    def set_ttl(self, view: Overlay, shard: Shard, key: bytes, found: Found, ttl_ms: int) -> int:
+        """Let a key expire after `ttl_ms`, or never if that is 0, and return its new version.
+
+        `found` is the key's current value, which the caller has read.
+        """
+        assert found.value is not None
+        self.next_revision(shard)
+        if found.kind:
+            summary = bytes((found.kind, event_of([EXPIRE_COLLECTION, ttl_ms])))
+            self.put_collection(view, shard, key, summary, found.value, ttl_ms, 0)
+        else:
+            self._store(view, shard, TTL, key, found.value, ttl_ms, 0)
+        return shard.revision
+
+    def put_collection(
+        self, view: Overlay, shard: Shard, key: bytes, summary: bytes, value: bytes, ttl_ms: int, expires_ms: int
+    ) -> None:
+        """Store a collection at the shard's current revision. `summary` is its type, followed by its events."""
+        self._history.add(shard.number, shard.revision, COLLECTION, key, summary, ttl_ms)
+        self._write_row(view, shard, key, summary[0], value, ttl_ms, expires_ms)
+
+    def remove(self, view: Overlay, shard: Shard, key: bytes) -> None:
+        """Delete a key at the shard's current revision, if it has a row."""
+        row = view.get(shard.value_prefix + key)
+        if row is not None:
+            self._remove(view, shard, DELETE, key, row)
+
+    def remove_collection(self, view: Overlay, shard: Shard, key: bytes, summary: bytes) -> None:
+        """Like `remove`. Without a row, the same batch has created the key, which a WATCH must notice too."""
+        row = view.get(shard.value_prefix + key)
+        if row is None:
+            self._trace_delete(view, shard, key, shard.revision)
+        else:
+            self._remove(view, shard, DELETE, key, row, summary)
+
+    def purge_now(self, view: Overlay, shard: Shard, key: bytes) -> None:
+        """Purge the key if it has expired. No prepared transaction may hold it."""
+        row = view.get(shard.value_prefix + key)
+        if row is not None and self._has_expired(shard, row):
+            self.next_revision(shard)
+            self._remove(view, shard, EXPIRE, key, row)
+
+    def delete(self, view: Overlay, shard: Shard, key: bytes) -> bool:
+        """Delete a key at the shard's next revision. Return False, and change nothing, if it is absent or expired."""
+        row = view.get(shard.value_prefix + key)
+        if row is None or (row[0] and self._has_expired(shard, row)):
+            return False
+        self.next_revision(shard)
+        self._remove(view, shard, DELETE, key, row)
+        return True
+
+    def commit(self, view: Overlay, shard: Shard, writes: list[tuple[bytes, Item | None]]) -> int:
+        """Apply a transaction's writes at one new revision, and return it; the current one if nothing changes."""
+        changes = [
+            (key, item) for key, item in writes if item is not None or view.get(shard.value_prefix + key) is not None
+        ]
+        if changes:
+            self.next_revision(shard)
+        for key, item in changes:
+            if item is None:
+                self.remove(view, shard, key)
+            else:
+                self._store(view, shard, PUT, key, item.value, item.ttl_ms, item.expires_ms)
+        return shard.revision
+
+    def purge(self, view: Overlay, number: int, rows_max: int) -> Result:
+        """Execute PURGE: check up to `rows_max` due keys of shard `number`, and delete the expired at one revision.
+
+        Return [0, how many keys were checked].
+        """
+        shard = self._shards.serving.get(number)
+        if shard is None:
+            return [OK, 0]
+        clock_ms, before = self._shards.clock_ms(shard), shard.revision
+        checks = self.expiry.take_due(view, shard, rows_max)
+        for index_key, key, is_suffix in checks:
+            view.delete(index_key)
+            row = None if is_suffix else view.get(shard.value_prefix + key)
+            if row is None:
+                continue
+            expires_ms = expiry_of(row)
+            if expires_ms > clock_ms:
+                self.expiry.schedule(view, shard, expires_ms, key)
+            elif expires_ms and shard.locks.of_prepared(key, b"") is not None:
+                self.expiry.schedule(view, shard, clock_ms + HELD_MS, key)
+            elif expires_ms:
+                if shard.revision == before:
+                    self.next_revision(shard)
+                self._remove(view, shard, EXPIRE, key, row)
+        if self.on_rows_due is not None:
+            self.on_rows_due(view, shard, [suffix for _, suffix, is_suffix in checks if is_suffix])
+        return [OK, len(checks)]
+
+    def clear(self, view: Overlay, shard: Shard, prefix: bytes, spared: bytes, held: list[bytes]) -> bool:
+        """Delete the keys that begin with `prefix` at one revision, except `held` and those with prefix `spared`.
+
+        Return True if there were so many that ranges were deleted, without enumerating the keys.
+        """
+        ranges = ranges_to_clear(shard.value_prefix, prefix, spared, held)
+        row_keys = few_rows(view, ranges)
+        if row_keys is None:
+            for start, end in ranges:
+                view.delete_range(start, end)
+            self.next_revision(shard)
+            _reset_traces(view, shard)
+            self._history.add(shard.number, shard.revision, CLEARED, prefix, spared, 0)
+            return True
+        if row_keys:
+            self.next_revision(shard)
+        for row_key in row_keys:
+            self.remove(view, shard, row_key[len(shard.value_prefix) :])
+        return False
+
+    def next_revision(self, shard: Shard) -> None:
+        shard.revision += 1
+        self._shards.counted(shard)
+
+    def _store(
+        self, view: Overlay, shard: Shard, kind: int, key: bytes, value: bytes, ttl_ms: int, expires_ms: int
+    ) -> None:
+        """Write a value row at the shard's current revision."""
+        if not ttl_ms and not expires_ms and kind == PUT and len(value) < LARGE_BYTES_MIN:
+            row = VALUE_HEADER.pack(0, shard.revision) + value  # `pack_value`, inlined
+            view.put(shard.value_prefix + key, row)
+            self._history.add_row(shard.number, key, row)
+            return
+        self._history.add(shard.number, shard.revision, kind, key, value, ttl_ms)
+        self._write_row(view, shard, key, 0, value, ttl_ms, expires_ms)
+
+    def _write_row(
+        self, view: Overlay, shard: Shard, key: bytes, kind: int, value: bytes, ttl_ms: int, expires_ms: int
+    ) -> None:
+        row_key = shard.value_prefix + key
+        if not ttl_ms and not expires_ms:
+            view.put(row_key, pack_value(shard.revision, value, 0, kind))
+            return
+        clock_ms = self._shards.clock_ms(shard)
+        if ttl_ms:
+            expires_ms = min(clock_ms + ttl_ms, NUMBER_MAX)
+        before = view.get(row_key)
+        # A live value that expires no later than the new one already has a check that comes in time.
+        if before is None or not clock_ms < expiry_of(before) <= expires_ms:
+            self.expiry.schedule(view, shard, expires_ms, key)
+        view.put(row_key, pack_value(shard.revision, value, expires_ms, kind))
+
+    def _remove(
+        self, view: Overlay, shard: Shard, kind: int, key: bytes, row: bytes, summary: bytes | None = None
+    ) -> None:
+        """Delete a value row at the shard's current revision."""
+        self._history.add(shard.number, shard.revision, kind, key, summary, 0)
+        view.delete(shard.value_prefix + key)
+        self._trace_delete(view, shard, key, int.from_bytes(row[1:VALUE_HEADER_BYTES]))
+
+    def _trace_delete(self, view: Overlay, shard: Shard, key: bytes, version: int) -> None:
+        if self._shards.level >= COLLECTIONS_LEVEL:
+            mark_deleted(view, shard, self._shards.count, key, version)
+        elif shard.delete_traces is None:  # the shard may have come from a group that was upgraded earlier
+            forget_marks(view, shard)
+        if shard.delete_traces is None:
+            shard.delete_traces = [shard.last_delete_revision] * TRACE_BUCKETS
+        shard.delete_traces[crc32(key) % TRACE_BUCKETS] = shard.last_delete_revision = shard.revision
+
+    # ---- changes of a shard that isn't served; `Shards.change` writes its meta row and loads its expiry index later
+
+    def fill(self, view: Overlay, shards: list[Shard], pairs: list[Any], version: int) -> None:
+        """Store each [key, value, ttl_ms] of a backup in its shard, which is closed, and whose clock has stopped.
+
+        A collection has its type as a fourth item.
+        """
+        header = pack_value(version, b"", 0)
+        for position, shard in enumerate(shards):
+            pair: list[Any] = pairs[position]
+            key: bytes = pair[0]
+            value: bytes = pair[1]
+            ttl_ms: int = pair[2]
+            kind: int = pair[3] if len(pair) > 3 else 0
+            if ttl_ms:
+                expires_ms = min(shard.clock_ms + ttl_ms, NUMBER_MAX)
+                view.put(shard.value_prefix + key, pack_value(version, value, expires_ms, kind))
+                view.put(expiry_key(shard.expiry_prefix, expires_ms, key), b"")
+            elif kind:
+                view.put(shard.value_prefix + key, pack_value(version, value, 0, kind))
+            else:
+                view.put(shard.value_prefix + key, header + value)
+
+    def complete_restore(self, view: Overlay, shard: Shard, version: int) -> None:
+        """Continue above `version`, that of the restored keys. Absent keys get a version that no restored key has."""
+        shard.revision = max(shard.revision, version) + 1
+        _reset_traces(view, shard)
+        self._history.add(shard.number, 0, RESTORED, b"", None, 0)
+
+    def cancel_restore(self, view: Overlay, shard: Shard) -> None:
+        """Delete all that `fill` has stored."""
+        for prefix in (shard.value_prefix, shard.expiry_prefix):
+            view.delete_range(prefix, prefix_end(prefix))
+
+    def resume_after_loss(self, shard: Shard, revision: int) -> None:
+        """Continue above `revision`, so that no version is reused that a lost group may have assigned."""
+        shard.revision = max(shard.revision, revision)
+
+
+def locate(shard: Shard, key: bytes = b"") -> bytes:
+    """Return a key's position in the engine, so that salvage can tell which keys an unreadable range covers."""
+    return shard.value_prefix + key
+
+
+def has_keys(view: Overlay, shard: Shard) -> bool:
+    """Whether the shard has any value row, even an expired one."""
+    return next(view.scan(shard.value_prefix, prefix_end(shard.value_prefix)), None) is not None
+
+
+def as_string(found: Found) -> Found:
+    """Return `found`. Raise WrongType if it is a collection."""
+    if found.kind:
+        raise errors.WrongType(TYPE_NAMES[found.kind])
+    return found
+
+
+def _reset_traces(view: Overlay, shard: Shard) -> None:
+    """Note that any key may have been deleted at the shard's current revision."""
+    shard.last_delete_revision = shard.revision
+    shard.delete_traces = None
+    forget_marks(view, shard)

@@ -1,0 +1,86 @@
+"""Client reads of a group's applied state. This module must never write.
+
+`engine` must hold the latest applied state. A client read raises WrongGroup unless this group serves the shard, and
+Locked if its result depends on the outcome of a prepared transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from raftkv.machines.collections.operations import Operation
+from raftkv.machines.records import Found
+from raftkv.protocol import errors
+
+if TYPE_CHECKING:
+    from raftkv.machines.group.collection_rows import CollectionRows
+    from raftkv.machines.group.keyspace import Keyspace
+    from raftkv.machines.group.placement import Placement
+    from raftkv.machines.group.shards import Shard, Shards
+    from raftkv.storage.engine import StorageEngine
+
+
+class Reads:
+    """Reads keys by the number of their shard."""
+
+    def __init__(self, shards: Shards, placement: Placement, keyspace: Keyspace, collections: CollectionRows) -> None:
+        self._collections = collections
+        self._shards = shards
+        self._placement = placement
+        self._keyspace = keyspace
+
+    def get(self, engine: StorageEngine, number: int, key: bytes, may_be_stale: bool = False) -> Found:
+        """Read a key. With `may_be_stale`, a prepared write is ignored, and the value from before it is returned."""
+        return self._keyspace.read(engine, self._readable(number, key, may_be_stale), key)
+
+    def value(self, engine: StorageEngine, number: int, key: bytes) -> bytes | None:
+        """Return `get(...).value`, without the cost of the record."""
+        return self._keyspace.value(engine, self._readable(number, key, False), key)
+
+    def traced(self, engine: StorageEngine, number: int, key: bytes) -> Found:
+        """Like `get`, but the trace of an absent key is an upper bound of the versions that it has had."""
+        found = self.get(engine, number, key)
+        if found.value is None:
+            found.trace = self._keyspace.last_version(engine, self._shards.serving[number], key, found)
+        return found
+
+    def query(
+        self, engine: StorageEngine, number: int, key: bytes, operations: list[Operation]
+    ) -> tuple[Found, list[Any]]:
+        """Return the key, and the replies to operations that only read it. Raise TooLarge or BadRequest."""
+        found = self.get(engine, number, key)
+        return found, self._collections.query(engine, self._shards.serving[number], key, found, operations)
+
+    def pages(self, engine: StorageEngine, number: int, key: bytes, version: int, numbers: list[int]) -> list[bytes]:
+        """Return the first of these pages of a collection. Raise Conflict unless the key is still at `version`."""
+        found = self.get(engine, number, key)
+        if found.value is None or found.version != version or not found.kind:
+            raise errors.Conflict([key])
+        return self._collections.pages(engine, self._shards.serving[number], key, found.value, numbers)
+
+    def versions(self, engine: StorageEngine, number: int, keys: Sequence[bytes]) -> list[int]:
+        """Return the keys' versions in one applied state, with which a transaction validates its reads."""
+        return [self.get(engine, number, key).version for key in keys]
+
+    def _readable(self, number: int, key: bytes, may_be_stale: bool) -> Shard:
+        shard = self._shards.serving.get(number)
+        if shard is None:
+            raise self._placement.wrong_group(number)
+        writer = shard.locks.writers.get(key)
+        if writer is not None and not may_be_stale:
+            raise errors.Locked(writer)
+        return shard
+
+    def scan(
+        self, engine: StorageEngine, number: int, prefix: bytes, after_key: bytes | None, max_pairs: int, max_bytes: int
+    ) -> tuple[list[list[Any]], bool | bytes]:
+        """Return a page of the shard's keys that begin with `prefix` and follow `after_key`; see `Keyspace.page`."""
+        shard = self._placement.served(number)
+        page, more = self._keyspace.page(engine, shard, prefix, after_key, max_pairs, max_bytes)
+        last_key = page[-1][0] if more is True else more or None
+        for key, txid in shard.locks.writers.items():
+            is_in_range = (after_key is None or key > after_key) and (last_key is None or key <= last_key)
+            if is_in_range and key.startswith(prefix):
+                raise errors.Locked(txid)
+        return page, more

@@ -1,0 +1,299 @@
+"""Transaction locks in one shard, and the rows that store them.
+
+There are two kinds:
+
+- A *prepared* transaction locks its write set against all other access, and its read set against writers, until it is
+  decided.
+- An *explicit* lock is requested by a client. It blocks writers and other transactions, but not plain reads. It is
+  released when its transaction ends, or `LOCK_MS` of cluster time after the client's last heartbeat.
+
+A *fence* is the term below which a coordinator group can no longer prepare transactions in the shard.
+
+The rows are authoritative and migrate with the shard. `ShardLocks` is built from them (`load_locks`) and tracks every
+change. Each explicit lock has a row with its own deadline. From cluster version 1 on, the latest deadline applies to
+all of a transaction's locks in the shard, so a heartbeat rewrites one row instead of one for each lock.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgpack
+
+from raftkv.machines.rows import (
+    KIND_FENCE,
+    KIND_LOCK,
+    KIND_OUTCOME,
+    KIND_PREPARED,
+    UnknownRowFormat,
+    pack_u64,
+    prefix_end,
+    unpack_u64,
+)
+from raftkv.protocol.frames import encode_body
+
+if TYPE_CHECKING:
+    from raftkv.machines.group.shards import Shard
+    from raftkv.storage.engine import Overlay, StorageEngine
+
+LOCK_MS: Final = 6_000
+"""How long a lock that a client has asked for lasts after the client's last heartbeat, in map time."""
+LOCKS_MAX: Final = 100_000
+"""How many keys of one group may have locks that clients have asked for, from level 1 on: enough for ten of the largest
+transactions."""
+
+SEALED: Final = 0
+"""The term of a vote that its coordinator can no longer withdraw."""
+
+_FORMAT: Final = 0
+_VOTES_FORMAT: Final = 1
+"""The format of the prepared row and of the outcome of a transaction that its votes decide."""
+_OUTCOME = struct.Struct(">BBQQ")
+_EXPLICIT = struct.Struct(">B16s16sQ")
+_COORDINATOR = struct.Struct(">I")
+
+
+class Prepared(NamedTuple):
+    """A transaction that this group has voted for, and that isn't decided yet.
+
+    `coordinator` and `term` are the gid of the coordinators and the term of their leader, `since_ms` is the group's map
+    time at the vote. `writes` are as in a command's parts. `shards` are all shards of a transaction that its votes
+    decide (TXN_VOTE); the list is empty if the coordinators' log decides (TXN_PREPARE).
+    """
+
+    coordinator: int
+    term: int
+    since_ms: int
+    reads: list[bytes]
+    writes: list[list[Any]]
+    shards: list[int]
+
+
+class Explicit(NamedTuple):
+    """A lock that a client has asked for: transaction `txid` holds the key until map time `deadline_ms`.
+
+    `age` says how old the transaction is (see `commands.py`): if two want a key, the older one gets it.
+    """
+
+    txid: bytes
+    age: bytes
+    deadline_ms: int
+
+
+class Outcome(NamedTuple):
+    """How a transaction ended in a shard, recorded at map time `recorded_ms`.
+
+    `revision` is the revision of the transaction's writes; 0 if it was aborted. `by_votes` marks a commit that the
+    votes decided: recovery needs this row while any other shard is still prepared.
+    """
+
+    committed: bool
+    revision: int
+    recorded_ms: int
+    by_votes: bool = False
+
+
+class ShardLocks:
+    """The locks in one shard. Transactions are known by their txids.
+
+    - `prepared` has the prepared transactions.
+    - `writers` has, for each key, the prepared transaction that writes it; `readers` has those that have read it.
+    - `explicit` has the explicit locks by key; `held` has the keys on which each transaction holds one.
+    - `deadlines` says until when in map time each transaction holds its explicit locks. It is None at level 0, where
+      each lock has its own deadline.
+    - `fences` has the term of each fence, by the coordinators' gid.
+    """
+
+    __slots__ = ("deadlines", "explicit", "fences", "held", "prepared", "readers", "writers")
+
+    def __init__(self, level: int) -> None:
+        self.deadlines: dict[bytes, int] | None = None if level == 0 else {}
+        self.prepared: dict[bytes, Prepared] = {}
+        self.writers: dict[bytes, bytes] = {}
+        self.readers: dict[bytes, set[bytes]] = {}
+        self.explicit: dict[bytes, Explicit] = {}
+        self.held: dict[bytes, set[bytes]] = {}
+        self.fences: dict[int, int] = {}
+
+    # ---- who is in the way
+
+    @property
+    def is_free(self) -> bool:
+        """Whether no transaction has a lock in the shard."""
+        return not self.prepared and not self.held
+
+    def of_write(self, key: bytes, map_time_ms: int, txid: bytes = b"") -> bytes | None:
+        """Return a transaction, other than `txid`, whose lock forbids to write the key; None if there is none."""
+        return self.of_prepared(key, txid) or self.of_explicit(key, map_time_ms, txid)
+
+    def of_read(self, key: bytes, txid: bytes = b"") -> bytes | None:
+        """Return the prepared transaction, other than `txid`, that writes the key; None if there is none.
+
+        Nobody can read the key before that transaction has ended, since its outcome decides what the key holds.
+        """
+        writer = self.writers.get(key)
+        return None if writer == txid else writer
+
+    def of_prepared(self, key: bytes, txid: bytes) -> bytes | None:
+        """Return a prepared transaction, other than `txid`, that writes or has read the key; None if there is none."""
+        writer = self.of_read(key, txid)
+        if writer is None and key in self.readers:
+            return min((reader for reader in self.readers[key] if reader != txid), default=None)
+        return writer
+
+    def of_explicit(self, key: bytes, map_time_ms: int, txid: bytes) -> bytes | None:
+        """Return the transaction, other than `txid`, that has an explicit lock on the key; None if there is none.
+
+        A lock whose deadline is before `map_time_ms` doesn't count.
+        """
+        lock = self.explicit.get(key)
+        if lock is None or lock.txid == txid:
+            return None
+        deadline_ms = lock.deadline_ms if self.deadlines is None else self.deadlines[lock.txid]
+        return None if deadline_ms < map_time_ms else lock.txid
+
+    def silent(self, map_time_ms: int) -> list[bytes]:
+        """Return the keys whose explicit locks have to be dropped, since no heartbeat has come before their deadline.
+
+        Locks of prepared transactions stay.
+        """
+        if self.deadlines is None:
+            late = [key for key, lock in self.explicit.items() if lock.deadline_ms < map_time_ms]
+            return [key for key in late if self.explicit[key].txid not in self.prepared]
+        gone = [txid for txid, deadline_ms in self.deadlines.items() if deadline_ms < map_time_ms]
+        return [key for txid in gone if txid not in self.prepared for key in sorted(self.held[txid])]
+
+    # ---- changes
+
+    def raise_level(self, level: int) -> None:
+        """Adapt to the group's level: from level 1 on a transaction has one deadline for all its explicit locks."""
+        if level and self.deadlines is None:
+            self.deadlines = {}
+            for lock in self.explicit.values():
+                self._note_deadline(lock)
+
+    def prepare(self, txid: bytes, prepared: Prepared) -> None:
+        self.prepared[txid] = prepared
+        for key, _ in prepared.writes:
+            self.writers[key] = txid
+        for key in prepared.reads:
+            self.readers.setdefault(key, set()).add(txid)
+
+    def unprepare(self, txid: bytes) -> Prepared | None:
+        prepared = self.prepared.pop(txid, None)
+        if prepared is not None:
+            for key, _ in prepared.writes:
+                del self.writers[key]
+            for key in prepared.reads:
+                self.readers[key].discard(txid)
+                if not self.readers[key]:
+                    del self.readers[key]
+        return prepared
+
+    def take(self, key: bytes, lock: Explicit) -> None:
+        self.drop(key)
+        self.explicit[key] = lock
+        self.held.setdefault(lock.txid, set()).add(key)
+        self._note_deadline(lock)
+
+    def _note_deadline(self, lock: Explicit) -> None:
+        if self.deadlines is not None:
+            self.deadlines[lock.txid] = max(lock.deadline_ms, self.deadlines.get(lock.txid, 0))
+
+    def prolong(self, txid: bytes, deadline_ms: int) -> list[bytes]:
+        """Extend a transaction's explicit locks to map time `deadline_ms`.
+
+        Return the keys whose lock rows must be rewritten.
+        """
+        if self.deadlines is None:
+            keys = sorted(self.held[txid])
+        else:
+            self.deadlines[txid] = deadline_ms
+            keys = [min(self.held[txid])]
+        for key in keys:
+            self.explicit[key] = self.explicit[key]._replace(deadline_ms=deadline_ms)
+        return keys
+
+    def drop(self, key: bytes) -> None:
+        lock = self.explicit.pop(key, None)
+        if lock is not None:
+            self.held[lock.txid].discard(key)
+            if not self.held[lock.txid]:
+                del self.held[lock.txid]
+                if self.deadlines is not None:
+                    del self.deadlines[lock.txid]
+
+
+def load_locks(view: Overlay | StorageEngine, shard: Shard, level: int) -> ShardLocks:
+    """Return the locks of a shard, read from its rows."""
+    locks = ShardLocks(level)
+    for txid, row in _rows(view, shard, KIND_PREPARED):
+        locks.prepare(txid, unpack_prepared(row))
+    for key, row in _rows(view, shard, KIND_LOCK):
+        locks.take(key, unpack_explicit(row))
+    for coordinator, row in _rows(view, shard, KIND_FENCE):
+        locks.fences[_COORDINATOR.unpack(coordinator)[0]] = unpack_u64(row)
+    return locks
+
+
+def _rows(view: Overlay | StorageEngine, shard: Shard, kind: bytes) -> list[tuple[bytes, bytes]]:
+    prefix = shard.prefix + kind
+    return [(key[len(prefix) :], row) for key, row in view.scan(prefix, prefix_end(prefix))]
+
+
+def prepared_key(shard: Shard, txid: bytes) -> bytes:
+    return shard.prefix + KIND_PREPARED + txid
+
+
+def explicit_key(shard: Shard, key: bytes) -> bytes:
+    return shard.prefix + KIND_LOCK + key
+
+
+def outcome_key(shard: Shard, txid: bytes) -> bytes:
+    return shard.prefix + KIND_OUTCOME + txid
+
+
+def fence_key(shard: Shard, coordinator: int) -> bytes:
+    return shard.prefix + KIND_FENCE + _COORDINATOR.pack(coordinator)
+
+
+def pack_fence(term: int) -> bytes:
+    return pack_u64(term)
+
+
+def pack_prepared(prepared: Prepared) -> bytes:
+    if prepared.shards:
+        return bytes((_VOTES_FORMAT,)) + encode_body(prepared)
+    return bytes((_FORMAT,)) + encode_body(prepared[:-1])
+
+
+def unpack_prepared(row: bytes) -> Prepared:
+    _check(row, "prepared", _VOTES_FORMAT)
+    coordinator, term, since_ms, reads, writes, *shards = msgpack.unpackb(row[1:])
+    return Prepared(coordinator, term, since_ms, reads, writes, shards[0] if shards else [])
+
+
+def pack_explicit(lock: Explicit) -> bytes:
+    return _EXPLICIT.pack(_FORMAT, *lock)
+
+
+def unpack_explicit(row: bytes) -> Explicit:
+    _check(row, "lock")
+    return Explicit(*_EXPLICIT.unpack(row)[1:])
+
+
+def pack_outcome(outcome: Outcome) -> bytes:
+    row_format = _VOTES_FORMAT if outcome.by_votes else _FORMAT
+    return _OUTCOME.pack(row_format, outcome.committed, outcome.revision, outcome.recorded_ms)
+
+
+def unpack_outcome(row: bytes) -> Outcome:
+    _check(row, "outcome", _VOTES_FORMAT)
+    row_format, committed, revision, recorded_ms = _OUTCOME.unpack(row)
+    return Outcome(bool(committed), revision, recorded_ms, row_format == _VOTES_FORMAT)
+
+
+def _check(row: bytes, what: str, latest: int = _FORMAT) -> None:
+    if row[0] > latest:
+        raise UnknownRowFormat(f"{what} row of format {row[0]}")

@@ -1,0 +1,702 @@
+"""The transaction participant in a shard group: votes, decisions, single-group commits, explicit locks and outcomes.
+
+A vote checks each shard when its command is applied: the group must serve the shard, the keys must still have the
+versions that were read, and no other transaction may have locked them. Each shard stores how a transaction ended as its
+*outcome*, which migrates with the shard. A txid that has an outcome never acquires a lock again.
+
+A cross-group transaction follows one of two commit rules (docs/decisions/0021-votes-are-the-commit.md):
+
+- TXN_PREPARE: the coordinators' log decides.
+- TXN_VOTE, from cluster version 2 on: the transaction is committed if all its shards have voted yes, and aborted if one
+  has a tombstone. The leader that requested a vote may withdraw it until that leader concludes that the transaction is
+  committed. Any other observer must therefore *seal* a vote before relying on it.
+
+Outcomes are eventually garbage-collected. If a txid is older than the horizon and has no outcome, it is unknown whether
+or how its transaction ended, and its commands are rejected as `Expired`.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftkv.machines.collections.pages import Budget
+from raftkv.machines.group.locks import (
+    LOCK_MS,
+    LOCKS_MAX,
+    SEALED,
+    Explicit,
+    Outcome,
+    Prepared,
+    explicit_key,
+    fence_key,
+    load_locks,
+    outcome_key,
+    pack_explicit,
+    pack_fence,
+    pack_outcome,
+    pack_prepared,
+    prepared_key,
+    unpack_outcome,
+)
+from raftkv.machines.machine import Command
+from raftkv.machines.records import Found, Item, item_from_wire
+from raftkv.machines.results import (
+    ABORTED,
+    BUSY,
+    CONFLICT,
+    EXPIRED,
+    LOCKED,
+    OK,
+    Result,
+    bad_request,
+)
+from raftkv.machines.rows import (
+    FENCE_PREFIX,
+    KIND_OUTCOME,
+    OUTCOME_CURSOR_KEY,
+    SAFE_POINT_KEY,
+    pack_u64,
+    prefix_end,
+    unpack_u64,
+)
+from raftkv.machines.shard_states import ShardState
+from raftkv.machines.sweeps import sweep
+from raftkv.machines.txn_commands import (
+    EXPIRED_MARK,
+    TXN_ABORT,
+    TXN_BEAT,
+    TXN_COMMIT,
+    TXN_DECIDE,
+    TXN_LOCK,
+    TXN_PREPARE,
+    TXN_PROBE,
+    TXN_RESOLVE,
+    TXN_SWEEP,
+    TXN_VOTE,
+    has_operations,
+    is_as_read,
+    txid_ms,
+)
+from raftkv.protocol.levels import VOTES_LEVEL
+
+if TYPE_CHECKING:
+    from raftkv.machines.group.collection_writes import CollectionWrites
+    from raftkv.machines.group.keyspace import Keyspace
+    from raftkv.machines.group.placement import Placement
+    from raftkv.machines.group.shards import Shard, Shards
+    from raftkv.storage.engine import Overlay, StorageEngine
+
+OUTCOME_LIFETIME_MS: Final = 3_600_000
+"""How long a group remembers at least how a transaction ended (its outcome), in map time. A transaction that is older
+and has no outcome is refused."""
+CONFLICT_KEYS_MAX: Final = 100
+"""When a transaction is refused because keys have changed or are locked, the refusal names no more keys than this."""
+SEARCHED_WRITES_MAX: Final = 64
+"""How many writes of a prepared transaction `prepared_write` searches."""
+
+YES: Final = 1
+"""As a vote: the transaction can commit. In the answer to TXN_DECIDE: it is committed in that shard."""
+NO: Final = 0
+"""In the answer to TXN_DECIDE: the transaction is aborted in that shard."""
+NOT_HERE: Final = -1
+"""In the answer to TXN_DECIDE: this group doesn't serve that shard."""
+COMMITTED: Final = 2
+"""In the answer to TXN_PREPARE or TXN_VOTE, in place of a vote: the transaction is committed already."""
+VOTED: Final = 3
+"""In the answer to TXN_VOTE or TXN_PROBE: a yes that is sealed. To TXN_DECIDE: a yes, so the abort is refused."""
+FORGOTTEN: Final = -2
+"""In the answer to an abort or a probe: the shard has no trace of the transaction, which is too old to get a vote."""
+
+Parts = list[list[Any]]
+"""What a transaction has read and writes, by shard; `commands.py` describes it."""
+
+_GONE = "it was cancelled or lost its locks"
+_REPLACED = "its coordinator has been replaced"
+_OTHER_CONTENT = "this transaction ID was already used to prepare different reads or writes"
+_COORDINATOR = struct.Struct(">I")
+
+
+class InDoubt(NamedTuple):
+    """A transaction that was prepared in `shard` at cluster time `since_ms`, and awaits group `coordinator`."""
+
+    txid: bytes
+    coordinator: int
+    shard: int
+    since_ms: int
+
+
+class HeldLock(NamedTuple):
+    """A transaction's locks of one `kind`, "prepared" or "explicit", in `shard`, since cluster time `since_ms`."""
+
+    txid: bytes
+    shard: int
+    kind: str
+    keys: list[bytes]
+    since_ms: int
+
+
+class Participants:
+    """Votes on transactions, commits and aborts them, and gives them locks, in the shards of one group."""
+
+    def __init__(self, shards: Shards, keyspace: Keyspace, placement: Placement, collections: CollectionWrites) -> None:
+        self._collections = collections
+        self._shards = shards
+        self._keyspace = keyspace
+        self._placement = placement
+        self.handlers: dict[int, Callable[..., Result]] = {
+            TXN_COMMIT: self._commit,
+            TXN_PREPARE: self._prepare,
+            TXN_DECIDE: self._decide,
+            TXN_RESOLVE: self._resolve,
+            TXN_LOCK: self._lock,
+            TXN_BEAT: self._beat,
+            TXN_VOTE: self._vote,
+            TXN_PROBE: self._probe,
+            TXN_ABORT: self._abort,
+            TXN_SWEEP: self._take_safe_point,
+        }
+        self._releases = 0
+        self.load(None)
+
+    def load(self, engine: StorageEngine | None) -> None:
+        """Replace what is in memory by the locks that the engine holds. `Shards.load` has to come first."""
+        self._fences: dict[int, int] = {}
+        self._explicit = 0
+        self._explicit_as_of = -1
+        self._releases += 1
+        self.sweep_pending = False
+        self._safe_ms = 0
+        if engine is None:
+            return
+        self._safe_ms = unpack_u64(engine.get(SAFE_POINT_KEY) or pack_u64(0))
+        self.sweep_pending = engine.get(OUTCOME_CURSOR_KEY) is not None
+        for key, row in engine.scan(FENCE_PREFIX, prefix_end(FENCE_PREFIX)):
+            self._fences[_COORDINATOR.unpack(key[len(FENCE_PREFIX) :])[0]] = unpack_u64(row)
+        for shard in self._shards.here.values():
+            if shard.state != ShardState.IMPORTING:
+                shard.locks = load_locks(engine, shard, self._shards.level)
+
+    def arrived(self, view: Overlay, shard: Shard) -> None:
+        """Load the locks of a shard that has just been imported, from the rows that came with it."""
+        shard.locks = load_locks(view, shard, self._shards.level)
+        self._explicit_as_of = -1
+        self.seal_votes(view, [shard])
+
+    def seal_votes(self, view: Overlay, shards: Iterable[Shard]) -> None:
+        """Seal all votes in these shards, because a backup may count them.
+
+        A frozen shard can't be changed, so its votes are sealed when it is served again, here or elsewhere.
+        """
+        for shard in shards:
+            for txid in list(shard.locks.prepared):
+                self._seal(view, shard, txid)
+
+    @property
+    def _horizon_ms(self) -> int:
+        return self._shards.map_time_ms - OUTCOME_LIFETIME_MS
+
+    # ---- queries
+
+    @property
+    def unlocks(self) -> int:
+        """A counter that advances whenever a key may have been unlocked, or a shard may no longer be served."""
+        return self._releases + self._shards.changes
+
+    def is_expired(self, shard: Shard, txid: bytes) -> bool:
+        """Whether a txid is so old that its outcome in the shard may have been dropped.
+
+        Such a transaction is refused if there is no outcome.
+        """
+        return txid_ms(txid) < max(self._horizon_ms, shard.stamp_floor_ms)
+
+    def outcome(self, view: Overlay | StorageEngine, shard: Shard, txid: bytes) -> Outcome | None:
+        row = view.get(outcome_key(shard, txid))
+        return None if row is None else unpack_outcome(row)
+
+    def in_doubt(self) -> list[InDoubt]:
+        """Return the prepared transactions, once for each shard that is served here."""
+        return [
+            InDoubt(txid, prepared.coordinator, number, prepared.since_ms)
+            for number, shard in sorted(self._shards.serving.items())
+            for txid, prepared in shard.locks.prepared.items()
+        ]
+
+    def writers(self) -> list[tuple[int, bytes]]:
+        """Return (shard, txid) of the prepared transactions that write in the shards that are served here."""
+        return [
+            (number, txid)
+            for number, shard in self._shards.serving.items()
+            if shard.locks.writers
+            for txid, prepared in shard.locks.prepared.items()
+            if prepared.writes
+        ]
+
+    def held_locks(self, at_most: int) -> list[HeldLock]:
+        """Return the locks in the shards that are served here. `at_most` limits the list, and the keys of each item."""
+        found: list[HeldLock] = []
+        for number, shard in sorted(self._shards.serving.items()):
+            for txid, prepared in shard.locks.prepared.items():
+                keys = sorted({*prepared.reads, *(key for key, _ in prepared.writes)})
+                found.append(HeldLock(txid, number, "prepared", keys[:at_most], max(prepared.since_ms, txid_ms(txid))))
+            for txid, held in shard.locks.held.items():
+                keys = sorted(held)
+                since_ms = txid_ms(shard.locks.explicit[keys[0]].age)
+                found.append(HeldLock(txid, number, "explicit", keys[:at_most], since_ms))
+        return found[:at_most]
+
+    def is_prepared(self, number: int, txid: bytes) -> bool:
+        """Whether the transaction is prepared in the shard. False if the shard isn't served here."""
+        shard = self._shards.serving.get(number)
+        return shard is not None and txid in shard.locks.prepared
+
+    def holds_locks(self, number: int, txid: bytes) -> bool:
+        """Whether the transaction has any lock in the shard. False if the shard isn't served here."""
+        shard = self._shards.serving.get(number)
+        return shard is not None and (txid in shard.locks.prepared or txid in shard.locks.held)
+
+    def voters(self, number: int, txid: bytes) -> list[int]:
+        """Return all shards of a transaction if this one, even frozen, holds its yes to TXN_VOTE; else no shards."""
+        shard = self._shards.here.get(number)
+        prepared = None if shard is None else shard.locks.prepared.get(txid)
+        return [] if prepared is None else prepared.shards
+
+    def prepared_write(self, number: int, key: bytes, txid: bytes) -> Found | None:
+        """Return the value that a prepared transaction writes, with its version if that is the shard's next write.
+
+        Return None unless the transaction has a vote in a shard that is served here, and the value doesn't expire.
+        """
+        shard = self._shards.serving.get(number)
+        if shard is not None and shard.locks.writers.get(key) == txid and shard.locks.prepared[txid].shards:
+            for written, wire in shard.locks.prepared[txid].writes[:SEARCHED_WRITES_MAX]:
+                item = item_from_wire(wire) if written == key else None
+                if item is not None and not item.ttl_ms and not item.expires_ms and not item.digest:
+                    return Found(item.value, shard.revision + 1)
+        return None
+
+    def writer_blocked_by(self, number: int, key: bytes) -> bytes | None:
+        """Return the txid whose lock blocks writes to the key; None if there is none, or the shard isn't served."""
+        shard = self._shards.serving.get(number)
+        return None if shard is None else shard.locks.of_write(key, self._shards.map_time_ms)
+
+    def commit_blocked_by(self, command: Command) -> tuple[int, bytes] | None:
+        """Return (shard, txid) of a prepared transaction with which this TXN_COMMIT would conflict, or None."""
+        _, txid, parts = command
+        for number, reads, writes in parts:
+            shard = self._shards.serving.get(number)
+            if shard is None or not shard.locks.prepared:
+                continue
+            holders = [shard.locks.of_read(key, txid) for key, _ in reads]
+            holders += [shard.locks.of_prepared(key, txid) for key, _ in writes]
+            for holder in holders:
+                if holder is not None:
+                    return number, holder
+        return None
+
+    @property
+    def explicit_locks(self) -> int:
+        """How many keys have explicit locks. While there are any, map time has to advance, or they would never end."""
+        if self._explicit_as_of != self._shards.changes:
+            self._explicit_as_of = self._shards.changes
+            self._explicit = sum(len(shard.locks.explicit) for shard in self._shards.serving.values())
+        return self._explicit
+
+    def refuse_locks(self, number: int, keys: Sequence[bytes]) -> Result | None:
+        """Return the refusal if the group has no room for explicit locks on `keys`; else None.
+
+        The keys belong to shard `number`, which must be served here.
+        """
+        if self._shards.level == 0 or self.explicit_locks + len(keys) <= LOCKS_MAX:
+            return None
+        known = self._shards.serving[number].locks.explicit
+        if self.explicit_locks + sum(1 for key in keys if key not in known) <= LOCKS_MAX:
+            return None
+        return [BUSY, f"the group's limit of {LOCKS_MAX} transaction locks is reached"]
+
+    # ---- commands
+
+    def _commit(self, view: Overlay, txid: bytes, parts: Parts) -> Result:
+        """Commit a transaction whose shards are all here, or abort it on a conflict.
+
+        Return [0, [[shard, revision] …]], or the conflict. All its shards record whether it was committed or aborted.
+        """
+        shards = self._served(number for number, _, _ in parts)
+        if isinstance(shards, list):
+            return shards
+        known = self._known(view, txid, shards)
+        if known is not None:
+            return known
+        if any(txid in shard.locks.prepared for shard in shards.values()):
+            return bad_request("this transaction was prepared by a coordinator; only that coordinator can finish it")
+        conflicts = self._conflicts(view, txid, parts)
+        if conflicts:
+            for shard in shards.values():
+                self._end(view, shard, txid, None)
+            return [CONFLICT, conflicts]
+        return [OK, [[number, self._end(view, shards[number], txid, writes)] for number, _, writes in parts]]
+
+    def _prepare(self, view: Overlay, txid: bytes, coordinator: int, term: int, parts: Parts) -> Result:
+        """Vote on a transaction. If it can commit, lock its keys, and return [0, YES].
+
+        The result is [0, COMMITTED] if it is committed already. Any other result is a no, and takes no locks.
+        """
+        shards = self._served(number for number, _, _ in parts)
+        if isinstance(shards, list):
+            return shards
+        known = self._known(view, txid, shards)
+        if known is not None:
+            return [OK, COMMITTED] if known[0] == OK else known
+        if any(self._is_fenced(shard, coordinator, term) for shard in shards.values()):
+            return [ABORTED, _REPLACED]
+        fresh = []
+        for part in parts:
+            number, reads, writes = part
+            before = shards[number].locks.prepared.get(txid)
+            if before is None:
+                fresh.append(part)
+            elif before.shards or not _is_same(before, reads, writes):
+                return bad_request(_OTHER_CONTENT)
+        conflicts = self._conflicts(view, txid, fresh)
+        if conflicts:
+            return [CONFLICT, conflicts]
+        for number, reads, writes in fresh:
+            shard = shards[number]
+            prepared = Prepared(coordinator, term, self._shards.map_time_ms, [key for key, _ in reads], writes, [])
+            self._hold(view, shard, txid, prepared)
+        return [OK, YES]
+
+    def _vote(self, view: Overlay, txid: bytes, coordinator: int, term: int, voters: list[int], parts: Parts) -> Result:
+        """Vote on a transaction that is committed once all `voters` have voted yes.
+
+        A yes is [0, YES] if the sender can still withdraw it in some shard, else [0, VOTED]. Conflict and Aborted mean
+        that there is a tombstone, so a duplicate of this command can't vote yes later.
+        """
+        shards = self._served([part[0] for part in parts])
+        if isinstance(shards, list):
+            return shards
+        known = self._known(view, txid, shards)
+        if known is not None:
+            return [OK, COMMITTED] if known[0] == OK else known
+        fresh = []
+        for part in parts:
+            number, reads, writes = part
+            shard = shards[number]
+            before = shard.locks.prepared.get(txid)
+            if before is None:
+                if self.is_expired(shard, txid):
+                    return [EXPIRED, "the transaction is too old"]
+                if self._is_fenced(shard, coordinator, term):
+                    return self._vote_no(view, txid, shards, [ABORTED, _REPLACED])
+                fresh.append(part)
+            elif not before.shards:  # a leader at an earlier level prepared it, and left no record
+                return self._vote_no(view, txid, shards, [ABORTED, _REPLACED])
+            elif before.shards != voters or not _is_same(before, reads, writes):
+                return bad_request(_OTHER_CONTENT)
+        conflicts = self._conflicts(view, txid, fresh)
+        if conflicts:
+            return self._vote_no(view, txid, shards, [CONFLICT, conflicts])
+        for number, reads, writes in fresh:
+            prepared = Prepared(coordinator, term, self._shards.map_time_ms, [key for key, _ in reads], writes, voters)
+            self._hold(view, shards[number], txid, prepared)
+        vote = VOTED
+        for shard in shards.values():
+            if _is_owned(shard.locks.prepared[txid], coordinator, term):
+                vote = YES
+            else:
+                self._seal(view, shard, txid)
+        return [OK, vote]
+
+    def _vote_no(self, view: Overlay, txid: bytes, shards: dict[int, Shard], refusal: Result) -> Result:
+        for shard in shards.values():
+            self._end(view, shard, txid, None)
+        return refusal
+
+    def _probe(self, view: Overlay, txid: bytes, coordinator: int, term: int, numbers: list[int]) -> Result:
+        """Make the votes of these shards final, and return [0, [[shard, state, revision] …]].
+
+        A yes that another leader asked for is sealed, and its state is VOTED. The sender's own is withdrawn: as in a
+        shard that hasn't voted, a tombstone is left. The other states are those of TXN_DECIDE.
+        """
+        states: list[list[int]] = []
+        for number in numbers:
+            shard = self._shards.serving.get(number)
+            prepared = None if shard is None else shard.locks.prepared.get(txid)
+            if shard is not None and prepared and prepared.shards and not _is_owned(prepared, coordinator, term):
+                self._seal(view, shard, txid)
+                states.append([number, VOTED, 0])
+            else:
+                states.append(self._abort_in(view, txid, number))
+        return [OK, states]
+
+    def _abort(self, view: Overlay, txid: bytes, numbers: list[int]) -> Result:
+        """Abort a transaction in these shards, whatever they have voted. The result is that of TXN_DECIDE."""
+        return [OK, [self._abort_in(view, txid, number) for number in numbers]]
+
+    def _abort_in(self, view: Overlay, txid: bytes, number: int) -> list[int]:
+        """Leave a tombstone unless the shard has an outcome, and return [shard, state, revision]."""
+        shard = self._shards.serving.get(number)
+        if shard is None:
+            return [number, NOT_HERE, 0]
+        known = self.outcome(view, shard, txid)
+        if known is not None:
+            return [number, YES if known.committed else NO, known.revision]
+        if self._shards.level >= VOTES_LEVEL and not self.holds_locks(number, txid) and self.is_expired(shard, txid):
+            return [number, FORGOTTEN, 0]  # it may have committed here, so a tombstone could be false
+        self._end(view, shard, txid, None)
+        return [number, NO, 0]
+
+    def _decide(self, view: Overlay, txid: bytes, commit: bool, numbers: list[int]) -> Result:
+        """Commit or abort a transaction in these shards, and return [0, [[shard, state, revision] …]].
+
+        The state is YES if the transaction is committed in the shard, and NO if it is aborted there. An outcome that
+        the shard has recorded before stays as it is. NOT_HERE says that the shard isn't served here: then the decision
+        has to be sent to the group that serves it. An abort has no effect on a yes to TXN_VOTE, because the votes may
+        have committed the transaction; the state is VOTED then. It may also be FORGOTTEN.
+        """
+        return [OK, [self._decide_in(view, txid, commit, number) for number in numbers]]
+
+    def _decide_in(self, view: Overlay, txid: bytes, commit: bool, number: int) -> list[int]:
+        shard = self._shards.serving.get(number)
+        if shard is None:
+            return [number, NOT_HERE, 0]
+        prepared = shard.locks.prepared.get(txid)
+        if not commit:
+            return [number, VOTED, 0] if prepared and prepared.shards else self._abort_in(view, txid, number)
+        if prepared is not None:
+            return [number, YES, self._end(view, shard, txid, prepared.writes)]
+        known = self.outcome(view, shard, txid)
+        if known is None:  # it was committed so long ago that the outcome has been dropped
+            return [number, YES, 0]
+        return [number, YES if known.committed else NO, known.revision]
+
+    def _resolve(self, view: Overlay, coordinator: int, term: int) -> Result:
+        """Forbid earlier leaders of the coordinators to prepare anything more here, and return what they have prepared.
+
+        These are the leaders of all terms before `term`. The result is [0, [[txid, shards] …]]. Shards that are frozen
+        for their next owner are included. Transactions that their votes decide are in a third item, if there are any,
+        each with all its shards.
+        """
+        if self._fences.get(coordinator, 0) < term:
+            self._fences[coordinator] = term
+            view.put(FENCE_PREFIX + _COORDINATOR.pack(coordinator), pack_u64(term))
+        found: dict[bytes, list[int]] = {}
+        voted: dict[bytes, list[int]] = {}
+        for number, shard in sorted(self._shards.here.items()):
+            if shard.state == ShardState.SERVING and shard.locks.fences.get(coordinator, 0) < term:
+                shard.locks.fences[coordinator] = term
+                view.put(fence_key(shard, coordinator), pack_fence(term))
+            for txid, prepared in shard.locks.prepared.items():
+                if prepared.coordinator != coordinator or prepared.term >= term:
+                    continue
+                if prepared.shards:
+                    voted[txid] = prepared.shards
+                else:
+                    found.setdefault(txid, []).append(number)
+        return [OK, _as_array(found), _as_array(voted)] if voted else [OK, _as_array(found)]
+
+    def _lock(self, view: Overlay, txid: bytes, age: bytes, number: int, keys: list[bytes]) -> Result:
+        """Give a transaction explicit locks on these keys, and return [0, [version …]] of them.
+
+        When another transaction holds one of the keys, the older of the two gets it (wound-wait): a younger holder is
+        aborted here, and an older one keeps its lock, so that the result is Locked. A prepared holder always keeps it.
+        """
+        shard = self._shards.serving.get(number)
+        if shard is None:
+            return self._placement.refusal(number)
+        known = self._known(view, txid, {number: shard})
+        if known is not None:
+            return bad_request("the transaction is already committed") if known[0] == OK else known
+        locks = shard.locks
+        refusal = self.refuse_locks(number, keys)
+        if refusal is not None:
+            return refusal
+        victims: set[bytes] = set()
+        for key in keys:
+            holder = locks.of_prepared(key, txid)
+            if holder is None and locks.of_explicit(key, self._shards.map_time_ms, txid) is not None:
+                lock = locks.explicit[key]
+                if lock.txid in locks.prepared or lock.age <= age:
+                    holder = lock.txid
+                else:
+                    victims.add(lock.txid)
+            if holder is not None:
+                return [LOCKED, holder]
+        for victim in sorted(victims):
+            self._end(view, shard, victim, None)
+        lock = Explicit(txid, age, self._shards.map_time_ms + LOCK_MS)
+        for key in keys:
+            if key in locks.explicit and locks.explicit[key].txid != txid:
+                self._drop(view, shard, key)
+            self._explicit += key not in locks.explicit
+            locks.take(key, lock)
+            view.put(explicit_key(shard, key), pack_explicit(lock))
+        return [OK, [self._keyspace.version(view, shard, key) for key in keys]]
+
+    def _beat(self, view: Overlay, txid: bytes, numbers: list[int]) -> Result:
+        """Take a heartbeat of a transaction's client: extend the transaction's explicit locks in these shards.
+
+        Return [0, map time until which it holds them]. The result is Aborted if the transaction has lost its locks in
+        one of the shards.
+        """
+        shards = self._served(numbers)
+        if isinstance(shards, list):
+            return shards
+        if any(txid not in shard.locks.held for shard in shards.values()):
+            return [ABORTED, _GONE]
+        deadline_ms = self._shards.map_time_ms + LOCK_MS
+        for shard in shards.values():
+            for key in shard.locks.prolong(txid, deadline_ms):
+                view.put(explicit_key(shard, key), pack_explicit(shard.locks.explicit[key]))
+        return [OK, deadline_ms]
+
+    # ---- time
+
+    def map_time_taken(self, view: Overlay) -> None:
+        """Drop explicit locks that are past their deadline, and some outcomes that are too old."""
+        for _, shard in sorted(self._shards.serving.items()):
+            for key in shard.locks.silent(self._shards.map_time_ms):
+                self._drop(view, shard, key)
+        self._sweep(view)
+
+    def _take_safe_point(self, view: Overlay, safe_ms: int, numbers: list[int]) -> Result:
+        """Advance the safe point to `safe_ms`, sweep, and return [0, [[shard, floor or NOT_HERE, 0] …]].
+
+        A shard's floor is a map time. It holds no vote for an earlier txid, and never will. The coordinators' next safe
+        point is the lowest floor of all shards.
+        """
+        if safe_ms > self._safe_ms:
+            self._safe_ms = safe_ms
+            view.put(SAFE_POINT_KEY, pack_u64(safe_ms))
+        self._sweep(view)
+        return [OK, [[number, self._floor_ms(number), 0] for number in numbers]]
+
+    def _floor_ms(self, number: int) -> int:
+        shard = self._shards.serving.get(number)
+        if shard is None:
+            return NOT_HERE
+        return min([max(0, self._horizon_ms), *(txid_ms(txid) for txid in shard.locks.prepared)])
+
+    def _sweep(self, view: Overlay) -> None:
+        prefixes = [shard.prefix + KIND_OUTCOME for _, shard in sorted(self._shards.serving.items())]
+        self.sweep_pending = sweep(view, prefixes, self._horizon_ms, self._shards.level, self._is_garbage)
+
+    def _is_garbage(self, txid: bytes, row: bytes) -> bool:
+        outcome = unpack_outcome(row)
+        if outcome.by_votes and txid_ms(txid) >= self._safe_ms:
+            return False  # to recovery a missing outcome looks like a shard that never voted
+        return max(outcome.recorded_ms, txid_ms(txid)) < self._horizon_ms
+
+    # ---- inside
+
+    def _served(self, numbers: Iterable[int]) -> dict[int, Shard] | Result:
+        """Return these shards by number, or the refusal if one of them isn't served here."""
+        shards: dict[int, Shard] = {}
+        for number in numbers:
+            shard = self._shards.serving.get(number)
+            if shard is None:
+                return self._placement.refusal(number)
+            shards[number] = shard
+        return shards
+
+    def _known(self, view: Overlay, txid: bytes, shards: dict[int, Shard]) -> Result | None:
+        """Return the answer to a command whose transaction has ended, or is so old that nobody can know whether it has.
+
+        Return None if the transaction hasn't ended. It is committed if any of `shards` has recorded that.
+        """
+        committed = []
+        is_aborted = is_expired = False
+        for number, shard in shards.items():
+            known = self.outcome(view, shard, txid)
+            if known is None:
+                is_expired = is_expired or self.is_expired(shard, txid)
+            elif known.committed:
+                committed.append([number, known.revision])
+            else:
+                is_aborted = True
+        if committed:
+            return [OK, committed]
+        if is_aborted:
+            return [ABORTED, _GONE]
+        if is_expired and not any(txid in shard.locks.prepared for shard in shards.values()):
+            return [EXPIRED, "the transaction is too old"]
+        return None
+
+    def _is_fenced(self, shard: Shard, coordinator: int, term: int) -> bool:
+        return max(self._fences.get(coordinator, 0), shard.locks.fences.get(coordinator, 0)) > term
+
+    def _hold(self, view: Overlay, shard: Shard, txid: bytes, prepared: Prepared) -> None:
+        shard.locks.prepare(txid, prepared)
+        view.put(prepared_key(shard, txid), pack_prepared(prepared))
+
+    def _seal(self, view: Overlay, shard: Shard, txid: bytes) -> None:
+        prepared = shard.locks.prepared[txid]
+        if prepared.shards and prepared.term != SEALED:
+            self._hold(view, shard, txid, prepared._replace(term=SEALED))
+
+    def _conflicts(self, view: Overlay, txid: bytes, parts: Parts) -> list[bytes]:
+        """Return the keys that other transactions have locked, or that have changed since `parts` were read."""
+        conflicts: list[bytes] = []
+        for number, reads, writes in parts:
+            shard = self._shards.serving[number]
+            locks, now = shard.locks, self._shards.map_time_ms
+            for key, version in reads:
+                held = locks.of_read(key, txid) or locks.of_explicit(key, now, txid)
+                found = self._keyspace.version(view, shard, key)
+                if found & EXPIRED_MARK:  # a prepared transaction may have read the value before it expired
+                    held = held or locks.of_prepared(key, txid)
+                if held is not None or not is_as_read(version, found):
+                    conflicts.append(key)
+            conflicts += [key for key, _ in writes if locks.of_write(key, now, txid) is not None]
+        return sorted(set(conflicts))[:CONFLICT_KEYS_MAX] or self._unexpected(view, parts)
+
+    def _unexpected(self, view: Overlay, parts: Parts) -> list[bytes]:
+        """Return the first key whose operations don't give the replies that the transaction expects, if any."""
+        budget: Budget | None = None
+        for number, _, writes in parts:
+            for key, wire in writes:
+                if has_operations(wire):
+                    budget, item = budget or Budget(), Item(wire[0], 0, 0, wire[1])
+                    if not self._collections.is_as_expected(view, self._shards.serving[number], key, item, budget):
+                        return [key]
+        return []
+
+    def _end(self, view: Overlay, shard: Shard, txid: bytes, writes: list[list[Any]] | None) -> int:
+        """Commit `writes` in the shard, or abort the transaction there if `writes` is None.
+
+        The transaction's locks in the shard are released, and its outcome is recorded. Return the revision of the
+        writes, 0 for an abort.
+        """
+        locks, revision = shard.locks, 0
+        self._releases += 1
+        if writes is not None:
+            revision = self._collections.commit(view, shard, writes)
+        prepared = locks.unprepare(txid)
+        if prepared is not None:
+            view.delete(prepared_key(shard, txid))
+        if txid in locks.held:
+            for key in sorted(locks.held[txid]):
+                self._drop(view, shard, key)
+        by_votes = writes is not None and prepared is not None and len(prepared.shards) > 0
+        outcome = Outcome(writes is not None, revision, self._shards.map_time_ms, by_votes)
+        view.put(outcome_key(shard, txid), pack_outcome(outcome))
+        return revision
+
+    def _drop(self, view: Overlay, shard: Shard, key: bytes) -> None:
+        self._releases += 1
+        self._explicit -= 1
+        shard.locks.drop(key)
+        view.delete(explicit_key(shard, key))
+
+
+def _is_same(prepared: Prepared, reads: list[list[Any]], writes: list[list[Any]]) -> bool:
+    return prepared.writes == writes and prepared.reads == [key for key, _ in reads]
+
+
+def _is_owned(prepared: Prepared, coordinator: int, term: int) -> bool:
+    """Whether the leader of this term asked for the vote, and can still withdraw it."""
+    return prepared.coordinator == coordinator and prepared.term == term
+
+
+def _as_array(shards_by_txid: dict[bytes, list[int]]) -> list[list[Any]]:
+    return [[txid, numbers] for txid, numbers in sorted(shards_by_txid.items())]

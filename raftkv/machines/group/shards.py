@@ -1,0 +1,425 @@
+"""A group's shards in all states, and the ownership of all shards. All components of the state machine share this.
+
+Every change is made both in the entry's view and in memory. This module only holds state and makes no decisions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+import msgpack
+
+from raftkv.machines.addresses import Addresses
+from raftkv.machines.group.history import History
+from raftkv.machines.group.locks import ShardLocks
+from raftkv.machines.results import Result
+from raftkv.machines.rows import (
+    BEGAN_KEY,
+    CONFIG_NUM_KEY,
+    DATA_END,
+    DATA_PREFIX,
+    FLOOR_KEY,
+    HISTORY_KEY,
+    KIND_EXPIRY,
+    KIND_OWNER,
+    KIND_SESSION,
+    KIND_VALUE,
+    META_END,
+    META_PREFIX,
+    NO_OWNER,
+    TIME_KEY,
+    OwnerHistory,
+    ShardMeta,
+    config_key,
+    meta_key,
+    pack_history,
+    pack_meta,
+    pack_u64,
+    prefix_end,
+    shard_of_meta_key,
+    shard_prefix,
+    split_expiry_key,
+    unpack_history,
+    unpack_meta,
+    unpack_u64,
+)
+from raftkv.machines.shard_map import NO_GROUP, ShardMap
+from raftkv.machines.shard_states import ShardEvent, ShardState, next_state
+from raftkv.machines.txn_commands import ABSENT_MARK
+from raftkv.protocol.levels import COLLECTIONS_LEVEL
+from raftkv.protocol.losses import NO_LOSS, Loss
+
+if TYPE_CHECKING:
+    from raftkv.storage.engine import Overlay, StorageEngine
+
+META_KEY_BYTES = len(meta_key(0))
+PAST_CONFIGS_KEPT: Final = 16
+"""How many earlier configurations are kept in memory, decoded: when many shards move, the last few are needed again and
+again."""
+
+
+class Shard:
+    """One shard that the group has, in whatever state; `locks` has the locks of transactions in it.
+
+    `Keyspace` advances `revision` and `last_delete_revision` in memory. The meta row with both is written once, at the
+    end of the entry.
+
+    `delete_traces` belongs to `Keyspace`, too: for each bucket of keys, the revision of its last delete or a later one.
+    Only reads depend on it, so it isn't stored. None, as after a start or a move, means `last_delete_revision` for all.
+    `has_marks` says that the floor row of the delete marks is known to exist.
+    """
+
+    __slots__ = (
+        "clock_ms",
+        "delete_traces",
+        "expiry_prefix",
+        "has_marks",
+        "incarnation",
+        "last_delete_revision",
+        "locks",
+        "meta_key",
+        "number",
+        "prefix",
+        "revision",
+        "session_prefix",
+        "stamp_floor_ms",
+        "state",
+        "value_prefix",
+    )
+
+    def __init__(self, number: int, meta: ShardMeta, level: int) -> None:
+        self.number = number
+        (
+            self.state,
+            self.incarnation,
+            self.revision,
+            self.last_delete_revision,
+            self.stamp_floor_ms,
+            self.clock_ms,
+        ) = meta
+        self.meta_key = meta_key(number)
+        self.prefix = shard_prefix(number, self.incarnation)
+        self.value_prefix = self.prefix + KIND_VALUE
+        self.session_prefix = self.prefix + KIND_SESSION
+        self.expiry_prefix = self.prefix + KIND_EXPIRY
+        self.locks = ShardLocks(level)
+        self.delete_traces: list[int] | None = None
+        self.has_marks = False
+
+    def meta_row(self) -> bytes:
+        return pack_meta(
+            self.state,
+            self.incarnation,
+            self.revision,
+            self.last_delete_revision,
+            self.stamp_floor_ms,
+            self.clock_ms,
+        )
+
+
+class Shards:
+    """The shards of group `gid`, the latest configuration, and each shard's owners so far.
+
+    - `here` has the shards that the group has, by number, and `serving` those of them that it serves. Both are always
+      the same dicts.
+    - `ours` has the numbers of the shards whose latest owner is this group, whether they are here or not.
+    - `began` says of each shard that was ever lost which configuration let it begin again, empty. Groups that had the
+      shard before have nothing of it that counts.
+    - `is_given_up` says whether the latest configuration counts this group itself as lost. Then nothing is its own.
+    - `changes` is a counter that advances whenever the code that moves shards may have something new to do.
+    - `addresses` is what the log says of where others live. `groups` has the latest known addresses of each group of
+      the latest configuration.
+    - `history` has the recent changes of keys, and the moves of shards.
+    - `floor_ms` is the map time at which all shards were given up last. A shard that is assigned for the first time
+      after that refuses requests that were first sent before it.
+    - `time_ms` is the group's replicated time: the stamp of the last entry applied. Each shard has a *clock*, which
+      moves with the shard and stands still while it is frozen. So keys that expire keep their remaining time when they
+      move.
+    - `map_time_ms` is cluster time, by which sessions, locks and outcomes of transactions expire.
+    - `due` has (time by the shard's clock, key) for each shard that is served here and has keys that expire: the key to
+      be looked at next.
+    - `absent_mark` marks the versions of absent keys as soon as any key can expire in this group. Releases that don't
+      know the mark can't take part in the group any more by then. From COLLECTIONS_LEVEL on they are always marked.
+    - `paged` has the shards that may have pages of collections. No command depends on it.
+    """
+
+    def __init__(self, gid: int) -> None:
+        self.gid = gid
+        self.here: dict[int, Shard] = {}
+        self.serving: dict[int, Shard] = {}
+        self.due: dict[int, tuple[int, bytes]] = {}
+        self.ours: set[int] = set()
+        self.paged: set[int] = set()
+        self._past: dict[int, ShardMap] = {}
+        self._left: dict[int, tuple[str, ...]] = {}
+        """The addresses of groups that have left the map, as far as `addresses_of` has looked them up."""
+        self.addresses = Addresses()
+        self.history = History()
+        self.changes = 0
+        self.level = 0
+        self.map_time_ms = 0
+        self.load(None)
+
+    def load(self, engine: StorageEngine | None) -> None:
+        """Replace what is in memory by the state that the engine holds."""
+        self.config: ShardMap | None = None
+        self.groups: dict[int, tuple[str, ...]] = {}
+        self.owners: list[OwnerHistory] = []
+        self.floor_ms = 0
+        self.time_ms = 0
+        self.absent_mark = ABSENT_MARK if self.level >= COLLECTIONS_LEVEL else 0
+        self.paged.clear()
+        self.here.clear()
+        self.serving.clear()
+        self.due.clear()
+        self.ours.clear()
+        self._past.clear()
+        self._left.clear()
+        self.began: dict[int, int] = {}
+        self.is_given_up = False
+        self._counted: dict[int, Shard] = {}
+        self.addresses.load(engine)
+        self.history.clear()
+        self.changes += 1
+        row = None if engine is None else engine.get(CONFIG_NUM_KEY)
+        if engine is None or row is None:
+            return
+        encoded = engine.get(config_key(unpack_u64(row)))
+        history = engine.get(HISTORY_KEY)
+        assert encoded is not None and history is not None, "configuration rows are missing"
+        self.config = ShardMap.decode(encoded)
+        self._locate_groups()
+        began = engine.get(BEGAN_KEY)
+        if began is not None:
+            self.is_given_up, shards = msgpack.unpackb(began)
+            self.began = dict(shards)
+        self._take_owners(unpack_history(history))
+        floor = engine.get(FLOOR_KEY)
+        self.floor_ms = 0 if floor is None else unpack_u64(floor)
+        time = engine.get(TIME_KEY)
+        self.time_ms = 0 if time is None else unpack_u64(time)
+        if time is not None:
+            self.absent_mark = ABSENT_MARK
+        for key, meta_row in engine.scan(META_PREFIX, META_END):
+            if len(key) == META_KEY_BYTES:
+                self._place(engine, Shard(shard_of_meta_key(key), unpack_meta(meta_row), self.level))
+
+    def set_level(self, level: int) -> None:
+        self.level = level
+        if level >= COLLECTIONS_LEVEL:
+            self.absent_mark = ABSENT_MARK
+        for shard in self.here.values():
+            shard.locks.raise_level(level)
+
+    @property
+    def config_num(self) -> int:
+        return 0 if self.config is None else self.config.num
+
+    @property
+    def count(self) -> int:
+        """The cluster's number of shards; 0 before the first configuration."""
+        return len(self.owners)
+
+    def state(self, number: int) -> ShardState:
+        shard = self.here.get(number)
+        return ShardState.ABSENT if shard is None else shard.state
+
+    def states(self) -> list[tuple[int, ShardState]]:
+        """Return (shard, state) of every shard that isn't absent, ascending."""
+        return [(number, shard.state) for number, shard in sorted(self.here.items())]
+
+    def prefixes(self) -> list[bytes]:
+        """Return the prefixes of all engine keys that belong to the shards that are here."""
+        return [prefix for shard in self.here.values() for prefix in (shard.prefix, shard.meta_key)]
+
+    def owner(self, number: int) -> OwnerHistory:
+        """Return the last two owners of a shard; `NO_OWNER` if there is no shard with this number."""
+        return self.owners[number] if 0 <= number < len(self.owners) else NO_OWNER
+
+    def is_ours(self, number: int, config_num: int) -> bool:
+        """Whether this group owns the shard as of the latest configuration, and got it in `config_num`."""
+        return number in self.ours and self.owners[number].since == config_num
+
+    def past_owners(self, engine: StorageEngine, number: int) -> Iterator[int]:
+        """Yield the other groups that ever owned the shard, the latest first, once each.
+
+        Those that had it before it was lost don't count. The groups are read from the rows of the configurations, so
+        `engine` must hold the state that was applied last.
+        """
+        seen = {self.gid, NO_GROUP}
+        began = self.began.get(number, 0)
+        for config in self._past_configs(engine):
+            if config.num < began:
+                return
+            owner = config.owner(number)
+            if owner not in seen:
+                seen.add(owner)
+                yield owner
+
+    def addresses_of(self, engine: StorageEngine, gid: int) -> tuple[str, ...]:
+        """Return the latest known addresses of a group; empty if no configuration has it."""
+        if gid in self.groups:
+            return self.groups[gid]
+        if gid in self.addresses.groups:
+            return self.addresses.groups[gid]
+        addresses = self._left.get(gid)
+        if addresses is None:
+            addresses = next((past.groups[gid] for past in self._past_configs(engine) if gid in past.groups), ())
+            self._left[gid] = addresses
+        return addresses
+
+    def _past_configs(self, engine: StorageEngine) -> Iterator[ShardMap]:
+        """Yield the configurations from the latest one back to number 1; number 0 has no groups."""
+        if self.config is not None:
+            yield self.config
+        for num in range(self.config_num - 1, 0, -1):
+            config = self._past.get(num)
+            if config is None:
+                encoded = engine.get(config_key(num))
+                assert encoded is not None, f"configuration {num} is missing"
+                config = ShardMap.decode(encoded)
+                if num >= self.config_num - PAST_CONFIGS_KEPT:
+                    self._past[num] = config
+            yield config
+
+    def dead_ranges(self) -> list[tuple[bytes, bytes]]:
+        """Return the ranges of engine keys where only shards that have left had rows: their disk space can be freed.
+
+        They lie between the data of the present shards.
+        """
+        found = []
+        start = DATA_PREFIX
+        for prefix in sorted(shard.prefix for shard in self.here.values()):
+            found.append((start, prefix))
+            start = prefix_end(prefix)
+        return [*found, (start, DATA_END)]
+
+    # ---- changes
+
+    def take_config(self, view: Overlay, config: ShardMap, encoded: bytes, loss: Loss = NO_LOSS) -> list[int]:
+        """Make `config` the latest configuration, and return the shards of which it makes this group the first owner.
+
+        A configuration that gives up all shards forgets their owners. `loss` is what else `config` gives up.
+        """
+        before = list(self.owners) or [NO_OWNER] * config.shards
+        if config.given_up_ms:
+            before = [NO_OWNER] * config.shards
+            self.floor_ms = config.given_up_ms
+            view.put(FLOOR_KEY, pack_u64(self.floor_ms))
+        self._take_loss(view, before, config.num, loss)
+        first = [
+            number
+            for number, owner in enumerate(config.owners)
+            if owner == self.gid and before[number].last == NO_GROUP and not self.is_given_up
+        ]
+        self._take_owners([known.then(owner, config.num) for known, owner in zip(before, config.owners, strict=True)])
+        self.config = config
+        self._locate_groups()
+        self._past.pop(config.num - 1 - PAST_CONFIGS_KEPT, None)
+        self._left.clear()
+        self.changes += 1
+        view.put(config_key(config.num), encoded)
+        view.put(CONFIG_NUM_KEY, pack_u64(config.num))
+        view.put(HISTORY_KEY, pack_history(self.owners))
+        return first
+
+    def located(self, view: Overlay, controllers: list[str], groups: list[Any]) -> Result:
+        """Carry out LOCATED: remember where the controllers live, and the groups that have moved."""
+        result = self.addresses.located(view, controllers, groups)
+        self._locate_groups()
+        return result
+
+    def _locate_groups(self) -> None:
+        if self.config is not None:
+            moved = self.addresses.groups
+            self.groups = {gid: moved.get(gid, joined) for gid, joined in self.config.groups.items()}
+
+    def _take_loss(self, view: Overlay, before: list[OwnerHistory], config_num: int, loss: Loss) -> None:
+        """Correct the shards' owners so far (`before`) by what configuration `config_num` gives up as lost.
+
+        A shard that is lost has had none. One that is kept belonged to the group that still has it.
+        """
+        is_given_up = self.gid in loss.gids
+        for number in loss.shards:
+            before[number] = NO_OWNER
+            self.began[number] = config_num
+        for number, gid in loss.kept:
+            before[number] = OwnerHistory(gid, NO_GROUP, config_num)
+        if loss.shards or is_given_up != self.is_given_up:
+            self.is_given_up = is_given_up
+            view.put(BEGAN_KEY, msgpack.packb([is_given_up, sorted(self.began.items())]))
+
+    def _take_owners(self, owners: list[OwnerHistory]) -> None:
+        self.owners = owners
+        owner = NO_GROUP if self.is_given_up else self.gid
+        self.ours = {number for number, history in enumerate(owners) if owner and history.last == owner}
+
+    def arrive(self, view: Overlay, number: int, event: ShardEvent, meta: ShardMeta) -> Shard:
+        """Add a shard that wasn't here. Its state is the one that `event` leads to, whatever `meta` says."""
+        assert number not in self.here, f"shard {number} is here already"
+        shard = Shard(number, meta._replace(state=next_state(ShardState.ABSENT, event)), self.level)
+        view.put(shard.meta_key, shard.meta_row())
+        self._place(view, shard)
+        return shard
+
+    def change(self, view: Overlay, shard: Shard, event: ShardEvent) -> None:
+        """Change the state of a shard that stays here to the one that `event` leads to, and write its meta row."""
+        self.serving.pop(shard.number, None)
+        expires = self.due.pop(shard.number, None) is not None
+        shard.state = next_state(shard.state, event)
+        if event is ShardEvent.FROZEN:
+            shard.clock_ms = max(1, self.clock_ms(shard)) if expires else 0
+        elif event is ShardEvent.CLOSED:
+            shard.clock_ms = max(1, self.clock_ms(shard))
+        elif event in (ShardEvent.INSTALLED, ShardEvent.THAWED, ShardEvent.OPENED) and shard.clock_ms:
+            shard.clock_ms -= self.time_ms
+        view.put(shard.meta_key, shard.meta_row())
+        self._place(view, shard)
+
+    def leave(self, view: Overlay, shard: Shard, event: ShardEvent) -> None:
+        """Remove the shard, with its meta row and all rows under the prefix of its incarnation."""
+        assert next_state(shard.state, event) is ShardState.ABSENT
+        self.serving.pop(shard.number, None)
+        self.due.pop(shard.number, None)
+        view.delete(shard.meta_key)
+        view.delete_range(shard.prefix, prefix_end(shard.prefix))
+        self._counted.pop(shard.number, None)
+        del self.here[shard.number]
+        self.changes += 1
+
+    def give_up(self, view: Overlay, numbers: Collection[int]) -> None:
+        """Remove these shards with their data, as far as they are here, since a configuration has given them up."""
+        for shard in [shard for number, shard in sorted(self.here.items()) if number in numbers]:
+            self.history.discarded(shard.number, shard.incarnation.config_num)
+            self.leave(view, shard, ShardEvent.GIVEN_UP)
+
+    def clock_ms(self, shard: Shard) -> int:
+        """Return the time on the clock of a shard that is served here, in ms. Its keys expire by this clock.
+
+        The clock never goes back.
+        """
+        return self.time_ms + shard.clock_ms
+
+    def counted(self, shard: Shard) -> None:
+        """Note that the shard's counters have advanced, so that `flush` writes its meta row at the end of the entry."""
+        self._counted[shard.number] = shard
+
+    def flush(self, view: Overlay) -> None:
+        for shard in self._counted.values():
+            view.put(shard.meta_key, shard.meta_row())
+        self._counted.clear()
+        if self.due:  # else nothing depends on the time, and the next entry's stamp tells it again
+            view.put(TIME_KEY, pack_u64(self.time_ms))
+            self.absent_mark = ABSENT_MARK
+
+    def _place(self, view: Overlay | StorageEngine, shard: Shard) -> None:
+        self.here[shard.number] = shard
+        if shard.state == ShardState.SERVING:
+            self.serving[shard.number] = shard
+            first = next(view.scan(shard.expiry_prefix, prefix_end(shard.expiry_prefix)), None)
+            if first is not None:
+                self.due[shard.number] = split_expiry_key(first[0])
+            if next(view.scan(shard.prefix + KIND_OWNER, prefix_end(shard.prefix + KIND_OWNER)), None) is not None:
+                self.paged.add(shard.number)
+        self.changes += 1

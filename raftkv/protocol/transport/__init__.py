@@ -1,0 +1,12 @@
+"""Connections that carry frames, and the limits on what they may use.
+
+connection      framed connections over a transport, for clients and servers
+channel         the client side: connects, performs the handshake, multiplexes requests
+peer_link       the outbound link from a replica to a Raft peer
+lookup          DNS resolution
+happy_eyeballs  connects to a host with several addresses
+tls_layer       the TLS layer between a transport and a connection
+descriptors     limits the file descriptors that clients use in a daemon
+holdings        limits the memory of their buffers
+strangers       limits the CPU, connections and memory used before login
+"""

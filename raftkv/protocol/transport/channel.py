@@ -1,0 +1,371 @@
+"""The client side of a connection: connects, performs the handshake, and multiplexes any number of requests.
+
+Replies are matched to requests by ID. A request ends in exactly one of three ways: with its reply, with a typed error,
+or with ConnectionLost if the connection broke after the request was sent (the outcome is then unknown). A channel never
+resends a request. Retries are left to the SDK, which knows when they are safe.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from raftkv.protocol.addresses import parse_address
+from raftkv.protocol.credentials import KIND_CHALLENGE, ClusterKey, answer_challenge
+from raftkv.protocol.errors import (
+    Busy,
+    ConnectFailed,
+    ConnectionLost,
+    HandshakeRefused,
+    Malformed,
+    NoAnswer,
+    NotAuthenticated,
+    RaftKVError,
+    TlsRefused,
+)
+from raftkv.protocol.frames import encode_frame
+from raftkv.protocol.limits import CONNECT_TIMEOUT_S
+from raftkv.protocol.messages import (
+    KIND_HELLO_REPLY,
+    KIND_REFUSED,
+    Hello,
+    decode_hello,
+    decode_refused,
+    decode_reply,
+    encode_request,
+    hello_array,
+)
+from raftkv.protocol.transport.connection import Connection, OnFrame
+from raftkv.protocol.transport.happy_eyeballs import connect_to_any
+from raftkv.protocol.transport.lookup import look_up
+
+if TYPE_CHECKING:
+    import ssl
+
+P = TypeVar("P", bound=asyncio.Protocol)
+
+
+async def dial(
+    address: str,
+    factory: Callable[[], Connection],
+    hello: Callable[[], Hello],
+    greeting: asyncio.Future[Hello],
+    *,
+    ssl: ssl.SSLContext | None,
+    timeout_s: float,
+) -> Connection:
+    """Connect, send the hello that `hello` returns then, authenticate, and wait for the other end's hello.
+
+    When that arrives, the connection's owner must set it as the result of `greeting`. Raise ConnectFailed,
+    HandshakeRefused, or the error with which the other end has refused. After an error the connection is closed.
+    """
+    host, port = parse_address(address)
+    connection: Connection | None = None
+    opening = _Opening(address, factory, hello)
+    try:
+        async with asyncio.timeout(timeout_s):
+            if ssl is None:
+                connection = await _connect(opening.connection, host, port, timeout_s)
+            else:
+                connection = await _connect_with_tls(opening.connection(), host, port, ssl, timeout_s)
+            opening.send_hello(connection)
+            await greeting
+    except TimeoutError:
+        step = "no connection" if connection is None else "no handshake reply"
+        raise ConnectFailed(address, f"{step} within {timeout_s:g} s") from None
+    except OSError as error:
+        is_refused = isinstance(error, ConnectionRefusedError)
+        raise ConnectFailed(address, os_reason(error), is_refused=is_refused) from None
+    except UnicodeError:
+        raise ConnectFailed(address, "invalid host name") from None
+    except ConnectionLost as error:
+        raise ConnectFailed(address, error.reason) from None
+    finally:
+        good = greeting.done() and not greeting.cancelled() and greeting.exception() is None
+        if not good:
+            greeting.cancel()  # whatever may still come, nobody waits for it
+        if connection is not None and not good:
+            connection.abort()
+    return connection
+
+
+class _Opening:
+    """The dialler's side of the proof of the cluster key. The connection's owner gets no frame before it."""
+
+    def __init__(self, address: str, factory: Callable[[], Connection], hello: Callable[[], Hello]) -> None:
+        self._address = address
+        self._factory = factory
+        self._hello = hello
+        self._sent: list[Any] = []
+
+    def connection(self) -> Connection:
+        connection = self._factory()
+        connection.on_frame = partial(self._on_first_frame, connection.on_frame)
+        return connection
+
+    def send_hello(self, connection: Connection) -> None:
+        self._sent = hello_array(self._hello())
+        connection.send(encode_frame(self._sent))
+
+    def _on_first_frame(self, on_frame: OnFrame, connection: Connection, frame: list[Any]) -> None:
+        key = self._hello().credentials
+        connection.on_frame = on_frame
+        if isinstance(key, ClusterKey) and self._sent and frame[0] == KIND_CHALLENGE:
+            connection.send(answer_challenge(key, self._sent, frame))
+            key.proved(connection)
+        elif isinstance(key, ClusterKey) and key.demands_proof and not _is_harmless(frame):
+            raise NotAuthenticated(f"{self._address} did not prove the cluster key; start it with --cluster-key")
+        else:
+            on_frame(connection, frame)
+
+
+def _is_harmless(frame: list[Any]) -> bool:
+    """Whether this is a refusal that a server sends before the proof, and that only makes the dialler try again."""
+    return frame[0] == KIND_REFUSED and isinstance(decode_refused(frame), (Busy, TlsRefused))
+
+
+async def _connect(factory: Callable[[], P], host: str, port: int, timeout_s: float) -> P:
+    """Connect to that address of the host that answers first."""
+    loop = asyncio.get_running_loop()
+    addresses = await look_up(host)
+    if len(addresses) == 1:
+        _, protocol = await loop.create_connection(factory, addresses[0], port)
+        return protocol
+    sock = await connect_to_any(addresses, port, timeout_s)
+    try:
+        _, protocol = await loop.create_connection(factory, sock=sock)
+    except BaseException:
+        sock.close()
+        raise
+    return protocol
+
+
+async def _connect_with_tls(
+    connection: Connection, host: str, port: int, context: ssl.SSLContext, timeout_s: float
+) -> Connection:
+    """Connect by TCP, and let the TLS handshake go on by itself. Data that is sent meanwhile leaves right after it."""
+    from raftkv.protocol.transport.tls_layer import TlsLayer
+
+    await _connect(lambda: TlsLayer(connection, context, host), host, port, timeout_s)
+    return connection
+
+
+def os_reason(error: Exception) -> str:
+    """Return the system's text for an error, without the numbers and addresses that asyncio puts around it."""
+    if isinstance(error, ConnectionRefusedError):
+        return "connection refused"
+    text = getattr(error, "strerror", None) or str(error) or type(error).__name__
+    return text.splitlines()[0].lower()
+
+
+class Channel:
+    """One connection to one server. Make it with `open`. Once it is `closed`, a new one is needed.
+
+    `server_hello` is the server's hello, which came at `opened_s` in the loop's time. `replies_received` also counts
+    the replies that came too late. `on_closed(channel)` is called when the connection has ended.
+    """
+
+    def __init__(self, address: str) -> None:
+        self.address = address
+        self.server_hello = Hello()
+        self.opened_s = 0.0
+        self.replies_received = 0
+        self._loop = asyncio.get_running_loop()
+        self._greeting: asyncio.Future[Hello] | None = self._loop.create_future()
+        self._connection: Connection | None = None
+        self._pending: dict[int, tuple[Callable[[Any], None], float, float]] = {}
+        """The requests in flight, by id: who gets the answer, the deadline, and the timeout."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_s = math.inf
+        """When the one timer of all requests fires. It isn't moved when a reply comes, because that costs more."""
+        self._next_id = 0
+        self._lost: RaftKVError | None = None
+        self._gone: asyncio.Future[None] = self._loop.create_future()
+        self.on_closed: Callable[[Channel], None] | None = None
+
+    @classmethod
+    async def open(
+        cls,
+        address: str,
+        hello: Hello,
+        *,
+        ssl: ssl.SSLContext | None = None,
+        timeout_s: float = CONNECT_TIMEOUT_S,
+    ) -> Channel:
+        """Connect and exchange hellos.
+
+        Raise ConnectFailed if no connection can be made, or the server's hello doesn't come in time. If the server
+        refuses, raise its error.
+        """
+        channel = cls(address)
+        greeting = channel._greeting
+        assert greeting is not None
+        channel._connection = await dial(
+            address,
+            channel._make_connection,
+            lambda: hello,
+            greeting,
+            ssl=ssl,
+            timeout_s=timeout_s,
+        )
+        channel.server_hello = greeting.result()
+        channel.opened_s = channel._loop.time()
+        return channel
+
+    @property
+    def closed(self) -> bool:
+        return self._connection is None or self._connection.closing
+
+    @property
+    def revocation(self) -> NotAuthenticated | None:
+        """The reason, if the server has closed the connection because of its credentials."""
+        return self._lost if isinstance(self._lost, NotAuthenticated) else None
+
+    @property
+    def in_flight(self) -> int:
+        return len(self._pending)
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether `send` may be called: the connection is open and not congested."""
+        connection = self._connection
+        return connection is not None and not connection.closing and not connection.congested
+
+    def fileno(self) -> int:
+        """Return the file descriptor of the connection's socket, or -1 if there is no socket, or none any more."""
+        return self._connection.fileno() if self._connection is not None else -1
+
+    async def request(self, verb: int, body: list[Any], *, timeout_s: float) -> Any:
+        """Send a request, and return the body of the reply.
+
+        Raise the error that the server has answered; ConnectFailed if nothing was sent, because the channel is closed
+        or the server doesn't read; NoAnswer after `timeout_s`, when the request may still arrive; or ConnectionLost if
+        the connection broke meanwhile.
+        """
+        connection = self._connection
+        if connection is not None and connection.congested:
+            deadline = self._loop.time() + timeout_s
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await connection.drained()
+            except TimeoutError:
+                raise ConnectFailed(self.address, "the server is not reading requests") from None
+            timeout_s = max(deadline - self._loop.time(), 0)
+        if connection is None or connection.closing:
+            raise ConnectFailed(self.address, str(self._lost) if self._lost is not None else "closed")
+        reply: asyncio.Future[Any] = self._loop.create_future()
+        request_id = self.send(verb, body, timeout_s, partial(settle, reply))
+        try:
+            return await reply
+        finally:
+            self._pending.pop(request_id, None)
+
+    def send(self, verb: int, body: list[Any], timeout_s: float, deliver: Callable[[Any], None]) -> int:
+        """Send a request, and return its id. `deliver` is called later with what `request` would return or raise."""
+        assert self._connection is not None
+        request_id = self._next_id
+        frame = encode_request(request_id, verb, body)
+        self._next_id += 1
+        deadline_s = self._loop.time() + timeout_s
+        self._pending[request_id] = (deliver, deadline_s, timeout_s)
+        if deadline_s < self._timer_s:
+            self._set_timer(deadline_s)
+        self._connection.send(frame)
+        return request_id
+
+    def close(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+
+    async def wait_closed(self) -> None:
+        """Wait until the connection has ended after `close` or `abort`. This takes CLOSE_TIMEOUT_S at most."""
+        if not self._gone.done():
+            await asyncio.shield(self._gone)
+
+    def abort(self, reason: str = "closed") -> None:
+        """Cut the connection. Requests in flight end with ConnectionLost."""
+        if self._lost is None:
+            self._lost = ConnectionLost(reason)
+        if self._connection is not None:
+            self._connection.abort()
+
+    # ---- inside
+
+    def _set_timer(self, when_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_s = when_s
+        self._timer = None if when_s == math.inf else self._loop.call_at(when_s, self._time_out)
+
+    def _time_out(self) -> None:
+        now_s = max(self._timer_s, self._loop.time())  # the loop's clock may be a step behind its timers
+        late = [request_id for request_id, request in self._pending.items() if request[1] <= now_s]
+        requests = [self._pending.pop(request_id) for request_id in late]
+        self._set_timer(min([request[1] for request in self._pending.values()], default=math.inf))
+        for deliver, _, timeout_s in requests:
+            deliver(NoAnswer(f"{self.address}: no answer within {timeout_s:.3g} s"))
+
+    def _make_connection(self) -> Connection:
+        return Connection(self._on_frame, self._on_lost, label=self.address, reads_when_congested=True)
+
+    def _on_frame(self, connection: Connection, frame: list[Any]) -> None:
+        if frame[0] == KIND_REFUSED:
+            self._lost = decode_refused(frame)
+            connection.close()
+            return
+        if self._greeting is not None:
+            if frame[0] != KIND_HELLO_REPLY:
+                raise Malformed("expected a handshake reply")
+            hello = decode_hello(frame)
+            if not self._greeting.done():
+                self._greeting.set_result(hello)
+            self._greeting = None
+            return
+        request_id, error, body = decode_reply(frame)
+        self.replies_received += 1
+        request = self._pending.pop(request_id, None)
+        if request is not None:  # else it was given up meanwhile
+            request[0](body if error is None else error)
+
+    def _on_lost(self, connection: Connection, error: Exception | None) -> None:
+        if self._lost is None and isinstance(error, RaftKVError):
+            self._lost = error
+        elif self._lost is None:
+            self._lost = ConnectionLost(os_reason(error) if error is not None else "the connection was closed")
+        if self._greeting is not None and not self._greeting.done():
+            self._greeting.set_exception(_as_refusal(self.address, self._lost))
+        self._greeting = None
+        self._set_timer(math.inf)
+        pending, self._pending = self._pending, {}
+        for deliver, _, _ in pending.values():
+            deliver(ConnectionLost(f"{self.address}: {self._lost}"))
+        if not self._gone.done():
+            self._gone.set_result(None)
+        if self.on_closed is not None:
+            self.on_closed(self)
+
+
+def settle(reply: asyncio.Future[Any], answer: Any) -> None:
+    """Give a future its result, or its exception if that is a RaftKVError, unless it is cancelled."""
+    if reply.done():
+        return
+    if isinstance(answer, RaftKVError):
+        reply.set_exception(answer)
+    else:
+        reply.set_result(answer)
+
+
+def _as_refusal(address: str, error: RaftKVError) -> RaftKVError:
+    """Return the error with which `dial` is to fail, when `error` ended the connection before the server's hello came.
+
+    Bytes that aren't our protocol mean that another program listens at the address. That is a refusal, and not a lost
+    connection.
+    """
+    if isinstance(error, TlsRefused):
+        return TlsRefused(error.reason, address)
+    if isinstance(error, Malformed):
+        return HandshakeRefused(f"{address} does not use the RaftKV protocol ({error}); check the address")
+    return error

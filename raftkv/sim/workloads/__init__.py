@@ -1,0 +1,13 @@
+"""The simulated clients. Workloads with their own checkers are in `sim/auth/`, `queues/`, `salvage/` and `watch/`.
+
+workload          the client processes of a run
+users             clients that read and write single keys through the SDK
+redis_user        a client that does so through the Redis gateway
+script_user       a Redis client that runs scripts
+gateway_workload  Pub/Sub and flushes at the Redis gateway
+txn_workload      transactions
+expiry_workload   keys that expire
+counter_workload  increments
+backup_workload   a client that takes backups, each checked as a read of every key
+restore_workload  an interrupted restore, and a client that checks its atomicity
+"""

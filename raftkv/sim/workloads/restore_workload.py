@@ -1,0 +1,134 @@
+"""An operator that restores a backup into a new cluster under faults, and a client that checks the restore is atomic.
+
+The operator is interrupted repeatedly, and may first partly restore another backup and cancel that restore. The client
+must see either all of the correct backup or nothing. Once it has seen the data, the data must not disappear.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from raftkv.backup.errors import BackupError
+from raftkv.backup.requests import BackupClient
+from raftkv.backup.restoring import GAP_MS, NOT_EMPTY, Restoring
+from raftkv.backup.throttle import Throttle
+from raftkv.client.kv import RaftKV
+from raftkv.machines.control.losses import revision_after
+from raftkv.machines.records import Pair
+from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.levels import BACKUP_LEVEL
+from raftkv.sim.probes import Probes
+
+PREFIX = b"restored:"
+LEFT_MS = 3_600_000
+BATCH_BYTES = 256 * 1024
+"""The restore's rate per second, which also limits the size of its batches."""
+LARGE_EVERY = 8
+"""Every so many pairs one is large enough to end a batch."""
+_RIGHT, _WRONG = b"r" * 16, b"w" * 16
+
+
+class RestoreUser:
+    """Restores a backup of so many `pairs`. `is_done` once a client has read all of them."""
+
+    def __init__(
+        self, controllers: Sequence[str], pairs: int, rng: random.Random, probes: Probes, violate: Callable[[str], None]
+    ) -> None:
+        self._controllers = controllers
+        self._rng = rng
+        self._probes = probes
+        self._violate = violate
+        self._pairs = [
+            Pair(b"%s%04d" % (PREFIX, n), b"%d" % n + bytes(0 if n % LARGE_EVERY else BATCH_BYTES), n % 2 * LEFT_MS)
+            for n in range(pairs)
+        ]
+        self._is_closed = False
+        """Whether all groups have been closed for the right backup, so that none may call a key absent any more."""
+        self._is_filled = False
+        self.is_done = False
+
+    async def main(self, on_closed: Callable[[], None]) -> None:
+        """Restore the backup. `on_closed` is called when other clients may begin."""
+        watching = asyncio.ensure_future(self._watch())
+        async with BackupClient(self._controllers, rng=self._rng) as client:
+            await self._upgrade(client)
+            if self._rng.random() < 0.5:
+                await self._begin_wrong_one(client)
+            while not await self._try(client, on_closed):
+                self._probes.hit("restore interrupted")
+                await asyncio.sleep(0.2)
+        await watching
+        self.is_done = True
+
+    async def _upgrade(self, client: BackupClient) -> None:
+        """Raise the level if the controllers were founded at 0, since one of them was late."""
+        while True:
+            with suppress(RaftKVError):
+                return await client.raise_level(BACKUP_LEVEL)
+            await asyncio.sleep(0.2)
+
+    async def _begin_wrong_one(self, client: BackupClient) -> None:
+        wrong = [(0, Pair(b"%swrong%d" % (PREFIX, n), b"", n % 2 * LEFT_MS)) for n in range(20)]
+        while True:
+            with suppress(RaftKVError, BackupError):
+                restoring = await Restoring.begin(client, _WRONG, GAP_MS)
+                await restoring.fill(wrong, Throttle(), lambda _: None)
+                return
+            await asyncio.sleep(0.2)
+
+    async def _try(self, client: BackupClient, on_closed: Callable[[], None]) -> bool:
+        """Go on with the restore for some time. Return whether it is complete."""
+        with suppress(RaftKVError, BackupError, TimeoutError):
+            async with asyncio.timeout(self._rng.expovariate(1 / 3)):
+                restore = (await client.standing()).restore
+                if restore.completed:
+                    if restore.is_on:  # a RESTORE_BEGIN of an earlier try has come late
+                        await client.end_restore(restore.number, is_complete=False)
+                    return True
+                if restore.backup_id == _WRONG:
+                    await client.end_restore(restore.number, is_complete=False)
+                    self._probes.hit("restore cancelled")
+                restoring = await self._begin(client)
+                if not self._is_closed:
+                    self._is_closed = True
+                    on_closed()
+                rest = [(0, pair) for pair in self._pairs if pair.key >= restoring.mark.key]
+                await restoring.fill(rest, Throttle(BATCH_BYTES), lambda _: None)
+                self._is_filled = True
+                await restoring.complete()
+        return False
+
+    async def _begin(self, client: BackupClient) -> Restoring:
+        try:
+            return await Restoring.begin(client, _RIGHT, GAP_MS)
+        except BackupError as error:
+            if str(error) == NOT_EMPTY and not self._is_filled:
+                self._violate("RestoreIsWhole: keys of a restore that isn't complete are served")
+            raise
+
+    async def _watch(self) -> None:
+        async with RaftKV(self._controllers, timeout_s=2.0, rng=self._rng) as kv:
+            while True:
+                with suppress(RaftKVError):
+                    if await self._sees_one(kv):
+                        found = [(key, value.value) async for key, value in kv.scan(PREFIX)]
+                        if found != [(pair.key, pair.value) for pair in self._pairs]:
+                            self._violate(f"RestoreIsWhole: {len(found)} keys are there, of {len(self._pairs)}")
+                        return
+                await asyncio.sleep(0.1)
+
+    async def _sees_one(self, kv: RaftKV) -> bool:
+        pair, was_closed = self._rng.choice(self._pairs), self._is_closed
+        found = await kv.get(pair.key)
+        if found is None:
+            if was_closed:
+                self._violate(f"RestoreIsWhole: {pair.key!r} is absent")
+            return False
+        if not self._is_filled:
+            self._violate(f"RestoreIsWhole: {pair.key!r} is served before all are there")
+        if found.version < revision_after(GAP_MS) or (found.ttl_s is None) == bool(pair.left_ms):
+            self._violate(f"RestoreIsWhole: {pair.key!r} has version {found.version}, and lives for {found.ttl_s} s")
+        return True

@@ -1,0 +1,495 @@
+"""`Replace`, `Add`, `Remove` and `Lead` on a group in memory, and what `Status` says of members that come and go."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+from raftkv.cli.command_table import parse
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
+from raftkv.cli.oneshot import interrupted
+from raftkv.cli.words import split_words
+from raftkv.client.members import MemberChange
+from raftkv.machines.shard_map import ShardMap
+from raftkv.protocol.errors import BadRequest, RaftKVError, Timeout
+from raftkv.protocol.member_messages import MemberOp
+from tests.cli.commands.admin.test_ctl import CONTROLLERS, answer, health, healthy, run
+from tests.cli.commands.admin.test_upgrade import shell_on
+from tests.cli.fakes import FakeControllers
+
+NEXT = 65536
+
+
+def member(place: int, number: int, address: str, *, votes: bool = True) -> dict[str, Any]:
+    return {"place": place, "number": number, "address": address, "votes": votes}
+
+
+@dataclass
+class World(FakeControllers):
+    """Controllers and group 1, whose members are in its leader's status. Each look at it takes one of the `steps`."""
+
+    members: list[dict[str, Any]] = field(default_factory=lambda: [member(n, n, f"g1:{n + 1}") for n in range(3)])
+    waiting: list[dict[str, Any]] = field(default_factory=list)
+    plan: dict[str, Any] | None = None
+    index: int = 5
+    leads: int = 0
+    level: int = 1
+    steps: list[Callable[[], None]] = field(default_factory=list)
+    refusal: RaftKVError | None = None
+
+    def __post_init__(self) -> None:
+        self.shard_map = ShardMap(1, (1,) * 10, {1: ("g1:1", "g1:2", "g1:3")})
+        self.statuses = dict(healthy().statuses)
+        self.show()
+
+    def show(self) -> None:
+        """Have every daemon of group 1 that answers say how the group stands."""
+        said = {"index": self.index, "members": self.members, "plan": self.plan, "waiting": self.waiting}
+        for address, old in self.statuses.items():
+            if old["gid"] == 1 and old["state"] != "unformed":
+                state = "leader" if old["replica"] == self.leads else "follower"
+                shown = answer(1, old["replica"], state, commit=self.index, applied=self.index)
+                self.statuses[address] = {**shown, "address": address, "membership": said, "level": self.level}
+
+    def change(self, **changes: Any) -> None:
+        """The group logs another membership."""
+        self.index += 1
+        for name, value in changes.items():
+            setattr(self, name, value)
+        self.show()
+
+    def waits(self, place: int, address: str) -> None:
+        """A daemon with an empty directory is there."""
+        self.statuses[address] = {
+            **answer(1, place, "unformed"),
+            "address": address,
+            "members": {},
+            "waits_for": [],
+            "admission": "`raftkv-ctl replace` admits it",
+        }
+        self.waiting = [{"place": place, "address": address}]
+        self.show()
+
+    async def status_of(self, address: str) -> Any:
+        if address == "g1:1" and self.steps:
+            self.steps.pop(0)()
+        return await super().status_of(address)
+
+    async def change_members(
+        self, role: str, gid: int, op: MemberOp, place: int, address: str | None = None, *, seen: int = -1
+    ) -> MemberChange:
+        self._call(op.name.lower(), (role, gid, place, address, seen))
+        if self.refusal is not None:
+            raise self.refusal
+        there = [each for each in self.members if each["place"] == place]
+        if op is MemberOp.REMOVE:
+            if not there:
+                return MemberChange(-1, True)
+            self.change(members=[each for each in self.members if each is not there[-1]], plan=None)
+            return MemberChange(there[-1]["number"], False)
+        joining = member(place, NEXT, address or there[0]["address"], votes=False)
+        old = there[0]["number"] if there else -1
+        plan = {"joins": NEXT, "leaves": old, "waits_for": "the new replica copies the data"}
+        self.change(members=[*self.members, joining], plan=plan, waiting=[])
+        voting = {**joining, "votes": True}
+        rest = [each for each in self.members if each["number"] not in (old, NEXT)]
+        self.steps = [
+            lambda: None,
+            lambda: self.change(members=[*self.members[:-1], voting]),
+            lambda: self.change(members=[*rest, voting], plan=None),
+        ]
+        return MemberChange(NEXT, False)
+
+
+def changes(world: World) -> list[Any]:
+    return [call for call in world.calls if call[0] not in ("query", "close")]
+
+
+def test_a_replica_is_replaced_by_the_daemon_that_waits_elsewhere(capsys: pytest.CaptureFixture[str]) -> None:
+    world = World()
+    world.waits(2, "new:1")
+    assert run(shell_on(world), "Replace 1/2 -o json") == (
+        ExitCode.DONE,
+        '{"ok": true, "replica": "1/2", "number": 65536}\n',
+    )
+    assert changes(world) == [("replace", ("shardkv", 1, 2, "new:1", 5))]
+    assert capsys.readouterr().err == "raftkv-ctl: the daemon at new:1 replaces 1/2, which is at g1:3\n"
+    assert world.steps == [], "it waited until the plan was over"
+
+
+def test_the_only_replica_moves_to_another_machine() -> None:
+    """In the end nobody answers where the group was."""
+    world = World()
+    world.shard_map = ShardMap(1, (1,) * 10, {1: ("g1:1",)})
+    world.members = world.members[:1]
+    del world.statuses["g1:2"], world.statuses["g1:3"]
+    world.waits(0, "new:1")
+    begin = world.change_members
+
+    def leave() -> None:
+        world.statuses["new:1"] = world.statuses.pop("g1:1")
+        world.change(members=[member(0, NEXT, "new:1")], plan=None)
+
+    async def begin_and_leave(*args: Any, **kwargs: Any) -> MemberChange:
+        begun = await begin(*args, **kwargs)
+        world.steps = [lambda: None, leave]
+        return begun
+
+    world.change_members = begin_and_leave  # type: ignore[method-assign]
+    assert run(shell_on(world), "Replace 1/0 --timeout 1") == (ExitCode.DONE, "OK\n")
+
+
+def test_an_empty_directory_at_the_old_address(capsys: pytest.CaptureFixture[str]) -> None:
+    world = World()
+    world.waits(2, "g1:3")
+    assert run(shell_on(world), "replace 1/2") == (ExitCode.DONE, "OK\n")
+    assert changes(world) == [("replace", ("shardkv", 1, 2, None, 5))]
+    said = "raftkv-ctl: the daemon at g1:3, whose data directory is empty, replaces 1/2\n"
+    assert capsys.readouterr().err == said
+
+
+def test_several_that_wait_are_for_the_operator_to_choose_from() -> None:
+    world = World()
+    world.waiting = [{"place": 2, "address": "new:1"}, {"place": 2, "address": "new:2"}]
+    world.show()
+    with pytest.raises(LocalFailure, match="specify new:1 or new:2"):
+        run(shell_on(world), "replace 1/2")
+    assert changes(world) == []
+    assert run(shell_on(world), "replace 1/2 new:2")[0] is ExitCode.DONE
+
+
+def test_add_and_remove_say_what_the_group_can_lose_afterwards(capsys: pytest.CaptureFixture[str]) -> None:
+    world = World()
+    assert run(shell_on(world), "add 1/3=new:1") == (ExitCode.DONE, "OK\n")
+    assert run(shell_on(world), "remove 1/3") == (ExitCode.DONE, "OK\n")
+    assert run(shell_on(world), "remove 1/2") == (ExitCode.DONE, "OK\n")
+    assert run(shell_on(world), "remove 1/1") == (ExitCode.DONE, "OK\n")
+    assert capsys.readouterr().err.splitlines() == [
+        "raftkv-ctl: 1/3 at new:1 joins group 1: afterwards 1 of the 4 replicas may be down",
+        "raftkv-ctl: 1/3 at new:1 leaves group 1: afterwards 1 of the 3 replicas may be down",
+        "raftkv-ctl: 1/2 at g1:3 leaves group 1: afterwards none of the 2 replicas may be down",
+        "raftkv-ctl: 1/1 at g1:2 leaves group 1: afterwards the only replica's disk must not be lost",
+    ]
+
+
+def test_removing_an_absent_replica_succeeds_and_says_that_nothing_changed(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(shell_on(World()), "remove 1/7") == (ExitCode.DONE, "OK\n")
+    assert capsys.readouterr().err == (
+        "raftkv-ctl: nothing to remove: 1/7 is already absent from group 1; "
+        "the members are 1/0 at g1:1, 1/1 at g1:2 and 1/2 at g1:3\n"
+    )
+
+
+def test_a_change_that_somebody_ends() -> None:
+    world = World()
+    world.waits(2, "new:1")
+    old = list(world.members)
+    begin = world.change_members
+
+    async def begin_and_end(*args: Any, **kwargs: Any) -> MemberChange:
+        begun = await begin(*args, **kwargs)
+        world.steps = [lambda: None, lambda: world.change(members=old, plan=None)]
+        return begun
+
+    world.change_members = begin_and_end  # type: ignore[method-assign]
+    with pytest.raises(LocalFailure) as ended:
+        run(shell_on(world), "replace 1/2")
+    assert ended.value.exit_code is ExitCode.REFUSED
+    assert str(ended.value) == (
+        "Replace 1/2: another command cancelled the membership change; "
+        "the members are 1/0 at g1:1, 1/1 at g1:2 and 1/2 at g1:3"
+    )
+
+
+def test_transfers_that_are_rejected_repeatedly_are_no_progress() -> None:
+    world = World()
+    world.waits(2, "new:1")
+    begin = world.change_members
+
+    def reject(rejections: int = 10) -> None:
+        world.plan["waits_for"] = f"transfer {rejections}"
+        world.statuses["new:1"] |= {"state": "follower", "snapshot_rejections": rejections}
+        world.steps = [lambda: reject(rejections + 1)]
+
+    async def begin_rejecting(*args: Any, **kwargs: Any) -> MemberChange:
+        begun = await begin(*args, **kwargs)
+        reject()
+        return begun
+
+    world.change_members = begin_rejecting
+    with pytest.raises(LocalFailure, match="keeps rejecting snapshots"):
+        run(shell_on(world), "replace 1/2 --timeout 0.3")
+    assert world.statuses["new:1"]["snapshot_rejections"] > 13, "earlier rejections don't count"
+
+
+@pytest.mark.parametrize(("voters", "advice"), [(1, "only copy"), (2, "at another address"), (3, "restart it")])
+def test_a_damaged_replica_is_to_be_stopped_only_if_a_majority_remains(voters: int, advice: str) -> None:
+    world = World()
+    world.change(members=world.members[:voters])
+    world.statuses["g1:1"]["damaged"] = "identity"
+    with pytest.raises(LocalFailure, match=advice):
+        run(shell_on(world), "replace 1/0")
+    assert changes(world) == []
+
+
+def test_a_change_that_makes_no_progress() -> None:
+    world = World()
+    world.waits(2, "new:1")
+    begin = world.change_members
+
+    async def begin_only(*args: Any, **kwargs: Any) -> MemberChange:
+        begun = await begin(*args, **kwargs)
+        world.steps = []
+        return begun
+
+    world.change_members = begin_only  # type: ignore[method-assign]
+    with pytest.raises(
+        LocalFailure, match=r"no progress for 0\.3 s: the new replica copies the data; it continues"
+    ) as late:
+        run(shell_on(world), "replace 1/2 --timeout 0.3")
+    assert late.value.exit_code is ExitCode.UNAVAILABLE
+    assert run(shell_on(world), "replace 1/2 --no-wait") == (ExitCode.DONE, "OK\n")
+
+
+def test_who_comes_second_is_told_that_the_group_has_changed() -> None:
+    world = World()
+    world.refusal = BadRequest("the group has changed since you looked")
+    send = world.change_members
+
+    async def late(*args: Any, **kwargs: Any) -> MemberChange:
+        world.change(members=world.members[1:])
+        return await send(*args, **kwargs)
+
+    world.change_members = late  # type: ignore[method-assign]
+    with pytest.raises(LocalFailure) as refused:
+        run(shell_on(world), "remove 1/1")
+    assert refused.value.exit_code is ExitCode.REFUSED
+    assert str(refused.value) == (
+        "Remove 1/1: the group has changed since you looked; the members are 1/1 at g1:2 and 1/2 at g1:3"
+    )
+
+
+def test_without_a_majority_nothing_can_be_changed() -> None:
+    world = World()
+    world.leads = 9
+    world.show()
+    del world.statuses["g1:2"], world.statuses["g1:3"]
+    for line in ("replace 1/2 --timeout 0.1", "lead 1/2 --timeout 0.1"):
+        with pytest.raises(LocalFailure) as failed:
+            run(shell_on(world), line)
+        assert failed.value.exit_code is ExitCode.UNAVAILABLE
+        assert str(failed.value).partition(": ")[2] == (
+            "of the 3 voting replicas of group 1, only 1/0 responds, but the group needs a quorum of 2: "
+            "restart the others with their existing data directories. If their disks are permanently lost and other "
+            "groups remain, stop the group's remaining replicas and run `raftkv-ctl Leave 1 --lost`, which abandons "
+            "its data"
+        )
+    assert changes(world) == []
+    del world.statuses["g1:1"]
+    with pytest.raises(LocalFailure, match="no replica of group 1 responds at g1:1, g1:2, g1:3: restart"):
+        run(shell_on(world), "replace 1/2 --timeout 0.1")
+
+
+def test_a_leader_that_does_not_answer_the_request() -> None:
+    world = World()
+    world.refusal = Timeout("no leader of group 1 answered within 10 s")
+    with pytest.raises(LocalFailure, match="Status` shows whether the change has started; it is safe to run") as failed:
+        run(shell_on(world), "remove 1/2")
+    assert failed.value.exit_code is ExitCode.UNAVAILABLE
+
+
+def test_a_leader_of_an_earlier_release_and_a_low_level() -> None:
+    world = World()
+    world.level = 0
+    world.show()
+    with pytest.raises(
+        LocalFailure, match=r"cluster version 1, and group 1 has version 0: run `raftkv-ctl Upgrade` first"
+    ):
+        run(shell_on(world), "replace 1/2")
+    assert run(shell_on(world), "remove 1/2") == (ExitCode.DONE, "OK\n")
+    world.statuses["g1:1"] = {**answer(1, 0, "leader"), "version": "0.1.0"}
+    with pytest.raises(
+        LocalFailure, match=r"1/0 leads group 1 and runs release 0\.1\.0, .* `raftkv-ctl Lead 1/1`, then"
+    ):
+        run(shell_on(world), "remove 1/2")
+
+
+def test_lead(capsys: pytest.CaptureFixture[str]) -> None:
+    world = World()
+
+    async def transfer(address: str, target: int | None = None) -> None:
+        world._call("transfer", (address, target))
+        world.steps = [lambda: None, lambda: world.change(leads=target)]
+
+    world.transfer = transfer  # type: ignore[method-assign]
+    for _ in range(2):
+        assert run(shell_on(world), "lead 1/2") == (ExitCode.DONE, "OK\n")
+    assert changes(world) == [("transfer", ("g1:1", 2))], "the second time it led already"
+    assert capsys.readouterr().err == "raftkv-ctl: transferring leadership of group 1 from 1/0 to 1/2\n"
+    with pytest.raises(LocalFailure, match="there is no 1/7; the members are 1/0 at"):
+        run(shell_on(world), "lead 1/7")
+
+
+def test_controllers_and_coordinators_are_groups_too() -> None:
+    world = World()
+    world.coordinator_groups = {3: ("g1:1", "g1:2", "g1:3")}
+    for word in ("coordinator/2", "coordinator-3/1"):
+        assert run(shell_on(world), f"remove {word} --no-wait")[0] is ExitCode.DONE
+    assert [call[1][:3] for call in changes(world)] == [("coordinator", 3, 2), ("coordinator", 3, 1)]
+    with pytest.raises(LocalFailure, match=r"there is no group 2 \(the groups are controller, 1, coordinator\)"):
+        run(shell_on(world), "remove 2/0")
+
+
+@pytest.mark.parametrize(
+    ("line", "complaint"),
+    [
+        ("replace 1", "Replace: 1 is not GROUP/ID, such as 1/2, controller/0 or coordinator/2"),
+        ("remove 0/1", "Remove: 0/1 is not GROUP/ID"),
+        ("lead shardkv/1", "Lead: shardkv/1 is not GROUP/ID"),
+        ("replace 1/65536", "Replace: 1/65536: a replica ID is at most 65535"),
+        ("replace 1/2 h", "Replace: address 'h' is not HOST:PORT"),
+        ("add 1/2", "Add: 1/2 is not GROUP/ID=HOST:PORT"),
+        ("add 1/2=h", "Add: address 'h' is not HOST:PORT"),
+    ],
+)
+def test_bad_words(line: str, complaint: str) -> None:
+    world = World()
+    with pytest.raises(UsageError) as caught:
+        run(shell_on(world), line)
+    assert str(caught.value).startswith(complaint)
+    assert world.calls == []
+
+
+def test_ctrl_c_says_that_it_may_go_on() -> None:
+    world = World()
+
+    async def held(*args: Any, **kwargs: Any) -> MemberChange:
+        raise asyncio.CancelledError
+
+    world.change_members = held  # type: ignore[method-assign]
+    shell = shell_on(world)
+    call = parse(shell.table, split_words(b"Remove 1/2"), environment={}).call()
+
+    async def interrupt() -> None:
+        await call.command.run(shell.session, call)
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(interrupt())
+    assert "interrupted; if the membership change has started, it continues" in interrupted(shell.session, call)
+
+
+# ---- Status
+
+
+def test_status_names_the_command_for_a_daemon_that_waits() -> None:
+    world = World()
+    world.waits(2, "g1:3")
+    assert health(world).problems == [
+        "group 1: the daemon at g1:3 has an empty directory, and waits: `raftkv-ctl Replace 1/2` makes it 1/2"
+    ]
+    world = World()
+    world.waits(2, "new:1")
+    shown = health(world)
+    text = "the daemon at new:1 has an empty directory, and waits: `raftkv-ctl Replace 1/2 new:1` makes it 1/2"
+    assert (shown.problems, shown.notices) == ([], [f"group 1: {text}"]), "all members live"
+    assert [(row.replica, row.state) for row in shown.replicas if row.address == "new:1"] == [(2, "unformed")]
+    del world.statuses["g1:3"]
+    assert health(world).problems == ["group 1: the replica at g1:3 is down", f"group 1: {text}"]
+    world = World()
+    world.waits(3, "new:1")
+    waits = "group 1: the daemon at new:1 has an empty directory, and waits: `raftkv-ctl Add 1/3=new:1` adds it"
+    assert (health(world).problems, health(world).notices) == ([], [waits])
+
+
+def test_a_daemon_that_was_started_with_the_id_of_a_living_member() -> None:
+    """Nobody may take the group for healthy, nor the living member for the one that waits."""
+    world = World()
+    world.waits(1, "g1:3")
+    world.waiting = [{"place": 1, "address": "g1:2"}]  # by the --peers that it was given
+    world.show()
+    shown = health(world)
+    assert shown.problems == ["group 1: 1/2 is down: the daemon at g1:3 was started with --id 1"]
+    mistake = (
+        "another daemon waits with an empty directory, and says that it is at g1:2, where a member answers: start it "
+        "with its own address in --peers"
+    )
+    assert f"group 1: {mistake}" in shown.notices
+    assert not any("the daemon at g1:2 has an empty directory" in notice for notice in shown.notices)
+
+
+def test_a_daemon_that_was_started_with_the_address_of_a_living_member(capsys: pytest.CaptureFixture[str]) -> None:
+    world = World()
+    world.waiting = [{"place": 2, "address": "g1:3"}]
+    world.show()
+    assert health(world).problems == []
+    run(shell_on(world), "replace 1/2 --timeout 0.1")
+    told = capsys.readouterr().err
+    assert "1/2 at g1:3 is already a member of group 1; another daemon waits with an empty directory" in told
+
+
+def test_a_group_whose_replicas_all_wait() -> None:
+    world = World()
+    for place in range(3):
+        world.waits(place, f"g1:{place + 1}")
+    assert health(world).problems[:2] == [
+        "group 1: the replica at g1:1 is no member; `raftkv-ctl replace` admits it",
+        "group 1: the replica at g1:2 is no member; `raftkv-ctl replace` admits it",
+    ]
+    with pytest.raises(LocalFailure, match="no replica of group 1 has data: `raftkv-ctl replace` admits it"):
+        run(shell_on(world), "replace 1/2 --timeout 0.1")
+
+
+def test_nobody_is_left_who_could_admit_those_that_wait() -> None:
+    """They still repeat what they were told while others answered."""
+    world = World()
+    for place in range(2):
+        world.waits(place, f"g1:{place + 1}")
+    del world.statuses["g1:3"]
+    assert health(world).problems[0] == (
+        "group 1: the replica at g1:1 is no member; its directory is empty, and no replica with the group's data "
+        "answers that could admit it"
+    )
+    with pytest.raises(LocalFailure, match=r"group 1, only daemons with empty data directories respond, .*: restart"):
+        run(shell_on(world), "replace 1/2 --timeout 0.1")
+
+
+def test_status_while_a_dead_replica_is_replaced() -> None:
+    """Two are in one place then. The dead one is on its way out, and is no problem; the new one must live."""
+    world = World()
+    del world.statuses["g1:3"]
+    joining = member(2, NEXT, "new:1", votes=False)
+    plan = {"joins": NEXT, "leaves": 2, "waits_for": "the new replica copies the data"}
+    world.change(members=[*world.members, joining], plan=plan)
+    world.statuses["new:1"] = answer(1, 2, "follower", applied=0)
+    world.show()
+    rows = {"2": {"addr": "new:1", "match": 0, "last_heard_ms_ago": 5, "behind_ms": 60_000}}
+    world.statuses["g1:1"] = {**world.statuses["g1:1"], "peers": rows}
+    shown = health(world)
+    assert shown.problems == []
+    assert shown.notices == [
+        "group 1: 1/2, which was at g1:3, is being replaced by the daemon at new:1: the new replica copies the data"
+    ]
+    found = [(row.replica, row.address, row.state, row.change) for row in shown.replicas if row.gid == 1]
+    assert found[2:] == [(2, "g1:3", "down", "leaves"), (2, "new:1", "follower", "joins")]
+    lines = run(shell_on(world), "status")[1].splitlines()
+    assert lines[0].split()[-2:] == ["LAG", "CHANGE"]
+    assert "1           2   g1:3     down      -     -       -        -    leaves" in lines
+    del world.statuses["new:1"]
+    assert health(world).problems == [
+        "group 1: the replica at new:1 is down; start it again, or end the change with `raftkv-ctl Remove 1/2`"
+    ]
+
+
+def test_a_replica_that_has_left_is_not_missed() -> None:
+    """The map may name its address for a while."""
+    world = World()
+    del world.statuses["g1:3"]
+    world.change(members=world.members[:2])
+    shown = health(world)
+    assert shown.problems == []
+    assert [row.address for row in shown.replicas if row.gid == 1] == ["g1:1", "g1:2"]
+    assert tuple(row.address for row in shown.replicas if row.gid is None) == CONTROLLERS

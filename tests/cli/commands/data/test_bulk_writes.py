@@ -1,0 +1,62 @@
+"""Many records on their way to the servers: how much at once, and what is known to be stored."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv.cli.commands.data.bulk_writes import BulkWrites
+from raftkv.cli.files.records import Record
+from raftkv.client import batches
+from tests.cli.fakes import FakeCollections, FakeKv
+
+
+def record(number: int, size_bytes: int = 10) -> Record:
+    return Record(b"k%d" % number, b"v", number + 1, number + 1, size_bytes, 0)
+
+
+async def add(writes: BulkWrites, one: Record) -> None:
+    await writes.add(one, one.key, one.size_bytes)
+
+
+@pytest.mark.parametrize(("name", "size_bytes"), [("IN_FLIGHT", 1), ("IN_FLIGHT_BYTES", 100)])
+def test_it_waits_while_too_much_is_under_way(name: str, size_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batches, name, 20 * size_bytes)
+
+    async def run() -> None:
+        client = FakeKv(gates={b"k0": asyncio.Event()})
+        writes = BulkWrites(client, FakeCollections(client), 4, 0)
+        taken = 0
+
+        async def add_all() -> None:
+            nonlocal taken
+            while True:
+                await add(writes, record(taken, size_bytes))
+                taken += 1
+
+        adding = asyncio.create_task(add_all())
+        for _ in range(1_000):
+            await asyncio.sleep(0)
+        adding.cancel()
+        assert 20 <= taken <= 21
+        assert (writes.lines, writes.last) == (0, None)
+        client.gates[b"k0"].set()
+        await writes.finish()
+        assert writes.lines == taken
+        assert writes.new == len(client.data) == taken
+
+    asyncio.run(run())
+
+
+def test_new_keys_and_replaced_values() -> None:
+    async def run() -> None:
+        client = FakeKv()
+        await client.put(b"k1", b"old")
+        writes = BulkWrites(client, FakeCollections(client), 4, 0)
+        for number in (0, 1, 2, 2):
+            await add(writes, record(number))
+        await writes.finish()
+        assert (writes.new, writes.replaced) == (2, 2)
+
+    asyncio.run(run())

@@ -1,0 +1,156 @@
+"""Export on a client in memory: its formats, what ends it, how it goes on, and that Import gives everything back."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from raftkv.cli.exit_codes import ExitCode
+from raftkv.cli.words import quote_word
+from raftkv.protocol.errors import Timeout
+from tests.cli.commands.data.test_importing import filled, one, run, stored
+from tests.cli.fakes import FakeValue, Shell
+from tests.cli.files.test_dialects import ANY
+from tests.cli.test_script import run as run_script
+from tests.waiting import HANG_S
+
+STORES = st.dictionaries(ANY, ANY, max_size=4)
+ONE_FILE = settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Files have short names, as messages show them."""
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("export", "--format", "tsv"),
+        ("export", "--format", "text"),
+        ("export", "--format", "jsonl"),
+        ("scan", "--format", "text"),
+        ("scan", "-o", "json"),
+    ],
+)
+@ONE_FILE
+@given(pairs=STORES)
+def test_whatever_is_stored_comes_back_and_goes_out_the_same(words: tuple[str, ...], pairs: dict[bytes, bytes]) -> None:
+    source, target = filled(pairs), Shell()
+    run(source, *words)
+    written = source.out.getvalue()
+    Path("pairs").write_bytes(written)
+    assert run(target, "import", "pairs", *(words[1:] if words[0] == "export" else ())) is ExitCode.DONE
+    assert stored(target) == pairs
+    again = filled(stored(target))
+    run(again, *words)
+    assert again.out.getvalue() == written
+
+
+@pytest.mark.long
+@ONE_FILE
+@given(pairs=STORES)
+def test_what_get_prints_as_json_comes_back(pairs: dict[bytes, bytes]) -> None:
+    source, target = filled(pairs, "json"), Shell()
+    for key in pairs:
+        run(source, "get", "--", key.decode("utf-8", "surrogateescape").replace("\0", "") or "x")
+    lines = [line for line in source.out.getvalue().splitlines(keepends=True) if b'"value": null' not in line]
+    Path("pairs").write_bytes(b"".join(lines))
+    assert run(target, "import", "pairs") is ExitCode.DONE
+    assert stored(target) == {key: value for key, value in pairs.items() if b"\0" not in key and key}
+
+
+@pytest.mark.long
+@ONE_FILE
+@given(pairs=STORES)
+def test_put_lines_store_the_same_bytes(pairs: dict[bytes, bytes], tmp_path: Path) -> None:
+    shell = Shell()
+    lines = b"".join(
+        b"put %s %s\n" % (quote_word(key), quote_word(b"@" * value.startswith(b"@") + value))
+        for key, value in pairs.items()
+    )
+    assert run_script(shell, lines, tmp_path)[0] is ExitCode.DONE
+    assert stored(shell) == pairs
+
+
+def test_text_is_readable() -> None:
+    shell = filled({"Zoë".encode(): "Ωμέγα\n\\".encode()})
+    run(shell, "export", "--format", "text")
+    assert shell.out.getvalue().decode() == "# raftkv text 1\nZoë\tΩμέγα\\n\\\\\n"
+    shell = filled({"Zoë".encode(): b"1"})
+    run(shell, "scan", "--keys", "--format", "text")
+    assert shell.out.getvalue().decode() == "# raftkv text 1\nZoë\n"
+
+
+@pytest.mark.parametrize("form", ["text", "jsonl"])
+def test_keys_that_expire_are_stored_for_the_rest_of_their_time(form: str) -> None:
+    source, target = Shell(), Shell()
+    source.fakes.kv_client.data = {b"a": FakeValue(b"1", 1), b"b": FakeValue(b"2", 2, 1000.0, 7)}
+    run(source, "export", "--format", form)
+    Path("pairs").write_bytes(source.out.getvalue())
+    assert run(target, "import", "pairs") is ExitCode.DONE
+    found = target.fakes.kv_client.data
+    assert found[b"a"].ttl_s is None
+    assert 1000 - HANG_S < (found[b"b"].ttl_s or 0) <= 1000
+
+
+def test_a_tsv_says_that_it_leaves_expiries_out(capsys: pytest.CaptureFixture[str]) -> None:
+    shell = Shell()
+    shell.fakes.kv_client.data = {b"b": FakeValue(b"2", 2, 1000.0, 7)}
+    run(shell, "export")
+    assert shell.out.getvalue() == b"b\t2\n"
+    assert (
+        "the TTL of 1 key was omitted, because tsv can't store it; use --format text or jsonl"
+        in capsys.readouterr().err
+    )
+
+
+def test_exports_in_json_are_jsonl_and_those_of_a_table_tsv() -> None:
+    for output, out in (("json", b'{"key": "a", "value": "1"}\n'), ("table", b"a\t1\n"), ("plain", b"a\t1\n")):
+        shell = filled({b"a": b"1"}, output)
+        assert run(shell, "export") is ExitCode.DONE
+        assert shell.out.getvalue() == out
+
+
+def test_an_export_ends_at_an_error_and_goes_on_after_it(capsys: pytest.CaptureFixture[str]) -> None:
+    pairs = {b"it's %02d\n" % n: b"%d" % n for n in range(20)}
+    whole = filled(pairs)
+    run(whole, "export")
+    shell = filled(pairs)
+    client = shell.fakes.kv_client
+    client.errors = {b"it's 11\n": Timeout("no leader")}
+    assert run(shell, "export", "it") is ExitCode.UNAVAILABLE
+    said = capsys.readouterr().err
+    assert "to resume" in said and r"the same command with --after 'it\x27s 10\n' and append its output" in said
+    del client.errors[b"it's 11\n"]
+    assert run(shell, "export", "it", "--after", r"it\x27s 10\n") is ExitCode.DONE
+    assert shell.out.getvalue() == whole.out.getvalue()
+    client.errors = {b"it's 00\n": Timeout("no leader")}
+    assert run(shell, "export") is ExitCode.UNAVAILABLE
+    assert "no key was read: start again" in capsys.readouterr().err
+
+
+def test_an_interrupted_export_says_how_it_goes_on(capsys: pytest.CaptureFixture[str]) -> None:
+    shell = filled({b"k%d" % n: b"v" for n in range(5)})
+
+    async def interrupted() -> None:
+        shell.fakes.kv_client.gates = {b"k3": asyncio.Event()}
+        running = asyncio.get_running_loop().create_task(one(shell, "export"))
+        while shell.out.getvalue().count(b"\n") < 3:
+            await asyncio.sleep(0.001)
+        shell.session.interrupt(running)
+        with pytest.raises(asyncio.CancelledError):
+            await running
+
+    asyncio.run(interrupted())
+    assert shell.out.getvalue() == b"k0\tv\nk1\tv\nk2\tv\n"
+    expected = (
+        "raftkv-kv: Export: interrupted; to resume, run the same command with --after k2 and append its output (>>)\n"
+    )
+    assert capsys.readouterr().err == expected

@@ -1,0 +1,442 @@
+"""Import on a client in memory: order, what ends them, and how they go on."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import json
+import os
+import subprocess
+import tracemalloc
+from pathlib import Path
+
+import pytest
+
+from raftkv.cli.command_table import parse
+from raftkv.cli.commands.data import importing
+from raftkv.cli.exit_codes import ExitCode
+from raftkv.cli.files import pair_file
+from raftkv.cli.lines import LINE_BYTES_MAX
+from raftkv.cli.oneshot import run_one
+from raftkv.cli.words import Word
+from raftkv.protocol.errors import Busy, OutcomeUnknown, Timeout
+from tests.cli.fakes import FakeValue, Shell
+from tests.cli.files.test_compression import COMPRESS
+from tests.cli.test_script import run as run_script
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Files have short names, as messages show them."""
+    monkeypatch.chdir(tmp_path)
+
+
+def run(shell: Shell, *words: str | Path) -> ExitCode:
+    """Run one command as `raftkv-kv WORDS…` does."""
+    return asyncio.run(one(shell, *words))
+
+
+async def one(shell: Shell, *words: str | Path) -> ExitCode:
+    parsed = parse(shell.table, [Word(os.fsencode(word)) for word in words], environment={})
+    return await run_one(shell.session, shell.printer, parsed.call())
+
+
+def file_of(tmp_path: Path, data: bytes) -> Path:
+    (tmp_path / "pairs").write_bytes(data)
+    return Path("pairs")
+
+
+def stored(shell: Shell) -> dict[bytes, bytes]:
+    return {key: found.value for key, found in shell.fakes.kv_client.data.items()}
+
+
+def filled(pairs: dict[bytes, bytes], output: str = "plain") -> Shell:
+    shell = Shell(output=output)
+    shell.fakes.kv_client.data = {key: FakeValue(value, 1) for key, value in pairs.items()}
+    return shell
+
+
+@pytest.mark.parametrize(
+    ("data", "pairs"),
+    [
+        (b"", {}),
+        (b"\n \n\r\n", {}),
+        (b"a\t1\n\nb\t2\n  \n", {b"a": b"1", b"b": b"2"}),
+        (b"a\t1\r\nb\t2\r\n", {b"a": b"1", b"b": b"2"}),
+        (b"a\t1\nb\t2", {b"a": b"1", b"b": b"2"}),
+        (b"\xef\xbb\xbfa\t1\n", {b"a": b"1"}),
+        (b'\xef\xbb\xbf{"key": "a", "value": "1"}\r\n', {b"a": b"1"}),
+        (b"a\t1\na\t2\na\t3\n", {b"a": b"3"}),
+        (b'{"key": "a", "value": "1"}\n\n{"key": "b", "value": "2"}', {b"a": b"1", b"b": b"2"}),
+    ],
+)
+def test_files_as_others_write_them(data: bytes, pairs: dict[bytes, bytes], tmp_path: Path) -> None:
+    shell = Shell()
+    assert run(shell, "import", file_of(tmp_path, data)) is ExitCode.DONE
+    assert stored(shell) == pairs
+
+
+def test_json_says_how_many(tmp_path: Path) -> None:
+    shell = Shell(output="json")
+    assert run(shell, "import", file_of(tmp_path, b"a\t1\n\nb\t2\n")) is ExitCode.DONE
+    assert json.loads(shell.out.getvalue()) == {"ok": True, "pairs": 2, "lines": 3, "new": 2, "replaced": 0}
+
+
+def test_many_go_together_and_those_of_one_key_in_order(tmp_path: Path) -> None:
+    shell = Shell()
+    client = shell.fakes.kv_client
+    client.delays_s = {b"slow": 0.001}
+    lines = [b"%s\t%d\n" % (b"slow" if n % 10 == 0 else b"k%d" % n, n) for n in range(4000)]
+    assert run(shell, "import", file_of(tmp_path, b"".join(lines))) is ExitCode.DONE
+    assert stored(shell)[b"slow"] == b"3990"
+    assert len(client.data) == 3601
+    assert len(client.committed) <= 20
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("bad", "why"),
+    [
+        (b"no tab", 'there is no tab between key and value in "no tab"'),
+        (b"a\tb\tc", 'there is more than one tab between key and value in "a\\tb\\tc"'),
+        (b"k\t\xff", "column 3: the byte 0xff is not valid UTF-8"),
+        (b"k\t" + b"x" * (LINE_BYTES_MAX + 100_000), f"a line is longer than {LINE_BYTES_MAX} bytes"),
+    ],
+)
+def test_a_line_that_is_no_pair(bad: bytes, why: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """In the first part it is found before anything is stored, and later it ends the import after those before it."""
+    shell = Shell()
+    rest = b"\nk4\t4\n"
+    assert run(shell, "import", file_of(tmp_path, b"k0\t0\nk1\t1\n\n" + bad + rest)) is ExitCode.USAGE
+    if len(bad) < 1000:
+        assert stored(shell) == {}
+        said = capsys.readouterr().err
+        assert f"Import pairs: line 4: {why}" in said
+        assert said.endswith("; nothing was stored\n")
+    shell.fakes.kv_client.delays_s = {b"k1999": 0.02}
+    long = b"x" * 1000
+    before = b"".join(b"k%d\t%s\n" % (n, long) for n in range(2000)) + b"\n"
+    assert run(shell, "import", file_of(tmp_path, before + bad + rest)) is ExitCode.USAGE
+    assert stored(shell).keys() - {b"k0", b"k1"} == {b"k%d" % n for n in range(2, 2000)}
+    said = capsys.readouterr().err
+    assert f"raftkv-kv: Import pairs: line 2002: {why}" in said
+    assert said.endswith(
+        "; lines up to 2000 are stored, later ones may be; to resume, run the same command with --from-line 2001\n"
+    )
+
+
+@pytest.mark.parametrize(
+    ("first", "why"),
+    [
+        (b"just text", 'there is no tab between key and value in "just text"'),
+        (b'{"key": "a"', "invalid JSON: Expecting ',' delimiter"),
+    ],
+)
+def test_the_form_is_that_of_the_first_line(
+    first: bytes, why: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = file_of(tmp_path, first + b"\n")
+    assert run(Shell(), "import", path) is ExitCode.USAGE
+    assert capsys.readouterr().err == f"raftkv-kv: Import pairs: line 1: {why}; nothing was stored\n"
+
+
+def test_it_says_how_it_reads_and_what_it_has_done(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    shell = filled({b"2": b"old", b"3": b"old"})
+    text = '{"id": 1, "mail": "a"}\n{"id": 2, "mail": "b"}\n{"id": 3, "mail": "c"}\n{"id": 4, "mail": null}\n'
+    path = file_of(tmp_path, gzip.compress(text.encode()))
+    assert run(shell, "import", path, "--key", "id", "--value", "mail") is ExitCode.DONE
+    assert stored(shell) == {b"1": b"a", b"2": b"b", b"3": b"c"}
+    assert capsys.readouterr().err == (
+        "raftkv-kv: Import pairs: one JSON object per key (jsonl)\n"
+        "raftkv-kv: Import pairs: line 4: skipped: the value is null\n"
+        "raftkv-kv: Import pairs: 3 pairs stored: 1 new, 2 replaced; 1 skipped (no value)\n"
+    )
+
+
+def test_a_dry_run_shows_the_first_pairs_and_counts_all(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    shell = Shell()
+    path = file_of(tmp_path, b"".join(b"k%02d\t%d\n" % (n, n) for n in range(50)))
+    assert run(shell, "import", path, "--dry-run") is ExitCode.DONE
+    assert stored(shell) == {}
+    assert shell.out.getvalue() == b"".join(b"k%02d\t%d\n" % (n, n) for n in range(10))
+    assert capsys.readouterr().err.endswith("raftkv-kv: Import pairs: 50 pairs; nothing was stored\n")
+    path = file_of(tmp_path, b"k\t%s\n" % (b"x" * 1000) * 2000 + b"nonsense\n")
+    assert run(shell, "import", path, "--dry-run") is ExitCode.USAGE
+    assert "line 2001: there is no tab" in capsys.readouterr().err
+
+
+def test_the_form_that_is_given_wins(tmp_path: Path) -> None:
+    shell = Shell()
+    path = file_of(tmp_path, b'{"key":\t"a", "value": "1"}\n')
+    assert run(shell, "import", path, "--format", "jsonl") is ExitCode.DONE
+    assert stored(shell) == {b"a": b"1"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        (Timeout("no leader"), ExitCode.UNAVAILABLE),
+        (OutcomeUnknown("put"), ExitCode.OUTCOME_UNKNOWN),
+        (Busy("queue"), ExitCode.REFUSED),
+    ],
+)
+def test_a_write_that_fails_ends_it_and_it_goes_on_there(
+    error: Timeout | OutcomeUnknown | Busy, code: ExitCode, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shell = Shell()
+    client = shell.fakes.kv_client
+    client.errors = {b"k2500": error}
+    path = file_of(tmp_path, b"".join(b"k%d\t%d\n" % (n, n) for n in range(5000)))
+    assert run(shell, "import", path) is code
+    said = capsys.readouterr().err
+    assert f"line 2501: {error}" in said
+    lines = int(said.split("lines up to ")[1].split()[0])
+    assert 500 < lines <= 2500
+    assert said.endswith(
+        f"; lines up to {lines} are stored, later ones may be; "
+        f"to resume, run the same command with --from-line {lines + 1}\n"
+    )
+    assert all(b"k%d" % n in client.data for n in range(lines))
+    assert b"k2500" not in client.data
+    client.errors.clear()
+    client.order.clear()
+    assert run(shell, "import", path, "--from-line", str(lines + 1)) is ExitCode.DONE
+    assert stored(shell) == {b"k%d" % n: b"%d" % n for n in range(5000)}
+    assert {key for verb, key in client.order if verb == "txn put"} == {b"k%d" % n for n in range(lines, 5000)}
+
+
+def test_a_write_after_a_failed_one_of_the_same_key_is_not_sent(tmp_path: Path) -> None:
+    shell = Shell()
+    shell.fakes.kv_client.errors = {b"k0": Busy("queue")}
+    assert run(shell, "import", file_of(tmp_path, b"k0\t1\n" + b"k\t1\n" * 1000 + b"k0\t2\n")) is ExitCode.REFUSED
+    assert shell.fakes.kv_client.order.count(("txn put", b"k0")) == 1
+
+
+def test_ctrl_c_says_where_it_goes_on(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    shell = Shell()
+    client = shell.fakes.kv_client
+    path = file_of(tmp_path, b"".join(b"k%d\t%d\n" % (n, n) for n in range(5000)))
+
+    async def interrupted() -> None:
+        client.gates = {b"k2500": asyncio.Event()}
+        running = asyncio.get_running_loop().create_task(one(shell, "import", path))
+        while client.in_flight != 1 or len(client.data) < 2000:
+            await asyncio.sleep(0.01)
+        shell.session.interrupt(running)
+        with pytest.raises(asyncio.CancelledError):
+            await running
+
+    asyncio.run(interrupted())
+    said = capsys.readouterr().err
+    lines = int(said.split("interrupted; lines up to ")[1].split()[0])
+    assert 500 < lines <= 2500
+    assert f"later ones may be; to resume, run the same command with --from-line {lines + 1}\n" in said
+    client.gates = {}
+    assert run(shell, "import", path, "--from-line", str(lines + 1)) is ExitCode.DONE
+    assert stored(shell) == {b"k%d" % n: b"%d" % n for n in range(5000)}
+
+
+def test_ctrl_c_is_heard_while_lines_are_skipped(tmp_path: Path) -> None:
+    shell = Shell()
+    path = file_of(tmp_path, b"k\t1\n" * 2_000_000)
+
+    async def interrupted() -> None:
+        running = asyncio.get_running_loop().create_task(one(shell, "import", path, "--from-line", "2000000"))
+        await asyncio.sleep(0)
+        shell.session.interrupt(running)
+        with pytest.raises(asyncio.CancelledError):
+            await running
+
+    asyncio.run(interrupted())
+    assert stored(shell) == {}
+
+
+@pytest.mark.long
+def test_it_goes_on_after_a_line_that_is_too_long(tmp_path: Path) -> None:
+    shell = Shell()
+    path = file_of(tmp_path, b"a\t1\nb\t" + b"x" * (LINE_BYTES_MAX + 100_000) + b"\nc\t3\n")
+    assert run(shell, "import", path) is ExitCode.USAGE
+    assert stored(shell) == {b"a": b"1"}
+    assert run(shell, "import", path, "--from-line", "3") is ExitCode.DONE
+    assert stored(shell) == {b"a": b"1", b"c": b"3"}
+
+
+def test_from_line_may_be_one_after_the_last_but_not_more(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    shell = Shell()
+    path = file_of(tmp_path, b"a\t1\nb\t2\n")
+    assert run(shell, "import", path, "--from-line", "3") is ExitCode.DONE
+    assert run(shell, "import", path, "--from-line", "4") is ExitCode.USAGE
+    assert capsys.readouterr().err.endswith("raftkv-kv: Import pairs: --from-line 4: the file has only 2 lines\n")
+    assert stored(shell) == {}
+
+
+def test_standard_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    shell = Shell()
+    with file_of(tmp_path, b"a\t1\nb\t2").open("rb") as file:
+        monkeypatch.setattr(importing, "STDIN", file.fileno())
+        assert run(shell, "import", "-") is ExitCode.DONE
+        os.fstat(file.fileno())  # not closed: it isn't its own
+    assert stored(shell) == {b"a": b"1", b"b": b"2"}
+    assert run_script(Shell(), b"import -\n", tmp_path)[0] is ExitCode.USAGE
+    assert (
+        "line 1: Import: - (standard input) can't be used in a script or the shell: specify a file"
+        in capsys.readouterr().err
+    )
+    monkeypatch.setattr("sys.stdin", None)
+    assert run(Shell(), "import", "-") is ExitCode.USAGE
+    assert capsys.readouterr().err == "raftkv-kv: Import: standard input is closed: specify a file\n"
+
+
+def test_a_pipe_is_read_as_it_comes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shell = Shell()
+    read_end, write_end = os.pipe()
+    monkeypatch.setattr(importing, "STDIN", read_end)
+
+    async def dialogue() -> ExitCode:
+        running = asyncio.get_running_loop().create_task(one(shell, "import", "-"))
+        os.write(write_end, b"a\t1\nb")
+        while b"a" not in shell.fakes.kv_client.data:
+            await asyncio.sleep(0.001)
+        os.write(write_end, b"\t2\nc\t3")
+        os.close(write_end)
+        return await running
+
+    assert asyncio.run(dialogue()) is ExitCode.DONE
+    os.close(read_end)
+    assert stored(shell) == {b"a": b"1", b"b": b"2", b"c": b"3"}
+
+
+def test_a_slow_and_steady_pipe_is_stored_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+    shell = Shell()
+    read_end, write_end = os.pipe()
+    monkeypatch.setattr(importing, "STDIN", read_end)
+
+    async def dialogue() -> ExitCode:
+        running = asyncio.get_running_loop().create_task(one(shell, "import", "-"))
+        for number in range(100):
+            os.write(write_end, b"k%d\t1\n" % number)
+            await asyncio.sleep(0.05)
+            if b"k0" in shell.fakes.kv_client.data:
+                break
+        assert number < 99
+        os.close(write_end)
+        return await running
+
+    assert asyncio.run(dialogue()) is ExitCode.DONE
+    os.close(read_end)
+
+
+def test_a_write_that_fails_ends_it_though_the_pipe_is_silent(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shell = Shell()
+    shell.fakes.kv_client.errors = {b"b": Busy("queue")}
+    shell.fakes.kv_client.delays_s = {b"b": 0.02}
+    read_end, write_end = os.pipe()
+    monkeypatch.setattr(importing, "STDIN", read_end)
+    os.write(write_end, b"a\t1\nb\t2\n")
+    assert run(shell, "import", "-") is ExitCode.REFUSED
+    assert "line 2: the server is busy: queue; try again later; lines up to 1 are stored" in capsys.readouterr().err
+    os.close(write_end)
+    os.close(read_end)
+
+
+def test_files_that_can_not_be_read(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(Shell(), "import", tmp_path) is ExitCode.USAGE
+    assert "is a directory: specify a file, or - for standard input" in capsys.readouterr().err
+    assert run(Shell(), "import", Path("n" * 80)) is ExitCode.USAGE
+    expected = f"raftkv-kv: Import: can't read {'n' * 80}: No such file or directory; use - for standard input\n"
+    assert capsys.readouterr().err == expected
+
+
+def test_not_inside_a_transaction(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file_of(tmp_path, b"a\t1\n")
+    for line in (b"import pairs", b"export"):
+        code, _ = run_script(Shell(), b"begin\n" + line + b"\n", tmp_path)
+        assert code is ExitCode.USAGE
+        assert "is not allowed inside a transaction" in capsys.readouterr().err
+
+
+def run_on_pipe(shell: Shell, path: Path, monkeypatch: pytest.MonkeyPatch) -> ExitCode:
+    with subprocess.Popen(["cat", path], stdout=subprocess.PIPE) as cat:
+        assert cat.stdout is not None
+        monkeypatch.setattr(importing, "STDIN", cat.stdout.fileno())
+        return run(shell, "import", "-")
+
+
+LONG = b"".join(b"k%03d\t%s\n" % (n, b"x" * 10_000) for n in range(300))
+"""More than the first part."""
+
+
+@pytest.mark.parametrize("is_pipe", [False, True])
+def test_nothing_of_a_damaged_gzip_file_is_stored(
+    is_pipe: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(pair_file, "SPOOLED_BYTES_MAX", 1000)
+    good = gzip.compress(LONG, compresslevel=0)
+    for data, pairs in ((good.replace(b"k001\tx", b"k001\ty"), 0), (good[:-4], 0), (good, 300)):
+        shell, path = Shell(), file_of(tmp_path, data)
+        code = run_on_pipe(shell, path, monkeypatch) if is_pipe else run(shell, "import", path)
+        assert (code, len(stored(shell))) == (ExitCode.DONE if pairs else ExitCode.USAGE, pairs)
+        assert capsys.readouterr().err.endswith("0 replaced\n" if pairs else "; nothing was stored\n")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", COMPRESS)
+def test_memory_does_not_grow_with_what_a_file_expands_to(kind: str, tmp_path: Path) -> None:
+    path = file_of(tmp_path, COMPRESS[kind](b"k\t" + b"x" * 1_000_000 + b"\n") * 60)
+    tracemalloc.start()
+    try:
+        assert run(Shell(), "import", path, "--dry-run", "--from-line", "60") is ExitCode.DONE
+        assert tracemalloc.get_traced_memory()[1] < 30_000_000
+    finally:
+        tracemalloc.stop()
+
+
+def test_the_end_of_a_long_file_may_show_its_format(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shell, path = Shell(), file_of(tmp_path, b"dir\\temp\t1\n" + LONG + b"z\t\\x0a\n")
+    assert run(shell, "import", path) is ExitCode.DONE
+    assert (stored(shell)[b"dir\\temp"], stored(shell)[b"z"]) == (b"1", b"\n")
+    assert run_on_pipe(Shell(), path, monkeypatch) is ExitCode.USAGE
+    assert capsys.readouterr().err.endswith("stored as tsv and may be wrong: check them, and start again\n")
+
+
+def test_a_truncated_export_stores_no_truncated_value(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for text in (b"# raftkv text 1\nk\t2500\texpires_unix_ms=4102444800000\n", b'{"key": "k", "value": "2500"}\n'):
+        for size in range(len(text)):
+            shell = Shell()
+            run(shell, "import", file_of(tmp_path, text[:size]))
+            assert stored(shell) in ({}, {b"k": b"2500"})
+    assert "line 2: the export is truncated" in capsys.readouterr().err
+    assert run(Shell(), "import", file_of(tmp_path, b"a\t1\nk\t25")) is ExitCode.DONE  # as `printf` writes a tsv
+    assert "line 2: no trailing newline: if the file was truncated" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+@pytest.mark.parametrize(
+    ("data", "notes"),
+    [
+        (
+            b"Title,\n,\nkey,value\na,1\n , \n",
+            [
+                "line 1: skipped as a title: Title,",
+                "lines 2, 5: skipped: all",
+                "line 3: skipped as a header: key,value",
+            ],
+        ),
+        (b"a\t1\texpires_unix_ms=5\nb\t1\texpires_unix_ms=5\n", ["lines 1-2: skipped: the key has expired"]),
+        (
+            b'{"key": "a", "value": null}\n\n' * 21,
+            ["lines 1, 3, 5, ", "37, 39: skipped: the value", "line 41: skipped"],
+        ),
+    ],
+)
+def test_skipped_records_are_reported_with_their_lines(
+    data: bytes, notes: list[str], options: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(Shell(), "import", file_of(tmp_path, data), *options) is ExitCode.DONE
+    said = capsys.readouterr().err
+    assert [note for note in notes if note not in said] == []

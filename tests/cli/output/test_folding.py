@@ -1,0 +1,38 @@
+"""Long lines on a narrow terminal."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import pty
+import struct
+import termios
+
+from raftkv.cli.output.folding import folded
+
+
+def test_words_stay_whole_in_their_column() -> None:
+    text = "Options:\n  --controllers HOST:PORT  where " + "the controllers are " * 10
+    master, slave = pty.openpty()
+    fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
+    with os.fdopen(slave, "w") as terminal:
+        shown = folded(text, terminal)
+    os.close(master)
+    assert max(map(len, text.splitlines())) > 80
+    assert max(map(len, shown.splitlines())) <= 80
+    assert shown.split() == text.split()
+    options = shown[shown.index("Options") :].splitlines()[1:]
+    column = options[0].index(" where ") + 1
+    assert all(line[column] != " " and line[column - 1] == " " for line in options if line.startswith(" " * 10))
+
+
+def test_without_a_terminal_lines_stay_as_they_are() -> None:
+    with open(os.devnull, "w") as nothing:
+        assert folded("word " * 100, nothing) == "word " * 100
+
+
+def test_a_terminal_of_unknown_size_is_not_a_narrow_one() -> None:
+    master, slave = pty.openpty()  # it says 0 × 0
+    with os.fdopen(slave, "w") as terminal:
+        assert folded("word " * 100, terminal) == "word " * 100
+    os.close(master)

@@ -1,0 +1,86 @@
+"""Requests for somebody who goes away, or has waited enough: no attempt is made for nobody."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv.client.rpc.patience import JointPatience, Patience, with_patience
+from raftkv.client.rpc.pool import Pool
+from raftkv.protocol import errors
+from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, Timeout
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.transport.channel import Channel
+from tests.client.fakes import FakeCluster, Rule, drop, on_verb, refusing, with_cluster
+from tests.client.test_kv import client, key_of
+
+
+@pytest.mark.parametrize(
+    ("rule", "raised"), [(refusing(errors.NotLeader(None)), Timeout), (drop, OutcomeUnknown)], ids=["refused", "silent"]
+)
+def test_no_write_is_sent_again_when_nobody_waits_any_more(rule: Rule, raised: type[RaftKVError]) -> None:
+    async def run(cluster: FakeCluster) -> None:
+        patience = Patience(float("inf"))
+        cluster.everywhere(1, on_verb(Verb.WRITE, rule))
+        async with client(cluster) as kv:
+
+            async def put() -> None:
+                with_patience(patience)
+                await kv.put(key_of(1), b"v")
+
+            task = asyncio.create_task(put())
+            while not cluster.asked(Verb.WRITE):
+                await asyncio.sleep(0.01)
+            patience.end()
+            count = len(cluster.asked(Verb.WRITE))
+            with pytest.raises(raised):
+                await task
+            assert len(cluster.asked(Verb.WRITE)) <= count + 1, "the one that was on its way"
+            await kv.put(key_of(2), b"v")  # others aren't concerned
+
+    with_cluster(run)
+
+
+def test_a_command_of_several_requests_has_one_deadline() -> None:
+    async def run(cluster: FakeCluster) -> None:
+        loop = asyncio.get_running_loop()
+        cluster.everywhere(1, on_verb(Verb.WRITE, refusing(errors.NotLeader(None))))
+        async with client(cluster, timeout_s=60) as kv:
+            with_patience(Patience(loop.time() + 0.3))
+            for _ in range(3):
+                with pytest.raises(Timeout):
+                    await kv.put(key_of(1), b"v")
+
+    with_cluster(run)
+
+
+def test_several_wait_as_long_as_one_of_them_does() -> None:
+    members = [Patience(3.0), Patience(5.0)]
+    joint = JointPatience(members)
+    assert joint.deadline_s == 5.0
+    members[1].end()
+    assert joint.deadline_s == 3.0
+    members[0].end()
+    assert joint.deadline_s < 0
+
+
+def test_nothing_is_sent_if_patience_ends_during_the_dial(monkeypatch: pytest.MonkeyPatch) -> None:
+    patience, get = Patience(float("inf")), Pool.get
+
+    async def dial(pool: Pool, address: str, *, timeout_s: float) -> Channel:
+        channel = await get(pool, address, timeout_s=timeout_s)
+        if channel.server_hello.role == "shardkv":
+            patience.end()
+        return channel
+
+    async def run(cluster: FakeCluster) -> None:
+        async with client(cluster) as kv:
+            with_patience(patience)
+            with pytest.raises(Timeout):
+                await kv.put(key_of(1), b"v")
+            with_patience(None)
+        assert not cluster.asked(Verb.WRITE)
+
+    monkeypatch.setattr(Pool, "get", dial)
+    with_cluster(run)

@@ -1,0 +1,61 @@
+"""The check of counters on small histories, and the client's fallback when a group refuses INCR."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from raftkv.client import kv
+from raftkv.machines.commands import INCR
+from raftkv.machines.leveled import Leveled
+from raftkv.machines.results import Result
+from raftkv.sim.run import run_seed
+from raftkv.sim.scenario import load
+from raftkv.sim.workloads.counter_workload import CounterHistory, Observation
+
+Seen = list[tuple[int, int, int]]
+"""(value, call time, return time) of each operation."""
+
+
+@pytest.mark.parametrize(
+    ("increments", "reads", "unknown_ns", "expected"),
+    [
+        ([], [(0, 1, 2)], [], None),
+        ([(2, 1, 4), (1, 2, 3)], [(1, 1, 5), (2, 6, 7)], [], None),
+        ([(2, 1, 2), (1, 2, 3)], [], [], None),  # equal times count as concurrent
+        ([(1, 3, 4)], [(1, 5, 6), (2, 7, 8)], [1], None),  # the unknown increment applies late
+        ([(2, 3, 4)], [(2, 5, 6)], [1, 2], None),  # one of two never applies
+        ([(1, 1, 4), (1, 2, 3)], [], [1], "DuplicateSum"),
+        ([(2, 1, 2), (1, 3, 4)], [], [], "WentBack"),
+        ([(1, 1, 2)], [(0, 3, 4)], [], "WentBack"),
+        ([(1, 3, 4)], [(1, 1, 2)], [], "WentBack"),
+        ([], [(1, 2, 3), (0, 4, 5)], [1], "WentBack"),
+        ([(0, 1, 2)], [], [], "WentBack"),
+        ([(2, 1, 2)], [], [], "TooHigh"),
+        ([(2, 1, 2)], [], [3], "TooHigh"),
+        ([(1, 1, 2)], [(3, 5, 6)], [3], "TooHigh"),
+    ],
+)
+def test_the_check(increments: Seen, reads: Seen, unknown_ns: list[int], expected: str | None) -> None:
+    history = CounterHistory(list(map(Observation._make, increments)), list(map(Observation._make, reads)), unknown_ns)
+    problem = history.problem()
+    assert (problem and problem.split()[0]) == expected
+
+
+@pytest.mark.long
+def test_increments_apply_once_while_groups_are_behind_the_controllers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a real upgrade this state lasts only a moment. Here the clients send INCR from the start."""
+    too_early, refused = Leveled.too_early, []
+
+    def note_refusal(self: Leveled, number: int) -> Result:
+        refused.append(number)
+        return too_early(self, number)
+
+    monkeypatch.setattr(Leveled, "too_early", note_refusal)
+    monkeypatch.setattr(kv, "INCR_LEVEL", 0)
+    scenario = load("counters").with_seconds(6)
+    report = run_seed(2, replace(scenario, faults_min=0, cluster=replace(scenario.cluster, level_share=1.0)))
+    assert report.passed, report.violations
+    assert INCR in refused
+    assert report.probes["increment before INCR"] > 0
