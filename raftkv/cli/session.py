@@ -7,7 +7,7 @@ has one session with the servers, and `help` opens none. This module never print
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -19,14 +19,11 @@ if TYPE_CHECKING:
 
     from raftkv.backup.requests import BackupClient
     from raftkv.client.collections import Collections
+    from raftkv.client.controllers import Controllers
+    from raftkv.client.kv import RaftKV
     from raftkv.client.losses import Forecast
-    from raftkv.client.members import MemberChange
-    from raftkv.client.recipes.kept_key import KeptKey
-    from raftkv.client.recipes.lock import Lock
-    from raftkv.client.transactions import TxnPhase
-    from raftkv.client.watch.stream import Watch
-    from raftkv.machines.shard_map import ShardMap
-    from raftkv.protocol.member_messages import MemberOp
+    from raftkv.client.transactions import Transaction
+    from raftkv.client.values import Value
     from raftkv.protocol.pem_files import PemSource
 
 T = TypeVar("T")
@@ -40,115 +37,12 @@ NO_CONTROLLERS = (
 )
 
 
-class VersionedValue(Protocol):
-    """A value as the SDK returns it, with its version: the number (revision) of the write that stored it."""
-
-    @property
-    def value(self) -> bytes: ...
-    @property
-    def version(self) -> int: ...
-    @property
-    def ttl_s(self) -> float | None: ...
-    @property
-    def expires_ms(self) -> int | None: ...
-
-
-class TransactionClient(Protocol):
-    """The part of the SDK's `Transaction` that the commands use."""
-
-    timeout_s: float
-
-    @property
-    def txid(self) -> bytes: ...
-    @property
-    def phase(self) -> TxnPhase: ...
-    async def begin(self) -> Any: ...
-    async def get(self, key: bytes, *, for_update: bool = False) -> VersionedValue | None: ...
-    async def put(
-        self, key: bytes, value: bytes, *, ttl_s: float | None = None, expires_ms: int | None = None
-    ) -> None: ...
-    async def append(self, key: bytes, suffix: bytes) -> None: ...
-    async def incr(self, key: bytes, by: int = 1) -> int: ...
-    async def delete(self, key: bytes) -> None: ...
-    async def lock(self, *keys: bytes) -> None: ...
-    async def commit(self) -> None: ...
-    async def abort(self) -> None: ...
-
-
-class KvClient(Protocol):
-    """The part of the SDK's `RaftKV` that the commands use."""
-
-    async def get(self, key: bytes) -> VersionedValue | None: ...
-    async def put(
-        self,
-        key: bytes,
-        value: bytes,
-        *,
-        if_version: int | None = None,
-        ttl_s: float | None = None,
-        expires_ms: int | None = None,
-    ) -> int: ...
-    async def expire(self, key: bytes, ttl_s: float | None) -> int: ...
-    async def append(self, key: bytes, suffix: bytes) -> int: ...
-    async def delete(self, key: bytes, *, if_version: int | None = None) -> bool: ...
-    async def cas(self, key: bytes, expected: bytes, new: bytes) -> int: ...
-    def scan(
-        self,
-        prefix: bytes = b"",
-        *,
-        after: bytes | None = None,
-        limit: int | None = None,
-        start: bytes | None = None,
-        end: bytes | None = None,
-        skipped: Callable[[bytes], object] | None = None,
-    ) -> AsyncIterator[tuple[bytes, Any]]: ...
-    async def incr(self, key: bytes, by: int = 1) -> int: ...
-    async def count(self, prefix: bytes = b"", *, progress: Callable[[int], object] | None = None) -> int: ...
-    async def delete_prefix(self, prefix: bytes, *, progress: Callable[[int], object] | None = None) -> int: ...
-    def watch(
-        self, prefix: bytes, *, key: bytes | None, initial: bool, after: str | None, keys_only: bool
-    ) -> Watch: ...
-    async def existing(self, keys: Iterable[bytes]) -> set[bytes]: ...
-    async def shard_count(self) -> int: ...
-    def lock(self, name: bytes, *, ttl_s: float, wait_s: float | None) -> Lock: ...
-    def campaign(self, name: bytes, value: bytes, *, ttl_s: float, wait_s: float | None) -> Lock: ...
-    def keep(self, key: bytes, value: bytes, *, ttl_s: float) -> KeptKey: ...
-    def transaction(self) -> TransactionClient: ...
-    async def run_transaction(self, body: Callable[[Any], Awaitable[T]]) -> T: ...
-    async def txn_status(self, txid: bytes) -> str: ...
-    async def resolve_txn(self, txid: bytes) -> str: ...
-    def unsettled_writes(self) -> list[str]: ...
-    async def close(self) -> None: ...
-
-
-class ControllersClient(Protocol):
-    """The part of the SDK's `Controllers` that the commands use."""
-
-    async def join(self, groups: Mapping[int, Sequence[str]]) -> int: ...
-    async def leave(self, gids: Sequence[int], *, force: bool = False) -> int: ...
-    async def foresee_loss(self, gids: Sequence[int], *, role: str = "shardkv") -> Forecast: ...
-    async def give_up_lost(self, forecast: Forecast) -> int: ...
-    async def move(self, shard: int, gid: int) -> int: ...
-    async def query(self, num: int | None = None) -> ShardMap: ...
-    async def wait_beyond(self, num: int) -> ShardMap: ...
-    async def coordinators(self) -> Mapping[int, Sequence[str]]: ...
-    async def status_of(self, address: str) -> Mapping[str, Any]: ...
-    async def health_of(self, address: str) -> Mapping[str, Any]: ...
-    async def raise_level(self, number: int) -> None: ...
-    async def change_members(
-        self, role: str, gid: int, op: MemberOp, place: int, address: str | None = None, *, seen: int = -1
-    ) -> MemberChange: ...
-    async def transfer(self, address: str, target: int | None = None) -> None: ...
-    def unsettled_writes(self) -> list[str]: ...
-    async def close(self) -> None: ...
-
-
 class Connector(Protocol):
     """Makes the clients with which a session talks to the servers. Tests use one of their own."""
 
-    def kv(self, controllers: Sequence[str], timeout_s: float) -> KvClient: ...
+    def kv(self, controllers: Sequence[str], timeout_s: float) -> RaftKV: ...
     def collections(self, kv: Any) -> Collections: ...
-    def controllers(self, controllers: Sequence[str], timeout_s: float) -> ControllersClient: ...
+    def controllers(self, controllers: Sequence[str], timeout_s: float) -> Controllers: ...
     def backups(self, controllers: Sequence[str], timeout_s: float) -> BackupClient: ...
     def replace_secret(self, user: str, secret: str) -> bool: ...
 
@@ -160,7 +54,7 @@ class SdkConnector:
         """`credentials` are the clients' arguments `user` and `password`, or `cluster_key`."""
         self._arguments = {"ssl": ssl, **credentials}
 
-    def kv(self, controllers: Sequence[str], timeout_s: float) -> KvClient:
+    def kv(self, controllers: Sequence[str], timeout_s: float) -> RaftKV:
         """Return a client of the key-value store."""
         from raftkv.client.kv import RaftKV
 
@@ -172,7 +66,7 @@ class SdkConnector:
 
         return Collections(kv)
 
-    def controllers(self, controllers: Sequence[str], timeout_s: float) -> ControllersClient:
+    def controllers(self, controllers: Sequence[str], timeout_s: float) -> Controllers:
         """Return a client of the controllers."""
         from raftkv.client.controllers import Controllers
 
@@ -213,11 +107,11 @@ class Session:
     def __init__(self, settings: Settings, connector: Connector | None = None) -> None:
         self.settings = settings
         self._connector = connector or SdkConnector()
-        self._kv: dict[float, KvClient] = {}
-        self._controllers: dict[float, ControllersClient] = {}
+        self._kv: dict[float, RaftKV] = {}
+        self._controllers: dict[float, Controllers] = {}
         self.one_shot = False
         """Whether the program runs only one command, so that no transaction can be begun."""
-        self.transaction: TransactionClient | None = None
+        self.transaction: Transaction | None = None
         self.broken: str | None = None
         """Why the commands of a transaction are refused until its end, such as `line 3 failed`; None if they aren't."""
         self._outcomes: dict[bytes, str] = {}
@@ -239,7 +133,7 @@ class Session:
         """Return the timeout of a call: the one in its `options`, or else that of the program."""
         return float(options.get("timeout", self.settings.timeout_s))
 
-    def kv(self, options: Mapping[str, Any]) -> KvClient:
+    def kv(self, options: Mapping[str, Any]) -> RaftKV:
         """Return the key-value client for a call with these `options`.
 
         Raises UsageError if no controllers are known.
@@ -253,12 +147,12 @@ class Session:
         """Return the client for keys of any type that belongs to `kv(options)`."""
         return self._connector.collections(self.kv(options))
 
-    async def look_up(self, options: Mapping[str, Any], key: bytes, txn: Any = None) -> VersionedValue | None:
+    async def look_up(self, options: Mapping[str, Any], key: bytes, txn: Any = None) -> Value | None:
         """Read a key of any type, in the transaction `txn` or else in the open one, if any."""
         txn = txn or self.open_transaction(options)
         return await self.collections(options).get(key, txn)
 
-    def controllers(self, options: Mapping[str, Any]) -> ControllersClient:
+    def controllers(self, options: Mapping[str, Any]) -> Controllers:
         """Return the client of the controllers for a call with these `options`.
 
         Raises UsageError if no controllers are known.
@@ -268,7 +162,7 @@ class Session:
             self._controllers[timeout_s] = self._connector.controllers(self._addresses(), timeout_s)
         return self._controllers[timeout_s]
 
-    def own_controllers(self, timeout_s: float) -> ControllersClient:
+    def own_controllers(self, timeout_s: float) -> Controllers:
         """Return a client of the controllers for the caller alone, who has to close it.
 
         Raises UsageError if no controllers are known.
@@ -279,12 +173,12 @@ class Session:
         """Return a client for a Backup or Restore with these `options`, as `own_controllers` does."""
         return self._connector.backups(self._addresses(), self.timeout_s(options))
 
-    async def replace_secret(self, user: str, secret: str, by: ControllersClient) -> None:
+    async def replace_secret(self, user: str, secret: str, by: Controllers) -> None:
         """If the session logs in as `user`, use this secret from now on. The client `by` already uses it."""
         if not self._connector.replace_secret(user, secret):
             return
         self.secret_changes += 1
-        outdated: list[KvClient | ControllersClient] = [*self._kv.values(), *self._controllers.values()]
+        outdated: list[RaftKV | Controllers] = [*self._kv.values(), *self._controllers.values()]
         self._kv = {}
         self._controllers = {timeout_s: client for timeout_s, client in self._controllers.items() if client is by}
         for client in outdated:
@@ -303,7 +197,7 @@ class Session:
         """Whether a Begin has been read, and no Commit or Abort since. The transaction itself may have failed."""
         return self.transaction is not None or self.broken is not None
 
-    def open_transaction(self, options: Mapping[str, Any]) -> TransactionClient | None:
+    def open_transaction(self, options: Mapping[str, Any]) -> Transaction | None:
         """Return the transaction that the next command belongs to; None if none is open.
 
         The transaction takes over the timeout in the command's `options`. Raises Aborted if an earlier line of the
@@ -351,14 +245,14 @@ class Session:
         """Handle Ctrl-C: remember which writes may have applied, then cancel the task that waits for them."""
         if task.cancelling():
             return  # it ends already, and its writes have been remembered
-        clients: list[KvClient | ControllersClient] = [*self._kv.values(), *self._controllers.values()]
+        clients: list[RaftKV | Controllers] = [*self._kv.values(), *self._controllers.values()]
         self.unsettled_at_interrupt = [name for client in clients for name in client.unsettled_writes()]
         task.cancel()
 
     async def close(self) -> None:
         """Abort the open transaction, and close every client."""
         await self.end_transaction()
-        clients: list[KvClient | ControllersClient] = [*self._kv.values(), *self._controllers.values()]
+        clients: list[RaftKV | Controllers] = [*self._kv.values(), *self._controllers.values()]
         self._kv.clear()
         self._controllers.clear()
         for client in clients:

@@ -17,14 +17,14 @@ from raftkv.client.members import look
 from raftkv.protocol.member_messages import MemberOp
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import ControllersClient
+    from raftkv.client.controllers import Controllers
 
 
 def place_of(process: LocalProcess) -> Place:
     return Place(process.role if process.gid is None else str(process.gid), process.id)
 
 
-async def can_admit(client: ControllersClient, state: LocalState, process: LocalProcess) -> bool:
+async def can_admit(client: Controllers, state: LocalState, process: LocalProcess) -> bool:
     """Return whether a majority of the group to which `process` belongs has its data, and can take it in."""
     group = [peer.addr for peer in state.processes if place_of(peer).group == place_of(process).group]
     view = await look(client, group)

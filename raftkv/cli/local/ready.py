@@ -23,7 +23,7 @@ from raftkv.cli.local.state import LocalProcess, LocalState
 from raftkv.cli.output.printers import note
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import ControllersClient
+    from raftkv.client.controllers import Controllers
 
 STATUS_TIMEOUT_S = 2.0
 LOG_DIRECTORY = "logs"
@@ -120,7 +120,7 @@ async def wait_until_served(
         raise LocalFailure(f"the cluster is serving, but {'; '.join(map(str, failures.values()))}")
 
 
-async def _wait_for_catch_up(children: Children, controllers: ControllersClient, deadline: float) -> None:
+async def _wait_for_catch_up(children: Children, controllers: Controllers, deadline: float) -> None:
     """Wait until each of the `children`, by address, has caught up with its leader or has exited.
 
     A daemon that is exiting stops answering before it has an exit status, so silence means neither.
@@ -141,7 +141,7 @@ async def _wait_for_catch_up(children: Children, controllers: ControllersClient,
 
 
 async def _look_again(
-    data_dir: Path, state: LocalState, started: Children, controllers: ControllersClient
+    data_dir: Path, state: LocalState, started: Children, controllers: Controllers
 ) -> dict[str, LocalFailure]:
     """Check the processes once more, now that the cluster serves. Returns a failure for each that has ended.
 
@@ -194,7 +194,7 @@ async def _join_and_read(state: LocalState, access: Access, joining: Sequence[in
                 waiting.remove(shard)
 
 
-async def _wait_for_coordinators(state: LocalState, controllers: ControllersClient, deadline: float) -> None:
+async def _wait_for_coordinators(state: LocalState, controllers: Controllers, deadline: float) -> None:
     """Wait until the controllers know the coordinators, and one of these leads. Raises Unavailable."""
     from raftkv.protocol.errors import Unavailable
 
@@ -216,7 +216,7 @@ async def _wait_for_process(
     state: LocalState,
     process: LocalProcess,
     started: Children,
-    controllers: ControllersClient,
+    controllers: Controllers,
     deadline: float,
 ) -> None:
     """Wait until a process is a member of its group. Raises LocalFailure if it has ended, or at the `deadline`, and

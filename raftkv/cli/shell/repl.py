@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from prompt_toolkit import PromptSession
 from prompt_toolkit.application.current import set_app
@@ -39,7 +39,7 @@ from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, desc
 from raftkv.cli.oneshot import LeaveShell, complaint, interrupted
 from raftkv.cli.output.printers import OutputClosed, Printer, note
 from raftkv.cli.output.results import Configuration, Done, DoneSoFar, Feed, Found, Result, UserList
-from raftkv.cli.session import Session, TransactionClient
+from raftkv.cli.session import Session
 from raftkv.cli.shell.backslash import with_backslash_commands
 from raftkv.cli.shell.completion import LineCompleter
 from raftkv.cli.shell.highlighting import STYLE, LineLexer
@@ -51,6 +51,9 @@ from raftkv.cli.shell.prompt import cluster_name, continuation, line_keys, promp
 from raftkv.cli.shell.typed_line import typed_commands
 from raftkv.cli.shell.watcher import CLIENT_TIMEOUT_S, Notice, Watcher
 from raftkv.cli.words import WordError, show_word, split_words
+
+if TYPE_CHECKING:
+    from raftkv.client.transactions import Transaction
 
 PATIENCE_S = 1.0
 """How long the shell waits at its end for the watcher to end, too."""
@@ -376,7 +379,7 @@ class Shell:
         if self.timing and not call.command.name.startswith("\\"):
             note(f"Time: {took_s * 1000:.1f} ms")
 
-    def _note_result(self, call: Call, before: TransactionClient | None, result: Result) -> None:
+    def _note_result(self, call: Call, before: Transaction | None, result: Result) -> None:
         """Remember of a result what the shell needs later.
 
         That is the number of operations for the prompt, keys, transactions, users and the shard map for completion, and

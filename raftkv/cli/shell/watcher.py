@@ -17,8 +17,8 @@ from raftkv.cli.output.results import count
 from raftkv.client.members import Answer, members_of
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import ControllersClient
     from raftkv.cli.shell.known import Known
+    from raftkv.client.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
 
 CLIENT_TIMEOUT_S = 3.0
@@ -51,7 +51,7 @@ class Watcher:
 
     def __init__(
         self,
-        client: ControllersClient,
+        client: Controllers,
         controllers: Sequence[str],
         known: Known,
         tell: Callable[[Notice], Awaitable[None]],

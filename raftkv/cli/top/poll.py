@@ -18,7 +18,7 @@ from raftkv.client.members import Answer
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import ControllersClient
+    from raftkv.client.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
 
 PATIENCE_S = 1.0
@@ -83,7 +83,7 @@ class Watch:
     It remembers the shard map and the coordinators for polls in which no controller answers.
     """
 
-    def __init__(self, client: ControllersClient, controllers: Sequence[str], timeout_s: float) -> None:
+    def __init__(self, client: Controllers, controllers: Sequence[str], timeout_s: float) -> None:
         self._client = client
         self._controllers = controllers
         self._patience_s = min(timeout_s, PATIENCE_S)
@@ -96,7 +96,7 @@ class Watch:
         Raises Denied or NotAuthenticated if a group refuses the user, as `cluster_health` does.
         """
         recorder = _Recorder(self._client, self._map, self._patience_s)
-        client = cast("ControllersClient", recorder)
+        client = cast("Controllers", recorder)
         health = await cluster_health(client, self._controllers, self._patience_s)
         replicas, problems, notices = list(health.replicas), [*recorder.problems, *health.problems], [*health.notices]
         controllers = [replica.address for replica in replicas if replica.role == "controller"]
@@ -118,7 +118,7 @@ class _Recorder:
     than `patience_s`, so that a cluster that has fallen silent is shown so at once.
     """
 
-    def __init__(self, client: ControllersClient, known: ShardMap | None, patience_s: float) -> None:
+    def __init__(self, client: Controllers, known: ShardMap | None, patience_s: float) -> None:
         self._client = client
         self._patience_s = patience_s
         self.map = known

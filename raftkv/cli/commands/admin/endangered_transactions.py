@@ -18,7 +18,7 @@ from raftkv.client.losses import Forecast, current_leader
 from raftkv.client.past_owners import look_back
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import ControllersClient
+    from raftkv.client.controllers import Controllers
     from raftkv.client.members import Answer
 
 TRANSACTIONS_SHOWN_MAX: Final = 20
@@ -36,7 +36,7 @@ class Endangered:
     """The reasons why transactions may be missing."""
 
 
-async def find_endangered(client: ControllersClient, forecast: Forecast) -> Endangered:
+async def find_endangered(client: Controllers, forecast: Forecast) -> Endangered:
     """Ask the remaining groups, including those that have left but may still serve shards. Raises RaftKVError."""
     found = Endangered()
     if not (forecast.shards or forecast.kept or forecast.in_doubt):

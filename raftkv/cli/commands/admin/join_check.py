@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 from raftkv.cli.exit_codes import LocalFailure
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import ControllersClient
+    from raftkv.client.controllers import Controllers
 
 LOOK_TIMEOUT_S = 0.8
 
 
 async def look_before_join(
-    client: ControllersClient, controllers: Sequence[str], groups: Mapping[int, Sequence[str]], timeout_s: float
+    client: Controllers, controllers: Sequence[str], groups: Mapping[int, Sequence[str]], timeout_s: float
 ) -> tuple[list[str], list[str]]:
     """Ask who is at the addresses of a Join, before anything is changed.
 

@@ -15,7 +15,8 @@ from raftkv.cli.output.results import Nothing, Result, count
 
 if TYPE_CHECKING:
     from raftkv.cli.command_table import Call
-    from raftkv.cli.session import ControllersClient, Session
+    from raftkv.cli.session import Session
+    from raftkv.client.controllers import Controllers
     from raftkv.client.losses import Forecast
 
 
@@ -55,7 +56,7 @@ async def _foresee(session: Session, call: Call) -> Forecast:
     return await client.foresee_loss(await _coordinators(client, names), role="coordinator")
 
 
-async def _coordinators(client: ControllersClient, names: Sequence[str]) -> list[int]:
+async def _coordinators(client: Controllers, names: Sequence[str]) -> list[int]:
     """Return the gids of coordinators by their names, such as `coordinator-3`. Raises UsageError.
 
     Without a number it is the only group that has registered, or the one that a new cluster has.

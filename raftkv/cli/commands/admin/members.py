@@ -25,7 +25,8 @@ from raftkv.protocol.limits import REPLICA_MAX
 from raftkv.protocol.member_messages import MemberOp
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import ControllersClient, Session
+    from raftkv.cli.session import Session
+    from raftkv.client.controllers import Controllers
 
 POLL_S = 0.2
 HANDOVER_S = 3.0
@@ -185,7 +186,7 @@ async def change(
 
 
 async def _wait(
-    client: ControllersClient,
+    client: Controllers,
     what: str,
     op: MemberOp,
     group: Group,
@@ -241,7 +242,7 @@ async def _wait(
 # ---- who is who
 
 
-async def find_group(client: ControllersClient, controllers: tuple[str, ...], what: str, place: Place) -> Group:
+async def find_group(client: Controllers, controllers: tuple[str, ...], what: str, place: Place) -> Group:
     """Return the group of a place. Raises LocalFailure if there is none, and RaftKVError if no controller answers."""
     if place.group == "controller":
         return Group("controller", "controller", 0, controllers)
@@ -255,7 +256,7 @@ async def find_group(client: ControllersClient, controllers: tuple[str, ...], wh
     )
 
 
-async def _with_leader(client: ControllersClient, what: str, group: Group, timeout_s: float) -> View:
+async def _with_leader(client: Controllers, what: str, group: Group, timeout_s: float) -> View:
     """Return the answers of a group's replicas once one of them leads. Raises LocalFailure after `timeout_s`."""
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + timeout_s
@@ -437,7 +438,7 @@ def _refused(what: str, group: Group, seen: Members, members: Members | None, er
 
 
 async def _unanswered(
-    client: ControllersClient, what: str, group: Group, error: Unavailable | OutcomeUnknown
+    client: Controllers, what: str, group: Group, error: Unavailable | OutcomeUnknown
 ) -> LocalFailure:
     """Return the error for a change of which the leader didn't say that it has begun."""
     view = await look(client, group.addresses)

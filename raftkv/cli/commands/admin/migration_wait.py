@@ -16,7 +16,7 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, exit_code_of
 from raftkv.cli.output.results import count
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import ControllersClient
+    from raftkv.client.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
 
 POLL_S = 0.1
@@ -29,7 +29,7 @@ GO_ON = "the migration continues: `raftkv-ctl Status` shows its progress, `raftk
 
 
 async def wait_for_change(
-    client: ControllersClient,
+    client: Controllers,
     what: str,
     config_num: int,
     made: str,
@@ -53,7 +53,7 @@ async def wait_for_change(
         raise LocalFailure(f"{what}: {made}, but waiting failed: {error}; {GO_ON}", exit_code_of(error)) from None
 
 
-async def wait_for_all(client: ControllersClient, what: str, timeout_s: float) -> None:
+async def wait_for_all(client: Controllers, what: str, timeout_s: float) -> None:
     """Wait until every shard that has an owner is served by it.
 
     Raises LocalFailure after `timeout_s` without progress, and RaftKVError if no controller answers.
@@ -62,7 +62,7 @@ async def wait_for_all(client: ControllersClient, what: str, timeout_s: float) -
 
 
 async def wait_for_level(
-    client: ControllersClient, controllers: Sequence[str], addresses: Sequence[str], timeout_s: float
+    client: Controllers, controllers: Sequence[str], addresses: Sequence[str], timeout_s: float
 ) -> str | None:
     """Wait until the daemons of new groups are at the cluster's level. Return a line for people if they aren't.
 
@@ -86,7 +86,7 @@ async def wait_for_level(
         return f"a group has not reached the cluster version yet and will catch up automatically: {reason}"
 
 
-async def _moved_by(client: ControllersClient, config_num: int) -> list[int]:
+async def _moved_by(client: Controllers, config_num: int) -> list[int]:
     from raftkv.machines.control.balance import moves
 
     if config_num == 0:
@@ -95,7 +95,7 @@ async def _moved_by(client: ControllersClient, config_num: int) -> list[int]:
     return [shard for shard, _, new in moves(before.owners, after.owners) if new != 0]
 
 
-async def _wait(client: ControllersClient, what: str, shards: Sequence[int], timeout_s: float, made: str) -> None:
+async def _wait(client: Controllers, what: str, shards: Sequence[int], timeout_s: float, made: str) -> None:
     """Wait until the owners in the latest configuration serve the `shards`.
 
     Raises LocalFailure after `timeout_s` without progress. Its text begins with `what` and `made`.
@@ -124,9 +124,7 @@ async def _wait(client: ControllersClient, what: str, shards: Sequence[int], tim
             pause_s = min(POLL_S_MAX, 1.5 * pause_s)
 
 
-async def _look(
-    client: ControllersClient, latest: ShardMap, moved: Sequence[int]
-) -> tuple[list[int], tuple[Any, ...], str]:
+async def _look(client: Controllers, latest: ShardMap, moved: Sequence[int]) -> tuple[list[int], tuple[Any, ...], str]:
     """Ask the groups how far the `moved` shards are.
 
     Returns the shards that haven't arrived, a value that changes with any progress, and what the first of them waits

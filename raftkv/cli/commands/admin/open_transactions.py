@@ -14,10 +14,10 @@ from raftkv.cli.output.results import HeldLocks, OpenTransaction, Transactions, 
 from raftkv.client.members import Answer
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import ControllersClient
+    from raftkv.client.controllers import Controllers
 
 
-async def open_transactions(client: ControllersClient, timeout_s: float) -> Transactions:
+async def open_transactions(client: Controllers, timeout_s: float) -> Transactions:
     """Ask the leaders of the coordinators and of all groups for their open transactions and locks.
 
     Raises RaftKVError if no controller answers.

@@ -8,7 +8,7 @@ import sys
 import time
 from collections import Counter
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.backup.contents import Contents
 from raftkv.backup.directory import Directory, read_manifest
@@ -38,7 +38,6 @@ from raftkv.cli.output.forms import ranges, shards_text
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Result, count
 from raftkv.cli.words import show_word
-from raftkv.client.kv import RaftKV
 from raftkv.client.users import check_level
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
@@ -176,7 +175,7 @@ async def _check(contents: Contents, call: Call) -> Result:
 async def _whole(session: Session, call: Call, source: _Source, stand: Stand) -> Result:
     manifest = source.manifest
     async with session.own_backup_client(call.options) as client:
-        await check_target(client, _kv(session, call))
+        await check_target(client, session.kv(call.options))
         # A damaged directory changes nothing. A stream may take hours, in which nobody should begin to use the cluster.
         verified = await source.open() if source.stream is None else None
         if manifest.level >= COLLECTIONS_LEVEL and (level := await level_of(client)) < COLLECTIONS_LEVEL:
@@ -290,7 +289,7 @@ async def _some_keys(session: Session, call: Call, contents: Contents, stand: St
         throttle = Throttle(call.options.get("rate", 0))
         try:
             await bring_back(
-                _kv(session, call), pairs, throttle, done, incomplete, overwrite="overwrite" in call.options
+                session.kv(call.options), pairs, throttle, done, incomplete, overwrite="overwrite" in call.options
             )
         finally:
             if incomplete:
@@ -313,7 +312,7 @@ async def _some_keys(session: Session, call: Call, contents: Contents, stand: St
 async def _ask_outcomes(session: Session, call: Call, contents: Contents, shards: frozenset[int]) -> None:
     async with session.own_backup_client(call.options) as client:
         now_ms = (await client.standing()).map_time_ms
-    for txid, keys in await ask_outcomes(_kv(session, call), contents, shards, now_ms):
+    for txid, keys in await ask_outcomes(session.kv(call.options), contents, shards, now_ms):
         note(
             f"{session.settings.program}: {call}: the cluster no longer knows the outcome of transaction {txid.hex()}, "
             f"so its writes are not restored: {' '.join(map(show_word, keys))}"
@@ -326,7 +325,3 @@ async def _cancel(session: Session, call: Call, stand: Stand) -> Result:
         stand(OPENING)
         await wait_until_open(client)
     return Done()
-
-
-def _kv(session: Session, call: Call) -> RaftKV:
-    return cast(RaftKV, session.kv(call.options))

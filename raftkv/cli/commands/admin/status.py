@@ -22,7 +22,7 @@ from raftkv.protocol.pem_files import PemSource
 from raftkv.protocol.restores import CLOSED
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import ControllersClient
+    from raftkv.client.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
 
 REPLICA_TIMEOUT_S = 3.0
@@ -41,7 +41,7 @@ Replicas also report it themselves, and sooner, except those of release 0.2.0 an
 RESTORING = f"{CLOSED}: after a break the same `raftkv-ctl Restore` goes on, and `Restore --cancel` gives it up"
 
 
-async def cluster_health(client: ControllersClient, controllers: Sequence[str], timeout_s: float) -> ClusterHealth:
+async def cluster_health(client: Controllers, controllers: Sequence[str], timeout_s: float) -> ClusterHealth:
     """Ask every replica of the cluster how it is, and return the health of the whole.
 
     Raises RaftKVError only if no controller answers at all, or if a group refuses this client.
@@ -218,7 +218,7 @@ def addresses_of(groups: Mapping[int, Sequence[str]]) -> list[str]:
 
 
 async def _past(
-    client: ControllersClient,
+    client: Controllers,
     shard_map: ShardMap,
     leaders: Mapping[int, Answer],
     moves: Sequence[MoveHealth],
@@ -252,7 +252,7 @@ async def _past(
 
 
 async def ask(
-    client: ControllersClient,
+    client: Controllers,
     addresses: Sequence[str],
     timeout_s: float,
     tls_refusals: list[str] | None = None,

@@ -19,7 +19,8 @@ from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 from raftkv.protocol.levels import DATABASES_PREFIX, GATEWAY_LEVEL
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import ControllersClient, Session
+    from raftkv.cli.session import Session
+    from raftkv.client.controllers import Controllers
     from raftkv.raft.level import Level
 
 POLL_S = 0.2
@@ -110,7 +111,7 @@ async def upgrade(session: Session, controllers: Sequence[str], options: Mapping
     return Done({"level": level.number})
 
 
-async def _wait(client: ControllersClient, controllers: Sequence[str], level: Level, timeout_s: float) -> None:
+async def _wait(client: Controllers, controllers: Sequence[str], level: Level, timeout_s: float) -> None:
     """Wait until every daemon has reached `level`. Raises LocalFailure after `timeout_s` without progress.
 
     A silent daemon isn't waited for if others of its group are there.

@@ -57,7 +57,7 @@ async def users(session: Session, call: Call) -> Result:
     """Return all users, or one."""
     name = _name(call) if call.words else None
     await _note_level(session, call)
-    found = await _client(session, call).users()
+    found = await session.controllers(call.options).users()
     rows = [
         UserRow(user.name, user.secrets, user.certificate, [_row(grant) for grant in user.grants])
         for user in found.users
@@ -70,7 +70,7 @@ async def users(session: Session, call: Call) -> Result:
 
 async def secret(session: Session, call: Call) -> Result:
     """Give a user a new credential, or drop its older one."""
-    name, client = _name(call), _client(session, call)
+    name, client = _name(call), session.controllers(call.options)
     keep_old, drop_old, certificate = (bool(call.options.get(key)) for key in ("keep_old", "drop_old", "certificate"))
     if drop_old and (keep_old or certificate):
         raise UsageError("Secret: --drop-old can't be combined with --keep-old or --certificate")
@@ -104,7 +104,7 @@ async def secret(session: Session, call: Call) -> Result:
 
 async def allow(session: Session, call: Call) -> Result:
     """Grant permissions."""
-    name, client = _name(call), _client(session, call)
+    name, client = _name(call), session.controllers(call.options)
     bits, prefix = _grant(call)
     mode = await _mode(client)
     with _changing(session, call, MAY_BE_COMMITTED):
@@ -120,7 +120,7 @@ async def allow(session: Session, call: Call) -> Result:
 
 async def deny(session: Session, call: Call) -> Result:
     """Revoke permissions, or with --all remove the user."""
-    name, client = _name(call), _client(session, call)
+    name, client = _name(call), session.controllers(call.options)
     if call.options.get("all") and (len(call.words) > 1 or "db" in call.options):
         raise UsageError("Deny: --all removes the user, and takes no permissions, prefix or --db")
     if not call.options.get("all") and len(call.words) == 1:
@@ -147,7 +147,7 @@ async def deny(session: Session, call: Call) -> Result:
 
 async def auth(session: Session, call: Call) -> Result:
     """Set the authentication mode, or return it."""
-    client, waits = _client(session, call), call.options.get("wait")
+    client, waits = session.controllers(call.options), call.options.get("wait")
     if not call.words:
         mode, has_users = await _note_level(session, call)
         fields = {"table": (await client.confirm_users()).table} if waits and has_users else {}
@@ -222,10 +222,6 @@ def _protect_local_admin(session: Session, call: Call, name: str) -> None:
 # ---- the change, and notes on it
 
 
-def _client(session: Session, call: Call) -> Controllers:
-    return cast(Controllers, session.controllers(call.options))
-
-
 async def _mode(client: Controllers) -> Mode:
     return Mode((await standing(client)).auth_mode)
 
@@ -251,7 +247,7 @@ def _done(session: Session, call: Call, change: UserChange, **fields: str) -> Do
 
 async def _note_level(session: Session, call: Call) -> tuple[Mode, bool]:
     """Return the mode, and whether the cluster version has users; say so if it doesn't."""
-    reply = await standing(_client(session, call))
+    reply = await standing(session.controllers(call.options))
     try:
         check_level(reply.level.number)
     except BadRequest as error:

@@ -15,8 +15,9 @@ from raftkv.protocol.errors import BadRequest, Denied, TooLarge, show
 from raftkv.protocol.limits import NUMBER_MAX
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import KvClient, TransactionClient
     from raftkv.client.collections import Collections
+    from raftkv.client.kv import RaftKV
+    from raftkv.client.transactions import Transaction
 
 COLLECTIONS_AT_ONCE = 32
 
@@ -24,7 +25,7 @@ COLLECTIONS_AT_ONCE = 32
 class BulkWrites(BatchWriter[Record]):
     """Stores records. So far there were `new` keys, and `replaced` values. The first `lines` lines are skipped."""
 
-    def __init__(self, client: KvClient, collections: Collections, shards: int, lines: int) -> None:
+    def __init__(self, client: RaftKV, collections: Collections, shards: int, lines: int) -> None:
         super().__init__(self._store_batch, shards)
         self.new = self.replaced = 0
         self.collections = collections
@@ -62,7 +63,7 @@ class BulkWrites(BatchWriter[Record]):
             else:
                 parts.setdefault(record.key, []).append(record)
 
-        async def put_all(txn: TransactionClient) -> None:
+        async def put_all(txn: Transaction) -> None:
             for record in strings:
                 assert record.value is not None
                 try:

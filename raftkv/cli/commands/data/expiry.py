@@ -15,19 +15,19 @@ from raftkv.cli.output.forms import LIFETIME, OK_OR_MISSING
 from raftkv.cli.output.results import Done, Lifetime, Missing, Result
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import Session, TransactionClient, VersionedValue
+    from raftkv.cli.session import Session
+    from raftkv.client.transactions import Transaction
+    from raftkv.client.values import Value
 
 
-def expiry_of(found: VersionedValue | None) -> dict[str, Any]:
+def expiry_of(found: Value | None) -> dict[str, Any]:
     """Return the arguments with which `put` lets a new value expire when the one that was `found` would have."""
     if found is None:
         return {}
     return {"ttl_s": found.ttl_s} if found.expires_ms is None else {"expires_ms": found.expires_ms}
 
 
-async def in_one_transaction(
-    session: Session, call: Call, body: Callable[[TransactionClient], Awaitable[Result]]
-) -> Result:
+async def in_one_transaction(session: Session, call: Call, body: Callable[[Transaction], Awaitable[Result]]) -> Result:
     """Run `body` in the transaction that is open, or else in one of its own, which is tried until it commits."""
     txn = session.open_transaction(call.options)
     return await (session.kv(call.options).run_transaction(body) if txn is None else body(txn))

@@ -27,7 +27,7 @@ from raftkv.client.values import Collection, Value
 from raftkv.protocol.errors import Conflict, RaftKVError
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import Session, VersionedValue
+    from raftkv.cli.session import Session
     from raftkv.client.collections import Collections
 
 ENCODERS = {"tsv": encode_tsv, "text": encode_text, "jsonl": encode_jsonl}
@@ -149,7 +149,7 @@ async def _spool(client: Collections, key: bytes, found: Value | None, spool: IO
     return True
 
 
-def expiry_in_files(found: VersionedValue) -> int | None:
+def expiry_in_files(found: Value) -> int | None:
     """Return when a value expires, as files have it: in Unix time, by this machine's clock."""
     return None if found.ttl_s is None else round((getattr(found, "_read_s", time.time()) + found.ttl_s) * 1000)
 

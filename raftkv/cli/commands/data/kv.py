@@ -22,7 +22,8 @@ from raftkv.cli.output.results import Done, Existence, Found, Missing, Result, V
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import Session, TransactionClient
+    from raftkv.cli.session import Session
+    from raftkv.client.transactions import Transaction
 
 KEYS_AT_ONCE = 64
 """How many keys of one command are asked for at the same time, and how many values are held."""
@@ -39,7 +40,7 @@ async def put(session: Session, call: Call) -> Result:
     _check_if_version(call, txn)
     if keeps_ttl and if_version is None:
 
-        async def replace(txn: TransactionClient) -> Result:
+        async def replace(txn: Transaction) -> Result:
             await txn.put(key, value, **expiry_of(await session.look_up(call.options, key, txn)))
             return Done()
 
@@ -54,7 +55,7 @@ async def put(session: Session, call: Call) -> Result:
     return Done({"version": await client.put(key, value, if_version=if_version, ttl_s=ttl_s)})
 
 
-def _check_if_version(call: Call, txn: TransactionClient | None) -> None:
+def _check_if_version(call: Call, txn: Transaction | None) -> None:
     if txn is not None and "if_version" in call.options:
         raise UsageError(
             f"{call.command.name} --if-version is not allowed inside a transaction: Get the key instead, and Commit "
@@ -155,7 +156,7 @@ async def cas(session: Session, call: Call) -> Result:
     if not call.options.get("keep_ttl"):
         return Done({"version": await client.cas(key, expected, new)})
 
-    async def replace(txn: TransactionClient) -> Result:
+    async def replace(txn: Transaction) -> Result:
         from raftkv.protocol.errors import CasMismatch
 
         found = await txn.get(key)

@@ -30,9 +30,10 @@ from raftkv.cli.output.results import Done, Lines, Nothing, Pairs, Result, count
 from raftkv.cli.words import show_word
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import Session, VersionedValue
+    from raftkv.cli.session import Session
+    from raftkv.client.values import Value
 
-    Pair = tuple[bytes, VersionedValue]
+    Pair = tuple[bytes, Value]
 
 
 async def scan(session: Session, call: Call) -> Result:

@@ -17,8 +17,9 @@ from raftkv.machines.collections.operations import HASH, LIST, SET, SORTED_SET
 from raftkv.protocol.errors import Conflict
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import Session, VersionedValue
+    from raftkv.cli.session import Session
     from raftkv.client.collections import Contents
+    from raftkv.client.values import Value
 
 LIMIT_DEFAULT = 100
 
@@ -42,7 +43,7 @@ async def show(session: Session, call: Call) -> Result:
     return Missing(key) if contents is None else Lines(_collection(session, call, contents, limit))
 
 
-async def _string(key: bytes, found: VersionedValue, limit: int | None) -> AsyncIterator[Summary | Element]:
+async def _string(key: bytes, found: Value, limit: int | None) -> AsyncIterator[Summary | Element]:
     yield Summary(key, "string", len(found.value), found.ttl_s, found.version)
     if limit != 0:
         yield {"value": found.value}
