@@ -74,7 +74,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftkv.protocol.errors import BadVersion, Malformed, RaftKVError, from_wire, show_value
 from raftkv.protocol.frames import encode_frame
@@ -108,6 +108,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "FOLLOWER_OK",
+    "GET_KEY",
     "KEYS_ONLY",
     "KIND_HELLO",
     "KIND_HELLO_REPLY",
@@ -115,11 +116,15 @@ __all__ = [
     "KIND_REPLY",
     "KIND_REQUEST",
     "PROTOCOL_VERSION",
+    "QUEUE_KEYS",
     "RAFT_KINDS",
+    "READ_OP",
+    "RELAY_VERB",
     "TELL_CONTENDED",
     "TRACED",
     "TYPED",
     "UNCONFIRMED",
+    "WRITE_COMMAND",
     "CheckBody",
     "ConfigReply",
     "ExistsBody",
@@ -165,6 +170,13 @@ KIND_HELLO_REPLY = 2
 KIND_REFUSED = 3
 KIND_REQUEST = 10
 KIND_REPLY = 11
+
+WRITE_COMMAND: Final = 1
+READ_OP: Final = 2
+GET_KEY: Final = 4
+QUEUE_KEYS: Final = 5
+RELAY_VERB: Final = 0
+"""Field positions in request bodies, for code that inspects a request without decoding it."""
 
 ROLES = ("client", "controller", "shardkv", "coordinator")
 PURPOSES = ("client", "peer")
