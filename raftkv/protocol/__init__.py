@@ -6,6 +6,7 @@ Messages:
     item_count        bounds the cost of decoding untrusted msgpack
     messages          handshakes, requests, replies
     raft_codec        encoding of Raft messages
+    status            the fields of the status reply
     move_messages     shard migration requests between groups
     member_messages   membership change requests
     txn_messages      transaction requests to groups and coordinators

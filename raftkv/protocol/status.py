@@ -1,0 +1,196 @@
+"""The fields of a daemon's reply to STATUS and HEALTH. `StatusReply` is the whole reply; the other types are its parts.
+
+Clients of all releases read the reply, so fields are only ever added. A field is optional if another role, an unformed
+replica or an older release omits it. A tuple arrives at the client as a list.
+
+These types are internal. The public `raftkv.Status` is a plain dict.
+"""
+
+from typing import NotRequired, TypedDict
+
+# ---- Raft
+
+
+class PeerStatus(TypedDict):
+    """The leader's view of one follower. `behind_ms` is how long the follower has lacked a committed entry."""
+
+    match: int
+    state: str
+    last_heard_ms_ago: int
+    behind_ms: NotRequired[int]  # since 0.2.0
+    addr: str | None
+
+
+class MemberStatus(TypedDict):
+    """One member of a group. `place` is its replica ID, and `number` its member ID."""
+
+    place: int
+    number: int
+    address: str | None
+    votes: bool
+
+
+class PlanStatus(TypedDict):
+    """A membership change in progress. `joins` and `leaves` are member IDs, and `waits_for` is text for operators."""
+
+    joins: int
+    leaves: int
+    waits_for: str
+
+
+class JoinRequestStatus(TypedDict):
+    """A daemon that waits to be admitted to the group. `place` is its replica ID."""
+
+    place: int
+    address: str
+
+
+class MembershipStatus(TypedDict):
+    """A group's membership, as of the log entry at `index`."""
+
+    index: int
+    members: list[MemberStatus]
+    plan: PlanStatus | None
+    waiting: list[JoinRequestStatus]
+
+
+class RaftStatus(TypedDict, total=False):
+    """The fields that a replica reports once its group has formed."""
+
+    commit_index: int
+    applied_index: int
+    last_index: int
+    first_index: int
+    log_bytes: int
+    voters: list[int]  # replica IDs
+    membership: MembershipStatus  # since 0.2.0
+    snapshots_installed: int
+    snapshot_rejections: int  # since 0.4.0
+    peers: dict[str, PeerStatus]  # by replica ID; empty except on the leader
+
+
+# ---- the roles
+
+
+class RoleStatus(TypedDict):
+    """The fields that every role reports. `map_time_ms` is the cluster time."""
+
+    config_num: int
+    map_time_ms: int
+    shards: list[tuple[int, str]]  # (shard, state); empty except in a shardkv group
+
+
+class ControllerStatus(RoleStatus, total=False):
+    """The controller role's part of the reply."""
+
+    backup_age_ms: int | None  # since 0.2.0
+    restoring: bool  # since 0.2.0
+    coordinators: list[tuple[int, list[str]]]  # (gid, addresses)
+
+
+MoveStatus = TypedDict(
+    "MoveStatus",
+    {
+        "shard": int,
+        "from": int,
+        "to": int,
+        "config_num": int,
+        "state": str,
+        "phase": str,
+        "bytes": int,
+        "age_s": float,
+        "waits_for": str | None,
+        "slowed_by": str | None,
+    },
+)
+"""A shard migration, seen by the destination's leader. `waits_for` says why it is blocked; `slowed_by`, why slow."""
+
+
+class LockStatus(TypedDict):
+    """One transaction's locks in one shard. `txid` and `keys` are empty for a client that may not see them."""
+
+    txid: bytes
+    shard: int
+    kind: str
+    keys: list[bytes]
+    age_ms: int
+    voters: NotRequired[list[int]]  # all shards of the transaction, if this one has voted yes; since 0.3.0
+
+
+class ShardKvStatus(RoleStatus, total=False):
+    """The shardkv role's part of the reply."""
+
+    level_waits_for: str | None  # why the group can't raise its cluster version yet; since 0.2.0
+    migrations: list[MoveStatus]
+    prepared: int
+    in_doubt: list[tuple[int, int]]  # (coordinators' gid, number of transactions); since 0.2.0
+    locks: list[LockStatus]
+    explicit_locks: int
+    waiting_for_locks: int
+
+
+class TransactionStatus(TypedDict):
+    """An open transaction at the coordinators. `txid` is empty for a client that may not see it."""
+
+    txid: bytes
+    state: str
+    shards: list[int]
+    age_ms: int
+
+
+class CoordinatorStatus(RoleStatus, total=False):
+    """The coordinator role's part of the reply."""
+
+    level_waits_for: str | None  # as in ShardKvStatus
+    transactions: list[TransactionStatus]
+    open: int
+    in_progress: int
+
+
+# ---- the replies
+
+
+class AuthStatus(TypedDict):
+    """The authentication state. `table` is the version of the user table, and `keys` are cluster key fingerprints."""
+
+    mode: str
+    table: int
+    ready: bool
+    keys: list[str]
+
+
+class HealthReply(TypedDict):
+    """The fields that HEALTH shows to every client. A client with the monitor permission gets a whole `StatusReply`."""
+
+    role: str
+    gid: int
+    replica: int
+    state: str  # the Raft role, or "unformed"
+    leader: int | None  # a replica ID
+    admission: NotRequired[str | None]  # why an unformed replica hasn't been admitted; since 0.2.0
+    not_ready: list[tuple[str, str]]  # (readiness check, problem)
+    level: NotRequired[int]  # the cluster version; since 0.2.0
+    auth: NotRequired[AuthStatus]  # since 0.3.0
+
+
+class StatusReply(HealthReply, RaftStatus, ControllerStatus, ShardKvStatus, CoordinatorStatus):
+    """A daemon's reply to STATUS."""
+
+    term: int
+    waits_for: NotRequired[list[int]]  # the replica IDs that an unformed replica hasn't heard from
+    address: str
+    redis: str | None  # the Redis gateway's address
+    version: str
+    code: NotRequired[str]  # whether the daemon is compiled or interpreted; since 0.2.0
+    halt: NotRequired[int]  # the number of the write barrier; since 0.2.0
+    levels: NotRequired[list[str]]  # the first release of each supported cluster version; since 0.2.0
+    pid: int
+    uptime_s: float
+    cluster_id: str
+    store_id: str
+    members: dict[str, str | None]  # addresses by replica ID
+    foreign: NotRequired[str | None]  # a warning that daemons of another cluster connect here; since 0.2.0
+    doubles: NotRequired[list[str]]  # a warning for each replica that two processes claim to be; since 0.2.0
+    damaged: NotRequired[str | None]  # the damaged file; since 0.4.0
+    checked_bytes: NotRequired[int]  # read by integrity checks; since 0.4.0
+    certificate_expiry: NotRequired[tuple[int, str]]  # (Unix time, which certificate); only with TLS
