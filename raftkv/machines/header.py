@@ -9,6 +9,8 @@ from typing import Any, Final
 
 from raftkv.protocol.limits import ID_BYTES, NUMBER_MAX
 
+NUMBER: Final = 0
+"""The position of the command's number. Every command begins with it, even one that has no header."""
 SHARD: Final = 1
 CLIENT_ID: Final = 2
 SEQ: Final = 3

@@ -12,6 +12,13 @@ from raftkv.protocol import errors
 
 Result = list[Any]
 
+# Positions in a result
+CODE: Final = 0
+RETURNED: Final = 1  # after OK: the first value that the command returns
+HOLDER: Final = 1  # after LOCKED: the txid of the transaction that holds the lock
+REASON: Final = 1  # after BUSY or BAD_REQUEST: the error message
+
+# Codes
 OK: Final = 0
 WRONG_GROUP: Final = errors.WrongGroup.code
 LOCKED: Final = errors.Locked.code
@@ -44,5 +51,5 @@ def bad_request(reason: str) -> Result:
 
 def raise_if_refused(result: Result | None) -> None:
     """Raise the error that a command's result stands for; do nothing if the result is a success or None."""
-    if result is not None and result[0] != OK:
+    if result is not None and result[CODE] != OK:
         raise errors.from_result(result)

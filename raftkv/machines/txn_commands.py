@@ -1,6 +1,6 @@
-"""Validates the shape of a shard group's transaction commands, and creates transaction IDs.
+"""The field positions and the validation of a shard group's transaction commands, and transaction IDs.
 
-`commands.py` describes the commands and their fields; `participants.py` executes them.
+`commands.py` describes the commands and their fields; `group/participants.py` executes them.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from raftkv.machines.commands import TXN_PROBE as TXN_PROBE
 from raftkv.machines.commands import TXN_RESOLVE as TXN_RESOLVE
 from raftkv.machines.commands import TXN_SWEEP as TXN_SWEEP
 from raftkv.machines.commands import TXN_VOTE as TXN_VOTE
+from raftkv.machines.header import NUMBER
 from raftkv.machines.results import BUSY, TOO_LARGE, Result, bad_request
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.item_count import check_item_count
@@ -38,6 +39,31 @@ TXN_OPS: Final = frozenset(
     (TXN_COMMIT, TXN_PREPARE, TXN_DECIDE, TXN_RESOLVE, TXN_LOCK, TXN_BEAT, TXN_VOTE, TXN_PROBE, TXN_ABORT, TXN_SWEEP)
 )
 
+# Positions in the commands
+TXID: Final = 1  # all but TXN_RESOLVE and TXN_SWEEP
+COORDINATOR: Final = 2  # TXN_PREPARE, TXN_VOTE and TXN_PROBE
+TERM: Final = 3  # the same three
+VOTERS: Final = 4  # TXN_VOTE: all shards of the transaction
+IS_COMMIT: Final = 2  # TXN_DECIDE
+LOCK_AGE: Final = 2  # TXN_LOCK, as are the next two
+LOCK_SHARD: Final = 3
+LOCK_KEYS: Final = 4
+PARTS: Final = -1  # TXN_COMMIT, TXN_PREPARE and TXN_VOTE
+SHARDS: Final = -1  # TXN_DECIDE, TXN_BEAT, TXN_PROBE, TXN_ABORT and TXN_SWEEP
+
+# Positions in a part: [shard, reads, writes]
+PART_SHARD: Final = 0
+PART_READS: Final = 1
+PART_WRITES: Final = 2
+
+# Positions in a read, [key, version], and in a write, [key, item]
+PAIR_KEY: Final = 0
+PAIR_ITEM: Final = 1
+
+# Positions in a write's item if it is an array: [value, ttl_ms, expires_ms] or [operations, digest]
+ITEM_VALUE: Final = 0
+ITEM_OPERATIONS: Final = 0
+ITEM_DIGEST: Final = 1
 
 ABSENT_MARK: Final = 1 << 60
 EXPIRED_MARK: Final = 1 << 61
@@ -71,36 +97,37 @@ def refuse_txn_shape(command: list[Any], shards: int, level: int) -> Result | No
 
     `shards` is the cluster's number of shards, 0 if it isn't known yet. `level` is that of the group.
     """
-    number = command[0]
+    number = command[NUMBER]
     if len(command) != GROUP_COMMANDS[number].items:
         return bad_request("wrong number of items in the command")
-    first, last = command[1], command[-1]
     if number == TXN_RESOLVE:
+        _, coordinator, term = command
         return (
             None
-            if _are_gid_and_term(first, last)
+            if _are_gid_and_term(coordinator, term)
             else bad_request("malformed transaction command: invalid coordinator group ID or Raft term")
         )
     if number == TXN_SWEEP:
-        good = is_number(first) and (last == [] or are_shards(last))
+        _, safe_ms, swept = command
+        good = is_number(safe_ms) and (swept == [] or are_shards(swept))
         return None if good else bad_request("malformed transaction cleanup command: invalid safe point or shard list")
-    if not is_txid(first):
+    if not is_txid(command[TXID]):
         return bad_request("the transaction ID is not 16 bytes that begin with a timestamp")
-    if number in (TXN_PREPARE, TXN_VOTE, TXN_PROBE) and not _are_gid_and_term(command[2], command[3]):
+    if number in (TXN_PREPARE, TXN_VOTE, TXN_PROBE) and not _are_gid_and_term(command[COORDINATOR], command[TERM]):
         return bad_request("malformed transaction command: invalid coordinator group ID or Raft term")
     if number in (TXN_COMMIT, TXN_PREPARE):
-        return refuse_parts(last, shards, level)
+        return refuse_parts(command[PARTS], shards, level)
     if number == TXN_VOTE:
-        return refuse_parts(last, shards, level) or _refuse_voters(command[4], last, shards)
+        return refuse_parts(command[PARTS], shards, level) or _refuse_voters(command[VOTERS], command[PARTS], shards)
     if number == TXN_LOCK:
-        if not is_txid(command[2]):
+        if not is_txid(command[LOCK_AGE]):
             return bad_request("malformed lock request: its age field is not a transaction ID")
-        return _refuse_lock(command[3], last, shards)
-    if number == TXN_DECIDE and type(command[2]) is not bool:
+        return _refuse_lock(command[LOCK_SHARD], command[LOCK_KEYS], shards)
+    if number == TXN_DECIDE and type(command[IS_COMMIT]) is not bool:
         return bad_request("malformed transaction decision: the outcome must be true or false")
     return (
         None
-        if are_shards(last)
+        if are_shards(command[SHARDS])
         else bad_request("malformed transaction command: expected a list of distinct shard numbers")
     )
 
@@ -112,7 +139,7 @@ def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
     """
     if type(parts) is not list or not parts or not all(type(part) is list and len(part) == 3 for part in parts):
         return bad_request("malformed transaction: expected a list of [shard, reads, writes]")
-    if not are_shards([part[0] for part in parts]):
+    if not are_shards([part[PART_SHARD] for part in parts]):
         return bad_request("malformed transaction command: expected a list of distinct shard numbers")
     keys_left, bytes_left = TXN_KEYS_MAX, TXN_BYTES_MAX
     for shard, reads, writes in parts:
@@ -145,9 +172,9 @@ def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
 def check_item_counts(parts: list[Any]) -> None:
     """Raise BadRequest if valid parts have operations that would be too expensive to decode once they are logged."""
     for part in parts:
-        for _, item in part[2]:
+        for _, item in part[PART_WRITES]:
             if has_operations(item):
-                check_item_count(item[0])
+                check_item_count(item[ITEM_OPERATIONS])
 
 
 def are_shards(value: Any) -> bool:
@@ -158,7 +185,7 @@ def are_shards(value: Any) -> bool:
 
 
 def _refuse_voters(voters: Any, parts: list[Any], shards: int) -> Result | None:
-    if not are_shards(voters) or 0 < shards <= max(voters) or not {part[0] for part in parts} <= set(voters):
+    if not are_shards(voters) or 0 < shards <= max(voters) or not {part[PART_SHARD] for part in parts} <= set(voters):
         return bad_request("malformed transaction command: the voters must list each of its shards once")
     return None
 
@@ -196,7 +223,7 @@ def value_of(item: bytes | list[Any] | None) -> bytes | None:
 
     `item` is what stands behind the key in `parts`: the value, [value, ttl_ms, expires_ms], or None.
     """
-    return item[0] if type(item) is list else item  # type: ignore[return-value]
+    return item[ITEM_VALUE] if type(item) is list else item  # type: ignore[return-value]
 
 
 def is_term(ttl_ms: Any, expires_ms: Any) -> bool:
@@ -212,9 +239,10 @@ def has_operations(item: Any) -> bool:
 
 def _is_write(item: Any) -> bool:
     if has_operations(item):
-        return type(item[0]) is bytes and type(item[1]) is bytes and len(item[1]) == ID_BYTES
+        operations, digest = item
+        return type(operations) is bytes and type(digest) is bytes and len(digest) == ID_BYTES
     if type(item) is list:
-        return len(item) == 3 and type(item[0]) is bytes and is_term(*item[1:])
+        return len(item) == 3 and type(item[ITEM_VALUE]) is bytes and is_term(*item[1:])
     return item is None or type(item) is bytes
 
 
@@ -228,7 +256,7 @@ def _as_dict(pairs: Any) -> dict[bytes, Any] | None:
         return None
     items: dict[bytes, Any] = {}
     for pair in pairs:
-        if type(pair) is not list or len(pair) != 2 or type(pair[0]) is not bytes:
+        if type(pair) is not list or len(pair) != 2 or type(pair[PAIR_KEY]) is not bytes:
             return None
-        items[pair[0]] = pair[1]
+        items[pair[PAIR_KEY]] = pair[PAIR_ITEM]
     return items if len(items) == len(pairs) else None

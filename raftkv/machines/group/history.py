@@ -50,6 +50,15 @@ UNPACKED_CHUNKS_MAX: Final = 32
 Record = Any
 """One of the tuples above. With a precise type, compiled code would copy a record on each access."""
 
+# The fields of a record
+POSITION: Final = 0
+SHARD: Final = 1
+REVISION: Final = 2
+KIND: Final = 3
+KEY: Final = 4
+VALUE: Final = 5
+TTL_MS: Final = 6
+
 
 def position_after(index: int) -> int:
     """Return the position that follows all records of the entries up to `index`."""
@@ -194,7 +203,7 @@ class History:
             while self._runs_read < len(self._open):
                 self._expand(msgpack.unpackb(self._open[self._runs_read], use_list=False), records)
                 self._runs_read += 1
-        if not records or records[-1][0] < position:
+        if not records or records[-1][POSITION] < position:
             return []
         return records[bisect_left(records, (position,)) :]
 
@@ -211,7 +220,7 @@ class History:
         return self._unpacked[end]
 
     def _expand(self, run: Any, records: list[Record]) -> None:
-        position: int = run[0]
+        position: int = run[POSITION]
         at = 1
         while at < len(run):
             if type(run[at]) is tuple:

@@ -8,7 +8,21 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, final
 
-from raftkv.machines.group.history import ARRIVED, CLEARED, DISCARDED, LEFT, RESTORED, Record
+from raftkv.machines.group.history import (
+    ARRIVED,
+    CLEARED,
+    DISCARDED,
+    KEY,
+    KIND,
+    LEFT,
+    POSITION,
+    RESTORED,
+    REVISION,
+    SHARD,
+    TTL_MS,
+    VALUE,
+    Record,
+)
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.limits import WATCH_REPLY_BYTES_MAX
 from raftkv.protocol.messages import KEYS_ONLY
@@ -134,14 +148,14 @@ class WatchReads:
             if not records:
                 break
             for record in records:
-                position = record[0]
+                position = record[POSITION]
                 batch.cost += 1
                 is_full = batch.cost > EXAMINED_MAX or batch.size_bytes > WATCH_REPLY_BYTES_MAX
                 if is_full and not _continues(batch, record):
                     batch.end_with(PARTIAL)
-                elif record[3] >= LEFT:
+                elif record[KIND] >= LEFT:
                     self._add_marker(batch, poll, record)
-                elif poll.filter.matches(record[4]) and _follows(poll, record):
+                elif poll.filter.matches(record[KEY]) and _follows(poll, record):
                     self._add_change(batch, poll, record)
                 if batch.status != CURRENT:
                     batch.position = batch.position or position
@@ -153,18 +167,18 @@ class WatchReads:
         if batch.left:
             batch.end_with(PARTIAL)
             return
-        value = record[5]
-        if poll.filter.flags & KEYS_ONLY and (record[3] == PUT or record[3] == TTL):
+        value = record[VALUE]
+        if poll.filter.flags & KEYS_ONLY and (record[KIND] == PUT or record[KIND] == TTL):
             value = None
         elif type(value) is int:
-            value = self._history.large_value(record[0])
+            value = self._history.large_value(record[POSITION])
             if value is None:
                 while _continues(batch, record):
-                    batch.position = batch.changes.pop()[0]
+                    batch.position = batch.changes.pop()[POSITION]
                 batch.end_with(GONE)
                 return
-        batch.changes.append(record if value is record[5] else (*record[:5], value, record[6]))
-        batch.size_bytes += len(record[4]) + (0 if value is None else len(value))
+        batch.changes.append(record if value is record[VALUE] else (*record[:VALUE], value, record[TTL_MS]))
+        batch.size_bytes += len(record[KEY]) + (0 if value is None else len(value))
         batch.is_due = True
 
     def _add_marker(self, batch: Batch, poll: PollBody, record: Record) -> None:
@@ -210,11 +224,14 @@ class WatchReads:
 
 
 def _follows(poll: PollBody, record: Record) -> bool:
-    shard: int = record[1]
-    position: int = record[0]
+    shard: int = record[SHARD]
+    position: int = record[POSITION]
     return poll.follows(shard) and position >= poll.offsets.get(shard, poll.position)
 
 
 def _continues(batch: Batch, record: Record) -> bool:
     """Whether the record has the same shard and revision as the last change in the reply."""
-    return len(batch.changes) > 0 and record[3] < LEFT and batch.changes[-1][1:3] == record[1:3]
+    if not batch.changes or record[KIND] >= LEFT:
+        return False
+    last = batch.changes[-1]
+    return bool(last[SHARD] == record[SHARD] and last[REVISION] == record[REVISION])
