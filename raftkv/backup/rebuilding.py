@@ -27,8 +27,8 @@ from raftkv.machines.collections.copying import operations_adding
 from raftkv.machines.collections.editor import ABSENT, Editor, digest_of
 from raftkv.machines.collections.operations import Operation, encode_operations
 from raftkv.machines.collections.pages import Budget
-from raftkv.machines.control.losses import revision_after
 from raftkv.machines.records import Item, item_to_wire
+from raftkv.machines.revisions import revision_after
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, Conflict
 from raftkv.protocol.limits import KEY_BYTES_MAX

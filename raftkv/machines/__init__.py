@@ -18,7 +18,7 @@ What they share:
 Commands and formats:
 
     commands       the table of all commands; header has the leading fields of client commands
-    shapes, moves, txn_commands
+    shapes, moves, txn_commands, restore_commands
                    validate the shape of commands
     results        command results and their codes
     records        record types for read results and written values
@@ -29,6 +29,7 @@ Values and arithmetic, which clients and gateways use too:
 
     shard_map      a configuration as an immutable value
     shard_states   the states of a shard, and their transition table
+    revisions      the revision at which a shard resumes after a loss or a restore
     slots          maps a key to its shard
     counters       the arithmetic of INCR; floats has that of INCRBYFLOAT
     collections/   the data structures of hashes, lists, sets, sorted sets and streams

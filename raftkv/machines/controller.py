@@ -36,12 +36,13 @@ from raftkv.machines.commands import MOVE as MOVE
 from raftkv.machines.commands import REGISTER as REGISTER
 from raftkv.machines.control.balance import rebalance
 from raftkv.machines.control.directory import LISTINGS_MAX, Directory
+from raftkv.machines.control.drain_book import DrainBook
 from raftkv.machines.control.losses import LossBook
+from raftkv.machines.control.restore_book import RestoreBook
 from raftkv.machines.control.user_changes import USER_OPS, UserChanges, refuse_user_fields
-from raftkv.machines.group.drains import Intents
-from raftkv.machines.group.restores import BACKUP_OPS, RestoreBook, refuse_backup_fields
 from raftkv.machines.header import CLIENT_ID, SHARD, header_problem
 from raftkv.machines.machine import Command, SessionedMachine
+from raftkv.machines.restore_commands import BACKUP_OPS, refuse_backup_fields
 from raftkv.machines.results import (
     BAD_SHARD,
     DRAIN_OVER,
@@ -136,7 +137,7 @@ class ShardMapMachine(SessionedMachine):
         """The functions that make the next configuration, by the command's number. Each gets the latest configuration
         and the fields behind the header. If there is nothing to change, or the change is refused, it returns the
         command's result instead."""
-        self._intents = Intents()
+        self._drains = DrainBook()
         self._directory = Directory()
         self._losses = LossBook()
         self._reset()
@@ -147,7 +148,7 @@ class ShardMapMachine(SessionedMachine):
         self._cluster_id = b""
         self._coordinators: dict[int, tuple[str, ...]] = {}
         self.users.load(engine)
-        self._intents.load(engine)
+        self._drains.load(engine)
         self._directory.load(engine)
         self._losses.load(engine)
         self._restores.load(engine)
@@ -202,7 +203,7 @@ class ShardMapMachine(SessionedMachine):
         A drain closes the shards of the last groups, so that these can leave the cluster. A group that is still there
         when its drain is over opens its shards again.
         """
-        return self._intents.over
+        return self._drains.over
 
     @property
     def coordinators(self) -> dict[int, tuple[str, ...]]:
@@ -230,7 +231,7 @@ class ShardMapMachine(SessionedMachine):
     @property
     def wants_ticks(self) -> bool:
         """Whether map time must advance soon even without commands, to drop old sessions or to end a drain in time."""
-        return self.sweep_pending or self._intents.any_is_on
+        return self.sweep_pending or self._drains.any_is_on
 
     def config(self, num: int) -> ShardMap:
         """Return configuration `num`, or the latest one if `num` is -1.
@@ -307,7 +308,7 @@ class ShardMapMachine(SessionedMachine):
         if map_time_ms > self._map_time_ms:
             self._set_map_time(map_time_ms)
             view.put(MAP_TIME_KEY, pack_u64(map_time_ms))
-            self._intents.end_forgotten(view, map_time_ms)
+            self._drains.end_forgotten(view, map_time_ms)
 
     def _flush(self, view: Overlay) -> None:
         self._sessions.flush(view)
@@ -362,10 +363,10 @@ class ShardMapMachine(SessionedMachine):
             return [DRAIN_OVER]
         if outcome[0] != LAST_GROUP:
             return outcome
-        return [OK, self._intents.begin(view, tuple(sorted(gids)), self._map_time_ms)]
+        return [OK, self._drains.begin(view, tuple(sorted(gids)), self._map_time_ms)]
 
     def _lift(self, view: Overlay, drain: int) -> Result:
-        self._intents.end(view, drain)
+        self._drains.end(view, drain)
         return [OK, drain]
 
     def _begin_restore(self, view: Overlay, backup_id: bytes, floor_ms: int) -> Result:
@@ -479,7 +480,7 @@ class ShardMapMachine(SessionedMachine):
         return any(gid in self.config(num).groups for num in range(self.config_num, 0, -1))
 
     def _leave_drained(self, latest: ShardMap, gids: list[int], drain: int) -> Result | ShardMap:
-        return self._give_up(latest, gids) if self._intents.is_on(drain) else [DRAIN_OVER]
+        return self._give_up(latest, gids) if self._drains.is_on(drain) else [DRAIN_OVER]
 
     def _give_up(self, latest: ShardMap, gids: list[int]) -> Result | ShardMap:
         """Let groups leave, even if none remains. In that case the shards have no owner, and their data is given up."""
@@ -489,7 +490,7 @@ class ShardMapMachine(SessionedMachine):
         return ShardMap(latest.num + 1, (NO_GROUP,) * latest.shards, {}, max(1, self._map_time_ms))
 
     def _keep(self, view: Overlay, config: ShardMap) -> None:
-        self._intents.end(view)
+        self._drains.end(view)
         if config.given_up_ms:
             gids = self._directory.give_up(view)
             if gids:

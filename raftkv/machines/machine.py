@@ -85,12 +85,6 @@ def decode_command(encoded: bytes) -> Command:
     return command
 
 
-def join_commands(encoded: Sequence[bytes]) -> bytes:
-    """Return the data of an entry: an array of these commands, each with the very bytes that its client sent."""
-    header: bytes = msgpack.Packer().pack_array_header(len(encoded))
-    return header + b"".join(encoded)
-
-
 def decode_commands(data: bytes | memoryview) -> list[Command]:
     """Return the commands in the data of an entry; an empty list if the data isn't a msgpack array."""
     try:

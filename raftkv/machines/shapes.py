@@ -1,6 +1,6 @@
 """Validates the shape of a shard group's commands. The same checks run before logging and when applying.
 
-`moves.py`, `txn_commands.py` and `restores.py` validate their own commands.
+`moves.py`, `txn_commands.py` and `restore_commands.py` validate their own commands.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from raftkv.machines.commands import (
     USERS,
 )
 from raftkv.machines.counters import is_step
-from raftkv.machines.group.restores import BACKUP_OPS, refuse_backup_fields
 from raftkv.machines.header import KEY, SHARD, header_problem
 from raftkv.machines.machine import Command
 from raftkv.machines.moves import MOVE_OPS, shape_problem
+from raftkv.machines.restore_commands import BACKUP_OPS, refuse_backup_fields
 from raftkv.machines.results import TOO_LARGE, Result, bad_request
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import TXN_OPS, is_number, is_term, refuse_txn_shape

@@ -10,10 +10,10 @@ from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import NamedTuple
 
-from raftkv.machines.control.losses import revision_after
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
+from raftkv.machines.revisions import revision_after
 from raftkv.machines.rows import config_key
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState

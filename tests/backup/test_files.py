@@ -22,7 +22,7 @@ from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import GroupFiles, Manifest, decode_manifest
 from raftkv.backup.restoring import Gauge, floor_of
 from raftkv.backup.stream import StreamReader, write_stream
-from raftkv.machines.control.losses import revision_after
+from raftkv.machines.revisions import revision_after
 from raftkv.storage.checkpoint import Part
 
 HALTS = itertools.count(1)

@@ -17,7 +17,7 @@ from raftkv.machines.kv import (
     PUT,
     KvMachine,
 )
-from raftkv.machines.machine import Machine, decode_command, join_commands
+from raftkv.machines.machine import Machine, decode_command
 from raftkv.machines.rows import meta_key, pack_meta, unpack_meta
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
@@ -365,11 +365,11 @@ def test_commands_travel_as_the_clients_bytes() -> None:
     encoded = [msgpack.packb(command) for command in commands]
     assert [decode_command(command) for command in encoded] == commands
     replica = kv_replica()
-    data = join_commands(encoded)
+    data = msgpack.Packer().pack_array_header(len(encoded)) + b"".join(encoded)
     assert replica.machine.decode(data) == commands
     results = replica.apply(Entry.make(1, 9, EntryKind.COMMANDS, 5, data))
     assert results == replica.run(*commands), "and applying them again answers from the sessions"
-    assert replica.machine.decode(join_commands([])) == []
+    assert replica.machine.decode(msgpack.packb([])) == []
 
 
 def test_the_machine_is_what_the_runtime_expects() -> None:

@@ -10,7 +10,7 @@ import pytest
 from raftkv.backup.errors import BackupError
 from raftkv.backup.restoring import floor_of
 from raftkv.machines import commands as op
-from raftkv.machines.control.losses import revision_after
+from raftkv.machines.revisions import revision_after
 from raftkv.raft.entry import EntryKind
 from raftkv.raft.halt import Halt
 from raftkv.raft.membership import FIRST_GIVEN

@@ -19,7 +19,8 @@ from raftkv.daemons.replica.halts import Halts
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.shardkv import decisions
-from raftkv.machines.group.restores import Refill, RestoreBook
+from raftkv.machines.control.restore_book import RestoreBook
+from raftkv.machines.group.restores import Refill
 from raftkv.machines.shard_states import ShardState
 from raftkv.sim.scenario import load
 from raftkv.storage.store import EngineCopy

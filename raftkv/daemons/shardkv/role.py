@@ -41,11 +41,11 @@ from raftkv.machines.commands import (
     STOP_SERVING,
 )
 from raftkv.machines.group.keyspace import as_string
-from raftkv.machines.group.restores import refuse_backup_fields
 from raftkv.machines.header import KEY, SHARD
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command, decode_command
 from raftkv.machines.records import Found
+from raftkv.machines.restore_commands import refuse_backup_fields
 from raftkv.machines.results import LOCKED, raise_if_refused
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of

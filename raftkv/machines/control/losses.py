@@ -6,7 +6,7 @@ outside the encoded shard map, because clients of release 0.1.0 couldn't decode 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import msgpack
 
@@ -15,18 +15,6 @@ from raftkv.protocol.losses import Loss, Losses
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
-
-REVISIONS_PER_MS: Final = 1_024
-"""More writes than a shard can ever have had, on average, in a ms of map time; see `revision_after`."""
-
-
-def revision_after(map_time_ms: int) -> int:
-    """Return the revision with which a shard goes on after a loss at this map time.
-
-    It is above all revisions that the shard can have had. So no version that a client remembers from before stands for
-    another value later.
-    """
-    return map_time_ms * REVISIONS_PER_MS
 
 
 class LossBook:

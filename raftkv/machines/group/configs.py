@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from raftkv.machines.control.losses import revision_after
 from raftkv.machines.results import OK, UNAVAILABLE, Result, bad_request
+from raftkv.machines.revisions import revision_after
 from raftkv.machines.rows import Incarnation, ShardMeta
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardEvent, ShardState

@@ -57,7 +57,7 @@ REVISION: Final = 2
 KIND: Final = 3
 KEY: Final = 4
 VALUE: Final = 5
-TTL_MS: Final = 6
+TTL_OR_GID: Final = 6
 
 
 def position_after(index: int) -> int:

@@ -19,7 +19,7 @@ from raftkv.machines.group.history import (
     RESTORED,
     REVISION,
     SHARD,
-    TTL_MS,
+    TTL_OR_GID,
     VALUE,
     Record,
 )
@@ -177,7 +177,7 @@ class WatchReads:
                     batch.position = batch.changes.pop()[POSITION]
                 batch.end_with(GONE)
                 return
-        batch.changes.append(record if value is record[VALUE] else (*record[:VALUE], value, record[TTL_MS]))
+        batch.changes.append(record if value is record[VALUE] else (*record[:VALUE], value, record[TTL_OR_GID]))
         batch.size_bytes += len(record[KEY]) + (0 if value is None else len(value))
         batch.is_due = True
 

@@ -16,8 +16,8 @@ from raftkv.backup.requests import BackupClient
 from raftkv.backup.restoring import GAP_MS, NOT_EMPTY, Restoring
 from raftkv.backup.throttle import Throttle
 from raftkv.client.kv import RaftKV
-from raftkv.machines.control.losses import revision_after
 from raftkv.machines.records import Pair
+from raftkv.machines.revisions import revision_after
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import BACKUP_LEVEL
 from raftkv.sim.probes import Probes

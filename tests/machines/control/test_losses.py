@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from raftkv.machines.commands import LOSE
-from raftkv.machines.control.losses import revision_after
 from raftkv.machines.controller import REGISTER
 from raftkv.machines.kv import CONFIG_LOST, PUT, KvMachine
+from raftkv.machines.revisions import revision_after
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol import errors

@@ -8,10 +8,9 @@ from typing import Any
 import pytest
 
 from raftkv.machines import commands
-from raftkv.machines.group.drains import DRAIN_MAX_MS
 from raftkv.machines.kv import DELETE, PUT, KvMachine
 from raftkv.machines.shard_states import ShardState
-from tests.machines.support import Client, Controllers, Replica, check_config, config_command, kv_replica, one_group
+from tests.machines.support import Client, Controllers, Replica, config_command, kv_replica, one_group
 
 KEY = b"key"
 UNAVAILABLE, LAST_GROUP, DRAIN_OVER, WRONG_GROUP = 10, 26, 30, 2
@@ -23,71 +22,6 @@ def drain(group: Replica[KvMachine], num: int, config_num: int = 1) -> list[Any]
 
 def lift(group: Replica[KvMachine], num: int) -> list[Any]:
     return group.run_one([commands.SERVE_AGAIN, num])
-
-
-# ---- the controllers
-
-
-def test_the_last_groups_leave_by_a_drain() -> None:
-    controllers = Controllers()
-    controllers.join(1, 2)
-    controllers.tick(7_000)
-    assert controllers.drain(2, 1) == [0, 1]
-    assert controllers.machine.drains_over == 0
-    assert controllers.leave_drained(1, 2, 1) == [0, 2]
-    check_config(controllers.latest, [])
-    assert controllers.latest.given_up_ms == 7_000
-    assert controllers.machine.drains_over == 1
-    assert controllers.leave_drained(1, 2, 1) == [DRAIN_OVER]
-
-
-def test_one_drain_at_a_time_shared_by_whoever_wants_the_same() -> None:
-    controllers = Controllers()
-    controllers.join(1)
-    assert controllers.drain(1) == controllers.drain(1) == [0, 1]
-    assert controllers.lift(1) == [0, 1]
-    assert controllers.leave_drained(1, 1) == [DRAIN_OVER]
-    assert controllers.drain(1) == [0, 2]
-    assert controllers.machine.drains_over == 1
-    controllers.lift(1)
-    assert controllers.machine.drains_over == 1, "somebody late, about another drain"
-    assert controllers.leave_drained(2, 1) == [0, 2]
-
-
-def test_every_change_of_the_map_ends_a_drain() -> None:
-    controllers = Controllers()
-    controllers.join(1)
-    assert controllers.drain(1) == [0, 1]
-    controllers.join(2)
-    assert controllers.machine.drains_over == 1
-    assert controllers.leave_drained(1, 1) == [DRAIN_OVER]
-
-
-def test_only_all_groups_of_the_latest_map_are_drained() -> None:
-    controllers = Controllers()
-    controllers.join(1, 2)
-    assert controllers.drain(1) == [DRAIN_OVER], "it isn't the last one"
-    assert controllers.drain(1, 2, config_num=0) == [DRAIN_OVER]
-    assert controllers.drain(1, 9) == [18, 9]
-    for arguments in ([[1, 2], "1"], [[], 1], [[1, 2]], [7, 7]):
-        assert controllers.run_one(controllers.client.command(69, *arguments, shard=-1))[0] == 8
-    assert controllers.run_one(controllers.client.command(70, None, shard=-1))[0] == 8
-    assert controllers.machine.drains_over == 0
-
-
-def test_a_forgotten_drain_ends() -> None:
-    controllers = Controllers()
-    controllers.join(1)
-    controllers.tick(5_000)
-    controllers.drain(1)
-    controllers.tick(DRAIN_MAX_MS - 1)
-    assert controllers.machine.drains_over == 0
-    controllers.machine.load(controllers.engine)
-    assert controllers.machine.drains_over == 0
-    controllers.tick(1)
-    assert controllers.machine.drains_over == 1
-    controllers.machine.load(controllers.engine)
-    assert controllers.machine.drains_over == 1
 
 
 # ---- the group

@@ -11,7 +11,6 @@ import pytest
 from raftkv.machines import commands as op
 from raftkv.machines.collections.events import EVENTS
 from raftkv.machines.collections.operations import SET, SET_ADD, encode_operations
-from raftkv.machines.control.losses import revision_after
 from raftkv.machines.group.clearing import FEW_KEYS_MAX
 from raftkv.machines.group.history import (
     ARRIVED,
@@ -27,6 +26,7 @@ from raftkv.machines.group.history import (
     position_after,
 )
 from raftkv.machines.kv import KvMachine
+from raftkv.machines.revisions import revision_after
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import make_txid

@@ -8,19 +8,18 @@ from typing import Any
 import pytest
 
 from raftkv.machines import commands as op
-from raftkv.machines.control.losses import revision_after
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import BAD_REQUEST, EXPIRED, OK, UNAVAILABLE, WRONG_GROUP
+from raftkv.machines.revisions import revision_after
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import make_txid
 from raftkv.protocol.errors import WrongGroup
+from tests.machines.control.test_restore_book import BACKUP, FLOOR_MS, Restoring
 from tests.machines.streams import spoil
-from tests.machines.support import Client, Controllers, Replica, config_command, kv_replica, one_group, read_key
+from tests.machines.support import Client, Replica, config_command, kv_replica, one_group, read_key
 
-FLOOR_MS = 1 << 31
 VERSION = 1 << 41
-BACKUP = b"b" * 16
 CLOSE = [op.RESTORE_CLOSE, 1, 1, FLOOR_MS]
 FILL = [op.RESTORE_FILL, 1, [[b"stays", b"s", 0], [b"goes", b"g", 5_000]]]
 OPEN = [op.RESTORE_OPEN, 1, True]
@@ -101,50 +100,6 @@ def test_a_group_waits_for_its_shards_and_takes_no_keys_of_others() -> None:
     awaiting = group(config_command(one_group(num=2)), config=elsewhere)
     assert awaiting.run_one([op.RESTORE_CLOSE, 1, 2, FLOOR_MS])[0] == UNAVAILABLE
     assert group(CLOSE, config=elsewhere).run_one(FILL) == [BAD_REQUEST, "a key does not belong to this group"]
-
-
-class Restoring(Controllers):
-    """Controllers that have begun restore 1, and are restarted after each command."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.machine.set_level(1)
-        self.join(1, 2)
-        self.tick(500)
-        assert self.ask(op.RESTORE_BEGIN, BACKUP, FLOOR_MS) == [OK, 1]
-
-    def ask(self, number: int, *fields: Any) -> list[Any]:
-        result = self.run_one(self.client.command(number, *fields, shard=-1, stamp_ms=self.machine.map_time_ms))
-        self.machine.load(self.engine)
-        return result
-
-
-def test_the_map_stays_as_it_is_until_the_end() -> None:
-    controllers = Restoring()
-    for code, text in (controllers.join(3), controllers.leave(1), controllers.move(0, 2), controllers.drain(1, 2)):
-        assert code == BAD_REQUEST and "Restore --cancel" in text
-    assert controllers.ask(op.RESTORE_END, 1, False) == [OK, 0]
-    assert controllers.ask(op.RESTORE_END, 1, True) == [OK, 0]
-    assert controllers.join(3) == [OK, 2]
-    assert controllers.machine.map_time_ms == 500
-
-
-def test_only_the_same_backup_goes_on() -> None:
-    controllers = Restoring()
-    controllers.ask(op.RESTORE_MARK, 1, b"here")
-    assert controllers.ask(op.RESTORE_BEGIN, b"o" * 16, FLOOR_MS)[0] == BAD_REQUEST
-    assert controllers.ask(op.RESTORE_BEGIN, BACKUP, FLOOR_MS + 7) == [OK, 1]
-    assert controllers.machine.restore == (1, BACKUP, b"here", FLOOR_MS, 0)
-
-
-def test_map_time_jumps_at_the_end_and_goes_on_from_there() -> None:
-    controllers = Restoring()
-    assert controllers.ask(op.RESTORE_END, 1, True) == controllers.ask(op.RESTORE_END, 1, False) == [OK, 1]
-    assert (controllers.machine.map_time_ms, controllers.machine.backup_age_ms) == (FLOOR_MS, None)
-    controllers.ask(op.BACKED_UP, FLOOR_MS)
-    controllers.ask(op.BACKED_UP, 1)
-    controllers.tick(1_000)
-    assert (controllers.machine.map_time_ms, controllers.machine.backup_age_ms) == (FLOOR_MS + 1_000, 1_000)
 
 
 def test_spoiled_commands_get_an_answer() -> None:

@@ -1,0 +1,77 @@
+"""The controllers' record of the latest restore and the last backup. `group/restores.py` describes the protocol."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgpack
+
+from raftkv.machines.restore_commands import FLOOR_MS_MAX, RESTORE_IS_OVER
+from raftkv.machines.results import OK, Result, bad_request
+from raftkv.machines.rows import RESTORE_KEY
+from raftkv.machines.sessions import SESSION_LIFETIME_MS
+from raftkv.protocol.restores import NO_RESTORE, Restore
+
+if TYPE_CHECKING:
+    from raftkv.storage.engine import Overlay, StorageEngine
+
+
+class RestoreBook:
+    """What the controllers know of restores and backups.
+
+    `ahead_ms` is how far map time is ahead of their replicated time. `backed_up_ms` is the map time of the last backup
+    that was completed, 0 if there is none.
+    """
+
+    def __init__(self) -> None:
+        self.load(None)
+
+    def load(self, engine: StorageEngine | None) -> None:
+        row = None if engine is None else engine.get(RESTORE_KEY)
+        self.latest = NO_RESTORE
+        self.ahead_ms = 0
+        self.backed_up_ms = 0
+        if row is not None:
+            latest, self.ahead_ms, self.backed_up_ms = msgpack.unpackb(row)
+            self.latest = Restore(*latest)
+
+    def begin(self, view: Overlay, backup_id: bytes, floor_ms: int, map_time_ms: int) -> Result:
+        """Begin to restore a backup, unless that is going on already. Return [0, the restore's number]."""
+        latest = self.latest
+        if not latest.is_on:
+            floor_ms = min(max(floor_ms, map_time_ms + SESSION_LIFETIME_MS), FLOOR_MS_MAX)
+            self._keep(view, Restore(latest.number + 1, backup_id, b"", floor_ms, latest.completed))
+        elif latest.backup_id != backup_id:
+            return bad_request(
+                "another backup is being restored; resume that restore, or run `raftkv-ctl Restore --cancel`"
+            )
+        return [OK, self.latest.number]
+
+    def mark(self, view: Overlay, restore: int, mark: bytes) -> Result:
+        if not self._is_on(restore):
+            return bad_request(RESTORE_IS_OVER)
+        self._keep(view, self.latest._replace(mark=mark))
+        return [OK, restore]
+
+    def end(self, view: Overlay, number: int, is_complete: bool, map_time_ms: int) -> Result:
+        """End a restore, unless it is over. Return [0, the number of the last one that is complete]."""
+        if self._is_on(number):
+            latest = self.latest._replace(backup_id=b"", mark=b"")
+            if is_complete:
+                latest = latest._replace(completed=number)
+                self.ahead_ms += max(0, latest.floor_ms - map_time_ms)
+                self.backed_up_ms = 0
+            self._keep(view, latest)
+        return [OK, self.latest.completed]
+
+    def backed_up(self, view: Overlay, map_time_ms: int) -> Result:
+        self.backed_up_ms = max(self.backed_up_ms, map_time_ms)
+        self._keep(view, self.latest)
+        return [OK, self.backed_up_ms]
+
+    def _is_on(self, number: int) -> bool:
+        return self.latest.is_on and self.latest.number == number
+
+    def _keep(self, view: Overlay, latest: Restore) -> None:
+        self.latest = latest
+        view.put(RESTORE_KEY, msgpack.packb([latest, self.ahead_ms, self.backed_up_ms]))

@@ -1,0 +1,81 @@
+"""Validates the shape of the backup and restore commands, for both the controllers and the shard groups.
+
+`commands.py` describes the commands and their fields; `control/restore_book.py` and `group/restores.py` execute them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from raftkv.machines.collections.operations import HASH, STREAM
+from raftkv.machines.commands import (
+    BACKED_UP,
+    RESTORE_BEGIN,
+    RESTORE_CLOSE,
+    RESTORE_END,
+    RESTORE_FILL,
+    RESTORE_MARK,
+    RESTORE_OPEN,
+    RESTORE_PIECES,
+)
+from raftkv.machines.results import Result, bad_request
+from raftkv.protocol.limits import ID_BYTES, KEY_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX
+
+if TYPE_CHECKING:
+    pass
+
+FLOOR_MS_MAX: Final = 1 << 48
+"""The latest map time at which a restored cluster may open. Its versions stay below the bits that mark versions."""
+MARK_BYTES_MAX: Final = 16_384
+BACKUP_OPS: Final = frozenset(
+    (RESTORE_CLOSE, RESTORE_FILL, RESTORE_PIECES, RESTORE_OPEN, RESTORE_BEGIN, RESTORE_MARK, RESTORE_END, BACKED_UP)
+)
+_GENERATION_BYTES: Final = 8
+RESTORE_IS_OVER: Final = "the restore has been completed or cancelled by another client"
+
+
+def refuse_backup_fields(op: int, fields: list[Any]) -> Result | None:
+    """Refuse one of the BACKUP_OPS whose fields, those behind a session's header if it has one, are malformed."""
+    first, last = fields[0], fields[-1]
+    if op == RESTORE_BEGIN:
+        good = type(first) is bytes and len(first) == ID_BYTES and _is_within(last, 1, FLOOR_MS_MAX)
+    elif not _is_within(first, 1, NUMBER_MAX):
+        good = False
+    elif op == RESTORE_CLOSE:
+        good = _is_within(fields[1], 1, NUMBER_MAX) and _is_within(last, 1, FLOOR_MS_MAX)
+    elif op == RESTORE_FILL:
+        good = type(last) is list and all(_is_pair(pair) for pair in last)
+    elif op == RESTORE_PIECES:
+        good = type(last) is list and all(_is_piece(piece) for piece in last)
+    elif op == RESTORE_MARK:
+        good = type(last) is bytes and len(last) <= MARK_BYTES_MAX
+    else:
+        good = op == BACKED_UP or type(last) is bool
+    return None if good else bad_request("a field of the command has the wrong type or is out of range")
+
+
+def _is_pair(pair: Any) -> bool:
+    if type(pair) is not list or len(pair) != 3:
+        return False
+    items: list[Any] = pair  # compiled code indexes a list faster than it unpacks an object
+    key, value, left_ms = items[0], items[1], items[2]
+    if type(key) is not bytes or type(value) is not bytes:
+        return False
+    return len(key) <= KEY_BYTES_MAX and len(value) <= VALUE_BYTES_MAX and _is_within(left_ms, 0, NUMBER_MAX)
+
+
+def _is_piece(piece: Any) -> bool:
+    if type(piece) is not list or len(piece) != 5:
+        return False
+    key, value, left_ms, kind, pages = piece
+    if not _is_pair([key, value, left_ms]) or not _is_within(kind, HASH, STREAM) or type(pages) is not list:
+        return False
+    return len(value) > _GENERATION_BYTES and all(_is_page(page) for page in pages)
+
+
+def _is_page(page: Any) -> bool:
+    return type(page) is list and len(page) == 2 and _is_within(page[0], 1, NUMBER_MAX) and type(page[1]) is bytes
+
+
+def _is_within(number: Any, least: int, most: int) -> bool:
+    return type(number) is int and least <= number <= most
