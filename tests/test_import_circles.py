@@ -35,7 +35,6 @@ KNOW_EACH_OTHER = {
     "the nemesis picks faults from the table, and each acts on the nemesis": (
         "sim.nemesis.nemesis", "sim.nemesis.table",
     ),
-    "the shell's own commands act on the shell": ("cli.shell.backslash", "cli.shell.repl"),
 }  # fmt: skip
 """Modules, without `raftkv.`, that import each other's types for the type checker."""
 

@@ -19,13 +19,12 @@ from raftkv.cli.command_table import Argument, Command, Option
 from raftkv.cli.help import about_lines
 from raftkv.cli.main import _COMMANDS, _root
 from raftkv.cli.programs import command_table
-from raftkv.cli.shell.backslash import with_backslash_commands
+from raftkv.cli.shell.backslash import Interpreter, with_backslash_commands
+from raftkv.cli.shell.state import ShellState
 from raftkv.protocol.users import BY_NAME
 
 if TYPE_CHECKING:
     import argparse
-
-    from raftkv.cli.shell.repl import Shell
 
 TABLE_PROGRAMS = ("raftkv-kv", "raftkv-ctl")
 FILE, DIRECTORY, COMMAND = "FILE", "DIR", "COMMAND"
@@ -145,7 +144,8 @@ def shell_rows() -> tuple[CommandRow, ...]:
 
     They are those of the shell of raftkv-kv. That of raftkv-ctl lacks only `\\e`.
     """
-    table = with_backslash_commands(cast("Shell", None), command_table("raftkv-kv"))  # nobody runs them
+    # The commands are only listed, never run.
+    table = with_backslash_commands(command_table("raftkv-kv"), ShellState({}), cast(Interpreter, None))
     own = [command for command in table.commands if command.name.startswith("\\")]
     return tuple(replace(_table_command("raftkv-kv", command, ()), path=command.name) for command in own)
 

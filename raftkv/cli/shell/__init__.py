@@ -1,6 +1,7 @@
 """The interactive shell (REPL) of `raftkv-kv` and `raftkv-ctl`.
 
     repl          reads lines and runs them
+    state         the settings and the running call, shared by repl and backslash
     prompt        builds the prompt; watcher monitors the cluster for it
     typed_line    parses incomplete input
     highlighting  syntax highlighting

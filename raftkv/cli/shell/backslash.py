@@ -10,7 +10,7 @@ import sys
 import time
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTransaction
 from raftkv.cli.commands.data.expiry import expiry_of
@@ -22,12 +22,12 @@ from raftkv.cli.output.forms import TEXT
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Nothing, Result, Text
 from raftkv.cli.shell.editor import edit, find_editor, kept_unless_stored
+from raftkv.cli.shell.state import ShellState
 from raftkv.cli.words import WordError, show_word
 from raftkv.client.settings import OUTPUTS, parse_seconds
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
-    from raftkv.cli.shell.repl import Shell
 
 WATCH_S_DEFAULT = 2.0
 
@@ -46,8 +46,17 @@ Output that is larger than the screen goes through $PAGER.
 Lines that begin with a space are not kept in the history."""
 
 
-def with_backslash_commands(shell: Shell, table: CommandTable) -> CommandTable:
-    """Return the program's command table, completed by the shell's own commands, such as `\\timing`.
+class Interpreter(Protocol):
+    """The part of the shell that `help`, `\\?` and `\\watch` use: its commands, and how it parses and runs them."""
+
+    table: CommandTable
+
+    def parse_line(self, line: str) -> tuple[Call | None, str | None]: ...
+    async def execute(self, call: Call, shell_command: str | None, *, paged: bool) -> None: ...
+
+
+def with_backslash_commands(table: CommandTable, state: ShellState, interpreter: Interpreter) -> CommandTable:
+    """Return the program's command table, extended with the shell's own commands, such as `\\timing`.
 
     `help COMMAND` then explains these, too.
     """
@@ -55,7 +64,7 @@ def with_backslash_commands(shell: Shell, table: CommandTable) -> CommandTable:
         Command(
             "\\timing",
             "turn command timing on or off",
-            partial(timing, shell),
+            partial(timing, state),
             (Argument("on|off", required=False, choices=("on", "off")),),
             forms=TEXT,
             in_transaction=InTransaction.BESIDE,
@@ -63,7 +72,7 @@ def with_backslash_commands(shell: Shell, table: CommandTable) -> CommandTable:
         Command(
             "\\o",
             "set the output format: plain, json or table",
-            partial(output, shell),
+            output,
             (Argument("FORM", required=False, choices=OUTPUTS),),
             examples=("\\o json",),
             forms=TEXT,
@@ -72,7 +81,7 @@ def with_backslash_commands(shell: Shell, table: CommandTable) -> CommandTable:
         Command(
             "\\pager",
             "turn the pager on or off",
-            partial(pager, shell),
+            partial(pager, state),
             (Argument("on|off", required=False, choices=("on", "off")),),
             details="The pager is $PAGER, or less by default.",
             forms=TEXT,
@@ -81,31 +90,31 @@ def with_backslash_commands(shell: Shell, table: CommandTable) -> CommandTable:
         Command(
             "\\watch",
             f"repeat COMMAND, or the last one, every N seconds (default {WATCH_S_DEFAULT:g}) until Ctrl-C",
-            partial(watch, shell),
+            partial(watch, state, interpreter),
             (Argument("N", required=False), Argument("COMMAND", required=False, many=True, completes="line")),
             examples=("\\watch 1 get greeting", "\\watch 5 scan user: | wc -l"),
-            in_transaction=InTransaction.BESIDE,  # what it repeats has a row of its own
+            in_transaction=InTransaction.BESIDE,  # the repeated command is checked separately
         ),
     )
     if "put" in table.by_name:
-        own = (*own, _edit_row(shell))
+        own = (*own, _edit_command(state))
     about = Command(
         "\\?",
         "list backslash commands and key bindings",
-        partial(show_shell_help, shell),
+        partial(show_shell_help, interpreter),
         forms=TEXT,
         in_transaction=InTransaction.BESIDE,
     )
     own = (*own, about)
-    rows = [replace(row, run=partial(show_help, shell)) if row.name == "Help" else row for row in table.commands]
+    rows = [replace(row, run=partial(show_help, interpreter)) if row.name == "Help" else row for row in table.commands]
     return replace(table, commands=(*rows, *own), by_name={})
 
 
-def _edit_row(shell: Shell) -> Command:
+def _edit_command(state: ShellState) -> Command:
     return Command(
         "\\e",
         "edit KEY's value in $EDITOR; fails if the key changes meanwhile",
-        partial(edit_value, shell),
+        partial(edit_value, state),
         (Argument("KEY", completes="keys"),),
         details=(
             "A missing key starts with an empty value. Nothing is stored if the value is unchanged or the editor\n"
@@ -118,36 +127,36 @@ def _edit_row(shell: Shell) -> Command:
     )
 
 
-async def show_help(shell: Shell, session: Session, call: Call) -> Result:
+async def show_help(interpreter: Interpreter, session: Session, call: Call) -> Result:
     """List the program's commands, or show the help on one command. `\\?` lists the shell's own."""
     if call.words:
-        return Text(help_text(shell.table, shell.table.find(call.words[0])))
-    rows = [row for row in shell.table.commands if not row.name.startswith("\\")]
+        return Text(help_text(interpreter.table, interpreter.table.find(call.words[0])))
+    rows = [row for row in interpreter.table.commands if not row.name.startswith("\\")]
     return Text(overview(rows, "`help COMMAND` shows options and examples, `\\?` backslash commands and keys."))
 
 
-async def show_shell_help(shell: Shell, session: Session, call: Call) -> Result:
+async def show_shell_help(interpreter: Interpreter, session: Session, call: Call) -> Result:
     """Show the shell's own commands and keys only."""
-    rows = [row for row in shell.table.commands if row.name.startswith("\\")]
+    rows = [row for row in interpreter.table.commands if row.name.startswith("\\")]
     width = max(len(row.usage) for row in rows)
     lines = [f"  {row.usage:<{width}}  {row.summary}" for row in rows]
     return Text(folded("\n".join(["Backslash commands:", *lines, SHELL_HELP]), sys.stdout))
 
 
-async def timing(shell: Shell, session: Session, call: Call) -> Result:
-    """Switch on or off that the shell prints how long each command took."""
-    shell.timing = _switched(shell.timing, call)
-    return Text(f"timing is {'on' if shell.timing else 'off'}")
+async def timing(state: ShellState, session: Session, call: Call) -> Result:
+    """Turn the display of each command's duration on or off."""
+    state.timing = _toggled(state.timing, call)
+    return Text(f"timing is {'on' if state.timing else 'off'}")
 
 
-async def pager(shell: Shell, session: Session, call: Call) -> Result:
-    """Switch on or off that output larger than the screen goes through a pager."""
-    shell.paging = _switched(shell.paging, call)
-    return Text(f"the pager is {'on' if shell.paging else 'off'}")
+async def pager(state: ShellState, session: Session, call: Call) -> Result:
+    """Turn the pager for output larger than the screen on or off."""
+    state.paging = _toggled(state.paging, call)
+    return Text(f"the pager is {'on' if state.paging else 'off'}")
 
 
-async def output(shell: Shell, session: Session, call: Call) -> Result:
-    """Set the output form, if one is given, and say which form is set."""
+async def output(session: Session, call: Call) -> Result:
+    """Set the output format, if one is given, and report the current one."""
     if call.words:
         form = call.words[0].decode("utf-8", "replace").lower()
         if form not in OUTPUTS:
@@ -156,10 +165,10 @@ async def output(shell: Shell, session: Session, call: Call) -> Result:
     return Text(f"output is {session.settings.output}")
 
 
-def _switched(before: bool, call: Call) -> bool:
+def _toggled(before: bool, call: Call) -> bool:
     """Return whether a setting of the shell is on after a command such as `\\timing on`.
 
-    Without `on` or `off` that is the opposite of `before`. Raises UsageError for any other word.
+    Without `on` or `off` that is the opposite of `before`. Raises UsageError for any other argument.
     """
     if not call.words:
         return not before
@@ -169,8 +178,8 @@ def _switched(before: bool, call: Call) -> bool:
     return word == b"on"
 
 
-async def watch(shell: Shell, session: Session, call: Call) -> Result:
-    """Repeat a command until Ctrl-C. Outside a transaction, errors of the cluster don't end it."""
+async def watch(state: ShellState, interpreter: Interpreter, session: Session, call: Call) -> Result:
+    """Repeat a command until Ctrl-C. Outside a transaction, cluster errors don't end it."""
     words = [word.decode("utf-8", "surrogateescape") for word in call.words]
     interval_s = WATCH_S_DEFAULT
     if words and words[0][:1] in "0123456789.":
@@ -178,40 +187,40 @@ async def watch(shell: Shell, session: Session, call: Call) -> Result:
             interval_s = parse_seconds(words.pop(0))
         except ValueError as error:
             raise UsageError(f"\\watch: {error}") from None
-    line = words[0] if words else shell.last_line
+    line = words[0] if words else state.last_line
     if not line:
         raise UsageError("\\watch: there is no previous command; specify one")
-    shell.running = None  # an error is about the repeated command
-    again, shell_command = shell.understand(line)  # a line that is no command ends \watch at once
-    if again is None or again.command.name.startswith("\\") or again.command.name == "Exit":
+    state.running = None  # an error is about the repeated command
+    repeated, shell_command = interpreter.parse_line(line)  # an invalid line ends \watch immediately
+    if repeated is None or repeated.command.name.startswith("\\") or repeated.command.name == "Exit":
         raise UsageError("\\watch: can't repeat Exit or a backslash command")
     while True:
         note(f"-- {time.strftime('%H:%M:%S')}, every {interval_s:g} s: {line.strip()}")
         try:
-            again, shell_command = shell.understand(line)  # once more, since a value may come from a file
-            assert again is not None
-            await shell.execute(again, shell_command, paged=False)
+            repeated, shell_command = interpreter.parse_line(line)  # again, since a value may come from a file
+            assert repeated is not None
+            await interpreter.execute(repeated, shell_command, paged=False)
         except (UsageError, WordError):
             raise
         except Exception as error:
             if session.in_transaction:
                 raise
-            note(complaint(session, again, error))
-        if shell.foreground_was_interrupted:
+            note(complaint(session, repeated, error))
+        if state.foreground_was_interrupted:
             break  # Ctrl-C came while the shell command had the terminal
-        shell.running = None  # Ctrl-C during the pause interrupts no command
+        state.running = None  # Ctrl-C during the pause interrupts no command
         await asyncio.sleep(interval_s)
     return Nothing()
 
 
-async def edit_value(shell: Shell, session: Session, call: Call) -> Result:
-    """Open a value in the editor, and store what was saved if nobody has written the key meanwhile."""
+async def edit_value(state: ShellState, session: Session, call: Call) -> Result:
+    """Open a value in the editor, and store what was saved unless the key has changed meanwhile."""
     (key,) = call.words
     txn = session.open_transaction(call.options)
-    editor = find_editor(shell.environment)
+    editor = find_editor(state.environment)
     found = await (txn.get(key) if txn is not None else session.kv(call.options).get(key))
     before = found.value if found is not None else b""
-    with shell.in_foreground():
+    with state.in_foreground():
         after = await edit(before, editor)
     if after == before:
         note("nothing was changed")

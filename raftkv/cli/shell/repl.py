@@ -15,8 +15,7 @@ import struct
 import sys
 import termios
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -48,6 +47,7 @@ from raftkv.cli.shell.history import open_history
 from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.output import Paged, ShellPipe, Sink, check_shell_command, find_pager, paced
 from raftkv.cli.shell.prompt import cluster_name, continuation, line_keys, prompt_pieces
+from raftkv.cli.shell.state import ShellState
 from raftkv.cli.shell.typed_line import typed_commands
 from raftkv.cli.shell.watcher import CLIENT_TIMEOUT_S, Notice, Watcher
 from raftkv.cli.words import WordError, show_word, split_words
@@ -55,23 +55,23 @@ from raftkv.cli.words import WordError, show_word, split_words
 if TYPE_CHECKING:
     from raftkv.client.transactions import Transaction
 
-PATIENCE_S = 1.0
-"""How long the shell waits at its end for the watcher to end, too."""
+WATCHER_STOP_TIMEOUT_S = 1.0
+"""How long the shell waits for the watcher after cancelling it."""
 MENU_LINES = 8
 
 
 async def run_repl(session: Session, printer: Printer, table: CommandTable, environment: Mapping[str, str]) -> ExitCode:
     """Read and run lines until `exit` or Ctrl-D. Raises OutputClosed.
 
-    The exit code is always DONE, because errors belong to the single commands.
+    The exit code is always DONE, because an error fails only its own command.
     """
-    # Asking the terminal where its cursor is makes a warning where it doesn't answer (docker exec, CI).
+    # A cursor position request causes a warning on terminals that don't answer it (docker exec, CI).
     os.environ.setdefault("PROMPT_TOOLKIT_NO_CPR", "1")
     return await Shell(session, printer, table, environment).run()
 
 
 class Shell:
-    """One interactive session on a terminal. Tests have their own `source` of keys and their own `screen`."""
+    """One interactive session on a terminal. Tests supply their own input (`source`) and output (`screen`)."""
 
     def __init__(
         self,
@@ -84,14 +84,9 @@ class Shell:
         screen: Output | None = None,
     ) -> None:
         self.session = session
-        # RAFTKV_OUTPUT was read at the start. From now on the session knows the output form, which \o changes.
-        self.environment = {name: value for name, value in environment.items() if name != "RAFTKV_OUTPUT"}
-        self.table = with_backslash_commands(self, table)
-        self.timing = False
-        self.paging = True
-        self.last_line = ""
-        self.running: Call | None = None
-        """The call that Ctrl-C cancels and that an error is about."""
+        # RAFTKV_OUTPUT was read at startup. From now on the session holds the output format, which \o changes.
+        self.state = ShellState({name: value for name, value in environment.items() if name != "RAFTKV_OUTPUT"})
+        self.table = with_backslash_commands(table, self.state, self)
         self._printer = printer
         self._pager = find_pager(environment)
         self._cluster = cluster_name(session.settings.controllers)
@@ -99,8 +94,6 @@ class Shell:
         self._operations = 0
         self._own_configs: set[int] = set()
         self._notices: list[Notice] = []
-        self._foreground = False
-        self.foreground_was_interrupted = False
         self._source = source
         # The prompt is for the terminal, and standard output may be a file. prompt_toolkit has a prompt for dumb
         # terminals only if it chooses the output itself.
@@ -133,18 +126,18 @@ class Shell:
         note(f"{self.table.program}: {controllers}")
         note("`help` lists the commands, Ctrl-D exits")
         _ignore_interrupts()
-        if not self.environment.get(TRACEBACK_VARIABLE):
-            asyncio.get_running_loop().set_exception_handler(self._note_stray_error)
-        watching, secret_changes = self._watch(), self.session.secret_changes
+        if not self.state.environment.get(TRACEBACK_VARIABLE):
+            asyncio.get_running_loop().set_exception_handler(self._note_background_error)
+        watching, secret_changes = self._start_watcher(), self.session.secret_changes
         try:
             while True:
                 if watching is not None and secret_changes != self.session.secret_changes:
                     await _stop(watching)  # it has the old secret, and may have been refused already
                     self._notices = [notice for notice in self._notices if not notice.is_refusal]
-                    watching, secret_changes = self._watch(), self.session.secret_changes
-                self._say_notices()
+                    watching, secret_changes = self._start_watcher(), self.session.secret_changes
+                self._print_notices()
                 try:
-                    text = await self._prompt.prompt_async(self._message, set_exception_handler=False)
+                    text = await self._prompt.prompt_async(self._prompt_text, set_exception_handler=False)
                 except KeyboardInterrupt:
                     continue  # Ctrl-C at the prompt clears the line
                 except EOFError:
@@ -152,7 +145,7 @@ class Shell:
                 try:
                     await self._run_text(text)
                 except LeaveShell:
-                    if await self._may_leave():
+                    if await self._confirm_exit():
                         return ExitCode.DONE
         finally:
             if watching is not None:
@@ -161,31 +154,31 @@ class Shell:
 
     # ---- the prompt
 
-    def _message(self) -> StyleAndTextTuples:
+    def _prompt_text(self) -> StyleAndTextTuples:
         rows = self._prompt.output.get_size().rows
-        self._prompt.reserve_space_for_menu = max(0, min(MENU_LINES, rows - 2))  # or a low window shows no prompt
+        self._prompt.reserve_space_for_menu = max(0, min(MENU_LINES, rows - 2))  # or a short window hides the prompt
         connected = self._watcher is not None and self._watcher.connected is not False
         return prompt_pieces(self.session, self._cluster, self._operations, connected)
 
-    def _watch(self) -> asyncio.Task[None] | None:
-        """Start the watcher, which follows the cluster; None if no controllers are known."""
+    def _start_watcher(self) -> asyncio.Task[None] | None:
+        """Start the watcher, which monitors the cluster; None if no controllers are known."""
         controllers = self.session.settings.controllers
         if not controllers:
             return None
         client = self.session.own_controllers(CLIENT_TIMEOUT_S)
-        self._watcher = Watcher(client, controllers, self._known, self._tell, self._prompt.app.invalidate)
+        self._watcher = Watcher(client, controllers, self._known, self._notify, self._prompt.app.invalidate)
         return asyncio.get_running_loop().create_task(self._watcher.run(), name="watch the cluster")
 
-    async def _tell(self, notice: Notice) -> None:
+    async def _notify(self, notice: Notice) -> None:
         """Show a notice of the watcher above the prompt if the user can type there now, else before the next one."""
         self._notices.append(notice)
         app = self._prompt.app
         if app.is_running and not app.is_done:
             with set_app(app):
-                await run_in_terminal(self._say_notices)
+                await run_in_terminal(self._print_notices)
 
-    def _note_stray_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Have a line before the next prompt tell of an error in the background.
+    def _note_background_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Report an error of a background task in one line, before the next prompt.
 
         prompt_toolkit's own handler shows a traceback, and swallows the next line that is typed.
         """
@@ -193,28 +186,28 @@ class Shell:
         if notice not in self._notices:
             self._notices.append(notice)
 
-    def _say_notices(self) -> None:
+    def _print_notices(self) -> None:
         notices, self._notices = self._notices, []
         for notice in notices:
-            if notice.config_num not in self._own_configs:  # the user knows of those
+            if notice.config_num not in self._own_configs:  # the user made those changes
                 note(notice.text)
 
-    async def _may_leave(self) -> bool:
-        """Whether the shell may end: asks before an open transaction is dropped. Ctrl-D is a yes, Ctrl-C a no."""
+    async def _confirm_exit(self) -> bool:
+        """Return whether the shell may exit. Ask first if a transaction is open; Ctrl-D means yes, and Ctrl-C no."""
         txn = self.session.transaction
         if txn is None or txn.phase.value != "open":
             return True
-        return await self._ask("A transaction is open. Abort it and exit? (y/n) ", at_end=True)
+        return await self._ask("A transaction is open. Abort it and exit? (y/n) ", on_eof=True)
 
-    async def _ask(self, question: str, *, at_end: bool = False) -> bool:
-        """Ask a question, and return whether the answer is yes. Ctrl-C is a no, and Ctrl-D counts as `at_end`."""
-        asking: PromptSession[str] = PromptSession(input=self._source, output=self._screen, color_depth=self._colours)
+    async def _ask(self, question: str, *, on_eof: bool = False) -> bool:
+        """Ask a question, and return whether the answer is yes. Ctrl-C is a no, and Ctrl-D counts as `on_eof`."""
+        prompt: PromptSession[str] = PromptSession(input=self._source, output=self._screen, color_depth=self._colours)
         try:
-            return is_yes(await asking.prompt_async(question, set_exception_handler=False))
+            return is_yes(await prompt.prompt_async(question, set_exception_handler=False))
         except KeyboardInterrupt:
             return False
         except EOFError:
-            return at_end
+            return on_eof
         finally:
             _ignore_interrupts()
 
@@ -234,28 +227,27 @@ class Shell:
     async def _contain_failure(self, line: str) -> None:
         """After a line has failed or was interrupted, ensure that no part of its transaction can be written."""
         if self.session.in_transaction:
-            command = self.running.command if self.running else typed_commands(self.table, line)[0].command
+            command = self.state.running.command if self.state.running else typed_commands(self.table, line)[0].command
             if command is None or command.in_transaction is not InTransaction.BESIDE:
-                await self.session.fail_transaction(f"{self.running or 'an earlier command'} failed")
+                await self.session.fail_transaction(f"{self.state.running or 'an earlier command'} failed")
                 note("the transaction is aborted; end it with Abort or Rollback")
         elif not may_begin(self.table, line.encode("utf-8", "surrogateescape")):
             return
         self._drop_typed_ahead()
 
     async def run_line(self, line: str) -> bool:
-        """Run one line, and return whether it went well. Errors are printed; raises LeaveShell and OutputClosed."""
-        self.running = None
+        """Run one line, and return whether it succeeded. Errors are printed; raises LeaveShell and OutputClosed."""
+        self.state.running = None
         try:
             typed = typed_commands(self.table, line)[0]
-            is_refused = (
-                typed.command is not None and typed.command.is_destructive
-            )  # by the parser, with its own advice
+            # The parser rejects a > in a destructive command, with its own advice.
+            is_refused = typed.command is not None and typed.command.is_destructive
             if not is_refused and any(word.data in (b">", b">>") and not word.quote for word in typed.words):
                 note("> is an ordinary argument here; use `| cat > FILE` to write to a file")
-            call, shell_command = self.understand(line, confirmed=True)
+            call, shell_command = self.parse_line(line, confirmed=True)
             if call is None:
                 return True
-            self.running = call
+            self.state.running = call
             preview = preview_of(call)
             if preview is not None:
                 if not await self._run_interruptibly(preview, None):
@@ -266,24 +258,25 @@ class Shell:
                 note(f"{call}: not confirmed; nothing was changed")
                 return False
             if not call.command.name.startswith("\\"):
-                self.last_line = line
-            ended = await self._run_interruptibly(call, shell_command)
+                self.state.last_line = line
+            completed = await self._run_interruptibly(call, shell_command)
             if call.words and call.quoted[-1:] != (True,) and call.words[-1].endswith(b";"):
                 note(f"the ; is part of the argument {show_word(call.words[-1])} (commands need no trailing semicolon)")
-            return ended
+            return completed
         except WordError as error:
             note(str(error))
         except (LeaveShell, OutputClosed):
             raise
         except Exception as error:
-            note(complaint(self.session, self.running, error))
+            note(complaint(self.session, self.state.running, error))
         return False
 
-    def understand(self, line: str, *, confirmed: bool = False) -> tuple[Call | None, str | None]:
-        """Return the call that a line stands for, and the shell command behind its pipe. Either may be None.
+    def parse_line(self, line: str, *, confirmed: bool = False) -> tuple[Call | None, str | None]:
+        """Parse a line into a call, and the shell command after its pipe. Either may be None.
 
-        If a command takes another whole command, as `\\watch` does, that is its last word, unchanged. A call that loses
-        data needs --yes, unless the caller asks the user (`confirmed`). Raises WordError, UsageError, LocalFailure.
+        If a command takes another whole command, as `\\watch` does, that is its last argument, unchanged. A call that
+        loses data needs --yes, unless the caller asks the user (`confirmed`).
+        Raises WordError, UsageError, LocalFailure.
         """
         typed = typed_commands(self.table, line)[0]
         if not typed.words:
@@ -298,7 +291,7 @@ class Shell:
             check_shell_command(shell_command)
         words = split_words(text.encode("utf-8", "surrogateescape"))
         is_open = self.session.in_transaction
-        parsed = parse(self.table, words, environment=self.environment, on_a_line=True, in_transaction=is_open)
+        parsed = parse(self.table, words, environment=self.state.environment, on_a_line=True, in_transaction=is_open)
         if parsed.command is None:
             raise UsageError("no command on the line; `help` lists them")
         call = with_values(parsed.call(), on_a_line=True)
@@ -309,7 +302,7 @@ class Shell:
         return replace(call, words=(*call.words, *inner)), shell_command
 
     async def _run_interruptibly(self, call: Call, shell_command: str | None) -> bool:
-        """Run a call, and return whether it came to its end. Ctrl-C cancels it.
+        """Run a call, and return whether it completed. Ctrl-C cancels it.
 
         After Ctrl-C a note says whether a write may still apply.
         """
@@ -323,39 +316,30 @@ class Shell:
             current = asyncio.current_task()
             if current is not None and current.cancelling():
                 raise
-            self._end_shown_interrupt()
-            if self.running is not None:
-                note(interrupted(self.session, self.running))
+            self._end_interrupt_echo()
+            if self.state.running is not None:
+                note(interrupted(self.session, self.state.running))
             else:
-                self.running = call  # \watch was between two runs of its command
+                self.state.running = call  # \watch was between two runs of its command
             return False
         finally:
             loop.remove_signal_handler(signal.SIGINT)
             _ignore_interrupts()
 
     def _interrupt(self, task: asyncio.Task[None]) -> None:
-        if self._foreground:  # Ctrl-C is meant for the program that has the terminal
-            self.foreground_was_interrupted = True
+        if self.state.has_foreground_program:  # Ctrl-C is meant for the program that has the terminal
+            self.state.foreground_was_interrupted = True
         else:
             self.session.interrupt(task)
 
-    @contextmanager
-    def in_foreground(self) -> Iterator[None]:
-        """Leave Ctrl-C to another program, such as an editor, which has the terminal during the block."""
-        self._foreground, self.foreground_was_interrupted = True, False
-        try:
-            yield
-        finally:
-            self._foreground = False
-
-    def _end_shown_interrupt(self) -> None:
-        """End the line on which the terminal has shown ^C, so that the next output has its own."""
+    def _end_interrupt_echo(self) -> None:
+        """End the line on which the terminal has echoed ^C, so that the next output starts on a new line."""
         if sys.stderr is not None and sys.stderr.isatty():
             note("")
 
     async def execute(self, call: Call, shell_command: str | None = None, *, paged: bool = True) -> None:
         """Run one call and show its result. Raises what the SDK raises, UsageError, LeaveShell, OutputClosed."""
-        self.running = call
+        self.state.running = call
         before = self.session.transaction
         began_s = time.perf_counter()
         result = await carry_out(self.session, call)
@@ -372,18 +356,18 @@ class Shell:
                 raise OutputClosed from None
         finally:
             took_s = time.perf_counter() - began_s
-            with self.in_foreground():
+            with self.state.in_foreground():
                 await sink.finish()
-            if shell_command is not None and self.foreground_was_interrupted:
-                self._end_shown_interrupt()
-        if self.timing and not call.command.name.startswith("\\"):
+            if shell_command is not None and self.state.foreground_was_interrupted:
+                self._end_interrupt_echo()
+        if self.state.timing and not call.command.name.startswith("\\"):
             note(f"Time: {took_s * 1000:.1f} ms")
 
     def _note_result(self, call: Call, before: Transaction | None, result: Result) -> None:
-        """Remember of a result what the shell needs later.
+        """Record the parts of a result that the shell needs later.
 
-        That is the number of operations for the prompt, keys, transactions, users and the shard map for completion, and
-        the user's own changes of the map, which need no notice.
+        The prompt needs the number of operations. Completion needs keys, transactions, users and the shard map. The
+        user's own shard map changes are recorded to suppress their notices.
         """
         if self.session.transaction is None or self.session.transaction is not before:
             self._operations = 0
@@ -405,7 +389,7 @@ class Shell:
                 self._known.shard_map = result.shard_map
 
     def _drop_typed_ahead(self) -> None:
-        """Forget what was typed ahead: after an error in a transaction, its next lines must not run by themselves."""
+        """Discard type-ahead: after an error in a transaction, its remaining lines must not run outside it."""
         source = self._prompt.input
         dropped = len(get_typeahead(source))
         if os.isatty(source.fileno()):
@@ -420,19 +404,19 @@ class Shell:
             pipe = ShellPipe(stream, shell_command)
             await pipe.start()
             return pipe
-        if paged and self.paging and self._pager is not None and stream.isatty():
+        if paged and self.state.paging and self._pager is not None and stream.isatty():
             return Paged(stream, self._pager, self._screen_size)
         return Sink(stream)
 
     def _screen_size(self) -> os.terminal_size:
-        """Return the size of the terminal. If that says 0 × 0, prompt_toolkit makes 80 × 24 of it."""
+        """Return the size of the terminal. If it reports 0 × 0, prompt_toolkit substitutes 80 × 24."""
         size = self._prompt.output.get_size()
         return os.terminal_size((size.columns, size.rows))
 
 
 async def _stop(task: asyncio.Task[None]) -> None:
     task.cancel()
-    await asyncio.wait([task], timeout=PATIENCE_S)
+    await asyncio.wait([task], timeout=WATCHER_STOP_TIMEOUT_S)
 
 
 def _ignore_interrupts() -> None:

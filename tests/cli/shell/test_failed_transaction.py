@@ -79,7 +79,7 @@ def test_missing_keys_help_and_shell_settings_do_not_abort(tmp_path: Path) -> No
         for line in ("help exit", "help nope", "help a b", "\\o nope", "txn status 1", "# comment"):
             await rig.ask(line, OPEN)
         rig.type("\\watch 3600 get missing" + ENTER)
-        await rig.until(lambda: "(nil)" in rig.screen.lines() and rig.shell.running is None)
+        await rig.until(lambda: "(nil)" in rig.screen.lines() and rig.shell.state.running is None)
         signal.raise_signal(signal.SIGINT)
         await rig.until_last("raftkv-kv c:1 (txn: 2)>")
         assert await rig.ask("commit") == ["OK"]
