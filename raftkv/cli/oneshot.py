@@ -80,12 +80,12 @@ def complaint(session: Session, call: Call | None, error: Exception) -> str:
 def interrupted(session: Session, call: Call) -> str:
     """Return what people are told when Ctrl-C has ended a command.
 
-    It says whether the command may still have an effect, and how to go on.
+    It says whether the command may still have an effect, and how to continue.
     """
     made, session.config_made = session.config_made, None
-    go_on, session.go_on = session.go_on, None
-    if go_on is not None:
-        return f"{call}: interrupted; {go_on}"
+    advice, session.interrupt_advice = session.interrupt_advice, None
+    if advice is not None:
+        return f"{call}: interrupted; {advice}"
     if call.command.writes and made is not None:
         from raftkv.cli.commands.admin.migration_wait import GO_ON
 

@@ -308,8 +308,8 @@ class Script:
         ended = [entry for entry in self._running if entry.call is not None and not entry.task.done()]
         if not ended:
             after = f" after line {self._line_number}" if self._line_number else ""
-            go_on = f"; {self._session.go_on}" if self._session.go_on else ""
-            note(f"{self._table.program}: interrupted{after}{go_on}")
+            advice = f"; {self._session.interrupt_advice}" if self._session.interrupt_advice else ""
+            note(f"{self._table.program}: interrupted{after}{advice}")
         for entry in ended:
             assert entry.call is not None
             self._note(entry.line_number, interrupted(self._session, entry.call))

@@ -124,7 +124,7 @@ class Session:
 
         After Ctrl-C the number stays, for the message.
         """
-        self.go_on: str | None = None
+        self.interrupt_advice: str | None = None
         """How the user can continue an Import, Upgrade or Replace, say, for the message after Ctrl-C."""
         self.secret_changes = 0
         """How often the user has replaced its own secret. A client from `own_controllers` keeps the one it had."""

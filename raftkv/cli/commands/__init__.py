@@ -2,7 +2,7 @@
 
     data/     the commands of `raftkv-kv`
     admin/    the commands of `raftkv-ctl`
-    progress  the progress bar
+    progress  progress bars
 
 Every run loads its program's whole command table. Commands with slow imports therefore keep their entries in a module
 NAME_table, which imports the handlers on first use. `cli/command_table.py` defines the table, and `cli/programs.py` the

@@ -1,57 +1,68 @@
-"""A progress bar on standard error, shown only if that is a terminal."""
+"""Progress bars on standard error, shown only if that is a terminal. A bar disappears at the end of its context."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from raftkv.cli.output.results import size_text
 
 Show = Callable[[int, str], None]
-"""The function that moves a progress bar on: it gets how much is done, and the text beside the bar."""
+"""Updates a bar: `show(done, text)`. The text appears beside the bar."""
+ShowPhase = Callable[[str, float, float | None, str], None]
+"""Updates a bar, including its label and total: `show(label, done, total, text)`."""
 
 
-def progress(
-    what: str, total: int | None, *, counted: bool = True, wanted: bool = True
-) -> AbstractContextManager[Show]:
-    """Return a progress bar for `what`, as a context. Without a terminal, or if it isn't `wanted`, it shows nothing.
+@contextmanager
+def progress(label: str, total: int | None, *, counted: bool = True, wanted: bool = True) -> Iterator[Show]:
+    """Show a progress bar, if it is `wanted`.
 
-    `total` is None if nobody knows how much there is to do. A `counted` bar shows numbers, any other a percentage.
+    `total` is None if the amount of work is unknown. A `counted` bar shows numbers, any other a percentage.
     """
+    with phased_progress(label, total, counted=counted, wanted=wanted) as show:
+        yield lambda done, text: show(label, done, total, text)
+
+
+@contextmanager
+def byte_progress(label: str, total_bytes: int) -> Iterator[Callable[[int], None]]:
+    """Show a progress bar for a transfer. Yield the function that advances it by a number of bytes."""
+    done_bytes = 0
+    with progress(label, total_bytes, counted=False) as show:
+
+        def advance(size_bytes: int) -> None:
+            nonlocal done_bytes
+            done_bytes += size_bytes
+            show(done_bytes, f"{size_text(done_bytes)} of {size_text(total_bytes)}")
+
+        yield advance
+
+
+@contextmanager
+def phased_progress(label: str, total: int | None, *, counted: bool, wanted: bool) -> Iterator[ShowPhase]:
+    """Like `progress`, for work in several phases. `label` and `total` apply until the first update."""
     if not wanted or sys.stderr is None or not sys.stderr.isatty():
-        return nullcontext(lambda done, text: None)
-    return _Bar(what, total, counted)
+        yield lambda label, done, total, text: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn
 
+    class VisibleCursorConsole(Console):
+        """Never hides the cursor: a second Ctrl-C exits immediately, and would leave it hidden."""
 
-class _Bar(AbstractContextManager[Show]):
-    """The progress bar on a terminal. It disappears at the end of its context."""
+        def show_cursor(self, show: bool = True) -> bool:
+            return False
 
-    def __init__(self, what: str, total: int | None, counted: bool) -> None:
-        from rich.console import Console
-        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn
-
-        class Steady(Console):
-            """Never hides the cursor: a second Ctrl-C ends the program at once, and nobody would show it again."""
-
-            def show_cursor(self, show: bool = True) -> bool:
-                return False
-
-        columns = (
-            TextColumn("{task.description}", markup=False),
-            BarColumn(),
-            MofNCompleteColumn() if counted else TaskProgressColumn(),
-            TextColumn("{task.fields[text]}", markup=False),
+    columns = (
+        TextColumn("{task.description}", markup=False),
+        BarColumn(),
+        MofNCompleteColumn() if counted else TaskProgressColumn(),
+        TextColumn("{task.fields[text]}", markup=False),
+    )
+    console = VisibleCursorConsole(stderr=True)
+    bar = Progress(*columns, console=console, transient=True, redirect_stdout=False, redirect_stderr=False)
+    task = bar.add_task(label, total=total, text="")
+    with bar:
+        yield lambda label, done, total, text: bar.update(
+            task, description=label, completed=done, total=total, text=text
         )
-        self._progress = Progress(
-            *columns, console=Steady(stderr=True), transient=True, redirect_stdout=False, redirect_stderr=False
-        )
-        self._task = self._progress.add_task(what, total=total, text="")
-
-    def __enter__(self) -> Show:
-        self._progress.start()
-        return self._show
-
-    def __exit__(self, *_: object) -> None:
-        self._progress.stop()
-
-    def _show(self, done: int, text: str) -> None:
-        self._progress.update(self._task, completed=done, text=text)

@@ -18,11 +18,12 @@ from raftkv.backup.errors import BackupError
 from raftkv.backup.scratch import scratch_directory
 from raftkv.backup.stream import write_stream
 from raftkv.cli import interrupts
-from raftkv.cli.commands.admin.backup import bytes_bar, os_error_text, shown, size_text, terminated_as_by_ctrl_c
-from raftkv.cli.commands.progress import progress
+from raftkv.cli.commands.admin.backup_errors import os_error_text, termination_as_interrupt
+from raftkv.cli.commands.admin.backup_files import path_text
+from raftkv.cli.commands.progress import byte_progress, progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import printable, ranges, shards_text
-from raftkv.cli.output.results import count
+from raftkv.cli.output.results import count, size_text
 from raftkv.cli.salvage import report
 from raftkv.protocol.transport.descriptors import raise_limit
 from raftkv.salvage import sources, writing
@@ -82,14 +83,14 @@ def _os_error_text(error: OSError) -> str:
 async def _salvage(request: Request) -> None:
     directories = sources.find([_path(each) for each in request.directories])
     writing.check_outside(_temporary_root(), directories, "set TMPDIR to another directory")
-    if shown(_temporary_root()) != str(_temporary_root()):  # RocksDB would refuse every copy, as if it were damaged
-        raise BackupError(f"{shown(_temporary_root())} is not a UTF-8 name: set TMPDIR to another directory")
+    if path_text(_temporary_root()) != str(_temporary_root()):  # RocksDB would refuse every copy, as if it were damaged
+        raise BackupError(f"{path_text(_temporary_root())} is not a UTF-8 name: set TMPDIR to another directory")
     target = None if request.target in (None, STREAM) else _path(str(request.target))
     if target is not None:
         writing.check_outside(target, directories, "choose another directory")
         writing.check_target(target)
     async with AsyncExitStack() as cleanup:
-        cleanup.enter_context(terminated_as_by_ctrl_c())
+        cleanup.enter_context(termination_as_interrupt())
         disk = cleanup.enter_context(closing(OsDisk()))
         found = cleanup.enter_context(sources.locked(disk, directories))
         engine = partial(RocksEngine, cache_bytes=FILL_BYTES)
@@ -111,7 +112,7 @@ async def _report_and_write(request: Request, findings: Findings, target: Path |
     fields = report.fields_of(findings)
     if not request.as_json:
         _say(request, report.lines_of(findings), NO_BACKUP)
-    lines, standing = [], NO_BACKUP
+    lines, advice = [], NO_BACKUP
     if request.target is not None:
         try:
             _check_missing(request, findings)
@@ -120,13 +121,13 @@ async def _report_and_write(request: Request, findings: Findings, target: Path |
             with suppress(LocalFailure):
                 _say(request, [json.dumps({"ok": False, **fields})] if request.as_json else [], NO_BACKUP)
             raise
-        fields |= {"manifest": manifest and shown(manifest), "bytes": findings.manifest.size_bytes}
-        lines, standing = ["", *_closing_lines(findings, manifest)], "the backup is complete"
-    _say(request, [json.dumps({"ok": True, **fields})] if request.as_json else lines, standing)
+        fields |= {"manifest": manifest and path_text(manifest), "bytes": findings.manifest.size_bytes}
+        lines, advice = ["", *_closing_lines(findings, manifest)], "the backup is complete"
+    _say(request, [json.dumps({"ok": True, **fields})] if request.as_json else lines, advice)
 
 
-def _say(request: Request, lines: list[str], standing: str) -> None:
-    """Print to standard output, or to standard error beside a stream. Raise LocalFailure, ending with `standing`."""
+def _say(request: Request, lines: list[str], advice: str) -> None:
+    """Print to standard output, or to standard error beside a stream. Raise LocalFailure, ending with `advice`."""
     stream = sys.stderr if request.target == STREAM else sys.stdout
     if stream is None or not lines:
         return
@@ -135,7 +136,7 @@ def _say(request: Request, lines: list[str], standing: str) -> None:
         print(text, file=stream, flush=True)
     except OSError as error:
         if request.target != STREAM and not (request.target is None and isinstance(error, BrokenPipeError)):
-            raise LocalFailure(f"salvage: {os_error_text(error, 'standard output')}; {standing}") from None
+            raise LocalFailure(f"salvage: {os_error_text(error, 'standard output')}; {advice}") from None
 
 
 def _check_missing(request: Request, findings: Findings) -> None:
@@ -169,7 +170,7 @@ async def _write(findings: Findings, target: Path | None) -> Path | None:
         _check_space(target, findings.size_bytes)
     with progress("Computing checksums", None, counted=False):
         await findings.describe_files()
-    with bytes_bar("Writing", findings.manifest.size_bytes) as advance:
+    with byte_progress("Writing", findings.manifest.size_bytes) as advance:
         try:
             if target is not None:
                 return await writing.write(findings, target, advance)

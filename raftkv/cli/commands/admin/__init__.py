@@ -10,6 +10,7 @@ members            Replace, Add, Remove and Lead
 upgrade            Upgrade
 verify             Verify
 backup, restore    Backup and Restore; backup_table has their entries
+backup_files       a backup's path or stream, and its key counts; backup_errors reports failures with advice
 users              Users, Secret, Allow, Deny and Auth; users_table has their entries
 local_admin        keeps the admin of a secure local cluster from being locked out
 """

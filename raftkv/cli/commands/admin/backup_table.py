@@ -13,7 +13,6 @@ from raftkv.protocol.limits import SHARDS_MAX
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
-BACKUP_BYTES_PER_S = 64 << 20
 RATE_MIN = 64 << 10
 _RATE = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,3})?) ?(?:([kmg])i?)?b?(?:/s)?", re.ASCII | re.IGNORECASE)
 _SHARDS = re.compile(r"([0-9]{1,9})(?:-([0-9]{1,9}))?")
@@ -26,7 +25,7 @@ _SUMMARY = Forms(
 
 
 def parse_rate(text: str) -> int:
-    """Convert a rate such as `500k`, `20M` or `1G` to bytes a second; 0 stands for no limit. Raises ValueError."""
+    """Convert a rate such as `500k`, `20M` or `1G` to bytes per second; 0 means no limit. Raises ValueError."""
     found = _RATE.fullmatch(text)
     rate = float(found[1]) * _UNITS[(found[2] or "").lower()] if found else -1
     if rate != 0 and rate < RATE_MIN:

@@ -98,9 +98,9 @@ async def lead(session: Session, call: Call) -> Result:
     try:
         result = await _lead(session, str(call), place, call.options)
     except Exception:
-        session.go_on = None
+        session.interrupt_advice = None
         raise
-    session.go_on = None  # not after Ctrl-C (CancelledError), whose message has it
+    session.interrupt_advice = None  # not after Ctrl-C (CancelledError), whose message has it
     return result
 
 
@@ -125,12 +125,14 @@ async def _lead(session: Session, what: str, place: Place, options: Mapping[str,
                 reason = refusal or f"{_named(group, leader)} is still the leader; check the log of {place}"
                 raise LocalFailure(f"{what}: {reason}", ExitCode.UNAVAILABLE)
             if view.leader_address is not None and leader is not None and loop.time() - asked_s > HANDOVER_S:
-                if session.go_on is None:
+                if session.interrupt_advice is None:
                     note(
                         f"{session.settings.program}: transferring leadership of {group} from {_named(group, leader)} "
                         f"to {place}"
                     )
-                    session.go_on = "leadership may have been transferred: `raftkv-ctl Status` shows the current leader"
+                    session.interrupt_advice = (
+                        "leadership may have been transferred: `raftkv-ctl Status` shows the current leader"
+                    )
                 try:
                     await client.transfer(view.leader_address, place.id)
                     asked_s = loop.time()
@@ -159,7 +161,7 @@ async def change(
     if op is not MemberOp.REMOVE:
         _check_intact(what, place, view, address)
     note(f"{session.settings.program}: {_announcement(op, group, place, address, view, members)}")
-    session.go_on = (
+    session.interrupt_advice = (
         "if the membership change has started, it continues automatically: `raftkv-ctl Status` shows its progress, "
         "and the same command resumes waiting"
     )
@@ -179,9 +181,9 @@ async def change(
             there = [*view.answers, *([] if address is None else [address])]
             await _wait(client, what, op, group._replace(addresses=(*there,)), place, begun.number, seen, timeout_s)
     except Exception:
-        session.go_on = None
+        session.interrupt_advice = None
         raise
-    session.go_on = None  # not after Ctrl-C (CancelledError), whose message has it
+    session.interrupt_advice = None  # not after Ctrl-C (CancelledError), whose message has it
     return Done({"replica": str(place), "number": begun.number})
 
 

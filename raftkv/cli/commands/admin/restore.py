@@ -31,12 +31,13 @@ from raftkv.backup.scratch import scratch_directory
 from raftkv.backup.stream import StreamReader, open_stream
 from raftkv.backup.throttle import Throttle
 from raftkv.cli.command_table import Call
-from raftkv.cli.commands.admin.backup import Stand, bytes_bar, explained, path_in, pipe_of, size_text, tally
-from raftkv.cli.commands.progress import progress
+from raftkv.cli.commands.admin.backup_errors import Advise, errors_with_advice
+from raftkv.cli.commands.admin.backup_files import count_contents, path_argument, stream_descriptor
+from raftkv.cli.commands.progress import byte_progress, progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import ranges, shards_text
 from raftkv.cli.output.printers import note
-from raftkv.cli.output.results import Done, Result, count
+from raftkv.cli.output.results import Done, Result, count, size_text
 from raftkv.cli.words import show_word
 from raftkv.client.users import check_level
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated
@@ -48,14 +49,14 @@ if TYPE_CHECKING:
 
 BAR_STEPS = 1_000
 KEYS_SHOWN = 20
-SOME_SO_FAR = "some keys may have been restored; it is safe to run the command again"
+SOME_KEYS_RESTORED = "some keys may have been restored; it is safe to run the command again"
 CLOSED = "the cluster stays closed: run the same command to resume, or `raftkv-ctl Restore --cancel` to reopen it empty"
 OPENING = "the restore has ended, and each group reopens once the controllers notify it"
-USERS_SO_FAR = "some users may have been restored; it is safe to run the command again"
+SOME_USERS_RESTORED = "some users may have been restored; it is safe to run the command again"
 
 
 class _Source(NamedTuple):
-    """A backup that is found. Its files are in `directory`, or have yet to come there from `stream`."""
+    """A backup whose manifest has been read. Its files are in `directory`, or will be unpacked there from `stream`."""
 
     manifest: Manifest
     directory: Directory
@@ -63,8 +64,8 @@ class _Source(NamedTuple):
     cleanup: AsyncExitStack
 
     async def open(self) -> Contents:
-        """Read all files, and open them if they are as the manifest says."""
-        with bytes_bar("Reading", self.manifest.size_bytes) as advance:
+        """Verify all files against the manifest, and open them."""
+        with byte_progress("Reading", self.manifest.size_bytes) as advance:
             if self.stream is None:
                 await self.directory.verify(self.manifest, advance)
             else:
@@ -74,9 +75,9 @@ class _Source(NamedTuple):
 
 async def restore(session: Session, call: Call) -> Result:
     _check_options(call)
-    with explained(session, call, "the temporary directory ($TMPDIR)") as stand:
+    with errors_with_advice(session, call, "the temporary directory ($TMPDIR)") as advise:
         if call.options.get("cancel"):
-            return await _cancel(session, call, stand)
+            return await _cancel(session, call, advise)
         async with AsyncExitStack() as cleanup:
             source = await _find(session, call, cleanup)
             if not call.options.get("only_users"):
@@ -86,14 +87,14 @@ async def restore(session: Session, call: Call) -> Result:
             if call.options.get("users") or call.options.get("only_users"):
                 await _check_may_add_users(session, call)
             if call.options.get("only_users"):
-                stand(USERS_SO_FAR)
-                summary, users = await _users(session, call, await source.open())
+                advise(SOME_USERS_RESTORED)
+                summary, users = await _restore_users(session, call, await source.open())
                 return Done(
                     {"summary": f"{summary} as of {source.manifest.made}", "made": source.manifest.made, **users}
                 )
             if "only" in call.options or "shards" in call.options:
-                return await _some_keys(session, call, await source.open(), stand)
-            return await _whole(session, call, source, stand)
+                return await _restore_selected(session, call, await source.open(), advise)
+            return await _restore_all(session, call, source, advise)
 
 
 def _check_options(call: Call) -> None:
@@ -111,7 +112,7 @@ def _check_options(call: Call) -> None:
 
 
 def _check_shards(session: Session, call: Call, manifest: Manifest) -> None:
-    """Raise BackupError if the backup lacks shards that the call needs. Say what else a salvaged backup lacks."""
+    """Raise BackupError if the backup lacks shards that the call needs. Warn of other gaps in a salvaged backup."""
     everything = range(len(manifest.places))
     wanted = set(call.options.get("shards", everything))
     if max(wanted) not in everything:
@@ -120,8 +121,8 @@ def _check_shards(session: Session, call: Call, manifest: Manifest) -> None:
         return
     stale, missing, omitted = (sorted(wanted.intersection(shards)) for shards in manifest.salvage)
     held = ranges(sorted(set(everything).difference(manifest.salvage.missing, manifest.salvage.omitted)))
-    is_whole = not call.options.keys() & {"shards", "only", "check"}
-    if (omitted and is_whole) or ("shards" in call.options and (missing or omitted)):
+    is_full_restore = not call.options.keys() & {"shards", "only", "check"}
+    if (omitted and is_full_restore) or ("shards" in call.options and (missing or omitted)):
         raise BackupError(f"this backup was salvaged, and has only some shards: select from them with --shards {held}")
     remarks = [
         *([f"it lacks {shards_text([*missing, *omitted])}"] if missing or omitted else []),
@@ -133,12 +134,12 @@ def _check_shards(session: Session, call: Call, manifest: Manifest) -> None:
 
 async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Source:
     """Read the manifest of the backup that the command names."""
-    path = path_in(call)
+    path = path_argument(call)
     if call.words[0] == b"-":
-        stream = StreamReader(pipe_of(session, call, sys.stdin, "standard input"), "standard input")
+        stream = StreamReader(stream_descriptor(session, call, sys.stdin, "standard input"), "standard input")
     elif stat.S_ISDIR(path.stat().st_mode):
         directory = Directory(path)
-        directory.latest()  # where there is no backup, no lock is to be left
+        directory.latest()  # raises if there is no backup, before a lock file is created
         await cleanup.enter_async_context(directory.reading())
         return _Source(directory.latest(), directory, None, cleanup)
     elif ".json" in (path.suffix, path.resolve().suffix):
@@ -161,7 +162,9 @@ async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Sourc
 
 async def _check(contents: Contents, call: Call) -> Result:
     manifest = contents.manifest
-    keys, expiring, size_bytes = await tally(contents, call.options.get("only", b""), call.options.get("shards"))
+    keys, expiring, size_bytes = await count_contents(
+        contents, call.options.get("only", b""), call.options.get("shards")
+    )
     summary = (
         f"{count(keys, 'key')} ({expiring} expiring, {size_text(size_bytes)}) as of {manifest.made}, "
         f"of cluster {manifest.cluster_id}"
@@ -172,20 +175,21 @@ async def _check(contents: Contents, call: Call) -> Result:
     return Done({"summary": summary, "made": manifest.made, "cluster_id": manifest.cluster_id, **found})
 
 
-async def _whole(session: Session, call: Call, source: _Source, stand: Stand) -> Result:
+async def _restore_all(session: Session, call: Call, source: _Source, advise: Advise) -> Result:
     manifest = source.manifest
     async with session.own_backup_client(call.options) as client:
         await check_target(client, session.kv(call.options))
-        # A damaged directory changes nothing. A stream may take hours, in which nobody should begin to use the cluster.
+        # A directory is verified first, so that a damaged one changes nothing. A stream may take hours to read, so the
+        # cluster is closed to clients first.
         verified = await source.open() if source.stream is None else None
         if manifest.level >= COLLECTIONS_LEVEL and (level := await level_of(client)) < COLLECTIONS_LEVEL:
             verified = verified or await source.open()
             await refuse_collections(verified.pairs(), level)
         try:
-            stand(CLOSED)
+            advise(CLOSED)
             restoring = await Restoring.begin(client, manifest.id, floor_of(manifest, int(time.time() * 1000)))
         except (BackupError, BadRequest, Denied, NotAuthenticated):
-            stand("")
+            advise("")
             raise
         contents = verified or await source.open()
         added, users = "", dict[str, int]()
@@ -210,13 +214,13 @@ async def _whole(session: Session, call: Call, source: _Source, stand: Stand) ->
 
                 await restoring.fill(contents.pairs(start=(shard, key)), throttle, advance)
             if call.options.get("users"):  # before the cluster opens, so that the same command resumes it
-                added, users = await _users(session, call, contents)
-            stand("all keys are restored; if `raftkv-ctl Status` reports the cluster as closed, run the command again")
+                added, users = await _restore_users(session, call, contents)
+            advise("all keys are restored; if `raftkv-ctl Status` reports the cluster as closed, run the command again")
             await restoring.complete()
-        except (BackupError, BadRequest):  # somebody else has ended it
-            stand("")
+        except (BackupError, BadRequest):  # another client has ended the restore
+            advise("")
             raise
-        stand(OPENING)
+        advise(OPENING)
         await wait_until_open(client)
     keys = restoring.mark.pairs
     summary = f"{count(keys, 'key')}{added and f' and {added}'} as of {manifest.made}"
@@ -232,11 +236,11 @@ def _note_requeued(session: Session, call: Call, contents: Contents) -> None:
         if keys := [each.key for each in requeued if each.is_dropped == is_dropped]:
             note(
                 f"{session.settings.program}: {call}: {count(len(keys), 'element')} of unacknowledged blocking pops "
-                f"{fate}: {_listed(set(keys))}"
+                f"{fate}: {_keys_text(set(keys))}"
             )
 
 
-def _listed(keys: set[bytes]) -> str:
+def _keys_text(keys: set[bytes]) -> str:
     more = f" and {len(keys) - KEYS_SHOWN} more" if len(keys) > KEYS_SHOWN else ""
     return " ".join(map(show_word, sorted(keys)[:KEYS_SHOWN])) + more
 
@@ -247,8 +251,8 @@ async def _check_may_add_users(session: Session, call: Call) -> None:
         await client.users()  # raises unless the client is an admin
 
 
-async def _users(session: Session, call: Call, contents: Contents) -> tuple[str, dict[str, int]]:
-    """Create the backup's users. Return the words for the summary, and the fields for JSON."""
+async def _restore_users(session: Session, call: Call, contents: Contents) -> tuple[str, dict[str, int]]:
+    """Create the backup's users. Return the text for the summary, and the fields for JSON."""
     async with session.own_backup_client(call.options) as client:
         added, lagging = await client.add_users(contents.users)
         mode = Mode((await client.standing()).auth_mode)
@@ -265,7 +269,7 @@ async def _users(session: Session, call: Call, contents: Contents) -> tuple[str,
     return count(added, "user"), {"users": added, "users_kept": kept}
 
 
-async def _some_keys(session: Session, call: Call, contents: Contents, stand: Stand) -> Result:
+async def _restore_selected(session: Session, call: Call, contents: Contents, advise: Advise) -> Result:
     only: bytes = call.options.get("only", b"")
     shards: frozenset[int] | None = call.options.get("shards")
     if shards is not None:
@@ -279,7 +283,7 @@ async def _some_keys(session: Session, call: Call, contents: Contents, stand: St
     pairs = (pair._replace(key=into + pair.key[len(only) :]) for _, pair in contents.pairs(only, shards=shards))
     stored: Counter[bool] = Counter()
     incomplete: set[bytes] = set()
-    stand(SOME_SO_FAR)
+    advise(SOME_KEYS_RESTORED)
     with progress("Restore", None, counted=False) as show:
 
         def done(is_stored: bool) -> None:
@@ -293,13 +297,13 @@ async def _some_keys(session: Session, call: Call, contents: Contents, stand: St
             )
         finally:
             if incomplete:
-                stand(f"these collections may be incomplete: {_listed(incomplete)}; run the command again")
+                advise(f"these collections may be incomplete: {_keys_text(incomplete)}; run the command again")
     made = contents.manifest.made
     if incomplete:
-        stand("")
+        advise("")
         raise BackupError(
             f"{count(stored[True], 'key')} restored, but these collections are incomplete, because other clients "
-            f"changed them before their restore had finished: {_listed(incomplete)}; stop those clients, delete the "
+            f"changed them before their restore had finished: {_keys_text(incomplete)}; stop those clients, delete the "
             "collections, and run the command again"
         )
     if not stored and "only" in call.options:
@@ -319,9 +323,9 @@ async def _ask_outcomes(session: Session, call: Call, contents: Contents, shards
         )
 
 
-async def _cancel(session: Session, call: Call, stand: Stand) -> Result:
+async def _cancel(session: Session, call: Call, advise: Advise) -> Result:
     async with session.own_backup_client(call.options) as client:
         await cancel(client)
-        stand(OPENING)
+        advise(OPENING)
         await wait_until_open(client)
     return Done()

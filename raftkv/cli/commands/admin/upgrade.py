@@ -96,7 +96,7 @@ async def upgrade(session: Session, controllers: Sequence[str], options: Mapping
         raise LocalFailure(f"Upgrade: {'; '.join(seen.refusals)}; then run the command again. Nothing was changed")
     note(f"{session.settings.program}: {seen.consequences}")
     if seen.found.behind(level):
-        session.go_on = (
+        session.interrupt_advice = (
             f"the controllers have reached cluster version {level.number} or may soon, after which rollback is "
             f"impossible; {GO_ON}"
         )
@@ -105,9 +105,9 @@ async def upgrade(session: Session, controllers: Sequence[str], options: Mapping
             if not options.get("no_wait"):
                 await _wait(client, controllers, level, session.timeout_s(options))
         except Exception:
-            session.go_on = None
+            session.interrupt_advice = None
             raise
-        session.go_on = None  # not after Ctrl-C (CancelledError), whose message has it
+        session.interrupt_advice = None  # not after Ctrl-C (CancelledError), whose message has it
     return Done({"level": level.number})
 
 

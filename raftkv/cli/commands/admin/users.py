@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Literal, cast
 
 from raftkv.cli.command_table import Call, parse_choice
 from raftkv.cli.commands.admin import local_admin
-from raftkv.cli.commands.admin.users_table import MODES
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import as_typed
 from raftkv.cli.output.printers import note
@@ -152,8 +151,9 @@ async def auth(session: Session, call: Call) -> Result:
         mode, has_users = await _note_level(session, call)
         fields = {"table": (await client.confirm_users()).table} if waits and has_users else {}
         return Done({"mode": mode.name.lower(), **fields})
+    (argument,) = call.command.arguments
     try:
-        wanted = parse_choice(call.words[0].decode("utf-8", "replace"), MODES)
+        wanted = parse_choice(call.words[0].decode("utf-8", "replace"), argument.choices)
     except ValueError as error:
         raise UsageError(f"Auth: {error}") from None
     with _changing(session, call, MAY_BE_COMMITTED):
@@ -229,15 +229,15 @@ async def _mode(client: Controllers) -> Mode:
 @contextmanager
 def _changing(session: Session, call: Call, advice: str) -> Iterator[None]:
     """End the message with `advice` if the block is interrupted by Ctrl-C, or its outcome is unknown."""
-    session.go_on = advice
+    session.interrupt_advice = advice
     try:
         yield
     except Exception as error:
-        session.go_on = None
+        session.interrupt_advice = None
         if not isinstance(error, OutcomeUnknown):
             raise
         raise LocalFailure(f"{call}: outcome unknown: {error.request}; {advice}", ExitCode.OUTCOME_UNKNOWN) from None
-    session.go_on = None  # not after Ctrl-C (CancelledError), whose message has it
+    session.interrupt_advice = None  # not after Ctrl-C (CancelledError), whose message has it
 
 
 def _done(session: Session, call: Call, change: UserChange, **fields: str) -> Done:

@@ -79,7 +79,7 @@ async def _exported(session: Session, call: Call, prefix: bytes, form: str) -> A
                 if number % SHOWN_EVERY == 0:
                     show(size_bytes, f"{count(number, 'pair')}, {size_bytes / 1e6:.1f} MB")
         except asyncio.CancelledError:
-            session.go_on = _go_on_after(last)
+            session.interrupt_advice = _go_on_after(last)
             raise
         except Conflict as error:
             raise LocalFailure(

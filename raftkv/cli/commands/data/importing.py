@@ -141,7 +141,7 @@ async def import_file(session: Session, call: Call) -> Result:
             try:
                 await run.run()
             except asyncio.CancelledError:
-                session.go_on = _go_on(run)
+                session.interrupt_advice = _go_on(run)
                 raise
             except UsageError:
                 raise

@@ -41,10 +41,10 @@ async def hold(session: Session, call: Call, held: KeptKey) -> Result:
 async def _hold(session: Session, call: Call, held: KeptKey, wrapper: Wrapper) -> int:
     signals = wrapper.signals
     expires = f"the key expires within {held.ttl_s:g} s"
-    session.go_on = "the command was not started" if call.program else f"if it was stored, {expires}"
+    session.interrupt_advice = "the command was not started" if call.program else f"if it was stored, {expires}"
     try:
         async with held:
-            session.go_on = f"unless it was deleted, {expires}"
+            session.interrupt_advice = f"unless it was deleted, {expires}"
             return await (_run_job(session, held, wrapper) if call.program else _idle(held, signals))
     except LockTimeout as error:
         raise LocalFailure(f"{error}; the command was not started; retry, or increase --wait") from None
@@ -54,7 +54,7 @@ async def _hold(session: Session, call: Call, held: KeptKey, wrapper: Wrapper) -
     finally:
         task = asyncio.current_task()
         if task is not None and not task.cancelling():
-            session.go_on = None
+            session.interrupt_advice = None
             if signals.ending and not session.one_shot:
                 await _pass_on(session, signals.ending)
 
@@ -74,10 +74,10 @@ async def _idle(held: KeptKey, signals: Signals) -> int:
 
 async def _pass_on(session: Session, number: int) -> None:
     """Let the script or the shell handle a signal that was held back. SIGINT cancels this task; others are fatal."""
-    session.go_on = "the key is no longer held"
+    session.interrupt_advice = "the key is no longer held"
     signal.raise_signal(number)
     await asyncio.sleep(TICK_S_MAX)
-    session.go_on = None
+    session.interrupt_advice = None
 
 
 def observe(session: Session, call: Call) -> Result:

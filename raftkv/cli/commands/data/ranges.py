@@ -163,7 +163,7 @@ async def delete_prefix(session: Session, call: Call) -> Result:
         try:
             deleted = await client.delete_prefix(call.options["prefix"], progress=note_deleted)
         except asyncio.CancelledError:
-            session.go_on = how_to_go_on()
+            session.interrupt_advice = how_to_go_on()
             raise
         except RaftKVError as failure:
             error = failure.__cause__ or failure  # the exit code says why it stopped, the text that a part is done

@@ -57,7 +57,7 @@ class Delivery:
                     while True:
                         await self._deliver(await _next_event(watch, emit), emit)
             except asyncio.CancelledError:
-                self._session.go_on = self._how_to_resume()
+                self._session.interrupt_advice = self._how_to_resume()
                 raise
             except (RaftKVError, LocalFailure) as error:
                 advice = self._how_to_resume()
