@@ -11,7 +11,6 @@ import os
 import shutil
 import sys
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -23,6 +22,7 @@ from raftkv.bench.processes import LoadFailed, Measured, Run, Show, Stopped, del
 from raftkv.bench.report import Report
 from raftkv.bench.scenarios import SCENARIOS
 from raftkv.cli import interrupts
+from raftkv.cli.commands.progress import phased_progress
 from raftkv.cli.credentials import click_access, client_arguments, credential_options
 from raftkv.cli.daemons import CONTROLLERS_HELP, AddressesType, Seconds, tls_options
 from raftkv.cli.daemons import option as setting
@@ -69,15 +69,15 @@ Ctrl-C stops the run, prints the results so far and exits with 130. The exit sta
 """
 
 
-class SecondsOrNone(Seconds):
-    """The type of an option that takes a time such as 0.5 or 500ms, or 0 to have none: `--warmup 0`."""
+class SecondsOrZero(Seconds):
+    """The type of an option that takes a time such as 0.5 or 500ms, or 0, as in `--warmup 0`."""
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
         return 0.0 if str(value) in ("0", "0.0", "0s") else super().convert(value, param, ctx)
 
 
 class Number(click.FloatRange):
-    """The type of an option that takes a number in a range. It also refuses `nan`, which click lets pass."""
+    """The type of an option that takes a number in a range. It also rejects `nan`, which click accepts."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         number = super().convert(value, param, ctx)
@@ -101,7 +101,7 @@ def _option(*names: str, **details: Any) -> Callable[[F], F]:
 )
 @_option("--clients", type=click.IntRange(1, CLIENTS_MAX), default=16, help="Number of concurrent clients.")
 @_option("--duration", type=Seconds(), default="10", help="Length of the measurement.")
-@_option("--warmup", type=SecondsOrNone(), default="2", help="Length of the warm-up, which is not measured.")
+@_option("--warmup", type=SecondsOrZero(), default="2", help="Length of the warm-up, which is not measured.")
 @_option("--keys", type=click.IntRange(1, KEYS_MAX), default=10_000, help="Number of keys.")
 @_option("--value-size", type=click.IntRange(0, VALUE_BYTES_MAX), default=100, metavar="BYTES", help="Value size.")
 @_option(
@@ -153,7 +153,7 @@ def bench(**options: Any) -> int:
             raise UsageError(f"--chart: there is no directory {chart_path.absolute().parent}")
     plan = _plan(options)
     is_terminal = sys.stdout is not None and sys.stdout.isatty()
-    with _progress() if is_terminal else nullcontext(_nothing) as show:
+    with phased_progress("starting", None, counted=False, wanted=is_terminal) as show:
         measured = _measure(plan, show)
     report = Report(measured)
     if options["output"] == "json":
@@ -164,7 +164,7 @@ def bench(**options: Any) -> int:
             click.echo("\n" + chart.show(report, shutil.get_terminal_size().columns))
     if chart_path is not None:
         chart.draw(report, chart_path)
-    _settle_keys(plan, options["cleanup"], is_terminal)
+    _delete_or_keep_keys(plan, options["cleanup"], is_terminal)
     if measured.interrupted:
         note("raftkv bench: interrupted; the report covers only the time until the interrupt")
         return ExitCode.INTERRUPTED
@@ -174,7 +174,7 @@ def bench(**options: Any) -> int:
 
 
 def _plan(options: dict[str, Any]) -> Plan:
-    """Return the plan of a run: which load to make, on which cluster and for how long, as the options say.
+    """Build the plan of a run from the options: its workload, cluster and duration.
 
     Raises UsageError if they contradict each other, or if no controllers are known.
     """
@@ -235,55 +235,15 @@ def _measure(plan: Plan, show: Show) -> Measured:
         raise LocalFailure(f"bench: {describe(error, controllers=plan.controllers)}", exit_code_of(error)) from None
 
 
-def _settle_keys(plan: Plan, cleanup: bool, is_terminal: bool) -> None:
-    """Delete the keys of the benchmark if `cleanup` is true; otherwise tell the user that they stay."""
+def _delete_or_keep_keys(plan: Plan, cleanup: bool, is_terminal: bool) -> None:
+    """Delete the keys of the benchmark if `cleanup` is true; otherwise tell the user that they are kept."""
     prefix = KEY_PREFIX.decode()
     if not cleanup:
         note(f"raftkv bench: the keys {prefix}… are kept for the next run; --cleanup deletes them")
         return
-    with _progress() if is_terminal else nullcontext(_nothing) as show:
+    with phased_progress("starting", None, counted=False, wanted=is_terminal) as show:
         try:
             deleted = interrupts.run(delete_keys(plan, show))
         except RaftKVError as error:
             raise LocalFailure(f"bench: can't delete the keys {prefix}…: {error}", exit_code_of(error)) from None
     note(f"raftkv bench: deleted {deleted:,} keys {prefix}…")
-
-
-def _nothing(what: str, done: float, total: float, text: str) -> None:
-    """Do nothing. It is called in place of a progress bar where none is shown."""
-
-
-def _progress() -> AbstractContextManager[Show]:
-    """Return a progress bar on standard error, or, if that is no terminal, one that shows nothing."""
-    if sys.stderr is None or not sys.stderr.isatty():
-        return nullcontext(_nothing)
-    return _Bar()
-
-
-class _Bar(AbstractContextManager[Show]):
-    """A progress bar for one phase of the run after the other: loading keys, warming up, measuring."""
-
-    def __init__(self) -> None:
-        from rich.console import Console
-        from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn
-
-        columns = (
-            TextColumn("{task.description}"),
-            BarColumn(),
-            TaskProgressColumn(),
-            TextColumn("{task.fields[text]}"),
-        )
-        self._progress = Progress(
-            *columns, console=Console(stderr=True), transient=True, redirect_stdout=False, redirect_stderr=False
-        )
-        self._task = self._progress.add_task("starting", total=None, text="")
-
-    def __enter__(self) -> Show:
-        self._progress.start()
-        return self._show
-
-    def __exit__(self, *_: object) -> None:
-        self._progress.stop()
-
-    def _show(self, what: str, done: float, total: float, text: str) -> None:
-        self._progress.update(self._task, description=what, completed=done, total=total, text=text)
