@@ -15,7 +15,6 @@ from datetime import UTC, datetime
 from raftkv.daemons.audit_file import AuditFile
 from raftkv.daemons.log_writer import LogWriter
 
-LEVELS = ("debug", "info", "warning", "error")
 STDERR = 2
 FLUSH_S_MAX = 1.0
 

@@ -235,21 +235,24 @@ def tear(durable: bytearray, offset: int, data: bytes, keep: float, sector_bytes
     return bool(kept and lost)
 
 
-class SimFile(DiskFile):
-    """A file that one simulated process has open. Once that process has ended, it can't read or change the file any
-    more."""
+class OpenFile(DiskFile):
+    """An open file of a `MediaDisk`."""
 
-    def __init__(self, disk: SimDisk, path: str, file: MediaFile) -> None:
+    def __init__(self, disk: MediaDisk, path: str, file: MediaFile) -> None:
         self.path = path
         self._disk = disk
         self._file = file
 
-    def read(self, offset: int, length: int) -> bytes:
+    def _check(self) -> None:
         self._disk.check()
+
+    def read(self, offset: int, length: int) -> bytes:
+        self._check()
         return bytes(self._file.content[offset : offset + length])
 
     def write(self, offset: int, data: bytes) -> None:
-        self._disk.step()
+        self._check()
+        self._disk.step("write", self.path)
         file = self._file
         growth = offset + len(data) - len(file.content)
         full = False
@@ -265,19 +268,19 @@ class SimFile(DiskFile):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.path)
 
     def sync(self) -> None:
-        self._disk.step()
-        media = self._disk.media
+        self._check()
         file = self._file
-        if media.failing is not None:
-            number, media.failing = media.failing, None
+        try:
+            self._disk.step("sync", self.path)
+        except OSError:
             file.unsynced.clear()  # the pages are marked clean, and are not on the disk
-            raise OSError(number, os.strerror(number), self.path)
+            raise
         for offset, data in file.unsynced:
             _write(file.durable, offset, data)
         file.unsynced.clear()
 
     def drop_cache(self) -> None:
-        self._disk.check()
+        self._check()
         file = self._file
         file.content = bytearray(file.durable)
         for offset, data in file.unsynced:
@@ -287,75 +290,24 @@ class SimFile(DiskFile):
         """Do nothing: no file is kept open."""
 
 
-class SimDisk(Disk):
-    """A machine's disk for one process, from its start to its end. After that nothing can be changed through it."""
+class MediaDisk(Disk):
+    """The primitives of `Disk` on a `Media`. Subclasses schedule the jobs, and inject faults in `check` and `step`."""
 
-    def __init__(self, media: Media, loop: SimLoop, on_power_loss: Callable[[], None]) -> None:
+    def __init__(self, media: Media) -> None:
         self.media = media
-        self.loop = loop
-        self.alive = True
-        self.power_lasts_steps: int | None = None
-        """Fault: the machine loses its power after so many more changes of the disk."""
-        self._on_power_loss = on_power_loss
         self._locks: set[str] = set()
-        self._lanes: tuple[deque[tuple[Job, Done]], ...] = (deque(), deque())
-
-    # ---- life
-
-    def die(self, *, power_loss: bool) -> None:
-        """Stop working, because the process ends. Jobs that are under way may be done in part.
-
-        With `power_loss`, the media also loses what isn't durable.
-        """
-        if not self.alive:
-            return
-        self.power_lasts_steps = None
-        for lane in LANES:
-            if self._lanes[lane]:
-                if lane == WAL_LANE:
-                    self.media.on_event("crash with a write in flight")
-                self._interrupt(self._lanes[lane][0][0])
-            self._lanes[lane].clear()
-        self.alive = False
-        if power_loss:
-            self.media.forget_unsynced()
-
-    def _interrupt(self, job: Job) -> None:
-        """Do only the first steps of a job, a random number of them, because its process ended meanwhile."""
-        self.power_lasts_steps = 1 if self.media.garbles else self.media.rng.randint(0, 4)
-        failing, self.media.failing = self.media.failing, None
-        try:
-            self.perform(job)
-        except (OSError, _Interrupted):
-            pass
-        self.media.failing = failing
-        self.power_lasts_steps = None
 
     def check(self) -> None:
-        """Raise ProcessEnded if the process has ended."""
-        if not self.alive:
-            raise ProcessEnded
+        """Raise if the process can't use the disk any more."""
+        raise NotImplementedError
 
-    def step(self) -> None:
-        """Count a change of the disk. Call this just before making it, because the power may be lost at this moment."""
-        self.check()
-        if self.power_lasts_steps is not None:
-            if self.power_lasts_steps == 0:
-                self._lose_power()
-            self.power_lasts_steps -= 1
-
-    def _lose_power(self) -> NoReturn:
-        if not self.loop.alive:
-            raise _Interrupted
-        starting = self.loop.turns < STARTING_TURNS
-        self.media.on_event("power lost while starting" if starting else "power lost while writing")
-        self._on_power_loss()
-        raise ProcessEnded
+    def step(self, operation: str, path: str) -> None:
+        """Called just before each change. Raise to make it fail, or to cut the power at this point."""
+        raise NotImplementedError
 
     def _block(self) -> None:
-        """Let the time of a blocking call pass, during which the process can do nothing else."""
+        """Called in each operation that would block the process."""
         self.check()
-        self.loop.spend(self.media.profile.blocking_s)
 
     def room_bytes(self) -> int:
         capacity_bytes = self.media.capacity_bytes
@@ -384,11 +336,11 @@ class SimDisk(Disk):
         return len(self._file(path).content)
 
     def make_one_directory(self, path: str) -> None:
-        self.step()
+        self.step("make_directory", path)
         self._change([self._entry(path, Directory())])
 
     def sync_directory(self, path: str) -> None:
-        self.step()
+        self.step("sync_directory", path)
         self._block()
         touched = {id(self._directory(path))}
         durable: list[_Change] = []
@@ -405,33 +357,33 @@ class SimDisk(Disk):
 
     def remove(self, path: str) -> None:
         self._file(path)
-        self.step()
+        self.step("remove", path)
         self._change([self._entry(path, None)])
 
     def remove_directory(self, path: str) -> None:
         if self._directory(path).entries:
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
-        self.step()
+        self.step("remove", path)
         self._change([self._entry(path, None)])
 
     def move(self, source: str, target: str) -> None:
         node = self._find(source)
         if node is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), source)
-        self.step()
+        self.step("move", target)
         self._change([self._entry(source, None), self._entry(target, node)])
 
     def link(self, source: str, target: str) -> None:
         node = self._file(source)
-        self.step()
+        self.step("link", target)
         self._change([self._entry(target, node)])
 
-    def open_file(self, path: str, *, new: bool) -> SimFile:
+    def open_file(self, path: str, *, new: bool) -> OpenFile:
         self.check()
         if new:
-            self.step()
+            self.step("create", path)
             self._change([self._entry(path, MediaFile())])
-        return SimFile(self, path, self._file(path))
+        return OpenFile(self, path, self._file(path))
 
     def lock(self, path: str) -> None:
         self.check()
@@ -449,7 +401,117 @@ class SimDisk(Disk):
         return self.media.rng.randbytes(count)
 
     def close(self) -> None:
-        """Do nothing: jobs run in virtual time, and nobody has to wait for them."""
+        """Do nothing: jobs run in the event loop, so there is no thread to join."""
+
+    # ---- inside
+
+    def _find(self, path: str) -> MediaFile | Directory | None:
+        node: MediaFile | Directory | None = self.media.root
+        for name in path.split("/"):
+            if name in ("", "."):
+                continue
+            if not isinstance(node, Directory):
+                return None
+            node = node.entries.get(name)
+        return node
+
+    def _file(self, path: str) -> MediaFile:
+        node = self._find(path)
+        if node is None:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
+        if isinstance(node, Directory):
+            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
+        return node
+
+    def _directory(self, path: str) -> Directory:
+        node = self._find(path)
+        if node is None:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
+        if not isinstance(node, Directory):
+            raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
+        return node
+
+    def _entry(self, path: str, node: _Node | None) -> tuple[Directory, str, _Node | None]:
+        return self._directory(parent_of(path)), path.rsplit("/", 1)[-1], node
+
+    def _change(self, change: _Change) -> None:
+        for directory, name, node in change:
+            if node is None:
+                directory.entries.pop(name, None)
+            else:
+                directory.entries[name] = node
+        self.media.journal.append(change)
+
+
+class SimDisk(MediaDisk):
+    """A machine's disk for one process, from its start to its end. After that nothing can be changed through it."""
+
+    def __init__(self, media: Media, loop: SimLoop, on_power_loss: Callable[[], None]) -> None:
+        super().__init__(media)
+        self.loop = loop
+        self.alive = True
+        self.power_lasts_steps: int | None = None
+        """Fault: the machine loses its power after so many more changes of the disk."""
+        self._on_power_loss = on_power_loss
+        self._lanes: tuple[deque[tuple[Job, Done]], ...] = (deque(), deque())
+
+    # ---- life
+
+    def die(self, *, power_loss: bool) -> None:
+        """Stop working, because the process ends. Jobs in progress may be done in part.
+
+        With `power_loss`, the media also loses what isn't durable.
+        """
+        if not self.alive:
+            return
+        self.power_lasts_steps = None
+        for lane in LANES:
+            if self._lanes[lane]:
+                if lane == WAL_LANE:
+                    self.media.on_event("crash with a write in flight")
+                self._interrupt(self._lanes[lane][0][0])
+            self._lanes[lane].clear()
+        self.alive = False
+        if power_loss:
+            self.media.forget_unsynced()
+
+    def _interrupt(self, job: Job) -> None:
+        """Do only the first steps of a job, a random number of them, because its process ended meanwhile."""
+        self.power_lasts_steps = 1 if self.media.garbles else self.media.rng.randint(0, 4)
+        failing, self.media.failing = self.media.failing, None
+        try:
+            self.perform(job)
+        except (OSError, _Interrupted):
+            pass
+        self.media.failing = failing
+        self.power_lasts_steps = None
+
+    def check(self) -> None:
+        if not self.alive:
+            raise ProcessEnded
+
+    def step(self, operation: str, path: str) -> None:
+        self.check()
+        if self.power_lasts_steps is not None:
+            if self.power_lasts_steps == 0:
+                self._lose_power()
+            self.power_lasts_steps -= 1
+        number = self.media.failing
+        if number is not None and operation == "sync":
+            self.media.failing = None
+            raise OSError(number, os.strerror(number), path)
+
+    def _lose_power(self) -> NoReturn:
+        if not self.loop.alive:
+            raise _Interrupted
+        starting = self.loop.turns < STARTING_TURNS
+        self.media.on_event("power lost while starting" if starting else "power lost while writing")
+        self._on_power_loss()
+        raise ProcessEnded
+
+    def _block(self) -> None:
+        self.check()
+        self.loop.spend(self.media.profile.blocking_s)
 
     # ---- lanes
 
@@ -497,45 +559,6 @@ class SimDisk(Disk):
         if self._lanes[lane]:
             self._start(lane)
         self.loop.post(done, result, failure)
-
-    # ---- inside
-
-    def _find(self, path: str) -> MediaFile | Directory | None:
-        node: MediaFile | Directory | None = self.media.root
-        for name in path.split("/"):
-            if name in ("", "."):
-                continue
-            if not isinstance(node, Directory):
-                return None
-            node = node.entries.get(name)
-        return node
-
-    def _file(self, path: str) -> MediaFile:
-        node = self._find(path)
-        if node is None:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        if isinstance(node, Directory):
-            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
-        return node
-
-    def _directory(self, path: str) -> Directory:
-        node = self._find(path)
-        if node is None:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        if not isinstance(node, Directory):
-            raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
-        return node
-
-    def _entry(self, path: str, node: _Node | None) -> tuple[Directory, str, _Node | None]:
-        return self._directory(parent_of(path)), path.rsplit("/", 1)[-1], node
-
-    def _change(self, change: _Change) -> None:
-        for directory, name, node in change:
-            if node is None:
-                directory.entries.pop(name, None)
-            else:
-                directory.entries[name] = node
-        self.media.journal.append(change)
 
 
 class _Interrupted(BaseException):

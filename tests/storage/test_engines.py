@@ -358,7 +358,7 @@ def test_a_full_disk_fails_the_flush_of_memory_and_keeps_the_old_state() -> None
     engine = MemoryEngine(disk, "e")
     engine.write({b"a": b"1"})
     run(engine.flush())
-    disk.capacity_bytes = 100
+    disk.media.capacity_bytes = 100
     engine.write({b"b": bytes(200)})
     with pytest.raises(EngineFailed, match="No space left"):
         run(engine.flush())

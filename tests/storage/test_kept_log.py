@@ -105,7 +105,7 @@ def test_nothing_more_is_kept_when_less_room_is_left_than_the_kept_log_takes() -
     async def scenario() -> None:
         _, kept = open_kept(disk)
         assert await kept.has_room()
-        disk.capacity_bytes = FREE_BYTES_MIN
+        disk.media.capacity_bytes = FREE_BYTES_MIN
         assert not await kept.has_room()
 
     run(scenario())

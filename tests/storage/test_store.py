@@ -38,7 +38,6 @@ from raftkv.storage.errors import (
 from raftkv.storage.identity import Identity
 from raftkv.storage.rocks import RocksEngine
 from raftkv.storage.store import APPLIED_KEY, Store
-from tests.storage.fake_disk import UNBOUNDED_BYTES
 from tests.storage.helpers import MEMBERS, SEGMENT_BYTES, entries, entry, run, settle
 from tests.storage.store_helpers import IDENTITY, Machine, stream
 
@@ -368,11 +367,11 @@ def test_the_root_of_a_file_system_is_a_new_directory(machine: Machine) -> None:
 @pytest.mark.parametrize("capacity_bytes", [10, 600, 4000])
 def test_a_full_disk_at_the_start_is_one_clear_line(capacity_bytes: int) -> None:
     machine = Machine.make()
-    machine.disk.capacity_bytes = capacity_bytes
+    machine.disk.media.capacity_bytes = capacity_bytes
     with pytest.raises(StorageError) as caught:
         machine.open()
     assert "No space left on device" in one_line(caught.value)
-    machine.disk.capacity_bytes = None
+    machine.disk.media.capacity_bytes = None
     assert machine.open().is_fresh
 
 
@@ -587,18 +586,18 @@ def test_a_full_disk_refuses_the_snapshot_and_leaves_the_rest(machine: Machine) 
     async def scenario() -> None:
         _, checkpoint = await checkpoint_of(machine)
         receiver = other_machine(machine).open()
-        used_bytes = UNBOUNDED_BYTES - machine.disk.room_bytes()
-        machine.disk.capacity_bytes = used_bytes + 100
+        used_bytes = machine.disk.media.used_bytes()
+        machine.disk.media.capacity_bytes = used_bytes + 100
         with pytest.raises(SnapshotDamaged, match=r"it needs \d+ bytes, but the disk has only 100 free"):
             await stream(checkpoint, receiver)
-        machine.disk.capacity_bytes = None
+        machine.disk.media.capacity_bytes = None
         machine.disk.fail("write", errno.ENOSPC, path_part="incoming")  # taken by others meanwhile
         with pytest.raises(SnapshotDamaged) as caught:
             await stream(checkpoint, receiver)
         assert "No space left" in one_line(caught.value)
         await settle()
         assert machine.disk.list("other/incoming") == []
-        machine.disk.capacity_bytes = None
+        machine.disk.media.capacity_bytes = None
         await stream(checkpoint, receiver)
         await receiver.install(checkpoint.id, 12, 1, MEMBERS, HardState(1))
 

@@ -406,7 +406,7 @@ def test_no_room_for_the_next_segment_hurts_only_when_it_is_needed() -> None:
     assert creations.count("create") == 2  # ahead of need, and when it was needed
     assert [failure.errno for failure in failures] == [errno.ENOSPC]
     disk.power_loss()
-    disk.capacity_bytes = None
+    disk.media.capacity_bytes = None
     _, state = open_wal(disk)
     assert state.entries == entries(1, last)
 
