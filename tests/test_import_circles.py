@@ -21,10 +21,6 @@ KNOW_EACH_OTHER = {
         "raft.replication", "raft.snapshots", "raft.state", "raft.transfer",
     ),
     "a shard has its locks, and they are loaded from its rows": ("machines.group.locks", "machines.group.shards"),
-    "a replica owns the others, and they tell it when they are done": (
-        "daemons.replica.catch_up", "daemons.replica.compaction", "daemons.replica.replica",
-        "daemons.replica.halts", "daemons.replica.snapshots",
-    ),
     "a simulated loop has its network's sockets, and they call back on the loop": ("sim.loop", "sim.network"),
     "a simulated cluster has its authentication, integrity, queue and watch workloads, which inspect its daemons": (
         "sim.auth.admin", "sim.auth.impostor", "sim.auth.probers", "sim.auth.revocations", "sim.auth.workload",

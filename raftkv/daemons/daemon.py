@@ -326,7 +326,7 @@ class Daemon:
         self.logins.applied()
         replica.start()
         self._tasks.start(store.wal.keep_marking(), "log-mark")
-        self.scrub = Scrub(replica, options.scrub_interval_s, options.scrub_bytes_per_s)
+        self.scrub = Scrub(replica, replica.snapshots, options.scrub_interval_s, options.scrub_bytes_per_s)
         self._tasks.start(self.scrub.run(), "scrub")
         if options.cluster_key is not None:
             self._tasks.start(self._confirm_users(replica), "confirm-users")

@@ -98,7 +98,7 @@ def halt_holds_for_one_term(patch: pytest.MonkeyPatch) -> None:
 
     def hold_if_remembered(self: Halts) -> None:
         applied(self)
-        self._replica.writes.is_held &= terms.get(self) == self._replica.raft.term
+        self._writes.is_held &= terms.get(self) == self._replica.raft.term
 
     patch.setattr(Halts, "propose", propose_and_remember)
     patch.setattr(Halts, "applied", hold_if_remembered)

@@ -1,6 +1,7 @@
 """The replica runtime: the Raft core with its log, its state machine and its peers.
 
     replica       feeds events to the core and executes its actions
+    runtime       the small interface of a replica on which its parts depend
     writes        the queue of commands to propose, and the callers that wait for results
     reads         the queue of reads that wait until the applied state is recent enough
     waiting       callbacks that deliver the result of a command or read

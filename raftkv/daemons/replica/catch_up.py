@@ -10,14 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING
 
+from raftkv.daemons.replica.runtime import Runtime
 from raftkv.daemons.tasks import Tasks
 from raftkv.raft import actions as act
 from raftkv.storage.errors import StorageError
-
-if TYPE_CHECKING:
-    from raftkv.daemons.replica.replica import Replica
 
 log = logging.getLogger("raftkv.daemons.catch_up")
 
@@ -28,7 +25,7 @@ CHECK_S = 1.0
 class CatchUp:
     """On the leader: the part of the log that followers need and memory no longer has."""
 
-    def __init__(self, replica: Replica, tasks: Tasks) -> None:
+    def __init__(self, replica: Runtime, tasks: Tasks) -> None:
         self._replica = replica
         self._tasks = tasks
         self._keeping = False
@@ -63,7 +60,7 @@ class CatchUp:
             self._keeping = False
         kept_log.release()
 
-    def goes_on_from(self, index: int) -> bool:
+    def continues_from(self, index: int) -> bool:
         """Whether a follower that gets the state after entry `index` will find the next entries here."""
         needed_from = self._replica.store.kept_log.needed_from
         return index >= self._replica.raft.start_index or (needed_from is not None and index >= needed_from)

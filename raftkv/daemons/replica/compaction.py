@@ -20,13 +20,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
+from raftkv.daemons.replica.catch_up import CatchUp
+from raftkv.daemons.replica.runtime import Runtime
+from raftkv.daemons.replica.snapshots import SnapshotTransfers
 from raftkv.daemons.tasks import Tasks
+from raftkv.machines.machine import Machine
 from raftkv.storage.engine import Range
-
-if TYPE_CHECKING:
-    from raftkv.daemons.replica.replica import Replica
 
 log = logging.getLogger("raftkv.daemons.compaction")
 
@@ -49,8 +49,20 @@ for 20 ms and more."""
 class Compaction:
     """Flushes the engine when the log has grown by `bytes_max` or `entries_max`, then drops those entries."""
 
-    def __init__(self, replica: Replica, tasks: Tasks, bytes_max: int, entries_max: int) -> None:
+    def __init__(
+        self,
+        replica: Runtime,
+        machine: Machine,
+        snapshots: SnapshotTransfers,
+        catch_up: CatchUp,
+        tasks: Tasks,
+        bytes_max: int,
+        entries_max: int,
+    ) -> None:
         self._replica = replica
+        self._machine = machine
+        self._snapshots = snapshots
+        self._catch_up = catch_up
         self._tasks = tasks
         self._bytes_max = bytes_max
         self._entries_max = entries_max
@@ -73,9 +85,9 @@ class Compaction:
         raft = self._replica.raft
         if not self._reclaiming and self._has_deleted_much():
             self.deleted(())
-        if self._running or self._replica.snapshots.installing:
+        if self._running or self._snapshots.installing:
             return
-        if self._replica.machine.is_loading() != self._is_loading:
+        if self._machine.is_loading() != self._is_loading:
             self._begin()
             return
         entries = self._replica.applied_index - self._flushed_index
@@ -111,14 +123,14 @@ class Compaction:
             while seen != replica.applied_index:
                 seen = replica.applied_index
                 await asyncio.sleep(REST_S)
-            if self._flushed_index < seen and not self._running and not replica.snapshots.installing:
+            if self._flushed_index < seen and not self._running and not self._snapshots.installing:
                 self._begin()
         finally:
             self._awaiting_rest = False
 
     async def _flush_and_compact(self) -> None:
         try:
-            self._is_loading = self._replica.machine.is_loading()
+            self._is_loading = self._machine.is_loading()
             self._replica.store.set_loading(self._is_loading)  # each time: a snapshot may have replaced the engine
             flushed = await self._replica.store.flush()
             self.flushes += 1
@@ -127,7 +139,7 @@ class Compaction:
             self._kept_bytes = self._replica.raft.log_bytes
         finally:
             self._running = False
-        if self._replica.machine.is_loading() != self._is_loading:  # no further entry may come to trigger this
+        if self._machine.is_loading() != self._is_loading:  # no further entry may come to trigger this
             self.consider()
 
     async def _reclaim(self) -> None:
@@ -183,12 +195,12 @@ class Compaction:
         replica = self._replica
         raft = replica.raft
         started_at = raft.start_index
-        while not replica.snapshots.installing:
-            index = replica.catch_up.droppable(min(flushed, raft.snapshot_pins() - 1))
+        while not self._snapshots.installing:
+            index = self._catch_up.droppable(min(flushed, raft.snapshot_pins() - 1))
             if index <= raft.start_index:
                 break
             raft.compact(min(index, raft.start_index + ENTRIES_A_TURN))
             await asyncio.sleep(0)
-        if raft.start_index > started_at and not replica.snapshots.installing:
+        if raft.start_index > started_at and not self._snapshots.installing:
             replica.store.compact(raft.start_index, raft.start_term, raft.start_membership)
             log.debug("%s: log compacted through %d", replica.name, raft.start_index)

@@ -13,17 +13,17 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from raftkv.daemons.replica.applying import Applier
+from raftkv.daemons.replica.runtime import Runtime
 from raftkv.daemons.replica.waiting import Deliver
+from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.protocol.errors import BadRequest, RaftKVError, Unavailable
 from raftkv.protocol.levels import BACKUP_LEVEL
 from raftkv.raft import errors as refusal
 from raftkv.raft.entry import EntryKind
 from raftkv.raft.halt import Halt
-
-if TYPE_CHECKING:
-    from raftkv.daemons.replica.replica import Replica
 
 log = logging.getLogger("raftkv.daemons.replica")
 
@@ -36,8 +36,10 @@ STAY_S_MAX = 5.0
 class Halts:
     """The halts of one replica's group, as far as this replica leads it."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Runtime, writes: WriteQueue, applier: Applier) -> None:
         self._replica = replica
+        self._writes = writes
+        self._applier = applier
         self._known_from = 0
         """The entry that has to be applied before this leader knows whether the group is halted."""
         self._timed = 0
@@ -64,7 +66,7 @@ class Halts:
             entry = replica.raft.propose(wanted.encode(), replica.now_ms(), kind=EntryKind.HALT, reserved=True)
         except refusal.RaftRefusal:
             raise replica.not_leader() from None
-        replica.writes.wait(entry, deliver, token)
+        self._writes.wait(entry, deliver, token)
         if wanted.is_on:
             self._hold_until_applied(entry.index)
         replica.wake()
@@ -82,7 +84,7 @@ class Halts:
         """
         loop = asyncio.get_running_loop()
         begun = self._awaited.setdefault(number, loop.create_future())
-        self._replica.applier.stays_at.add(number)
+        self._applier.stays_at.add(number)
         self._tell()
         try:
             await asyncio.wait([begun], timeout=timeout_s)
@@ -95,8 +97,8 @@ class Halts:
             self._leave(number)
 
     def _leave(self, number: int) -> None:
-        self._replica.applier.stays_at.discard(number)
-        self._replica.applier.resume()
+        self._applier.stays_at.discard(number)
+        self._applier.resume()
 
     def _tell(self) -> None:
         """Tell those who wait for the present halt, or for an earlier one."""
@@ -108,28 +110,28 @@ class Halts:
     @property
     def are_watched(self) -> bool:
         """Whether `applied` has to be called."""
-        return bool(self._replica.writes.is_held or self._replica.store.halt.is_on or self._awaited)
+        return bool(self._writes.is_held or self._replica.store.halt.is_on or self._awaited)
 
     def _hold_until_applied(self, index: int) -> None:
         self._known_from = index
-        self._replica.writes.hold()
+        self._writes.hold()
 
     def applied(self) -> None:
         """Entries have been applied: hold commands back, or go on, as the state says."""
         self._tell()
         replica = self._replica
         halt = replica.store.halt
-        if halt.is_on and replica.is_leader and self._timed != halt.number:
+        if halt.is_on and replica.raft.role == "leader" and self._timed != halt.number:
             self._timed = halt.number
             asyncio.get_running_loop().call_later(HALT_S_MAX, self._lapse, halt.number)
-        replica.writes.is_held = halt.is_on or replica.applied_index < self._known_from
+        self._writes.is_held = halt.is_on or replica.applied_index < self._known_from
 
     def _lapse(self, number: int) -> None:
         """End a halt that has lasted too long. A later leader ends it if this one can't any more."""
         replica = self._replica
         if self._timed == number:
             self._timed = 0
-        if not replica.is_leader or replica.store.halt != Halt(number, True):
+        if replica.raft.role != "leader" or replica.store.halt != Halt(number, True):
             return
         self._leave(number)
         log.warning("%s: write barrier %d timed out; resuming writes", replica.name, number)

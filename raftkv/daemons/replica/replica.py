@@ -6,7 +6,8 @@ Inputs are batched at the end of each iteration: one entry for all commands, one
 per connection.
 
 `writes` and `reads` queue client requests, `applying` applies committed entries, `compaction` and `snapshots` keep the
-log short, and `catch_up` reads evicted entries from disk. This module only feeds the core and executes its actions.
+log short, and `catch_up` reads evicted entries from disk. They see only the `Runtime` interface of this class. This
+module only feeds the core and executes its actions.
 
 An action must never run before the fsync that it depends on has completed.
 """
@@ -110,12 +111,22 @@ class Replica:
         those that a snapshot stands for."""
         self._known_leader: int | None = None
 
-        self.compaction = Compaction(self, tasks, snapshot_bytes, snapshot_entries)
-        self.snapshots = SnapshotTransfers(self, tasks, snapshot_bytes_per_s)
         self.catch_up = CatchUp(self, tasks)
+        self.snapshots = SnapshotTransfers(
+            self,
+            self.catch_up,
+            tasks,
+            snapshot_bytes_per_s,
+            peer_supports=self._peer_supports,
+            state_replaced=self._state_replaced,
+            resume_applying=self._resume_applying,
+            fatal=fatal,
+        )
+        self.compaction = Compaction(
+            self, machine, self.snapshots, self.catch_up, tasks, snapshot_bytes, snapshot_entries
+        )
         self.writes = WriteQueue(raft, self.now_ms, self.not_leader)
         self.reads = ReadQueue(raft, self.now_ms, self.not_leader)
-        self.halts = Halts(self)
         self.applier = Applier(
             name,
             store,
@@ -127,6 +138,7 @@ class Replica:
             go_on=self._go_on_applying,
             fatal=fatal,
         )
+        self.halts = Halts(self, self.writes, self.applier)
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
             act.Persist: self._persist,
             act.Send: self._send_when_durable,
@@ -316,7 +328,6 @@ class Replica:
         return int(self._loop.time() * 1000)
 
     def wake(self) -> None:
-        """Have the core's new actions carried out soon. Call this after telling the core of an event."""
         if not self._turn_scheduled:
             self._wake()
 
@@ -512,7 +523,6 @@ class Replica:
         self._tell_membership()
 
     def place_of(self, peer: int) -> int:
-        """Return the place of a replica, by which people know it."""
         return self.raft.membership.place_of(peer)
 
     def _tell_membership(self) -> None:
@@ -547,8 +557,14 @@ class Replica:
 
     # ---- snapshots
 
-    def state_replaced(self, index: int) -> None:
-        """Go on from the state of a snapshot through entry `index`, which has replaced the engine's."""
+    def _peer_supports(self, peer: int, version: int) -> bool:
+        return self.peer_supports(peer, version)  # which is set after the constructor has run
+
+    def _resume_applying(self) -> None:
+        self.applier.resume()
+
+    def _state_replaced(self, index: int) -> None:
+        """Continue from the state of a snapshot through entry `index`, which has replaced the engine's."""
         self.applier.state_replaced(index)
         self._counted_from += max(0, index - max(self.raft.commit_index, self._counted_from))
         self.compaction.deleted(self.machine.dead_ranges())

@@ -10,7 +10,8 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.replica.runtime import Runtime
+from raftkv.daemons.replica.snapshots import SnapshotTransfers
 from raftkv.storage.errors import CheckFailed
 
 log = logging.getLogger("raftkv.daemons.scrub")
@@ -23,7 +24,7 @@ RETRY_S = 600.0
 class Scrub:
     """Reads all files of a replica at `bytes_per_s`, and pauses for `interval_s` between passes."""
 
-    def __init__(self, replica: Replica, interval_s: float, bytes_per_s: int) -> None:
+    def __init__(self, replica: Runtime, snapshots: SnapshotTransfers, interval_s: float, bytes_per_s: int) -> None:
         self._replica = replica
         self._interval_s = interval_s
         self._bytes_per_s = bytes_per_s
@@ -31,7 +32,7 @@ class Scrub:
         self._installed = asyncio.Event()
         self._finished_s = self._loop.time()
         self.passes = 0
-        replica.snapshots.on_installed = self._installed.set
+        snapshots.on_installed = self._installed.set
         replica.store.integrity.on_change = self._damage_changed
         if replica.store.integrity.damage is not None:
             self._damage_changed()

@@ -13,18 +13,16 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from raftkv.daemons.last_words import last_words
+from raftkv.daemons.replica.catch_up import CatchUp
+from raftkv.daemons.replica.runtime import Runtime
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.levels import INTEGRITY_LEVEL
 from raftkv.raft import actions as act
 from raftkv.raft.actions import HardState
 from raftkv.storage.checkpoint import Checkpoint
 from raftkv.storage.errors import SnapshotDamaged, StorageError
-
-if TYPE_CHECKING:
-    from raftkv.daemons.replica.replica import Replica
 
 log = logging.getLogger("raftkv.daemons.snapshots")
 
@@ -36,11 +34,28 @@ it."""
 class SnapshotTransfers:
     """Sends snapshots from this replica to followers, and installs those that it gets from its leader.
 
-    Each follower is sent `bytes_per_s` at most.
+    Each follower is sent `bytes_per_s` at most. `state_replaced(index)` is called once a snapshot has replaced the
+    engine's state, and `resume_applying()` at the end of every installation, also a failed one.
     """
 
-    def __init__(self, replica: Replica, tasks: Tasks, bytes_per_s: int) -> None:
+    def __init__(
+        self,
+        replica: Runtime,
+        catch_up: CatchUp,
+        tasks: Tasks,
+        bytes_per_s: int,
+        *,
+        peer_supports: Callable[[int, int], bool],
+        state_replaced: Callable[[int], None],
+        resume_applying: Callable[[], None],
+        fatal: Callable[[str], None],
+    ) -> None:
         self._replica = replica
+        self._catch_up = catch_up
+        self._peer_supports = peer_supports
+        self._state_replaced = state_replaced
+        self._resume_applying = resume_applying
+        self._fatal = fatal
         self._bytes_per_s = bytes_per_s
         self._next_chunk_s: dict[int, float] = {}
         """When the next chunk for each follower may be read, in loop time."""
@@ -75,7 +90,7 @@ class SnapshotTransfers:
     # ---- sending
 
     def wanted(self, action: act.SnapshotWanted) -> None:
-        self._replica.catch_up.begin()
+        self._catch_up.begin()
         self._waiting.append(action.to)
         if not self._making:
             self._making = True
@@ -113,12 +128,12 @@ class SnapshotTransfers:
     async def _usable_checkpoint(self, to: int) -> Checkpoint:
         """Return the checkpoint of the engine from which follower `to` gets its snapshot.
 
-        That is the present one if the log still goes on from it, else a new one. A follower that has already had the
+        That is the present one if the log still continues from it, else a new one. A follower that has already had the
         present checkpoint gets a new one, too: it asks again because it couldn't use that one.
         """
         present = self._checkpoint
         if present is not None:
-            if self._replica.catch_up.goes_on_from(present.index) and to not in self._released:
+            if self._catch_up.continues_from(present.index) and to not in self._released:
                 return present
             if self._users:
                 # Transfers of the old checkpoint end at their next chunk, and the core asks for a new one for each.
@@ -200,7 +215,7 @@ class SnapshotTransfers:
             checkpoint.release()
 
     def close(self) -> None:
-        """Give up all transfers and the checkpoint."""
+        """Cancel all transfers, and release the checkpoint."""
         if self._release_timer is not None:
             self._release_timer.cancel()
         self._drop_checkpoint()
@@ -235,7 +250,7 @@ class SnapshotTransfers:
     async def _store_chunk(self, action: act.SnapshotChunkReceived) -> None:
         replica = self._replica
         message = action.message
-        is_verified = replica.peer_supports(message.source, INTEGRITY_LEVEL)
+        is_verified = self._peer_supports(message.source, INTEGRITY_LEVEL)
         try:
             next_offset = await replica.store.receive_chunk(
                 message.snapshot_id, message.total_bytes, message.offset, message.chunk, is_verified=is_verified
@@ -266,9 +281,9 @@ class SnapshotTransfers:
                 self._reject(action.snapshot_id)
                 return
             except StorageError as error:
-                replica.fatal(last_words(f"{replica.name}: a snapshot could not be installed", error))
+                self._fatal(last_words(f"{replica.name}: a snapshot could not be installed", error))
                 return
-            replica.state_replaced(action.index)
+            self._state_replaced(action.index)
             stamp_ms = replica.store.applied.stamp_ms
             replica.raft.snapshot_installed(action.snapshot_id, replica.now_ms(), stamp_ms=stamp_ms)
             self.installed += 1
@@ -276,4 +291,4 @@ class SnapshotTransfers:
             log.info("%s: installed snapshot at index %d", replica.name, action.index)
         finally:
             self.installing = False
-            replica.applier.resume()
+            self._resume_applying()

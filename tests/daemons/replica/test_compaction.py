@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
 
@@ -57,7 +56,9 @@ async def cut(replica: Cut) -> int:
     failed: list[BaseException] = []
     tasks = Tasks(lambda name, error: failed.append(error))
     turns = 0
-    Compaction(cast(Any, replica), tasks, bytes_max=1, entries_max=1).consider()
+    Compaction(
+        replica, replica.machine, replica.snapshots, replica.catch_up, tasks, bytes_max=1, entries_max=1
+    ).consider()
     for _ in range(100):
         turns += bool(replica.slices) and not replica.wal_start_index
         await asyncio.sleep(0)
@@ -69,7 +70,15 @@ def test_a_bulk_load_that_ends_during_a_flush_is_followed_by_another_flush() -> 
     async def scenario() -> None:
         replica = Cut(10_000)
         replica.is_loading = True
-        flusher = Compaction(cast(Any, replica), Tasks(lambda name, error: pytest.fail(name)), 1 << 30, 1 << 30)
+        flusher = Compaction(
+            replica,
+            replica.machine,
+            replica.snapshots,
+            replica.catch_up,
+            Tasks(lambda name, error: pytest.fail(name)),
+            1 << 30,
+            1 << 30,
+        )
         flusher.consider()
         await asyncio.sleep(0)
         replica.is_loading = False
@@ -112,7 +121,9 @@ def test_what_is_worth_it_is_flushed_when_nothing_more_is_written(
         replica = Cut(10)
         replica.log_bytes = log_bytes
         tasks = Tasks(lambda name, error: None)
-        compacting = Compaction(cast(Any, replica), tasks, bytes_max=1 << 30, entries_max=1 << 30)
+        compacting = Compaction(
+            replica, replica.machine, replica.snapshots, replica.catch_up, tasks, bytes_max=1 << 30, entries_max=1 << 30
+        )
         for _ in range(10):
             replica.applied_index += 1
             compacting.consider()
