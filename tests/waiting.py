@@ -1,11 +1,13 @@
 """Waiting for real processes and threads. Tests wait for conditions; a timeout only ends a test that hangs."""
 
 import time
+import warnings
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 HANG_S = 120
+ATTEMPTS_MAX = 3
 
 
 def wait_until(condition, explain=lambda: "", pause_s=0.02):
@@ -15,6 +17,18 @@ def wait_until(condition, explain=lambda: "", pause_s=0.02):
         assert time.monotonic() < deadline_s, f"still waiting after {HANG_S} s\n{explain()}"
         time.sleep(pause_s)
     return value
+
+
+def attempts(what):
+    """Yield once per attempt at something that can miss a daemon's deadline. Leave the loop when it has succeeded.
+
+    Each retry is a warning in pytest's summary, and the test fails if ATTEMPTS_MAX attempts time out.
+    """
+    yield
+    for attempt in range(2, ATTEMPTS_MAX + 1):
+        warnings.warn(f"{what} timed out; attempt {attempt} of {ATTEMPTS_MAX}", stacklevel=2)
+        yield
+    raise AssertionError(f"{what} timed out {ATTEMPTS_MAX} times")
 
 
 class TcpSocket(NamedTuple):

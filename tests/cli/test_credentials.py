@@ -13,7 +13,7 @@ import pytest
 import raftkv
 from tests.cli.clusters import clean_environment, run, until_measured
 from tests.cli.test_quick import ALLOWED, ENTRY_POINT, LIST_IMPORTS, PATIENT
-from tests.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("credentials")]
 
@@ -40,14 +40,11 @@ def world(tmp_path_factory):
 def test_the_fast_path_logs_in_without_slow_imports(world):
     program = f"import os, sys\n{LIST_IMPORTS.format(parser='os')}{PATIENT}{ENTRY_POINT}"
     command = [sys.executable, "-c", program, "--password-file", world.file, "put", "app/k", "v"]
-
-    def imports():
-        """Empty if the cluster refused the first attempt, and the general path retried it."""
-        done = subprocess.run(command, env=clean_environment(**world.variables), capture_output=True, text=True)
-        assert (done.returncode, done.stdout) == (0, "OK\n")
-        return set(done.stderr.split())
-
-    assert {"raftkv.cli.quick"} <= wait_until(imports, lambda: "the fast path never succeeds") <= ALLOWED
+    # A new cluster refuses requests until its daemons have confirmed the user table; only the general path retries.
+    assert world.run("raftkv-kv", "put", "app/k", "v", RAFTKV_PASSWORD=world.secret).code == 0
+    done = subprocess.run(command, env=clean_environment(**world.variables), capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == (0, "OK\n")
+    assert {"raftkv.cli.quick"} <= set(done.stderr.split()) <= ALLOWED
 
 
 @pytest.mark.parametrize(

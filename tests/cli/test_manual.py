@@ -9,7 +9,6 @@ import re
 import shutil
 import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -21,7 +20,7 @@ from tests.cli.terminal import Terminal
 from tests.manual import agrees, blocks, steps
 from tests.system.cluster import Cluster
 from tests.system.resp import TOO_LATE
-from tests.waiting import HANG_S
+from tests.waiting import HANG_S, attempts
 
 SMALL = ("--groups", "2", "--replicas", "1", "--coordinators", "1", "--redis")
 TOOLS = ("jq", "redis-cli")
@@ -98,9 +97,9 @@ def test_the_commands_print_what_the_page_shows(home: Home, page: str, headings:
             continue
         if "29480" in command:
             command = command.replace("29480", _redis_port(home))
-        deadline_s = time.monotonic() + HANG_S
-        while TOO_LATE.search(printed := home.run(command)):
-            assert time.monotonic() < deadline_s, printed
+        for _ in attempts(command):
+            if not TOO_LATE.search(printed := home.run(command)):
+                break
         assert agrees(shown, printed), f"$ {command}\n{printed}instead of\n{shown}"
 
 

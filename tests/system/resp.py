@@ -15,7 +15,7 @@ from typing import Any
 import hiredis
 
 from tests.ports import free_port
-from tests.waiting import HANG_S
+from tests.waiting import HANG_S, attempts
 
 TOO_LATE = re.compile(
     "LOADING nothing was applied.*(timed out in the queue|past its client's deadline|processes .* in use)"
@@ -44,11 +44,10 @@ class Resp:
 
     def ask(self, *words: bytes | str | int) -> Any:
         """Return the reply to one command. Retry a script that timed out without effect, as client libraries do."""
-        deadline_s = time.monotonic() + HANG_S
-        while True:
+        for _ in attempts(words[0]):
             reply = self.ask_once(*words)
             is_late = isinstance(reply, hiredis.ReplyError) and TOO_LATE.match(str(reply))
-            if not (is_late and "eval" in str(words[0]).lower()) or time.monotonic() > deadline_s:
+            if not (is_late and "eval" in str(words[0]).lower()):
                 return reply
 
     def ask_once(self, *words: bytes | str | int) -> Any:

@@ -17,7 +17,7 @@ import redis
 
 from tests.system.cluster import Cluster, Process, running
 from tests.system.resp import TOO_LATE, Resp, packed
-from tests.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, attempts, wait_until
 
 pytestmark = pytest.mark.long
 
@@ -138,11 +138,14 @@ def test_scripts_on_a_hot_key_that_they_do_not_declare_all_get_their_turn(at: Co
     """On a slow machine some reach the daemon's deadline first. Nothing was done then, and their clients retry."""
     waiting, counts = [at(1) for _ in range(64)], []
     while waiting:
-        for resp in waiting:
-            resp.send(packed("eval", "return redis.call('incr', 'hot')", 0))
-        replies = {resp: resp.reply() for resp in waiting}
-        waiting = [resp for resp, reply in replies.items() if TOO_LATE.match(str(reply))]
-        counts += [reply for resp, reply in replies.items() if resp not in waiting]
+        for _ in attempts("every waiting script"):
+            for resp in waiting:
+                resp.send(packed("eval", "return redis.call('incr', 'hot')", 0))
+            replies = {resp: resp.reply() for resp in waiting}
+            if done := {resp: reply for resp, reply in replies.items() if not TOO_LATE.match(str(reply))}:
+                break
+        waiting = [resp for resp in waiting if resp not in done]
+        counts += done.values()
     assert set(counts) == set(range(1, 65))
 
 

@@ -17,7 +17,7 @@ from raftkv.daemons.redis import collection_table
 from tests.system.cluster import Cluster
 from tests.system.redis_commands import SAMPLES, UNORDERED, CollectionCommands, Commands, LargeCommands
 from tests.system.resp import TOO_LATE, Resp, packed, redis_server
-from tests.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, attempts
 
 pytestmark = [
     pytest.mark.long,
@@ -595,7 +595,9 @@ def compare_random(real_port: int, port: int, protocol: int, commands: Commands,
     ],
 )
 def test_random_commands_and_scripts(ports: Ports, kind: type[Commands], pipelines: int, seed: int) -> None:
-    wait_until(lambda: compare_random(ports[0], ports[1][seed % 3], 2 + seed % 2, kind(random.Random(seed)), pipelines))
+    for _ in attempts("a script"):
+        if compare_random(ports[0], ports[1][seed % 3], 2 + seed % 2, kind(random.Random(seed)), pipelines):
+            break
 
 
 @pytest.mark.parametrize(
