@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from raftkv.daemons.access.logins import Login
 from raftkv.machines.machine import Command, decode_command
+from raftkv.machines.results import CODE, OK
 from raftkv.protocol.errors import Locked, RaftKVError, from_wire
 from raftkv.protocol.limits import NUMBER_MAX
 from raftkv.protocol.messages import encode_error_reply, encode_reply
@@ -124,10 +125,11 @@ class ClientConnection:
         """Respond with a command's result, [0, …] or [error code, …], or with the error that kept it out of the log."""
         if isinstance(result, RaftKVError):
             self.refuse(request_id, result)
-        elif result[0] == 0:
+        elif result[CODE] == OK:
             self.reply(request_id, result)
         else:
-            self._send_error(request_id, result[0], result[1:])
+            code, *fields = result
+            self._send_error(request_id, code, fields)
 
     def _send_error(self, request_id: int, code: int, fields: list[Any]) -> None:
         if request_id < 0:

@@ -29,6 +29,7 @@ from raftkv.protocol.errors import (
     RaftKVError,
     Unavailable,
 )
+from raftkv.protocol.messages import RELAY_VERB
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.users import UsersOp, decode_users_body
 from raftkv.storage.store import Store
@@ -62,11 +63,13 @@ class Relay:
 
         If this replica is the leader, it answers itself.
         """
-        if not body or type(body[0]) is not int or body[0] == messages.Verb.RELAY:
+        if not body or type(body[RELAY_VERB]) is not int or body[RELAY_VERB] == messages.Verb.RELAY:
             raise Malformed("the body of a RELAY request must be [verb, arguments…]")
         verb, *inner = body
-        if verb == messages.Verb.USERS and decode_users_body(inner)[0] == UsersOp.FORWARDS:
-            raise Malformed("FORWARDS can't be relayed")  # it would apply to this relay's own connection
+        if verb == messages.Verb.USERS:
+            op, *_ = decode_users_body(inner)
+            if op == UsersOp.FORWARDS:
+                raise Malformed("FORWARDS can't be relayed")  # it would apply to this relay's own connection
         if self.replica is None:
             raise Unavailable("the group has not bootstrapped yet")
         if self.replica.is_leader:

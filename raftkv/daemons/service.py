@@ -89,9 +89,11 @@ class Service:
 
         These may be the groups of a cluster whose controllers have begun anew, because their directories are missing.
         """
-        if self._foreign is None or self._loop.time() - self._foreign[1] > FOREIGN_S:
+        if self._foreign is None:
             return None
-        hello = self._foreign[0]
+        hello, heard_s = self._foreign
+        if self._loop.time() - heard_s > FOREIGN_S:
+            return None
         return (
             f"{hello} looks here for its cluster, {hello.cluster_id.hex()}, which is another one: if its controllers' "
             "data directories are missing here, stop these controllers, mount the directories, and start again"

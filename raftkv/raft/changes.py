@@ -9,6 +9,7 @@ don't overlap (Ongaro, raft-dev, July 2015).
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from typing import Final
 
 from raftkv.raft.actions import MembershipChanged
 from raftkv.raft.entry import Entry, EntryKind
@@ -16,6 +17,10 @@ from raftkv.raft.errors import ChangeRefused, ChangeTooEarly, NotLeader, Transfe
 from raftkv.raft.membership import Membership, Plan, Seat
 from raftkv.raft.progress import REPLICATE, Progress
 from raftkv.raft.state import FOLLOWER, LEADER, LEARNER, Node
+
+# Positions in a record of the membership history
+_INDEX: Final = 0
+_MEMBERSHIP: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,11 +78,11 @@ class Changes:
         for entry in node.log.entries:
             if entry.kind == EntryKind.MEMBERSHIP:
                 self.history.append((entry.index, Membership.decode(entry.data)))
-        node.membership = self.history[-1][1]
+        node.membership = self.history[-1][_MEMBERSHIP]
 
     @property
     def newest_index(self) -> int:
-        return self.history[-1][0]
+        return self.history[-1][_INDEX]
 
     @property
     def committed_membership(self) -> Membership:
@@ -195,7 +200,7 @@ class Changes:
         self._in_force()
 
     def compacted(self, index: int) -> None:
-        while len(self.history) > 1 and self.history[1][0] <= index:
+        while len(self.history) > 1 and self.history[1][_INDEX] <= index:
             del self.history[0]
 
     def reset(self, index: int, membership: Membership) -> None:
@@ -205,7 +210,7 @@ class Changes:
 
     def start_membership(self) -> Membership:
         """The membership in force just before the first entry that the log still has."""
-        return self.history[0][1]
+        return self.history[0][_MEMBERSHIP]
 
     def _in_force(self) -> None:
         node = self.node

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from raftkv.raft.core import Raft
 from raftkv.raft.entry import Entry
-from raftkv.raft.progress import PROBE, SNAPSHOT
+from raftkv.raft.progress import PROBE, SENT_BYTES, SNAPSHOT
 from raftkv.raft.quorum import quorum_size
 from raftkv.raft.state import CANDIDATE, FOLLOWER, LEADER, LEARNER, PRECANDIDATE
 
@@ -106,7 +106,7 @@ class ReplicaChecker:
                 violated("WindowAccounting", (p.replica, p.inflight_bytes))
             if len(p.inflight) > config.inflight_messages_max:
                 violated("WindowBound", (p.replica, len(p.inflight)))
-            if len(p.inflight) > 1 and p.inflight_bytes - p.inflight[-1][1] >= config.inflight_bytes_max:
+            if len(p.inflight) > 1 and p.inflight_bytes - p.inflight[-1][SENT_BYTES] >= config.inflight_bytes_max:
                 violated("WindowBound", (p.replica, p.inflight_bytes))
             if p.state is PROBE and len(p.inflight) > 1:
                 violated("OneProbeAtATime", (p.replica, len(p.inflight)))

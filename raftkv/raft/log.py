@@ -14,10 +14,15 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
 from operator import attrgetter
+from typing import Final
 
 from raftkv.raft.entry import Entry
 
 _term = attrgetter("term")
+
+# Positions in a pending write: [Persist.seq, the last index that it makes durable]
+_SEQ: Final = 0
+_INDEX: Final = 1
 
 
 class Log:
@@ -143,7 +148,7 @@ class Log:
         self.queued_index = min(self.queued_index, below)
         self.stable_index = min(self.stable_index, below)
         for completion in self.pending:
-            completion[1] = min(completion[1], below)
+            completion[_INDEX] = min(completion[_INDEX], below)
 
     def compact(self, index: int) -> None:
         """Drop the entries up to `index` from memory. The state machine has made their effects durable."""
@@ -192,7 +197,7 @@ class Log:
     def persisted(self, seq: int) -> None:
         """Note that the entries of Persist `seq`, and of all before it, are on disk now."""
         pending = self.pending
-        while pending and pending[0][0] <= seq:
-            index = pending.popleft()[1]
+        while pending and pending[0][_SEQ] <= seq:
+            index = pending.popleft()[_INDEX]
             if index > self.stable_index:
                 self.stable_index = index

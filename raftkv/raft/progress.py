@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import deque
 from enum import Enum
+from typing import Final
 
 from raftkv.raft.log import Log
 
@@ -27,6 +28,10 @@ class ProgressState(Enum):
 
 
 PROBE, REPLICATE, SNAPSHOT = ProgressState.PROBE, ProgressState.REPLICATE, ProgressState.SNAPSHOT
+
+# Positions in a record of `Progress.inflight`
+LAST_INDEX: Final = 0
+SENT_BYTES: Final = 1
 
 
 class Progress:
@@ -110,8 +115,8 @@ class Progress:
         if index >= self.next:
             self.next = index + 1
         inflight = self.inflight
-        while inflight and inflight[0][0] <= index:
-            self.inflight_bytes -= inflight.popleft()[1]
+        while inflight and inflight[0][LAST_INDEX] <= index:
+            self.inflight_bytes -= inflight.popleft()[SENT_BYTES]
         return True
 
     def set_goal(self, commit_index: int, now_ms: int) -> None:
@@ -145,7 +150,7 @@ class Progress:
         self.state = REPLICATE
         if acked_round > self.probe_round:
             self._clear_window()
-        self.next = max(self.match, self.inflight[-1][0] if self.inflight else 0) + 1
+        self.next = max(self.match, self.inflight[-1][LAST_INDEX] if self.inflight else 0) + 1
         self.paused = False
 
     def become_snapshot(self) -> None:

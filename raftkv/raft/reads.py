@@ -25,6 +25,10 @@ SENT_ROUNDS_KEPT_MAX: Final = 128
 """For how many quorum rounds the leader remembers when it sent them. A lease begins with the sending of its round, so
 older rounds can't extend it."""
 
+# Positions in the record of a quorum round that was sent
+_ROUND: Final = 0
+_SENT_MS: Final = 1
+
 
 @dataclass(slots=True)
 class Batch:
@@ -170,8 +174,8 @@ class Reads:
         election = node.election
         confirmed = election.quorum_of([p.acked_round for p in election.counted], node.round)
         lease_from = -NEVER_MS
-        while sent and sent[0][0] <= confirmed:
-            lease_from = sent.popleft()[1]
+        while sent and sent[0][_ROUND] <= confirmed:
+            lease_from = sent.popleft()[_SENT_MS]
         if node.config.lease_reads and not self.lease_void:
             self.lease_until_ms = max(self.lease_until_ms, lease_from + node.config.lease_ms)
         while self.batches and self.batches[0].round <= confirmed:

@@ -187,17 +187,17 @@ class Node:
         What belongs to another role or an older term ends: unconfirmed reads, snapshots for followers, a transfer.
         """
         assert term >= self.term, (term, self.term)
-        was = (self.role, self.term, self.leader)
+        old_role, old_term, old_leader = self.role, self.term, self.leader
         if term > self.term:
             self.set_hard_state(term, None)
-        if was[0] == LEADER:
+        if old_role == LEADER:
             self.snapshots.release_all()
             self.transfer.clear()
             self.progress = {}
-        if was[0] == LEADER or (was[2] is not None and leader != was[2]) or term > was[1]:
+        if old_role == LEADER or (old_leader is not None and leader != old_leader) or term > old_term:
             self.reads.fail_unconfirmed()
         role = FOLLOWER if self.is_voter else LEARNER
-        if was != (role, term, leader):
+        if (old_role, old_term, old_leader) != (role, term, leader):
             self.set_role(role, leader)
-        if was[0] != role:
+        if old_role != role:
             self.election.restart_timer()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from raftkv.storage.errors import WriteStall
 from raftkv.storage.inspection import Inspector
@@ -197,6 +197,10 @@ def merged(
     return _merged(below, changed, range_deletes) if changed or range_deletes else below
 
 
+_KEY: Final = 0
+"""The position of the key in a change."""
+
+
 def _merged(
     below: Iterator[tuple[bytes, bytes]],
     changed: list[tuple[bytes, bytes | None]],
@@ -204,12 +208,12 @@ def _merged(
 ) -> Iterator[tuple[bytes, bytes]]:
     position = 0
     for key, value in below:
-        while position < len(changed) and changed[position][0] < key:
+        while position < len(changed) and changed[position][_KEY] < key:
             new_key, new_value = changed[position]
             position += 1
             if new_value is not None:
                 yield new_key, new_value
-        if position < len(changed) and changed[position][0] == key:
+        if position < len(changed) and changed[position][_KEY] == key:
             continue  # it comes from `changed`, next turn or after the loop
         if any(start <= key < end for start, end in range_deletes):
             continue

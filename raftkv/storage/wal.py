@@ -55,6 +55,14 @@ which its sync holds up others on the same device."""
 MARK_INTERVAL_S = 5.0
 
 
+@dataclass(slots=True)
+class _Prepared:
+    """The segment that follows the active one, and its open file."""
+
+    segment: Segment
+    file: DiskFile
+
+
 @dataclass
 class WalState:
     """The state of the log when it was opened. `membership` is the one in force at the log's start."""
@@ -123,7 +131,7 @@ class Wal:
         goes on in the next segment.
         """
         self._durable = active.header.base + position
-        self._next: tuple[Segment, DiskFile] | None = None
+        self._next: _Prepared | None = None
         self._preparing = False
         self._last_unfilled = 0
         """The number of the last segment that was made without zero-filling."""
@@ -265,7 +273,7 @@ class Wal:
 
     @property
     def bytes_on_disk(self) -> int:
-        following = self._next[0].header.size_bytes if self._next is not None else 0
+        following = self._next.segment.header.size_bytes if self._next is not None else 0
         return sum(segment.header.size_bytes for segment in (*self._sealed, self._active)) + following
 
     @property
@@ -516,20 +524,20 @@ class Wal:
         Return False if it isn't made yet; `_prepared` goes on when it is.
         """
         needed_bytes = self._size_for(batch)
-        if self._next is not None and self._next[0].header.size_bytes < needed_bytes:
-            self._next[1].close()
+        if self._next is not None and self._next.segment.header.size_bytes < needed_bytes:
+            self._next.file.close()
             self._next = None  # the larger one takes its name
         if self._next is None:
             self._prepare(max(self._segment_bytes, needed_bytes))
             return False
-        self._activate(*self._next)
+        self._activate(self._next.segment, self._next.file)
         self._next = None
         return True
 
     def _leave_unfilled(self) -> None:
         """After a bulk load, prepare a zero-filled segment, and end the active one as soon as that is ready."""
-        if self._next is not None and self._next[0].header.number <= self._last_unfilled:
-            self._next[1].close()
+        if self._next is not None and self._next.segment.header.number <= self._last_unfilled:
+            self._next.file.close()
             self._next = None  # the filled one takes its name
         if self._next is not None:
             self._position = self._active.header.size_bytes
@@ -573,7 +581,7 @@ class Wal:
                 self._fail(error)
             return
         assert file is not None
-        self._next = segment, file
+        self._next = _Prepared(segment, file)
         if waiting:
             self._submit_next()
 
@@ -590,7 +598,7 @@ class Wal:
     def _close_files(self) -> None:
         self._file.close()
         if self._next is not None:
-            self._next[1].close()
+            self._next.file.close()
             self._next = None
 
 

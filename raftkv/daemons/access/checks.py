@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.daemons.access.operations import ANYONE, COMMAND_AT, OPERATIONS, RELAYED, Operation, operation_of
 from raftkv.machines.commands import AUTH
-from raftkv.machines.header import KEY
+from raftkv.machines.header import KEY, NUMBER
 from raftkv.protocol.errors import BadRequest, Malformed, NotLeader, RaftKVError
-from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.messages import GET_KEY, QUEUE_KEYS, READ_OP, RELAY_VERB, WRITE_COMMAND, ReadOp, Verb
 from raftkv.protocol.users import ADMIN, MONITOR, Mode, Permissions, UsersOp
 
 if TYPE_CHECKING:
@@ -37,9 +37,9 @@ def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, 
     permissions = login.permissions
     if _is_allowed_key_request(client, permissions, verb, body):
         return request_id
-    is_relayed = verb == Verb.RELAY and len(body) > 0 and type(body[0]) is int
+    is_relayed = verb == Verb.RELAY and len(body) > 0 and type(body[RELAY_VERB]) is int
     if is_relayed:
-        verb, body = body[0], body[1:]
+        verb, *body = body
     fields = _fields_of(client, verb, body)
     operation = operation_of(verb, fields)
     if is_relayed:
@@ -61,14 +61,14 @@ def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, 
 def _is_allowed_key_request(client: ClientConnection, permissions: Permissions, verb: int, body: list[Any]) -> bool:
     """Whether this is an allowed get or write of one key. It is a shortcut: the table gives the same answer."""
     if verb == _READ:
-        if len(body) == 5 and type(body[2]) is int and body[2] == _GET and type(body[4]) is bytes:
-            key: bytes = body[4]
+        if len(body) == 5 and type(body[READ_OP]) is int and body[READ_OP] == _GET and type(body[GET_KEY]) is bytes:
+            key: bytes = body[GET_KEY]
             return key.startswith(permissions.read)
-    elif verb == _WRITE and len(body) == 2 and type(body[1]) is bytes:
-        command = client.decode(body[1])
-        if len(command) > KEY and type(command[0]) is int and type(command[KEY]) is bytes:
+    elif verb == _WRITE and len(body) == 2 and type(body[WRITE_COMMAND]) is bytes:
+        command = client.decode(body[WRITE_COMMAND])
+        if len(command) > KEY and type(command[NUMBER]) is int and type(command[KEY]) is bytes:
             key = command[KEY]
-            return command[0] in _KEY_COMMANDS and key.startswith(permissions.write)
+            return command[NUMBER] in _KEY_COMMANDS and key.startswith(permissions.write)
     return False
 
 
@@ -116,7 +116,7 @@ def _may_queue(client: ClientConnection, request_id: int, permissions: Permissio
     """Only writers may make other transactions wait for a key. A reader is told to proceed without the locks."""
     if len(body) != 6:
         raise Malformed("READ: bad keys")
-    if not all(key.startswith(permissions.write) for key in body[5]):
+    if not all(key.startswith(permissions.write) for key in body[QUEUE_KEYS]):
         client.reply(request_id, [])
         return False
     return True

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftkv.machines import commands as op
 from raftkv.machines.header import KEY
+from raftkv.machines.txn_commands import IS_COMMIT, PAIR_KEY, PARTS
 from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.member_messages import MemberOp
@@ -62,15 +63,15 @@ def _each(keys: Any, permission: int) -> Iterator[Need]:
 
 def _parts(fields: list[Any]) -> Iterator[Need]:
     """Need read on the keys that a transaction has read, and write on those that it writes."""
-    for part in _array(fields[-1]):
+    for part in _array(fields[PARTS]):
         _, reads, writes = _array(part, 3)
-        yield from _each([_array(pair, 2)[0] for pair in _array(reads)], READ)
-        yield from _each([_array(pair, 2)[0] for pair in _array(writes)], WRITE)
+        yield from _each([_array(pair, 2)[PAIR_KEY] for pair in _array(reads)], READ)
+        yield from _each([_array(pair, 2)[PAIR_KEY] for pair in _array(writes)], WRITE)
 
 
 def _only_abort(command: list[Any]) -> Iterator[Need]:
     """A client releases its locks with an abort, which has no effect on a vote. Only coordinators commit."""
-    if len(command) < 3 or command[2] is not False:
+    if len(command) <= IS_COMMIT or command[IS_COMMIT] is not False:
         yield NODE, b""
 
 

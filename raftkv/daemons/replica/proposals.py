@@ -8,6 +8,7 @@ from typing import Any
 import msgpack
 
 from raftkv.daemons.replica.replica import Replica
+from raftkv.machines.results import CODE, OK
 from raftkv.protocol.errors import from_result
 from raftkv.protocol.transport.channel import settle
 from raftkv.raft.level import Level
@@ -21,7 +22,7 @@ async def propose(replica: Replica, command: list[Any]) -> list[Any]:
     applied: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
     replica.submit(msgpack.packb(command), command, settle, applied)
     result = await applied
-    if result[0] != 0:
+    if result[CODE] != OK:
         raise from_result(result)
     return result
 

@@ -31,6 +31,7 @@ from raftkv.daemons.replica.snapshots import SnapshotTransfers
 from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.tasks import Tasks
+from raftkv.machines.header import NUMBER
 from raftkv.machines.machine import Machine
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, RaftKVError, ShuttingDown, Unavailable
 from raftkv.protocol.levels import INTEGRITY_LEVEL, too_old
@@ -204,8 +205,8 @@ class Replica:
             self.writes.refuse(deliver, token, ShuttingDown())
         elif self.applier.is_stalled:
             self.writes.refuse(deliver, token, Busy("the storage engine is stalled"))
-        elif self.applier.too_early and command[0] in self.applier.too_early:
-            deliver(token, self.machine.too_early(command[0]))  # in the log, it would stop all older replicas
+        elif self.applier.too_early and command[NUMBER] in self.applier.too_early:
+            deliver(token, self.machine.too_early(command[NUMBER]))  # in the log, it would stop all older replicas
         else:
             self.writes.add(raw, command, deliver, token)
             if not self._turn_scheduled:

@@ -181,7 +181,7 @@ class WriteQueue:
         """
         pending = list(zip(self._encoded, self.commands, self._callers, strict=True))
         refused = [waiter for _, command, waiter in pending if is_meant(command)]
-        kept = [item for item in pending if not is_meant(item[1])]
+        kept = [(encoded, command, waiter) for encoded, command, waiter in pending if not is_meant(command)]
         self._encoded = [encoded for encoded, _, _ in kept]
         self.commands = [command for _, command, _ in kept]
         self._callers = [waiter for _, _, waiter in kept]

@@ -56,10 +56,11 @@ class Discovery:
         for peer in sorted(transport.links.keys() - wanted):
             transport.links.pop(peer).close()
             transport.up.pop(peer, None)
-        for peer, (connection, hello) in sorted(transport.inbound.items(), key=lambda item: item[0]):
-            if not directory.holds_number(peer, hello):
+        for peer in sorted(transport.inbound):
+            inbound = transport.inbound[peer]
+            if not directory.holds_number(peer, inbound.hello):
                 del transport.inbound[peer]
-                connection.refuse(self._identity.not_a_member(hello))
+                inbound.connection.refuse(self._identity.not_a_member(inbound.hello))
         for peer in sorted(wanted):
             addresses = directory.addresses(peer)
             if not addresses:

@@ -16,7 +16,7 @@ from raftkv.daemons.replica.peers.directory import Directory
 from raftkv.daemons.replica.peers.discovery import Discovery
 from raftkv.daemons.replica.peers.hello import OwnHello
 from raftkv.daemons.replica.peers.identity import IdentityCheck
-from raftkv.daemons.replica.peers.transport import Transport
+from raftkv.daemons.replica.peers.transport import Incoming, Transport
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import RaftKVError, ReplicaMustBeReplaced, WrongPeer
 from raftkv.protocol.messages import Hello, encode_hello_reply
@@ -62,10 +62,15 @@ class Inbound:
             raise WrongPeer(f"store ID mismatch: {self._options.name} has a different data directory than expected")
         number = self._identity.verify(hello)
         before = self._transport.inbound.get(number)
-        if before is not None and hello.formed and before[1].store_id != hello.store_id:
+        if before is not None and hello.formed and before.hello.store_id != hello.store_id:
             before = None  # that daemon only waits; the entry that gave it this number can no longer be committed
-        if before is not None and not before[0].closing and hello.boot and before[1].boot not in (b"", hello.boot):
-            self._tasks.start(self._admit_unless_copy(connection, hello, before[1], admitted), "copy-check")
+        if (
+            before is not None
+            and not before.connection.closing
+            and hello.boot
+            and before.hello.boot not in (b"", hello.boot)
+        ):
+            self._tasks.start(self._admit_unless_copy(connection, hello, before.hello, admitted), "copy-check")
         else:
             self._accept(connection, hello, number, admitted)
 
@@ -74,9 +79,9 @@ class Inbound:
         text = f"{self._options.place(self._directory.replica_id_of(peer))} must be replaced: {reason}"
         self._identity.ban(peer, text)
         self._transport.admitted.pop(peer, None)
-        connection, _ = self._transport.inbound.pop(peer, (None, None))
-        if connection is not None:
-            connection.refuse(ReplicaMustBeReplaced(text))
+        inbound = self._transport.inbound.pop(peer, None)
+        if inbound is not None:
+            inbound.connection.refuse(ReplicaMustBeReplaced(text))
 
     async def _admit_unless_copy(
         self, connection: Connection, hello: Hello, before: Hello, admitted: Callable[[int], None]
@@ -106,14 +111,14 @@ class Inbound:
     def _accept(self, connection: Connection, hello: Hello, number: int, admitted: Callable[[int], None]) -> None:
         transport = self._transport
         previous = transport.inbound.get(number)
-        if previous is not None and previous[0] is not connection:
-            if not hello.boot or hello.boot != previous[1].boot:
+        if previous is not None and previous.connection is not connection:
+            if not hello.boot or hello.boot != previous.hello.boot:
                 now_s = asyncio.get_running_loop().time()
-                doubled = self.claims.replaced(hello.replica, previous[0].peername, connection.peername, now_s)
+                doubled = self.claims.replaced(hello.replica, previous.connection.peername, connection.peername, now_s)
                 if doubled is not None:
                     log.error("%s: %s", self._options.name, doubled)
-            previous[0].close()
-        transport.inbound[number] = connection, hello
+            previous.connection.close()
+        transport.inbound[number] = Incoming(connection, hello)
         transport.admitted[number] = hello
         connection.send(encode_hello_reply(self._hello.for_peer(number)))
         admitted(number)

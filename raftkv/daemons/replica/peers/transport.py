@@ -8,6 +8,7 @@ This module never decides who a peer is. `inbound` and `outbound` register a con
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 from raftkv.daemons.replica.replica import Replica
@@ -15,6 +16,14 @@ from raftkv.protocol.errors import Malformed
 from raftkv.protocol.messages import Hello, decode_raft
 from raftkv.protocol.transport.connection import Connection
 from raftkv.protocol.transport.peer_link import PeerLink
+
+
+@dataclass(slots=True)
+class Incoming:
+    """A connection that a peer has opened, and its hello."""
+
+    connection: Connection
+    hello: Hello
 
 
 class Transport:
@@ -27,7 +36,7 @@ class Transport:
         """The outbound links, whether up or down."""
         self.up: dict[int, bytes] = {}
         """For each outbound link that is up, the boot ID of the process at the other end."""
-        self.inbound: dict[int, tuple[Connection, Hello]] = {}
+        self.inbound: dict[int, Incoming] = {}
         self.admitted: dict[int, Hello] = {}
         """The hello of each peer's most recently admitted process, even if its connection has been lost since."""
 
@@ -38,8 +47,8 @@ class Transport:
             return
         if boot and self.replica is not None and self.replica.raft.leader == peer:  # release 0.1.0 has no boot ID
             inbound = self.inbound.get(peer)
-            if inbound is not None and inbound[1].boot == boot and not inbound[0].congested:
-                inbound[0].send_now(frame)
+            if inbound is not None and inbound.hello.boot == boot and not inbound.connection.congested:
+                inbound.connection.send_now(frame)
                 return
         self.links[peer].send(frame)
 
@@ -62,11 +71,11 @@ class Transport:
 
     def inbound_lost(self, peer: int, connection: Connection) -> None:
         """Forget a closed inbound connection, unless a newer one has replaced it."""
-        if peer in self.inbound and self.inbound[peer][0] is connection:
+        if peer in self.inbound and self.inbound[peer].connection is connection:
             del self.inbound[peer]
 
     def close(self) -> None:
         for link in self.links.values():
             link.close()
-        for connection, _ in list(self.inbound.values()):
-            connection.close()
+        for inbound in list(self.inbound.values()):
+            inbound.connection.close()

@@ -48,10 +48,11 @@ class Versions:
         assert directory.replica is not None
         now_ms = directory.replica.now_ms()
         progress = directory.replica.raft.peer_progress()
+        heard_ms = {peer: last_heard_ms for peer, (_, _, _, last_heard_ms) in progress.items()}
         for peer in self._other_members():
             name = self._options.place(directory.replica_id_of(peer))
             who = f"{name} at {directory.address_of(peer)}"
-            if peer not in self._transport.up or peer not in progress or now_ms - progress[peer][3] > SILENT_MS:
+            if peer not in self._transport.up or peer not in heard_ms or now_ms - heard_ms[peer] > SILENT_MS:
                 return f"{who} is silent: start it again, or remove it if its disk is lost (`raftkv-ctl remove {name}`)"
             hello = directory.hellos[peer]
             if hello.highest < version.number:
