@@ -139,7 +139,7 @@ _DAEMON = (
         f"{NO_ERROR}a watcher that is further behind gets a reset",
     ),
     Limit(
-        "daemons.shardkv.watches.PARKED_BYTES_MAX",
+        "daemons.shardkv.polls.PARKED_BYTES_MAX",
         "total size of the lists of shards in waiting watchers' requests",
         "*busy:* too many watchers wait for migrating shards",
     ),

@@ -10,8 +10,9 @@ import pytest
 
 from raftkv.client.transactions import Transaction
 from raftkv.client.watch import stream
+from raftkv.daemons.shardkv.watch_progress import WatchProgress
 from raftkv.daemons.shardkv.watches import Watches
-from raftkv.machines.group.history import LEFT, UNKNOWN, History
+from raftkv.machines.group.history import KIND, LEFT, UNKNOWN, History
 from raftkv.machines.group.watch_reads import WatchReads
 from raftkv.sim.scenario import Scenario, load
 from tests.sim.ablations import Ablation
@@ -44,7 +45,7 @@ def handover_forgotten(patch: pytest.MonkeyPatch) -> None:
     add_marker = WatchReads._add_marker
 
     def without_departures(self: WatchReads, batch: Any, poll: Any, record: Any) -> None:
-        if record[3] != LEFT:
+        if record[KIND] != LEFT:
             add_marker(self, batch, poll, record)
 
     patch.setattr(WatchReads, "_add_marker", without_departures)
@@ -54,15 +55,15 @@ def progress_without_a_quorum(patch: pytest.MonkeyPatch) -> None:
     tick = Watches._tick
 
     def without_barrier(self: Watches) -> None:
-        self._is_barrier_wanted = False
-        self._barrier_ended(None, None)
+        self.progress.is_barrier_wanted = False
+        self._after_barrier(None, None)
         tick(self)
 
     patch.setattr(Watches, "_tick", without_barrier)
 
 
 def prepared_ignored(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Watches, "_is_in_doubt", lambda self, poll: False)
+    patch.setattr(WatchProgress, "is_in_doubt", lambda self, ticket, poll: False)
 
 
 def always_reset(patch: pytest.MonkeyPatch) -> None:

@@ -252,8 +252,8 @@ def _shardkv(role: ShardKvRole) -> dict[str, Any]:
         "raftkv_locks_held": machine.participants.explicit_locks,
         "raftkv_lock_waiters": role.waiting_for_locks,
         "raftkv_watchers": len(role.watches),
-        "raftkv_watch_changes_total": role.watches.changes_sent,
-        "raftkv_watch_gaps_total": role.watches.positions_gone,
+        "raftkv_watch_changes_total": role.watches.polls.changes_sent,
+        "raftkv_watch_gaps_total": role.watches.polls.positions_gone,
         "raftkv_requeued_elements_total": {
             (cause,): role.requeued[cause] for cause in ("disconnected", "unacknowledged")
         },

@@ -1,14 +1,22 @@
 """The shardkv role: serves shards.
 
-    role            dispatches requests from clients and other groups by verb
+    role            assembles the request handlers, and runs the leader's background tasks
+    serving         checks that the group has formed, this replica leads, and the shard is served here
+    writes          submits clients' writes to the log
+    reads           answers reads after a read barrier
     lookups         answers scans and other reads from the applied state
     moves           migrates shards to this group
+    exports         serves shards to the groups to which they migrate
     transactions    proposes transaction commands
     decisions       delays decisions to batch them, and exposes their writes early
     in_doubt        asks the coordinators about prepared transactions that have no decision yet
     lock_waits      queues requests until a lock is released
     advisory_locks  FIFO queues for transactions that retry after a conflict
-    watches         parks watchers' polls until a change matches, and confirms their progress
+    watches         dispatches watch requests, and wakes them when changes are applied
+    watch_starts    finds the position at which a watch starts
+    polls           answers watchers' polls, or parks them until a change matches
+    parked_polls    indexes the parked polls by key and prefix
+    watch_progress  confirms with read barriers that a watcher has missed no change
     lock_queues     wakes one waiter of a named lock per release
     key_waits       wakes the gateways whose clients are blocked on a key
     reaper          frees the pages of deleted collections

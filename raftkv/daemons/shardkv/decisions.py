@@ -13,21 +13,25 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from raftkv.daemons.shardkv.serving import Serving
+from raftkv.machines.header import NUMBER
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command
 from raftkv.machines.records import Found
-from raftkv.machines.txn_commands import TXN_DECIDE
+from raftkv.machines.txn_commands import IS_COMMIT, SHARDS, TXID, TXN_DECIDE
 
 DELAY_S = 0.01
 """How long a decision waits at most for another command. It doesn't wait while a request here needs its keys."""
 
 
 class Decisions:
-    """The decisions at one leader. `writes_pending()` says whether other commands on their way may raise revisions."""
+    """The decisions at one leader."""
 
-    def __init__(self, machine: KvMachine, writes_pending: Callable[[], bool]) -> None:
+    def __init__(self, machine: KvMachine, serving: Serving) -> None:
+        self.txn_commands_in_flight = 0
+        """How many transaction commands other than TXN_COMMIT were submitted here, and have no result yet."""
         self._machine = machine
-        self._writes_pending = writes_pending
+        self._serving = serving
         self._held: list[Callable[[], None]] = []
         self._held_txids: set[bytes] = set()
         self._commits: dict[int, list[bytes]] = {}
@@ -37,17 +41,17 @@ class Decisions:
     def hold(self, command: Command, submit: Callable[[], None]) -> None:
         """Hold back a commit or an abort until `flush` calls `submit`. Call `answered` when it has its result."""
         self._held.append(submit)
-        self._held_txids.add(command[1])
-        if command[0] == TXN_DECIDE:
-            for shard in command[3]:
-                self._commits.setdefault(shard, []).append(command[1])
+        self._held_txids.add(command[TXID])
+        if command[NUMBER] == TXN_DECIDE:
+            for shard in command[SHARDS]:
+                self._commits.setdefault(shard, []).append(command[TXID])
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(DELAY_S, self.flush)
 
     def answered(self, command: Command) -> None:
-        if command[0] == TXN_DECIDE and command[2]:
-            for shard in command[3]:
-                self._commits[shard].remove(command[1])
+        if command[NUMBER] == TXN_DECIDE and command[IS_COMMIT]:
+            for shard in command[SHARDS]:
+                self._commits[shard].remove(command[TXID])
 
     def flush(self) -> None:
         if self._timer is not None:
@@ -68,3 +72,8 @@ class Decisions:
             return None
         found = self._machine.participants.prepared_write(shard, key, commits[0])
         return None if found is None or self._writes_pending() else found
+
+    def _writes_pending(self) -> bool:
+        """Whether other commands are in flight, which may raise revisions."""
+        replica = self._serving.replica
+        return replica is None or replica.writes.pending > self.txn_commands_in_flight

@@ -13,10 +13,20 @@ from raftkv.machines.collections.editor import DAMAGED, Editor
 from raftkv.machines.records import Found
 from raftkv.protocol.errors import RaftKVError
 
-KeyWait = tuple[ClientConnection, int, int, int, float]
-"""(client, request id, shard, the version that the client knows, deadline in loop time)."""
-
 _ENDED: Final = [0, 0, 0]
+
+
+class KeyWait:
+    """A parked request. `version` is the key's version that the client knows, and `deadline_s` is in loop time."""
+
+    __slots__ = ("client", "deadline_s", "request_id", "shard", "version")
+
+    def __init__(self, client: ClientConnection, request_id: int, shard: int, version: int, deadline_s: float) -> None:
+        self.client = client
+        self.request_id = request_id
+        self.shard = shard
+        self.version = version
+        self.deadline_s = deadline_s
 
 
 class KeyWaits:
@@ -32,14 +42,13 @@ class KeyWaits:
 
     def add(self, key: bytes, wait: KeyWait) -> None:
         """Answer the request, or park it."""
-        client, request_id, shard, version, _ = wait
         try:
-            found = self._read(shard, key)
+            found = self._read(wait.shard, key)
         except RaftKVError as error:
-            client.refuse(request_id, error)
+            wait.client.refuse(wait.request_id, error)
             return
-        if found.value is not None and found.kind and found.version != version:
-            client.reply(request_id, [found.version, found.kind, _length_of(found.kind, found.value)])
+        if found.value is not None and found.kind and found.version != wait.version:
+            wait.client.reply(wait.request_id, [found.version, found.kind, _length_of(found.kind, found.value)])
         else:
             self.by_key.setdefault(key, []).append(wait)
             self._count += 1
@@ -53,17 +62,17 @@ class KeyWaits:
             self.changed(key)
 
     def tick(self, now_s: float) -> None:
-        for key in [key for key, waits in self.by_key.items() if min([wait[4] for wait in waits]) <= now_s]:
+        for key in [key for key, waits in self.by_key.items() if min([wait.deadline_s for wait in waits]) <= now_s]:
             for wait in self._take(key):
-                if wait[4] <= now_s:
-                    wait[0].reply(wait[1], _ENDED)
+                if wait.deadline_s <= now_s:
+                    wait.client.reply(wait.request_id, _ENDED)
                 else:
                     self.add(key, wait)
 
     def refuse_all(self, error: RaftKVError) -> None:
         for key in list(self.by_key):
             for wait in self._take(key):
-                wait[0].refuse(wait[1], error)
+                wait.client.refuse(wait.request_id, error)
 
     def _take(self, key: bytes) -> list[KeyWait]:
         waits = self.by_key.pop(key, [])

@@ -15,8 +15,16 @@ from collections.abc import Callable
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.protocol.errors import RaftKVError
 
-Waiter = tuple[ClientConnection, int, float]
-"""(client, request id, deadline in loop time)."""
+
+class Waiter:
+    """A request in a lock's queue. `deadline_s` is in loop time."""
+
+    __slots__ = ("client", "deadline_s", "request_id")
+
+    def __init__(self, client: ClientConnection, request_id: int, deadline_s: float) -> None:
+        self.client = client
+        self.request_id = request_id
+        self.deadline_s = deadline_s
 
 
 class LockQueue:
@@ -39,8 +47,8 @@ class LockQueues:
     def __len__(self) -> int:
         return self._count
 
-    def add(self, client: ClientConnection, request_id: int, shard: int, key: bytes, deadline_s: float) -> None:
-        self.queues.setdefault(key, LockQueue(shard)).waiters.append((client, request_id, deadline_s))
+    def add(self, shard: int, key: bytes, waiter: Waiter) -> None:
+        self.queues.setdefault(key, LockQueue(shard)).waiters.append(waiter)
         self._count += 1
 
     def releasing(self, key: bytes) -> None:
@@ -61,11 +69,11 @@ class LockQueues:
     def tick(self, now_s: float) -> None:
         """End the waits that are over. Also wake a waiter for each free lock: the last one woken may have gone."""
         for key, queue in list(self.queues.items()):
-            over = [waiter for waiter in queue.waiters if waiter[2] <= now_s]
-            queue.waiters = deque([waiter for waiter in queue.waiters if waiter[2] > now_s])
+            over = [waiter for waiter in queue.waiters if waiter.deadline_s <= now_s]
+            queue.waiters = deque([waiter for waiter in queue.waiters if waiter.deadline_s > now_s])
             self._count -= len(over)
-            for client, request_id, _ in over:
-                client.reply(request_id, [False])
+            for waiter in over:
+                waiter.client.reply(waiter.request_id, [False])
             queue.is_woken = False
             if not queue.waiters or not self._is_held(queue.shard, key):
                 self._wake_first(key, queue)
@@ -73,15 +81,15 @@ class LockQueues:
     def refuse_all(self, error: RaftKVError) -> None:
         queues, self.queues, self._count = self.queues, {}, 0
         for queue in queues.values():
-            for client, request_id, _ in queue.waiters:
-                client.refuse(request_id, error)
+            for waiter in queue.waiters:
+                waiter.client.refuse(waiter.request_id, error)
 
     def _wake_first(self, key: bytes, queue: LockQueue) -> None:
         while queue.waiters:
-            client, request_id, _ = queue.waiters.popleft()
+            waiter = queue.waiters.popleft()
             self._count -= 1
-            if not client.closed:
-                client.reply(request_id, [False])
+            if not waiter.client.closed:
+                waiter.client.reply(waiter.request_id, [False])
                 break
         if not queue.waiters:
             del self.queues[key]

@@ -46,7 +46,10 @@ def _as_asked(page: list[list[Any]], more: bool | bytes, flags: int) -> list[Any
         return [[[key, b"", *rest] for key, _, *rest in page], more]
     strings = page if flags & TYPED else [pair for pair in page if len(pair) < 6]
     # True means to resume after the last pair that is sent. Clients reject a key that isn't above that pair's.
-    return [strings, page[-1][0] if more is True and strings[-1:] != page[-1:] else more]
+    if more is True and strings[-1:] != page[-1:]:
+        last_key, *_ = page[-1]
+        return [strings, last_key]
+    return [strings, more]
 
 
 def _pages(machine: KvMachine, engine: StorageEngine, request: PagesBody) -> Any:

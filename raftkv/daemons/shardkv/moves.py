@@ -41,6 +41,7 @@ from raftkv.protocol.move_messages import (
     decode_page_reply,
     encode_shard_body,
 )
+from raftkv.protocol.status import MoveStatus
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.store import Store
 
@@ -184,13 +185,13 @@ class Moves:
                 task = self._tasks.start(self._release(shard, config_num, gid, move), f"release shard {shard}")
                 self._releases[shard, config_num] = move, task
 
-    def status(self) -> list[dict[str, Any]]:
+    def status(self) -> list[MoveStatus]:
         """Return a row for each move to this group and each release; none at a replica that doesn't lead.
 
         `waits_for` says why a move can't go on, and `slowed_by` why it takes longer although nothing is wrong. Both may
         be None.
         """
-        found = []
+        found: list[MoveStatus] = []
         now = self._loop.time()
         going_on = {
             self._machine.placement.holder(shard)
@@ -201,9 +202,8 @@ class Moves:
             source_gid = self._machine.placement.holder(shard)
             # While it waits its turn, its last error is outdated if other moves from the same group go on.
             waits_for = None if move.is_queued and source_gid in going_on else move.waits_for
-            under_way = self._machine.imports.import_of(shard)
-            progress = None if under_way is None else under_way[1]
-            config_num = self._machine.shards.owner(shard).since if under_way is None else under_way[0].config_num
+            incarnation, progress = self._machine.imports.import_of(shard) or (None, None)
+            config_num = self._machine.shards.owner(shard).since if incarnation is None else incarnation.config_num
             found.append(
                 {
                     "shard": shard,
@@ -270,7 +270,8 @@ class Moves:
                     move.waits_for = str(error)
             if self._is_wanted(shard):
                 await self._back_off(move)
-        if self._moves.get(shard, (None,))[0] is move:
+        current, _ = self._moves.get(shard, (None, None))
+        if current is move:
             del self._moves[shard]
 
     async def _step(self, shard: int, move: Move) -> None:
@@ -433,7 +434,8 @@ class Moves:
             except (RaftKVError, OSError) as error:
                 move.waits_for = str(error)
             await self._back_off(move)
-        if self._releases.get((shard, config_num), (None,))[0] is move:
+        current, _ = self._releases.get((shard, config_num), (None, None))
+        if current is move:
             del self._releases[shard, config_num]
 
     # ---- inside

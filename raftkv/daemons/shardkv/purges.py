@@ -18,6 +18,7 @@ import msgpack
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.group.expiry import PURGE
 from raftkv.machines.kv import KvMachine
+from raftkv.machines.results import RETURNED
 
 GAP_S = 0.05
 """The least time between two purges. Keys that expire meanwhile share an entry, and are removed this late at most."""
@@ -99,7 +100,7 @@ class Purges:
     def _purged(self, rows_max: int, result: Any) -> None:
         """Note the result of one purge. When all purges under way have theirs, applied or not, plan the next one."""
         self._under_way -= 1
-        if type(result) is list and result[-1] == rows_max:
+        if type(result) is list and result[RETURNED:] == [rows_max]:
             self._next_s = self._loop.time() + BACKLOG_GAP_S
         if self._running and not self._under_way:
             self._plan()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
@@ -11,13 +10,22 @@ from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks, Grant
+from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.lock_waits import LockWaits
+from raftkv.daemons.shardkv.serving import Serving
+from raftkv.machines.header import NUMBER
 from raftkv.machines.kv import MAP_TIME, KvMachine
 from raftkv.machines.machine import Command
-from raftkv.machines.results import ABORTED, CONFLICT, LOCKED, OK, raise_if_refused
+from raftkv.machines.results import ABORTED, CODE, CONFLICT, HOLDER, LOCKED, OK, REASON, raise_if_refused
 from raftkv.machines.txn_commands import (
+    IS_COMMIT,
+    LOCK_KEYS,
+    LOCK_SHARD,
+    PART_SHARD,
+    PARTS,
+    SHARDS,
+    TXID,
     TXN_ABORT,
     TXN_BEAT,
     TXN_COMMIT,
@@ -62,83 +70,80 @@ class Request:
 
 
 class Transactions:
-    """The transactions of one replica: their commands, and the requests that wait for their locks.
-
-    `elsewhere(shard)` returns the refusal for a shard that isn't served here. `grant` is as in `AdvisoryLocks`.
-    """
+    """The transactions of one replica: their commands, and the requests that wait for their locks."""
 
     def __init__(
         self,
         machine: KvMachine,
+        serving: Serving,
         follower: MapFollower,
         failpoints: Failpoints,
-        elsewhere: Callable[[int], RaftKVError],
-        grant: Grant,
+        decisions: Decisions,
+        waits: LockWaits,
+        advisory: AdvisoryLocks,
     ) -> None:
         self.replica: Replica | None = None
-        self.decisions = Decisions(machine, self._writes_pending)
-        self.waits = LockWaits(machine, self.decisions.flush)
-        self.advisory = AdvisoryLocks(machine, self.decisions, grant)
         self.commits: Counter[str] = Counter()
         """How many transactions that this group decides alone, without coordinators, were committed, aborted or
         failed."""
         self._machine = machine
         self._follower = follower
         self._failpoints = failpoints
-        self._elsewhere = elsewhere
-        self._in_flight = 0
-        """How many commands other than TXN_COMMIT were submitted here, and have no result yet."""
+        self._serving = serving
+        self._decisions = decisions
+        self._waits = waits
+        self._advisory = advisory
         self._map_time_sent_ms = 0
         """The last map time that this leader has proposed to the log; see `_log_map_time`."""
 
     def applied(self) -> None:
-        self.waits.applied()
-        self.advisory.applied()
+        self._waits.applied()
+        self._advisory.applied()
 
     def clear(self) -> None:
         """Answer all requests that wait here, because the replica's role has changed or the daemon stops."""
         self._map_time_sent_ms = 0
-        self.decisions.flush()
-        self.waits.clear()
-        self.advisory.clear()
+        self._decisions.flush()
+        self._waits.clear()
+        self._advisory.clear()
 
     def count_commit(self, result: Any) -> None:
         """Count in `commits` how a transaction that this group decides alone ended, by the result of its TXN_COMMIT."""
         if type(result) is not list:
             outcome = "failed"
-        elif result[0] == OK:
+        elif result[CODE] == OK:
             outcome = "committed"
         else:
-            outcome = "aborted" if result[0] in (CONFLICT, ABORTED) else "failed"
+            outcome = "aborted" if result[CODE] in (CONFLICT, ABORTED) else "failed"
         self.commits[outcome] += 1
 
     def handle(self, client: ClientConnection, request_id: int, raw: bytes) -> None:
         """Log an encoded command, and answer with its result. This replica must lead."""
         machine = self._machine
         command = client.command(raw)
-        if not command or type(command[0]) is not int or command[0] not in TXN_OPS:
+        if not command or type(command[NUMBER]) is not int or command[NUMBER] not in TXN_OPS:
             raise BadRequest("not a transaction command")
         raise_if_refused(refuse_txn_shape(command, machine.shard_count, machine.level))
         self._check_served(command)
-        number: int = command[0]
+        number: int = command[NUMBER]
         if number in (TXN_COMMIT, TXN_PREPARE, TXN_VOTE):
-            check_item_counts(command[-1])
+            check_item_counts(command[PARTS])
         if number in machine.above:  # a new group serves for a moment before it has the cluster's level
-            raise Busy(machine.too_early(number)[1])
+            raise Busy(machine.too_early(number)[REASON])
         request = Request(client, request_id, raw, command)
-        if number == TXN_ABORT or (number == TXN_DECIDE and command[2]):
-            self.decisions.hold(command, partial(self._submit, request))
-            self.advisory.decided(command[1])
-            if self.waits:
-                self.decisions.flush()
+        if number == TXN_ABORT or (number == TXN_DECIDE and command[IS_COMMIT]):
+            self._decisions.hold(command, partial(self._submit, request))
+            self._advisory.decided(command[TXID])
+            if self._waits:
+                self._decisions.flush()
             return
-        self.decisions.flush()
+        self._decisions.flush()
         if number == TXN_LOCK and not self._follower.map_time_ms:  # it would end at once when the time is known
             raise Unavailable("locks need the cluster time, which this leader has not yet received from a controller")
         if number in (TXN_LOCK, TXN_BEAT):  # both hold locks for some time from now, not from the last map time logged
             self._log_map_time()
         if number == TXN_LOCK:
-            raise_if_refused(machine.participants.refuse_locks(command[3], command[4]))
+            raise_if_refused(machine.participants.refuse_locks(command[LOCK_SHARD], command[LOCK_KEYS]))
             self._lock(request)
         elif number == TXN_COMMIT:
             self._commit(request)
@@ -152,34 +157,32 @@ class Transactions:
         """
         shards = _shards_of(command)
         missing = [shard for shard in shards if not self._machine.serves(shard)]
-        if missing and (command[0] not in (TXN_DECIDE, TXN_PROBE, TXN_ABORT, TXN_SWEEP) or missing == shards):
-            raise self._elsewhere(missing[0])
+        if missing and (command[NUMBER] not in (TXN_DECIDE, TXN_PROBE, TXN_ABORT, TXN_SWEEP) or missing == shards):
+            raise self._serving.not_served(missing[0])
 
     # ---- the log
 
     def _submit(self, request: Request) -> None:
-        steps = _FAILPOINTS.get(request.command[0]) if self._failpoints.armed else None
+        steps = _FAILPOINTS.get(request.command[NUMBER]) if self._failpoints.armed else None
         assert self.replica is not None
-        self._in_flight += request.command[0] != TXN_COMMIT
+        self._decisions.txn_commands_in_flight += request.command[NUMBER] != TXN_COMMIT
         if steps is None:
             self.replica.submit(request.raw, request.command, self._answer, request)
         else:
-            deliver = partial(self._failpoints.pass_by, steps[1], self._answer)
-            self._failpoints.pass_by(steps[0], self.replica.submit, request.raw, request.command, deliver, request)
+            before, after = steps
+            deliver = partial(self._failpoints.pass_by, after, self._answer)
+            self._failpoints.pass_by(before, self.replica.submit, request.raw, request.command, deliver, request)
 
     def _answer(self, request: Request, result: Any) -> None:
         command = request.command
-        if command[0] == TXN_COMMIT:
+        if command[NUMBER] == TXN_COMMIT:
             self.count_commit(result)
         else:
-            self._in_flight -= 1
-            self.decisions.answered(command)
+            self._decisions.txn_commands_in_flight -= 1
+            self._decisions.answered(command)
         request.client.deliver(request.request_id, result)
-        if self.advisory.queues and type(command[1]) is bytes:
-            self.advisory.release(command[1])
-
-    def _writes_pending(self) -> bool:
-        return self.replica is None or self.replica.writes.pending > self._in_flight
+        if self._advisory.queues and type(command[TXID]) is bytes:
+            self._advisory.release(command[TXID])
 
     def _log_map_time(self) -> None:
         """Propose the latest map time before a command whose locks are to last for some time from now.
@@ -212,10 +215,10 @@ class Transactions:
         if holder is None:
             self._submit(request)
             return
-        request.deadline_s = request.deadline_s or self.waits.deadline_s()
+        request.deadline_s = request.deadline_s or self._waits.deadline_s()
         is_blocked = partial(self._machine.participants.is_prepared, *holder)
         again, submit = partial(self._commit, request), partial(self._submit, request)
-        self.waits.wait((*holder, "commit"), request.deadline_s, is_blocked, again, submit)
+        self._waits.wait((*holder, "commit"), request.deadline_s, is_blocked, again, submit)
 
     def _lock(self, request: Request) -> None:
         assert self.replica is not None
@@ -227,21 +230,21 @@ class Transactions:
 
         It waits until that transaction holds nothing at all in the shard.
         """
-        if type(result) is not list or result[0] != LOCKED:
+        if type(result) is not list or result[CODE] != LOCKED:
             request.client.deliver(request.request_id, result)
             return
-        shard, holder = request.command[3], result[1]
-        request.deadline_s = request.deadline_s or self.waits.deadline_s()
+        shard, holder = request.command[LOCK_SHARD], result[HOLDER]
+        request.deadline_s = request.deadline_s or self._waits.deadline_s()
         is_blocked = partial(self._machine.participants.holds_locks, shard, holder)
         give_up = partial(request.client.refuse, request.request_id, Locked(holder))
-        self.waits.wait((shard, holder), request.deadline_s, is_blocked, partial(self._lock, request), give_up)
+        self._waits.wait((shard, holder), request.deadline_s, is_blocked, partial(self._lock, request), give_up)
 
 
 def _shards_of(command: Command) -> list[int]:
     """Return the shards of a transaction's command; an empty list for a TXN_RESOLVE, which is about the whole group."""
-    number = command[0]
+    number = command[NUMBER]
     if number in (TXN_COMMIT, TXN_PREPARE, TXN_VOTE):
-        return [part[0] for part in command[-1]]
+        return [part[PART_SHARD] for part in command[PARTS]]
     if number == TXN_LOCK:
-        return [command[3]]
-    return [] if number == TXN_RESOLVE else list(command[-1])
+        return [command[LOCK_SHARD]]
+    return [] if number == TXN_RESOLVE else list(command[SHARDS])

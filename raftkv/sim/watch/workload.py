@@ -110,9 +110,9 @@ class WatchWorkload:
 
     def probe(self, process: DaemonProcess) -> None:
         role = None if process.daemon is None else process.daemon._role
-        if type(role) is ShardKvRole and role.watches._prepared and BLOCKED not in self._cluster.probes.hits:
-            watches = role.watches
-            if any(poll.ticket <= watches._passed and watches._is_in_doubt(poll) for poll in watches._all_parked()):
+        if type(role) is ShardKvRole and role.watches.progress.prepared and BLOCKED not in self._cluster.probes.hits:
+            progress, parked = role.watches.progress, role.watches.polls.parked.all()
+            if any(poll.ticket <= progress.passed and progress.is_in_doubt(poll.ticket, poll.body) for poll in parked):
                 self._cluster.probes.hit(BLOCKED)
 
     def trouble(self) -> str | None:

@@ -302,10 +302,10 @@ def test_watches_of_one_client_share_their_polls_and_stay_independent() -> None:
         idle, closed = (clerk.do(first.kv.watch().__aenter__()) for _ in range(2))
         written = [rig.put(KEYS[0], b"1")]
         rig.sleep(0.01)
-        sent = server.changes_sent
+        sent = server.polls.changes_sent
         written.append(rig.put(KEYS[0], b"2"))
         rig.sleep(0.01)
-        assert (len(server), server.changes_sent - sent) == (1, 1)
+        assert (len(server), server.polls.changes_sent - sent) == (1, 1)
         clerk.do(first.watch.close())  # its poll is the one in flight
         written += [rig.put(KEYS[0], b"%d" % number) for number in range(3 * QUEUED_EVENTS_MAX)]
         clerk.do(closed.close())

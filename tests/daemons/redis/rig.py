@@ -53,6 +53,7 @@ class FakeRole:
         self.map_time_ms = 1 << 40
         self.commits: list[Any] = []
         self.waited_for: set[bytes] = set()
+        self.reads = self
 
     def look_up(self, shard: int, key: bytes) -> Any:
         return self.machine.reads.get(self.store.engine, shard, key)

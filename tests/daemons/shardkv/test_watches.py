@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.client.watch.cursors import decode_token
 from raftkv.client.watch.stream import GONE_REASON
-from raftkv.daemons.shardkv import watches
+from raftkv.daemons.shardkv import polls, watches
 from raftkv.machines.commands import TXN_DECIDE, TXN_PREPARE
 from raftkv.machines.txn_commands import make_txid
 from raftkv.protocol.errors import Busy, NotLeader, RaftKVError, Unavailable
@@ -258,23 +258,23 @@ def test_a_change_wakes_exactly_the_matching_polls_among_many_lengths() -> None:
         filters = [(flags, b"a" * length) for flags in (0, EXACT) for length in range(6)]
         tasks = [ask(rig, leader, poll(token, flags=flags, prefix=prefix, wait_ms=5000)) for flags, prefix in filters]
         rig.sleep(0.05)
-        assert len(watches_of(leader)._lengths) == 6
+        assert len(watches_of(leader).polls.parked._lengths) == 6
         rig.put(b"aa", b"v")
         rig.sleep(0.05)
         woken = [each for each, task in zip(filters, tasks, strict=True) if task.done]
         assert woken == [(0, b""), (0, b"a"), (0, b"aa"), (EXACT, b"aa")]
-        assert sorted(watches_of(leader)._lengths) == [3, 4, 5]
+        assert sorted(watches_of(leader).polls.parked._lengths) == [3, 4, 5]
 
 
 def test_the_memory_of_parked_polls_is_bounded() -> None:
     with WatchRig() as rig:
         leader, token = rig.leader(), rig.token()
         heavy = [*poll(token, wait_ms=500)[:-1], [[99, bytes(1000)]]]
-        watches_of(leader)._parked_bytes = taken = watches.PARKED_BYTES_MAX - 2000
+        watches_of(leader).polls.parked.size_bytes = taken = polls.PARKED_BYTES_MAX - 2000
         tasks = []
         for body in (heavy, heavy, poll(token, wait_ms=500)):
             tasks.append(ask(rig, leader, body))
             rig.sleep(0.05)
         assert [type(task.error) if task.done else None for task in tasks] == [None, Busy, None]
         rig.sleep(1.0)
-        assert watches_of(leader)._parked_bytes == taken
+        assert watches_of(leader).polls.parked.size_bytes == taken

@@ -229,7 +229,7 @@ class LocalStore:
         size_bytes = 0
         while at < end and size_bytes <= LOAD_BYTES:
             key = keys[at]
-            found[key] = one = self._role.look_up(shard_of(key, shards), key)
+            found[key] = one = self._role.reads.look_up(shard_of(key, shards), key)
             if one.value is not None:
                 size_bytes += len(one.value)
             at += 1

@@ -1,0 +1,190 @@
+"""Handles READ: passes the read barrier, and replies from the applied state.
+
+A read of a key that a prepared transaction has locked waits for the transaction to end. Requests for advisory locks use
+the same verb, because the reply to them contains the keys' values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
+
+from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
+from raftkv.daemons.shardkv.decisions import Decisions
+from raftkv.daemons.shardkv.lock_waits import LockWaits
+from raftkv.daemons.shardkv.lookups import LOOKUPS
+from raftkv.daemons.shardkv.serving import Serving
+from raftkv.machines.group.keyspace import as_string
+from raftkv.machines.kv import KvMachine
+from raftkv.machines.records import Found
+from raftkv.machines.slots import shard_of
+from raftkv.protocol.error_texts import STALE_FORWARDER
+from raftkv.protocol.errors import BadRequest, Locked, RaftKVError, Unavailable, WrongGroup, WrongType
+from raftkv.protocol.limits import SCAN_BYTES_MAX
+from raftkv.protocol.messages import (
+    FOLLOWER_OK,
+    TELL_CONTENDED,
+    TRACED,
+    TYPED,
+    UNCONFIRMED,
+    ExistsBody,
+    GetBody,
+    GetsBody,
+    QueueBody,
+    ReadBody,
+    decode_read_body,
+)
+from raftkv.storage.store import Store
+
+Reading = tuple[ClientConnection, int, ReadBody, float]
+"""A READ in progress: (client, request ID, request, deadline).
+
+The deadline limits the wait for locks, in loop time. It is 0 until the request first finds a key locked.
+"""
+
+
+class ReadRequests:
+    """The READ handler of one replica."""
+
+    def __init__(
+        self, machine: KvMachine, store: Store, serving: Serving, decisions: Decisions, waits: LockWaits
+    ) -> None:
+        self._machine = machine
+        self._store = store
+        self._serving = serving
+        self._decisions = decisions
+        self._waits = waits
+        self.advisory = AdvisoryLocks(machine, decisions, self._grant_advisory)
+
+    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+        request = decode_read_body(body)
+        replica = self._serving.require_replica()
+        if type(request) is QueueBody:
+            self._handle_advisory(client, request_id, request)
+            return
+        flags: int = request.flags
+        reading = (client, request_id, request, 0.0)
+        if flags & UNCONFIRMED and replica.is_leader:
+            self._after_barrier(reading, None)
+        else:
+            replica.read(self._after_barrier, reading, follower_ok=bool(flags & FOLLOWER_OK))
+
+    def _after_barrier(self, reading: Reading, error: RaftKVError | None) -> None:
+        client, request_id, _request, _deadline_s = reading
+        if error is not None:
+            client.refuse(request_id, error)
+        elif client.login.is_node and client.login.is_checked:  # a revocation was applied while the read waited
+            client.refuse(request_id, Unavailable(STALE_FORWARDER))
+        else:
+            client.when_writable(self._answer, reading)
+
+    def _answer(self, reading: Reading) -> None:
+        """Reply from the applied state. Any state after the barrier is fresh enough, so this call may be delayed."""
+        client, request_id, request, _ = reading
+        try:
+            self._serving.require_replica().check_readable()
+            if type(request) is GetBody:
+                found, is_contended = self._get(request.shard, request.key, request.flags)
+                if found.value is None and request.shard != shard_of(request.key, self._machine.shard_count):
+                    raise BadRequest("the key does not belong to this shard")
+                answer: Any = _get_reply(found, is_contended)
+            elif type(request) is GetsBody:
+                answer = self._values_of(request.keys, request.flags)
+            elif type(request) is ExistsBody:
+                answer = [each.value is not None for each, _ in self._get_all(request.keys, TYPED)]
+            else:
+                answer = LOOKUPS[type(request)](self._machine, self._store.engine, request)
+        except Locked as refusal:
+            self._wait_for_lock(reading, refusal)
+        except WrongGroup as wrong_group:
+            client.refuse(request_id, self._serving.redirect(wrong_group))
+        except RaftKVError as problem:
+            client.refuse(request_id, problem)
+        else:
+            client.reply(request_id, answer)
+
+    def _wait_for_lock(self, reading: Reading, refusal: Locked) -> None:
+        """Retry the READ once the transaction that holds the lock has ended here. The retry may find another lock."""
+        client, request_id, request, deadline_s = reading
+        deadline_s = deadline_s or self._waits.deadline_s()
+        is_blocked = partial(self._machine.participants.is_prepared, request.shard, refusal.txn)
+        retry = partial(client.when_writable, self._answer, (client, request_id, request, deadline_s))
+        refuse = partial(client.refuse, request_id, refusal)
+        self._waits.wait((request.shard, refusal.txn, "read"), deadline_s, is_blocked, retry, refuse)
+
+    # ---- keys
+
+    def look_up(self, shard: int, key: bytes, may_be_stale: bool = False) -> Found:
+        """Read a key as `Reads.get` does, but with its TTL as of now. Raise WrongGroup or Locked."""
+        found = self._machine.reads.get(self._store.engine, shard, key, may_be_stale)
+        if found.ttl_ms:
+            found.ttl_ms = max(1, found.ttl_ms - self._serving.require_replica().applier.idle_ms)
+        return found
+
+    def _get(self, shard: int, key: bytes, flags: int) -> tuple[Found, bool]:
+        """Read a key for a GET. Also return whether to tell the client that transactions queue for the key."""
+        found: Found | None = None
+        is_contended = flags & TELL_CONTENDED != 0 and key in self.advisory.queues
+        if flags & TRACED:
+            found = self._machine.reads.traced(self._store.engine, shard, key)
+        elif flags & UNCONFIRMED and not is_contended:
+            found = self._decisions.handed_over(shard, key)
+        if found is None:
+            found = self.look_up(shard, key, is_contended)
+        return as_string(found) if found.kind and not flags & TYPED else found, is_contended
+
+    def _get_all(self, keys: Sequence[bytes], flags: int) -> Iterator[tuple[Found, bool]]:
+        """Read the keys in order, and stop at the first that is locked, is not served here, or has the wrong type.
+
+        Raise WrongGroup if the first key isn't served here.
+        """
+        shards = self._machine.shard_count or 1
+        for number, key in enumerate(keys):
+            try:
+                result = self._get(shard_of(key, shards), key, flags)
+            except (Locked, WrongType):
+                return
+            except WrongGroup:
+                if number:
+                    return
+                raise
+            yield result
+
+    def _values_of(self, keys: Sequence[bytes], flags: int) -> list[list[Any]]:
+        """Return a GET reply for each key, until the reply's size limit is reached."""
+        replies: list[list[Any]] = []
+        bytes_left = SCAN_BYTES_MAX
+        for found, is_contended in self._get_all(keys, flags):
+            replies.append(_get_reply(found, is_contended))
+            bytes_left -= len(found.value or b"")
+            if bytes_left < 0:
+                break
+        return replies
+
+    # ---- advisory locks
+
+    def _handle_advisory(self, client: ClientConnection, request_id: int, request: QueueBody) -> None:
+        """Acquire or release a transaction's advisory locks."""
+        self._serving.require_leader()
+        if not request.keys:
+            self.advisory.release(request.txid)
+            client.reply(request_id, [])
+        elif self._machine.serves(request.shard):
+            self.advisory.acquire(client, request_id, request.txid, request.keys)
+        else:
+            raise self._serving.not_served(request.shard)
+
+    def _grant_advisory(self, client: ClientConnection, request_id: int, keys: list[bytes]) -> None:
+        """Reply to a request for advisory locks with the values of as many of its keys as can be read."""
+        try:
+            self._serving.require_replica().check_readable()
+            values = [] if client.connection.congested else self._values_of(keys, UNCONFIRMED)
+        except RaftKVError:
+            values = []
+        client.reply(request_id, values)
+
+
+def _get_reply(found: Found, is_contended: bool) -> list[Any]:
+    return [True, found.to_wire()] if is_contended else found.to_wire()

@@ -1,0 +1,83 @@
+"""Handles WRITE: validates a client's command, submits it to the log, and replies with its result.
+
+A write to a key that a transaction has locked waits for the lock, and is then submitted again.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.shardkv.lock_queues import LockQueues
+from raftkv.daemons.shardkv.lock_waits import LockWaits
+from raftkv.daemons.shardkv.serving import Serving
+from raftkv.machines.commands import CLEAR, DELETE_IF, OPERATE
+from raftkv.machines.header import KEY, NUMBER, SHARD
+from raftkv.machines.kv import KvMachine
+from raftkv.machines.machine import Command
+from raftkv.machines.results import CODE, HOLDER, LOCKED
+from raftkv.protocol.errors import Locked
+from raftkv.protocol.item_count import check_item_count
+from raftkv.protocol.messages import decode_write_body
+
+_OPERATIONS: Final = -1
+"""The position of the operations in an OPERATE command."""
+
+Writing = tuple[ClientConnection, int, bytes, Command, float]
+"""A WRITE in progress: (client, request ID, encoded command, command, deadline).
+
+The deadline limits the wait for locks, in loop time. It is 0 until the request first finds its key locked.
+"""
+
+
+class WriteRequests:
+    """The WRITE handler of one replica."""
+
+    def __init__(self, machine: KvMachine, serving: Serving, waits: LockWaits, lock_queues: LockQueues) -> None:
+        self._machine = machine
+        self._serving = serving
+        self._waits = waits
+        self._lock_queues = lock_queues
+
+    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+        replica = self._serving.require_leader()
+        _, raw = decode_write_body(body)
+        command = client.command(raw)
+        self._machine.validate(command)
+        if command[NUMBER] == OPERATE:
+            check_item_count(command[_OPERATIONS])
+        shard = command[SHARD]
+        if not self._machine.serves(shard):
+            raise self._serving.not_served(shard)
+        writing = (client, request_id, raw, command, 0.0)
+        if self._waits and self._waits.has_queue((shard, command[KEY])):
+            self._wait_for_lock(writing, None)  # behind the earlier writes
+        else:
+            replica.submit(raw, command, self._answer, writing)
+            if self._lock_queues.queues and command[NUMBER] == DELETE_IF:
+                self._lock_queues.releasing(command[KEY])
+
+    def _answer(self, writing: Writing, result: Any) -> None:
+        client, request_id, _raw, command, _deadline_s = writing
+        if type(result) is list and result[CODE] == LOCKED and command[NUMBER] != CLEAR:  # CLEAR has no key to wait for
+            self._wait_for_lock(writing, result[HOLDER])
+        else:
+            client.deliver(request_id, result)
+
+    def _wait_for_lock(self, writing: Writing, holder: bytes | None) -> None:
+        client, request_id, raw, command, deadline_s = writing
+        shard, key = command[SHARD], command[KEY]
+
+        def retry() -> None:
+            if not client.closed:
+                replica = self._serving.require_replica()
+                replica.submit(raw, command, self._answer, (client, request_id, raw, command, deadline_s))
+
+        def refuse() -> None:
+            current_holder = self._machine.participants.writer_blocked_by(shard, key) or holder
+            client.refuse(request_id, Locked(current_holder or b""))
+
+        deadline_s = deadline_s or self._waits.deadline_s()
+        blocked_by = partial(self._machine.participants.writer_blocked_by, shard, key)
+        self._waits.wait((shard, key), deadline_s, lambda: blocked_by() is not None, retry, refuse)
