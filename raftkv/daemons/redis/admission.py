@@ -91,7 +91,8 @@ def _check_subcommand(spec: Spec, subcommands: dict[str, tuple[int, int]], reque
         if spec.name == "acl":
             raise Refusal("ERR only ACL WHOAMI is supported; manage users with `raftkv-ctl users`, `allow` and `deny`")
         raise Refusal(f"ERR unknown subcommand '{shown(request[1])}'. Try {spec.name.upper()} HELP.")
-    if not has_arity(request, 2 if name == "help" else subcommands[name][0]):
+    arity, _ = (2, 0) if name == "help" else subcommands[name]
+    if not has_arity(request, arity):
         raise wrong_arity(f"{spec.name}|{name}")
     return HELP[spec.name] if name == "help" else spec
 

@@ -28,6 +28,7 @@ from raftkv.daemons.redis.wire.errors import DISCONNECT, is_transient
 from raftkv.daemons.redis.wire.replies import NO_ARRAY, WRONG_TYPE, Refusal
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections.operations import ACKNOWLEDGE, OPERATIONS, REQUEUE, STREAM
+from raftkv.machines.header import NUMBER
 from raftkv.protocol.errors import RaftKVError, TooLarge
 
 ATTEMPT_S: Final = 4.0
@@ -156,7 +157,7 @@ class BlockingCommands:
             timeout.deadline_s = self._loop.time() + ATTEMPT_S
         done: asyncio.Future[Any] = self._loop.create_future()
         plan = None if blocking.plan is None else blocking.plan(receipt)
-        if plan is not None and not OPERATIONS[plan.operation[0]].writes:
+        if plan is not None and not OPERATIONS[plan.operation[NUMBER]].writes:
             executor.remote.start(executor.remote.query(keys[0], plan), timeout, set_result, done)
         elif plan is not None and likely_key == keys[0]:
             self._submit(OperationJob(keys[0], plan, timeout, set_result, done), command)

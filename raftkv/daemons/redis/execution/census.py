@@ -65,7 +65,8 @@ class Census:
         try:
             async for page in self._scanner.pages(await self._scanner.shards()):
                 for key, value in page:
-                    tally = tallies[split(key)[0]]
+                    database, _ = split(key)
+                    tally = tallies[database]
                     tally.keys += 1
                     tally.expiring += value.ttl_s is not None
                     tally.left_s += value.ttl_s or 0.0

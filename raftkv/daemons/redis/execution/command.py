@@ -135,7 +135,8 @@ class Spec:
         if self.subcommands is None or len(args) < 2:
             return self.name, self.needs
         subcommand = args[1].lower().decode()
-        return f"{self.name}|{subcommand}", self.subcommands[subcommand][1]
+        _, needs = self.subcommands[subcommand]
+        return f"{self.name}|{subcommand}", needs
 
     def keys(self, args: Request) -> Request:
         if self.has_one_key:

@@ -43,4 +43,5 @@ def split(key: bytes) -> tuple[int, bytes]:
 
 def moved_to(number: int, key: bytes) -> bytes:
     """Return the store's key that has the same name as `key`, but in database `number`."""
-    return PREFIXES[number] + split(key)[1]
+    _, name = split(key)
+    return PREFIXES[number] + name

@@ -22,12 +22,12 @@ from raftkv.daemons.redis.execution.view import NOT_KEPT, REPLY_BYTES_MAX, View,
 from raftkv.daemons.redis.wire.errors import timed_out
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.machines.commands import APPEND_IF, DELETE, DELETE_IF, EXPIRE_IF, OPERATE, PUT, PUT_EXPIRING, SET
-from raftkv.machines.header import CLIENT_ID
+from raftkv.machines.header import CLIENT_ID, NUMBER
 from raftkv.machines.records import Found, item_to_wire
-from raftkv.machines.results import OK, VERSION_MISMATCH
+from raftkv.machines.results import CODE, OK, VERSION_MISMATCH
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import TXN_COMMIT, make_txid, refuse_txn_shape
+from raftkv.machines.txn_commands import PART_READS, PART_WRITES, TXN_COMMIT, make_txid, refuse_txn_shape
 from raftkv.protocol.errors import Busy, Conflict, NotLeader, RaftKVError, Unavailable, from_result
 from raftkv.protocol.limits import ID_BYTES, KEY_BYTES_MAX
 
@@ -181,7 +181,7 @@ class LocalStore:
             self.when_readable(self._after_barrier, batch)
 
     def _committed(self, batch: Batch, result: Any) -> None:
-        is_stale = type(result) is list and result[0] == VERSION_MISMATCH
+        is_stale = type(result) is list and result[CODE] == VERSION_MISMATCH
         batch.done(batch, Conflict(batch.first.keys) if is_stale else error_in(result))
 
     # ---- reads
@@ -283,10 +283,10 @@ class LocalStore:
         parts: dict[int, list[Any]] = {}
         for key, found in view.conditions.items():
             shard = shard_of(key, shards)
-            parts.setdefault(shard, [shard, [], []])[1].append([key, found.version])
+            parts.setdefault(shard, [shard, [], []])[PART_READS].append([key, found.version])
         for key, item in changes.items():
             shard = shard_of(key, shards)
-            parts.setdefault(shard, [shard, [], []])[2].append([key, item_to_wire(item)])
+            parts.setdefault(shard, [shard, [], []])[PART_WRITES].append([key, item_to_wire(item)])
         txid = make_txid(self._role.map_time_ms, self._rng.getrandbits(64).to_bytes(8))
         command = [TXN_COMMIT, txid, [parts[shard] for shard in sorted(parts)]]
         refusal = refuse_txn_shape(command, self._machine.shard_count, self._machine.level)
@@ -343,14 +343,14 @@ class LocalStore:
 
     def _is_ours(self, command: list[Any]) -> bool:
         """Whether a Redis client may have sent this. Native ones look the same, but are safely retried."""
-        op = command[0]
+        op = command[NUMBER]
         return op in (SET, TXN_COMMIT, OPERATE) or (op in _SESSION_COMMANDS and command[CLIENT_ID] == self._client_id)
 
 
 def error_in(result: Any) -> RaftKVError | None:
     """Return the error in the result of a write, or None if it succeeded."""
     if type(result) is list:
-        return None if result[0] == OK else from_result(result)
+        return None if result[CODE] == OK else from_result(result)
     assert isinstance(result, RaftKVError)
     return result
 

@@ -17,6 +17,8 @@ from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.wire.errors import timed_out
 from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE
+from raftkv.machines.header import NUMBER
+from raftkv.machines.results import RETURNED
 from raftkv.protocol.error_texts import REQUIRES_CLUSTER_VERSION
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, TooLarge
 
@@ -35,7 +37,7 @@ class OperationStore:
         now_s: float = self._now_s()
         for each in batch.jobs:
             job = cast(OperationJob, each)
-            number: int = job.plan.operation[0]
+            number: int = job.plan.operation[NUMBER]
             if now_s >= job.timeout.deadline_s:
                 batch.results[job] = timed_out()
             else:
@@ -67,7 +69,7 @@ class OperationStore:
             return
         self._collections.end(command)
         if error is None:
-            self._finish((batch, jobs), decode_replies(result[1], len(jobs)))
+            self._finish((batch, jobs), decode_replies(result[RETURNED], len(jobs)))
         elif isinstance(error, TooLarge):
             batch.done(batch, error)
         else:

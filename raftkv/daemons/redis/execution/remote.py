@@ -30,6 +30,7 @@ from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections.pages import WORK_BYTES_MAX
 from raftkv.machines.records import Found, Item, item_to_wire
+from raftkv.machines.txn_commands import PARTS, TXID
 from raftkv.protocol.errors import (
     Aborted,
     BadRequest,
@@ -89,7 +90,9 @@ class RemoteStore:
             batch.done(batch, error if error is None or isinstance(error, (Conflict, Aborted)) else unknown)
 
         async def resend() -> None:
-            await Commit(self._kv._cluster, command[1], command[2], self._kv._cluster.timeout_s).run(was_sent=True)
+            await Commit(self._kv._cluster, command[TXID], command[PARTS], self._kv._cluster.timeout_s).run(
+                was_sent=True
+            )
 
         self.start(resend(), batch.timeout, ended, None)
 

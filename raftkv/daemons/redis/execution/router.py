@@ -20,6 +20,7 @@ from raftkv.daemons.redis.execution.view import View, check_value
 from raftkv.daemons.redis.wire.errors import can_forward, refusal_of
 from raftkv.daemons.redis.wire.replies import OK, WRONG_TYPE, Refusal
 from raftkv.daemons.replica.waiting import Deliver
+from raftkv.machines.results import RETURNED
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, TooLarge, WrongType
 from raftkv.protocol.limits import TXN_KEYS_MAX, WRITE_HIGH_WATER_BYTES
 
@@ -215,7 +216,7 @@ class Runs:
 
     def _deleted(self, position: int, result: Any) -> None:
         if error_in(result) is None:
-            self._result(position, int(result[1]))
+            self._result(position, int(result[RETURNED]))
         else:
             self._written(position, result)
 

@@ -19,6 +19,7 @@ from raftkv.machines.collections.copying import Chunks, operations_adding
 from raftkv.machines.collections.editor import ABSENT, DAMAGED, Editor
 from raftkv.machines.collections.operations import OPERATIONS, STRING, Operation
 from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, SENT_BYTES_MAX, WORK_BYTES_MAX, Budget
+from raftkv.machines.header import NUMBER
 from raftkv.machines.records import Found, Item
 from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.error_texts import IS_DAMAGED
@@ -126,7 +127,7 @@ class View:
 
     def apply(self, key: bytes, operation: Operation) -> Any:
         """Apply a well-formed operation to the key's collection, and return its reply. Raise Refusal."""
-        writes = OPERATIONS[operation[0]].writes
+        writes = OPERATIONS[operation[NUMBER]].writes
         if self.read_budget is None or self.write_budget is None:
             self.read_budget, self.write_budget = Budget(), Budget()
         try:
@@ -194,7 +195,8 @@ class View:
         return self.loaded[key].ttl_ms if expires_ms else ttl_ms or None
 
     def put(self, key: bytes, value: bytes, expiry: Expiry = NO_EXPIRY) -> None:
-        self.written[key] = Item(value, expiry[0], expiry[1])
+        ttl_ms, expires_ms = expiry
+        self.written[key] = Item(value, ttl_ms, expires_ms)
         if self.edits:
             self.edits.pop(key, None)
         if self.collections:
@@ -338,7 +340,8 @@ def state_of(found: Found) -> State:
 def has_changed(state: State, found: Found) -> bool:
     """Whether a key may have been written since it had this state. `Reads.traced` makes that exact for absent keys."""
     if found.value is None:
-        return state[0] or found.trace % ABSENT_MARK > state[1]
+        existed, version = state
+        return existed or found.trace % ABSENT_MARK > version
     return state != state_of(found)
 
 
