@@ -40,11 +40,12 @@ from raftkv.machines.control.drain_book import DrainBook
 from raftkv.machines.control.losses import LossBook
 from raftkv.machines.control.restore_book import RestoreBook
 from raftkv.machines.control.user_changes import USER_OPS, UserChanges, refuse_user_fields
-from raftkv.machines.header import CLIENT_ID, SHARD, header_problem
+from raftkv.machines.header import CLIENT_ID, NUMBER, SHARD, header_problem
 from raftkv.machines.machine import Command, SessionedMachine
 from raftkv.machines.restore_commands import BACKUP_OPS, refuse_backup_fields
 from raftkv.machines.results import (
     BAD_SHARD,
+    CODE,
     DRAIN_OVER,
     GROUP_EXISTS,
     LAST_GROUP,
@@ -165,7 +166,7 @@ class ShardMapMachine(SessionedMachine):
             self._coordinators = {gid: tuple(addresses) for gid, addresses in msgpack.unpackb(row)}
         row = engine.get(CLUSTER_KEY)
         if row is not None:
-            self._cluster_id = msgpack.unpackb(row)[0]
+            self._cluster_id, *_ = msgpack.unpackb(row)
             num = engine.get(CONFIG_NUM_KEY)
             assert num is not None, "the configuration number's row is missing"
             self._latest = self.config(unpack_u64(num))
@@ -256,9 +257,9 @@ class ShardMapMachine(SessionedMachine):
     # ---- shape: the same before the log and at apply
 
     def _refuse_shape(self, command: Command) -> Result | None:
-        if type(command) is not list or not command or type(command[0]) is not int:
+        if type(command) is not list or not command or type(command[NUMBER]) is not int:
             return bad_request("the command is not an array that begins with its number")
-        number = command[0]
+        number = command[NUMBER]
         items = _ITEMS.get(number)
         if items is None:
             return bad_request("unknown command")
@@ -361,7 +362,7 @@ class ShardMapMachine(SessionedMachine):
         outcome = _leave(latest, gids)
         if isinstance(outcome, ShardMap) or latest.num != config_num:
             return [DRAIN_OVER]
-        if outcome[0] != LAST_GROUP:
+        if outcome[CODE] != LAST_GROUP:
             return outcome
         return [OK, self._drains.begin(view, tuple(sorted(gids)), self._map_time_ms)]
 
@@ -485,7 +486,7 @@ class ShardMapMachine(SessionedMachine):
     def _give_up(self, latest: ShardMap, gids: list[int]) -> Result | ShardMap:
         """Let groups leave, even if none remains. In that case the shards have no owner, and their data is given up."""
         outcome = _leave(latest, gids)
-        if isinstance(outcome, ShardMap) or outcome[0] != LAST_GROUP:
+        if isinstance(outcome, ShardMap) or outcome[CODE] != LAST_GROUP:
             return outcome
         return ShardMap(latest.num + 1, (NO_GROUP,) * latest.shards, {}, max(1, self._map_time_ms))
 
@@ -607,7 +608,8 @@ def _refuse_group(role: Any, gid: Any, members: Any) -> Result | None:
         return bad_request(f"a gid must be in 1 … {GID_MAX}")
     if type(members) is not list or not 0 < len(members) <= ADDRESSES_MAX:
         return bad_request(f"group {gid} doesn't have 1 … {ADDRESSES_MAX} members")
-    if not all(type(member) is list and len(member) == 2 and type(member[0]) is int for member in members):
+    are_pairs = all(type(member) is list and len(member) == 2 for member in members)
+    if not are_pairs or not all(type(place) is int for place, _ in members):
         return bad_request(f"a member of group {gid} has no replica ID")
     places = [place for place, _ in members]
     if places != sorted(set(places)) or not 0 <= places[0] <= places[-1] <= NUMBER_MAX:

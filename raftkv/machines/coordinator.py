@@ -32,10 +32,12 @@ from raftkv.machines.commands import SETTLE as SETTLE
 from raftkv.machines.commands import TAKE_OVER as TAKE_OVER
 from raftkv.machines.commands import UNFENCE as UNFENCE
 from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
+from raftkv.machines.header import NUMBER
 from raftkv.machines.leveled import Leveled
 from raftkv.machines.machine import Command, decode_commands
 from raftkv.machines.results import EXPIRED, OK, Result, bad_request
 from raftkv.machines.rows import (
+    FORMAT_OFFSET,
     MAP_TIME_KEY,
     OPEN_PREFIX,
     OUTCOME_CURSOR_KEY,
@@ -263,14 +265,14 @@ def _pack(record: Record) -> bytes:
 
 
 def _unpack(row: bytes) -> Record:
-    if row[0] != _FORMAT:
-        raise UnknownRowFormat(f"transaction record of format {row[0]}")
+    if row[FORMAT_OFFSET] != _FORMAT:
+        raise UnknownRowFormat(f"transaction record of format {row[FORMAT_OFFSET]}")
     state, digest, shards, ended_ms = msgpack.unpackb(row[1:])
     return Record(TxnState(state), digest, tuple(shards), ended_ms)
 
 
 def _shape_problem(command: Any) -> str | None:
-    if type(command) is not list or not command or type(command[0]) is not int or command[0] not in _ITEMS:
+    if type(command) is not list or not command or type(command[NUMBER]) is not int or command[NUMBER] not in _ITEMS:
         return "unknown command"
     number, *fields = command
     if len(command) != _ITEMS[number]:

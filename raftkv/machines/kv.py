@@ -37,9 +37,9 @@ from raftkv.machines.group.receipts import Receipts
 from raftkv.machines.group.restores import Refill
 from raftkv.machines.group.shards import Shards
 from raftkv.machines.group.watch_reads import WatchReads
-from raftkv.machines.header import CLIENT_ID, SHARD
+from raftkv.machines.header import CLIENT_ID, NUMBER, SHARD
 from raftkv.machines.machine import Command, SessionedMachine
-from raftkv.machines.results import OK, Result
+from raftkv.machines.results import OK, RETURNED, Result
 from raftkv.machines.rows import MAP_TIME_KEY, pack_u64, prefix_end, unpack_u64
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS
 from raftkv.machines.shapes import refuse_shape
@@ -197,13 +197,15 @@ class KvMachine(SessionedMachine):
         shard = self._serving.get(command[SHARD])
         if shard is None:
             return self.placement.refusal(command[SHARD])
-        if command[0] == SET:
+        if command[NUMBER] == SET:
             _, _, key, value, ttl_ms, expires_ms = command
             return self.writes.execute_set(view, shard, key, value, ttl_ms, expires_ms)
         session_key = shard.session_prefix + command[CLIENT_ID]
         horizon_ms = max(self._horizon_ms, shard.stamp_floor_ms)
         result = self._sessions.answer_once(view, session_key, horizon_ms, command, self.writes.execute, shard)
-        return self.collection_writes.with_replies(view, shard, command, result) if command[0] == op.OPERATE else result
+        if command[NUMBER] == op.OPERATE:
+            return self.collection_writes.with_replies(view, shard, command, result)
+        return result
 
     def _flush(self, view: Overlay) -> None:
         self._sessions.flush(view)
@@ -257,7 +259,7 @@ class KvMachine(SessionedMachine):
         """
         counters = Counters(revision, last_delete_revision, stamp_floor_ms, clock_ms)
         result = self.imports.install(view, number, config_num, attempt, list_id, chunk, rows, counters)
-        if result[1]:
+        if result[RETURNED]:
             self._advance_map_time(view, map_time_ms)
             self.participants.arrived(view, self.shards.here[number])
         return result

@@ -14,6 +14,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.machines.commands import CommandTable, above
+from raftkv.machines.header import NUMBER
 from raftkv.machines.results import Result, bad_request
 from raftkv.protocol.error_texts import REQUIRES_CLUSTER_VERSION
 
@@ -56,7 +57,7 @@ class Leveled:
 
         Do nothing at level 0, where such a command is only refused.
         """
-        if not self.level or type(command) is not list or not command or type(command[0]) is not int:
+        if not self.level or type(command) is not list or not command or type(command[NUMBER]) is not int:
             return
-        if command[0] not in self.table:
-            raise UnknownCommand(command[0])
+        if command[NUMBER] not in self.table:
+            raise UnknownCommand(command[NUMBER])

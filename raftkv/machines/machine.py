@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgpack
 
 from raftkv.machines.commands import CommandTable, Sender
+from raftkv.machines.header import NUMBER
 from raftkv.machines.leveled import Leveled
 from raftkv.machines.results import Result, raise_if_refused
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS, SessionTable
@@ -166,7 +167,7 @@ class SessionedMachine(Leveled, ABC):
         """
         refusal = self._refuse_shape(command)
         raise_if_refused(refusal)
-        if command[0] in self._system or self.table[command[0]].sender is Sender.LEADER:
+        if command[NUMBER] in self._system or self.table[command[NUMBER]].sender is Sender.LEADER:
             raise errors.BadRequest("clients may not send this command")
 
     def _set_map_time(self, map_time_ms: int) -> None:
@@ -178,7 +179,7 @@ class SessionedMachine(Leveled, ABC):
         if refusal is not None:
             self.stop_if_unknown(command)
             return refusal
-        number = command[0]
+        number = command[NUMBER]
         if self.above and number in self.above:
             return self.too_early(number)
         if number in self._system:

@@ -49,9 +49,10 @@ def _is_row(row: Any) -> bool:
 
     The source's list of changed keys may not: its rows stay at the source.
     """
-    if type(row) is not list or len(row) != 2 or type(row[0]) is not bytes:
+    if type(row) is not list or len(row) != 2:
         return False
-    return row[0][:1] not in (b"", KIND_TOUCHED) and (row[1] is None or type(row[1]) is bytes)
+    suffix, stored = row
+    return type(suffix) is bytes and suffix[:1] not in (b"", KIND_TOUCHED) and (stored is None or type(stored) is bytes)
 
 
 _Check = tuple[str, Callable[[Any], bool]]

@@ -9,7 +9,15 @@ here and shape validation may distinguish those forms.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, final
+from typing import Any, Final, NamedTuple, final
+
+# Positions in the array of a `Found`
+_VALUE: Final = 0
+_VERSION: Final = 1
+_TTL: Final = 2
+_EXPIRES: Final = 3
+_KIND: Final = 4
+_TRACE: Final = -1
 
 
 @final
@@ -53,11 +61,12 @@ class Found:
     @staticmethod
     def from_wire(array: Sequence[Any]) -> Found:
         """Parse the array of a reply. Old releases send no trace; the version serves as one."""
-        if array[0] is None:
-            return Found(None, array[1], 0, 0, array[-1])
+        if array[_VALUE] is None:
+            return Found(None, array[_VERSION], 0, 0, array[_TRACE])
         if len(array) == 2:
-            return Found(array[0], array[1])
-        return Found(array[0], array[1], array[2], array[3], 0, array[4] if len(array) > 4 else 0)
+            return Found(array[_VALUE], array[_VERSION])
+        kind = array[_KIND] if len(array) > _KIND else 0
+        return Found(array[_VALUE], array[_VERSION], array[_TTL], array[_EXPIRES], 0, kind)
 
     def _fields(self) -> tuple[bytes | None, int, int, int, int, int]:
         return self.value, self.version, self.ttl_ms, self.expires_ms, self.trace, self.kind
@@ -120,7 +129,11 @@ def item_from_wire(wire: bytes | list[Any] | None) -> Item | None:
         return None
     if isinstance(wire, bytes):
         return Item(wire)
-    return Item(wire[0], 0, 0, wire[1]) if len(wire) == 2 else Item(wire[0], wire[1], wire[2])
+    if len(wire) == 2:
+        operations, digest = wire
+        return Item(operations, 0, 0, digest)
+    value, ttl_ms, expires_ms = wire
+    return Item(value, ttl_ms, expires_ms)
 
 
 class Pair(NamedTuple):

@@ -33,6 +33,12 @@ BACKUP_OPS: Final = frozenset(
 _GENERATION_BYTES: Final = 8
 RESTORE_IS_OVER: Final = "the restore has been completed or cancelled by another client"
 
+# Positions in a pair, [key, value, remaining time in ms or 0], and in a piece, which continues with [type, pages]
+PAIR_KEY: Final = 0
+PAIR_VALUE: Final = 1
+PAIR_LEFT: Final = 2
+PIECE_KIND: Final = 3
+
 
 def refuse_backup_fields(op: int, fields: list[Any]) -> Result | None:
     """Refuse one of the BACKUP_OPS whose fields, those behind a session's header if it has one, are malformed."""
@@ -42,7 +48,8 @@ def refuse_backup_fields(op: int, fields: list[Any]) -> Result | None:
     elif not _is_within(first, 1, NUMBER_MAX):
         good = False
     elif op == RESTORE_CLOSE:
-        good = _is_within(fields[1], 1, NUMBER_MAX) and _is_within(last, 1, FLOOR_MS_MAX)
+        _, config_num = fields[:2]
+        good = _is_within(config_num, 1, NUMBER_MAX) and _is_within(last, 1, FLOOR_MS_MAX)
     elif op == RESTORE_FILL:
         good = type(last) is list and all(_is_pair(pair) for pair in last)
     elif op == RESTORE_PIECES:
@@ -58,7 +65,7 @@ def _is_pair(pair: Any) -> bool:
     if type(pair) is not list or len(pair) != 3:
         return False
     items: list[Any] = pair  # compiled code indexes a list faster than it unpacks an object
-    key, value, left_ms = items[0], items[1], items[2]
+    key, value, left_ms = items[PAIR_KEY], items[PAIR_VALUE], items[PAIR_LEFT]
     if type(key) is not bytes or type(value) is not bytes:
         return False
     return len(key) <= KEY_BYTES_MAX and len(value) <= VALUE_BYTES_MAX and _is_within(left_ms, 0, NUMBER_MAX)
@@ -74,7 +81,10 @@ def _is_piece(piece: Any) -> bool:
 
 
 def _is_page(page: Any) -> bool:
-    return type(page) is list and len(page) == 2 and _is_within(page[0], 1, NUMBER_MAX) and type(page[1]) is bytes
+    if type(page) is not list or len(page) != 2:
+        return False
+    number, content = page
+    return _is_within(number, 1, NUMBER_MAX) and type(content) is bytes
 
 
 def _is_within(number: Any, least: int, most: int) -> bool:

@@ -108,6 +108,9 @@ NAMES_OF_KINDS: Final = {
 CONTROLLER_SHARD: Final = 0xFFFF
 """The shard number under which the controllers keep their sessions. Real shards have numbers below 16384."""
 
+FORMAT_OFFSET: Final = 0
+"""The offset of the format number, in the rows that have one."""
+
 _U64 = struct.Struct(">Q")
 _SHARD_PREFIX = struct.Struct(">cHQI")
 _META_KEY = struct.Struct(">cH")
@@ -123,6 +126,8 @@ _EXPORT = struct.Struct(">BIQIQQQQ")
 _MOVE_FORMAT = 0
 VALUE_HEADER: Final = struct.Struct(">BQ")
 """How a value's row begins: flags u8, version u64. The value's bytes follow."""
+VALUE_FLAGS_OFFSET: Final = 0
+VALUE_VERSION_OFFSET: Final = 1
 VALUE_HEADER_BYTES: Final = VALUE_HEADER.size
 VALUE_FLAG_EXPIRES: Final = 0x01
 """The flag of a value that expires. Its row has the time of expiry between version and value, in ms of the shard's
@@ -215,6 +220,10 @@ class ImportProgress(NamedTuple):
     cursor: bytes
 
 
+Claim = tuple[int, int, int, int]
+"""Identifies a change list: (destination gid, configuration number, attempt, list ID)."""
+
+
 class ExportList(NamedTuple):
     """A list of the keys of a shard that have changed since entry `list_id`, for a group that imports the shard.
 
@@ -230,6 +239,12 @@ class ExportList(NamedTuple):
     rows: int
     size_bytes: int
     asked_ms: int
+
+    def claim(self) -> Claim:
+        return self.to_gid, self.config_num, self.attempt, self.list_id
+
+    def is_for(self, to_gid: int, config_num: int) -> bool:
+        return self.to_gid == to_gid and self.config_num == config_num
 
 
 def shard_prefix(shard: int, incarnation: Incarnation) -> bytes:
@@ -252,8 +267,8 @@ def meta_key(shard: int) -> bytes:
 
 
 def shard_of_meta_key(key: bytes) -> int:
-    shard: int = _META_KEY.unpack(key)[1]
-    return shard
+    _, shard = _META_KEY.unpack(key)
+    return int(shard)
 
 
 def pack_meta(
@@ -276,12 +291,12 @@ def pack_meta(
 def unpack_meta(row: bytes) -> ShardMeta:
     """Return the content of a shard's meta row. Raise UnknownRowFormat if a later release has written it."""
     clock_ms = 0
-    if row[0] == _META_FORMAT and len(row) == _META.size:
+    if row[FORMAT_OFFSET] == _META_FORMAT and len(row) == _META.size:
         _, state, config_num, attempt, revision, last_delete_revision, floor_ms = _META.unpack(row)
-    elif row[0] == _META_CLOCK_FORMAT and len(row) == _META_CLOCK.size:
+    elif row[FORMAT_OFFSET] == _META_CLOCK_FORMAT and len(row) == _META_CLOCK.size:
         _, state, config_num, attempt, revision, last_delete_revision, floor_ms, clock_ms = _META_CLOCK.unpack(row)
     else:
-        raise UnknownRowFormat(f"shard meta row of format {row[0]}, {len(row)} bytes")
+        raise UnknownRowFormat(f"shard meta row of format {row[FORMAT_OFFSET]}, {len(row)} bytes")
     incarnation = Incarnation(config_num, attempt)
     return ShardMeta(ShardState(state), incarnation, revision, last_delete_revision, floor_ms, clock_ms)
 
@@ -339,8 +354,8 @@ def pack_import(progress: ImportProgress) -> bytes:
 
 def unpack_import(row: bytes) -> ImportProgress:
     """Return how far an import is, by its row. Raise UnknownRowFormat if a later release has written it."""
-    if row[0] != _MOVE_FORMAT:
-        raise UnknownRowFormat(f"import row of format {row[0]}")
+    if row[FORMAT_OFFSET] != _MOVE_FORMAT:
+        raise UnknownRowFormat(f"import row of format {row[FORMAT_OFFSET]}")
     _, source_gid, list_id, asked, passes, chunks, since, next_since, size_bytes = _IMPORT.unpack_from(row)
     cursor = row[_IMPORT.size :]
     return ImportProgress(source_gid, list_id, bool(asked), passes, chunks, since, next_since, size_bytes, cursor)
@@ -355,8 +370,8 @@ def unpack_export(row: bytes) -> ExportList:
 
     Raise UnknownRowFormat if a later release has written it.
     """
-    if row[0] != _MOVE_FORMAT:
-        raise UnknownRowFormat(f"export row of format {row[0]}")
+    if row[FORMAT_OFFSET] != _MOVE_FORMAT:
+        raise UnknownRowFormat(f"export row of format {row[FORMAT_OFFSET]}")
     return ExportList(*_EXPORT.unpack(row)[1:])
 
 
@@ -408,18 +423,20 @@ def unpack_value(row: bytes) -> tuple[bytes, int]:
 
     Raise UnknownRowFormat if the row has flags that this release doesn't know.
     """
-    if row[0] > _FLAGS_MAX:
-        raise UnknownRowFormat(f"value row with flags {row[0]:#04x}")
-    if row[0] & VALUE_FLAG_EXPIRES:
-        return row[_EXPIRING_HEADER.size :], int.from_bytes(row[1:VALUE_HEADER_BYTES])
-    return row[VALUE_HEADER_BYTES:], int.from_bytes(row[1:VALUE_HEADER_BYTES])
+    if row[VALUE_FLAGS_OFFSET] > _FLAGS_MAX:
+        raise UnknownRowFormat(f"value row with flags {row[VALUE_FLAGS_OFFSET]:#04x}")
+    if row[VALUE_FLAGS_OFFSET] & VALUE_FLAG_EXPIRES:
+        return row[_EXPIRING_HEADER.size :], int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES])
+    return row[VALUE_HEADER_BYTES:], int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES])
 
 
 def expiry_of(row: bytes) -> int:
     """Return when the value in a row expires, in ms of the shard's clock; 0 for never."""
-    return int.from_bytes(row[VALUE_HEADER_BYTES : _EXPIRING_HEADER.size]) if row[0] & VALUE_FLAG_EXPIRES else 0
+    if row[VALUE_FLAGS_OFFSET] & VALUE_FLAG_EXPIRES:
+        return int.from_bytes(row[VALUE_HEADER_BYTES : _EXPIRING_HEADER.size])
+    return 0
 
 
 def kind_of(row: bytes) -> int:
     """Return the type of the value in a row."""
-    return row[0] >> VALUE_TYPE_SHIFT
+    return row[VALUE_FLAGS_OFFSET] >> VALUE_TYPE_SHIFT

@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from raftkv.machines.header import FIRST_SENT, FIRST_UNACKED, SEQ
-from raftkv.machines.results import BUSY, EXPIRED, FINAL_CODES, OK, Result
-from raftkv.machines.rows import SWEEP_CURSOR_KEY, UnknownRowFormat
+from raftkv.machines.results import BUSY, CODE, EXPIRED, FINAL_CODES, OK, RETURNED, Result
+from raftkv.machines.rows import FORMAT_OFFSET, SWEEP_CURSOR_KEY, UnknownRowFormat
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
@@ -73,8 +73,8 @@ class Session:
     @classmethod
     def decode(cls, row: bytes) -> Session:
         """Return the session that a row holds. Raise UnknownRowFormat if a later release has written it."""
-        if row[0] != _ROW_FORMAT:
-            raise UnknownRowFormat(f"session row of format {row[0]}")
+        if row[FORMAT_OFFSET] != _ROW_FORMAT:
+            raise UnknownRowFormat(f"session row of format {row[FORMAT_OFFSET]}")
         session = cls()
         _, session.first_unacked, session.highest_stamp_ms = _ROW.unpack_from(row)
         at = _ROW.size
@@ -120,8 +120,8 @@ class Session:
                 self.reply_bytes -= len(self.replies.pop(acknowledged))
         if stamp_ms > self.highest_stamp_ms:
             self.highest_stamp_ms = stamp_ms
-        if result[0] == OK and len(result) == 2:
-            reply = _OK_VERSION.pack(seq, _OK_VERSION_BYTES, _OK_VERSION_HEAD, result[1])
+        if result[CODE] == OK and len(result) == 2:
+            reply = _OK_VERSION.pack(seq, _OK_VERSION_BYTES, _OK_VERSION_HEAD, result[RETURNED])
         else:
             packed = msgpack.packb(result)
             reply = _REPLY.pack(seq, len(packed)) + packed
@@ -176,7 +176,7 @@ class SessionTable:
         if known is not None:
             return known
         result = execute(view, where, command)
-        if result[0] in FINAL_CODES:
+        if result[CODE] in FINAL_CODES:
             session.record(seq, first_unacked, first_sent_ms, result)
             self._changed[key] = session
             self._room -= 1
@@ -230,7 +230,8 @@ class SessionTable:
                     stopped_at = key
                     break
                 left -= 1
-                if _ROW.unpack_from(row)[2] < horizon_ms:
+                _, _, highest_stamp_ms = _ROW.unpack_from(row)
+                if highest_stamp_ms < horizon_ms:
                     expired.append(key)
         for key in expired:
             view.delete(key)

@@ -32,7 +32,7 @@ from raftkv.machines.commands import (
     USERS,
 )
 from raftkv.machines.counters import is_step
-from raftkv.machines.header import KEY, SHARD, header_problem
+from raftkv.machines.header import KEY, NUMBER, SHARD, header_problem
 from raftkv.machines.machine import Command
 from raftkv.machines.moves import MOVE_OPS, shape_problem
 from raftkv.machines.restore_commands import BACKUP_OPS, refuse_backup_fields
@@ -53,6 +53,8 @@ _IF_VERSION: Final = KEY + 2
 """The position of the version that the key must have, in PUT, PUT_EXPIRING and APPEND_IF."""
 _NEW: Final = KEY + 2
 """The position of the new value in a CAS."""
+_OPERAND: Final = KEY + 1
+"""The position of the only field after the key: DELETE_IF's version, INCR's increment, or OPERATE's operations."""
 
 
 def refuse_shape(command: Command, shards: int, level: int) -> Result | None:
@@ -61,9 +63,9 @@ def refuse_shape(command: Command, shards: int, level: int) -> Result | None:
     `command` may be anything that msgpack decodes to. `shards` is the cluster's number of shards, 0 if it isn't known
     yet. `level` is the group's cluster version.
     """
-    if type(command) is not list or not command or type(command[0]) is not int:
+    if type(command) is not list or not command or type(command[NUMBER]) is not int:
         return bad_request("the command is not an array that begins with its number")
-    number = command[0]
+    number = command[NUMBER]
     if number == SET:
         return _refuse_set(command, shards)
     items = _ITEMS.get(number)
@@ -78,13 +80,13 @@ def refuse_shape(command: Command, shards: int, level: int) -> Result | None:
     if refusal is not None or number == DELETE:
         return refusal
     if number == DELETE_IF:
-        return None if is_number(command[-1]) else bad_request("the version is not a number")
+        return None if is_number(command[_OPERAND]) else bad_request("the version is not a number")
     if number == INCR:
-        return None if is_step(command[-1]) else bad_request("the increment is not a 64-bit integer")
+        return None if is_step(command[_OPERAND]) else bad_request("the increment is not a 64-bit integer")
     if number == OPERATE:
-        if type(command[-1]) is not bytes:
+        if type(command[_OPERAND]) is not bytes:
             return bad_request("the operations are not bytes")
-        return [TOO_LARGE, "the command", TXN_BYTES_MAX] if len(command[-1]) > TXN_BYTES_MAX else None
+        return [TOO_LARGE, "the command", TXN_BYTES_MAX] if len(command[_OPERAND]) > TXN_BYTES_MAX else None
     if number == EXPIRE_IF:
         _, _, _, _, _, _, _, if_version, ttl_ms = command
         return _refuse_version(if_version) or (
@@ -148,7 +150,8 @@ def _refuse_system(number: int, command: Command, shards: int, level: int) -> Re
         good = all(type(field) is int and least <= field <= NUMBER_MAX for field in fields)
         return None if good else bad_request("an argument is not a number")
     if number == REAP:
-        good = is_number(fields[0]) and type(fields[1]) is bytes and len(fields[1]) == ID_BYTES
+        shard, owner = fields
+        good = is_number(shard) and type(owner) is bytes and len(owner) == ID_BYTES
         return None if good else bad_request("malformed REAP: expected a shard and an owner ID")
     if number in (LOCATED, USERS):
         problem = located_problem(*fields) if number == LOCATED else users_problem(*fields)

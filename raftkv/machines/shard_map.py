@@ -93,14 +93,17 @@ def _problem(unpacked: Any) -> str | None:
         return "groups are not an array"
     gids: list[int] = []
     for group in groups:
-        if type(group) is not list or len(group) != 2 or type(group[0]) is not int or group[0] <= NO_GROUP:
+        if type(group) is not list or len(group) != 2:
             return "bad group"
-        if type(group[1]) is not list or not all(type(address) is str for address in group[1]):
+        gid, addresses = group
+        if type(gid) is not int or gid <= NO_GROUP:
+            return "bad group"
+        if type(addresses) is not list or not all(type(address) is str for address in addresses):
             return "bad addresses"
-        gids.append(group[0])
+        gids.append(gid)
     if gids != sorted(set(gids)):
         return "gids are not in ascending order"
-    if given_up and (gids or type(given_up[0]) is not int or given_up[0] <= 0):
+    if given_up and (gids or not all(type(at_ms) is int and at_ms > 0 for at_ms in given_up)):
         return "shards are marked as discarded, but groups remain or the timestamp is invalid"
     allowed = set(gids) if gids else {NO_GROUP}
     if not all(type(owner) is int and owner in allowed for owner in owners):

@@ -12,6 +12,9 @@ from raftkv.machines.collections.operations import Operation
 
 _FIRST_ID: Final = bytes(16)
 _LAST_ID: Final = b"\xff" * 16
+# Positions in a stream's entry
+_ENTRY_ID: Final = 0
+_ENTRY_FIELDS: Final = 1
 
 
 @final
@@ -44,16 +47,17 @@ class Chunks:
     def take(self, reply: Any) -> list[Any]:
         """Advance by the reply to `next_read`, and return its chunk, which may be empty."""
         if self.kind in (op.HASH, op.SET):
-            self._position, self.is_done = reply[0], reply[0] == 0
-            return list(reply[1])
+            cursor, items = reply[:2]
+            self._position, self.is_done = cursor, cursor == 0
+            return list(items)
         if self._has_all_entries:
             self.is_done = True
             return [[reply, None]]
         if self.kind != op.STREAM:
             self._position += len(reply) // (2 if self.kind == op.SORTED_SET else 1)
             self.is_done = not reply
-        elif reply and reply[-1][0] != _LAST_ID:
-            self._position = int.from_bytes(reply[-1][0]) + 1
+        elif reply and reply[-1][_ENTRY_ID] != _LAST_ID:
+            self._position = int.from_bytes(reply[-1][_ENTRY_ID]) + 1
         else:
             self._has_all_entries = True
         return list(reply)
@@ -65,9 +69,9 @@ def operations_adding(kind: int, chunk: list[Any]) -> list[Operation]:
         return []
     if kind == op.STREAM:
         return [
-            [op.STREAM_SET_ID, 0, entry[0]]
-            if entry[1] is None
-            else [op.STREAM_ADD, 0, entry[0], -1, _FIRST_ID, 0, *entry[1]]
+            [op.STREAM_SET_ID, 0, entry[_ENTRY_ID]]
+            if entry[_ENTRY_FIELDS] is None
+            else [op.STREAM_ADD, 0, entry[_ENTRY_ID], -1, _FIRST_ID, 0, *entry[_ENTRY_FIELDS]]
             for entry in chunk
         ]
     if kind == op.SORTED_SET:

@@ -54,10 +54,11 @@ class Editor:
         self._open(kind, msgpack.unpackb(value[_GENERATION:]) if kind > op.STRING else [0, None, None, None])
 
     def _open(self, kind: int, wire: list[Any]) -> None:
-        self._pages = pages = Pages(self._fetch, wire[0], Budget())
-        self._table = Table(pages, wire[1])
-        self._tree = Tree(pages, empty_node() if wire[2] is None else node_from_wire(wire[2]), kind != op.LIST)
-        self._stream = Stream(pages, self._tree, wire[3])
+        last_page, table, root, last_id = wire[:4]
+        self._pages = pages = Pages(self._fetch, last_page, Budget())
+        self._table = Table(pages, table)
+        self._tree = Tree(pages, empty_node() if root is None else node_from_wire(root), kind != op.LIST)
+        self._stream = Stream(pages, self._tree, last_id)
 
     @property
     def count(self) -> int:
@@ -65,7 +66,7 @@ class Editor:
 
     def apply(self, operation: Operation, budget: Budget) -> Any:
         """Execute a well-formed operation, and return its reply. Raise TooLarge if it exceeds the budget."""
-        number: int = operation[0]
+        number: int = operation[op.NUMBER]
         kind = OPERATIONS[number].kind
         budget.spend(work_of(operation))
         if kind == op.STRING:
@@ -88,9 +89,12 @@ class Editor:
         if pages.changes:
             self._changed(operation, kind if self.count or kind == op.STREAM else ABSENT)
             if number == op.LIST_TAKE:
-                self.receipts[operation[2]] = [op.LIST_PUSH, operation[1] & op.LEFT, reply[0]]
+                _, flags, receipt = operation
+                self.receipts[receipt] = [op.LIST_PUSH, flags & op.LEFT, reply[0]]
             elif number == op.SORTED_TAKE:
-                self.receipts[operation[2]] = [op.SORTED_ADD, op.ONLY_NEW, reply[1], reply[0]]
+                _, _, receipt = operation
+                member, score = reply
+                self.receipts[receipt] = [op.SORTED_ADD, op.ONLY_NEW, score, member]
             elif number == op.STREAM_ADD and self._tree.count <= length:
                 self.changed_by.append(TRIMMED)
         return reply
@@ -104,20 +108,21 @@ class Editor:
             raise BadRequest("a receipt can't be settled in a transaction")
         if self.kind == ABSENT:
             return 0
-        if self.kind == op.STRING or (number == op.LENGTH and self.kind != operation[1]):
+        _, kind_or_ttl_ms = operation
+        if self.kind == op.STRING or (number == op.LENGTH and self.kind != kind_or_ttl_ms):
             return op.WRONG_TYPE
         if number == op.LENGTH:
             return self.count
-        self.ttl_ms = min(operation[1], NUMBER_MAX)
+        self.ttl_ms = min(kind_or_ttl_ms, NUMBER_MAX)
         self._changed(operation, self.kind)
         return 1
 
     def _changed(self, operation: Operation, kind: int) -> None:
         self.kind = kind
-        if operation[0] != op.DELETE:
+        if operation[op.NUMBER] != op.DELETE:
             self.changed_by.append(event_of(operation))
         if kind == ABSENT:
-            if self.generation and operation[0] != op.DELETE:
+            if self.generation and operation[op.NUMBER] != op.DELETE:
                 self.emptied = self.generation, list(self._pages.changed())
             self.is_replaced, self.ttl_ms, self.generation = True, None, 0
             self.changed_by.append(DELETED)

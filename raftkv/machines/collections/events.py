@@ -25,20 +25,21 @@ TRIMMED: Final = _NUMBERS["xtrim"]
 
 def event_of(operation: Operation) -> int:
     """Return the event of an operation that has changed its key."""
-    number: int = operation[0]
+    number: int = operation[op.NUMBER]
     if number == op.LIST_PUSH:
-        name = "lpush" if operation[1] & op.LEFT else "rpush"
+        name = "lpush" if operation[op.FLAGS] & op.LEFT else "rpush"
     elif number == op.LIST_POP or number == op.LIST_TAKE:
-        name = "lpop" if operation[1] & op.LEFT else "rpop"
+        name = "lpop" if operation[op.FLAGS] & op.LEFT else "rpop"
     elif number == op.SORTED_POP or number == op.SORTED_TAKE:
-        name = "zpopmin" if operation[1] & op.LEFT else "zpopmax"
+        name = "zpopmin" if operation[op.FLAGS] & op.LEFT else "zpopmax"
     elif number == op.SORTED_ADD:
-        name = "zincr" if operation[1] & op.INCREMENT else "zadd"
+        name = "zincr" if operation[op.FLAGS] & op.INCREMENT else "zadd"
     elif number == op.SORTED_REMOVE_RANGE:
-        by: int = operation[1]
+        _, by, _, _ = operation
         name = "zremrangeby" + ("rank" if by == op.BY_RANK else "lex" if by == op.BY_LEX else "score")
     elif number == op.EXPIRE:
-        name = "expire" if operation[1] else "persist"
+        _, ttl_ms = operation
+        name = "expire" if ttl_ms else "persist"
     else:
         name = OPERATIONS[number].name
     return _NUMBERS[name]

@@ -11,24 +11,29 @@ from raftkv.machines.collections.tree import Tree, ranks
 
 
 def apply_to_list(tree: Tree, pages: Pages, operation: Operation) -> Any:
-    number: int = operation[0]
+    number: int = operation[op.NUMBER]
     if number == op.LIST_PUSH:
         return _push(tree, operation)
     if number == op.LIST_POP or number == op.LIST_TAKE:
         if not tree.count:
             return None
-        return pop_entries(tree, operation[1], operation[2] if number == op.LIST_POP else 1)
+        _, flags, count_or_receipt = operation
+        return pop_entries(tree, flags, count_or_receipt if number == op.LIST_POP else 1)
     if number == op.LIST_SET:
-        return _set(tree, operation[1], operation[2])
+        _, index, element = operation
+        return _set(tree, index, element)
     if number == op.LIST_INSERT:
-        return _insert(tree, pages, bool(operation[1]), operation[2], operation[3])
+        _, is_after, pivot, element = operation
+        return _insert(tree, pages, bool(is_after), pivot, element)
     if number == op.LIST_REMOVE:
-        return _remove(tree, pages, operation[1], operation[2])
+        _, count, element = operation
+        return _remove(tree, pages, count, element)
     if number == op.LIST_FIND:
         _, element, rank, count, compared_max = operation
         skipped = max(0, abs(rank) - 1)
         return _find(tree, pages, element, rank < 0, count and skipped + count, compared_max)[skipped:]
-    start, end = ranks(operation[1], operation[2], tree.count)
+    _, first, last = operation
+    start, end = ranks(first, last, tree.count)
     if number == op.LIST_RANGE:
         return tree.slice(start, end)
     tree.remove_slice(end, tree.count)
@@ -37,7 +42,7 @@ def apply_to_list(tree: Tree, pages: Pages, operation: Operation) -> Any:
 
 
 def _push(tree: Tree, operation: Operation) -> int:
-    flags: int = operation[1]
+    flags: int = operation[op.FLAGS]
     if tree.count or not flags & op.ONLY_OLD:
         for at in range(2, len(operation)):
             tree.seek(0 if flags & op.LEFT else tree.count)

@@ -29,6 +29,11 @@ from raftkv.protocol.limits import ID_BYTES, VALUE_BYTES_MAX
 
 Operation = list[Any]
 
+# Positions in an operation
+NUMBER: Final = 0
+FLAGS: Final = 1  # in those that have flags
+STREAM_FIELDS: Final = 6  # in STREAM_ADD: where the entry's fields and values begin
+
 STRING: Final = 0
 HASH: Final = 1
 LIST: Final = 2
@@ -227,7 +232,7 @@ def decode_operations(encoded: bytes) -> list[Operation]:
     decoded: list[Any] = operations
     budget = Budget()  # what could never run isn't validated, which would take seconds
     for operation in decoded:
-        if type(operation) is not list or not operation or type(operation[0]) is not int:
+        if type(operation) is not list or not operation or type(operation[NUMBER]) is not int:
             raise BadRequest("an operation is not an array that begins with its number")
         budget.spend(work_of(operation))
         check_operation(operation)
@@ -241,7 +246,7 @@ def work_of(operation: Operation) -> int:
 
 def check_operation(operation: Operation) -> None:
     """Raise BadRequest if the operation is malformed, or TooLarge if one of its elements is."""
-    spec = OPERATIONS.get(operation[0])
+    spec = OPERATIONS.get(operation[NUMBER])
     if spec is None:
         raise BadRequest("unknown operation on a collection")
     fields, repeated = spec.fields, spec.repeated
@@ -252,7 +257,9 @@ def check_operation(operation: Operation) -> None:
         letter = fields[at] if at < len(fields) else repeated[(at - len(fields)) % len(repeated)]
         if not _is_field(operation[at + 1], letter):
             raise BadRequest(f"a field of the operation {spec.name} has the wrong type")
-    if operation[0] == STREAM_ADD and sum([len(item) + 1 for item in operation[6:]]) > VALUE_BYTES_MAX + 1_024:
+    if operation[NUMBER] != STREAM_ADD:
+        return
+    if sum([len(item) + 1 for item in operation[STREAM_FIELDS:]]) > VALUE_BYTES_MAX + 1_024:
         raise TooLarge("the stream entry", VALUE_BYTES_MAX)
 
 

@@ -111,7 +111,8 @@ def empty_node() -> Node:
 
 
 def node_from_wire(wire: list[Any]) -> Node:
-    return Node(wire[0], wire[1], wire[2], wire[3])
+    entries, children, counts, size_bytes = wire[:4]
+    return Node(entries, children, counts, size_bytes)
 
 
 def _decode(row: bytes) -> Node:

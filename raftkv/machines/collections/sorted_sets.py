@@ -16,7 +16,7 @@ _SCORE: Final = 8
 
 
 def apply_to_sorted_set(table: Table, tree: Tree, operation: Operation) -> Any:
-    number: int = operation[0]
+    number: int = operation[op.NUMBER]
     if number == op.SORTED_ADD:
         return _add(table, tree, operation)
     if number == op.SORTED_REMOVE:
@@ -25,23 +25,29 @@ def apply_to_sorted_set(table: Table, tree: Tree, operation: Operation) -> Any:
         scores = [table.get(member) for member in operation[1:]]
         return [None if score is None else unpack_score(score) for score in scores]
     if number == op.SORTED_RANK:
-        return _rank(table, tree, operation[1], bool(operation[2]))
+        _, ranked, is_reversed = operation
+        return _rank(table, tree, ranked, bool(is_reversed))
     if number == op.SORTED_POP or number == op.SORTED_TAKE:
-        entries = pop_entries(tree, operation[1], operation[2] if number == op.SORTED_POP else 1)
+        _, flags, count_or_receipt = operation
+        entries = pop_entries(tree, flags, count_or_receipt if number == op.SORTED_POP else 1)
         _forget(table, entries)
         return _members_and_scores(entries)
     if number == op.SORTED_SCAN:
         if table.tree is None:
             return [0, _members_and_scores(tree.slice(0, tree.count))]
-        cursor, items = table.scan(operation[1], operation[2])
-        return [cursor, _with_scores(items)]
+        _, cursor, count = operation
+        next_cursor, items = table.scan(cursor, count)
+        return [next_cursor, _with_scores(items)]
     if number == op.SORTED_SAMPLE:
-        return _with_scores(table.sample(operation[1], operation[2]))
-    start, end = _range(tree, operation[1], operation[2], operation[3])
+        _, seed, count = operation
+        return _with_scores(table.sample(seed, count))
+    _, by, low, high = operation[:4]
+    start, end = _range(tree, by, low, high)
     if number == op.SORTED_RANGE:
-        if operation[1] == op.BY_RANK and operation[4]:
+        _, _, _, _, is_reversed, offset, count = operation
+        if by == op.BY_RANK and is_reversed:
             start, end = tree.count - end, tree.count - start
-        return _page(tree, start, end, bool(operation[4]), operation[5], operation[6])
+        return _page(tree, start, end, bool(is_reversed), offset, count)
     if number == op.SORTED_REMOVE_RANGE:
         _forget(table, tree.slice(start, end))
         tree.remove_slice(start, end)
@@ -49,7 +55,7 @@ def apply_to_sorted_set(table: Table, tree: Tree, operation: Operation) -> Any:
 
 
 def _add(table: Table, tree: Tree, operation: Operation) -> Any:
-    flags: int = operation[1]
+    flags: int = operation[op.FLAGS]
     count = 0
     for at in range(2, 4 if flags & op.INCREMENT else len(operation), 2):
         score: float = operation[at]
@@ -104,7 +110,10 @@ def _range(tree: Tree, by: int, low: Any, high: Any) -> tuple[int, int]:
         raise BadRequest("a bound of the range has the wrong type")
     if by == op.BY_RANK:
         return ranks(low, high, tree.count)
-    prefix = tree.leaf_at(0)[0][0][:_SCORE] if by == op.BY_LEX and tree.count else b""
+    prefix = b""
+    if by == op.BY_LEX and tree.count:
+        entries, _ = tree.leaf_at(0)
+        prefix = entries[0][:_SCORE]
     start = tree.count if low is None else tree.rank_of(prefix + low)
     return start, max(start, tree.count if high is None else tree.rank_of(prefix + high))
 

@@ -28,20 +28,26 @@ class Stream:
         self.last_id = last_id
 
     def apply(self, operation: Operation) -> Any:
-        number: int = operation[0]
+        number: int = operation[op.NUMBER]
         if number == op.STREAM_ADD:
             return self._add(operation)
         if number == op.STREAM_RANGE:
-            return self._range(operation[1], operation[2], bool(operation[3]), operation[4])
+            _, first, last, is_reversed, count = operation
+            return self._range(first, last, bool(is_reversed), count)
         if number == op.STREAM_REMOVE:
             return sum([self._remove(entry_id) for entry_id in operation[1:]])
         if number == op.STREAM_TRIM:
-            return self._trim(operation[1], operation[2], operation[3])
-        return self.last_id if number == op.STREAM_LAST_ID else self._set_id(operation[1], operation[2])
+            _, length_max, id_min, limit = operation
+            return self._trim(length_max, id_min, limit)
+        if number == op.STREAM_LAST_ID:
+            return self.last_id
+        _, flags, last_id = operation
+        return self._set_id(flags, last_id)
 
     def _add(self, operation: Operation) -> Any:
-        flags: int = operation[1]
-        entry_id: bytes = operation[2]
+        flags: int
+        entry_id: bytes
+        _, flags, entry_id, length_max, id_min, limit = operation[: op.STREAM_FIELDS]
         if self.last_id is None and flags & op.ONLY_OLD:
             return None
         last = self.last_id or bytes(_ID)
@@ -55,8 +61,8 @@ class Stream:
             entry_id = following
         self.last_id = entry_id
         self._tree.find(entry_id)
-        self._tree.insert(entry_id + msgpack.packb(operation[6:]))
-        self._trim(operation[3], operation[4], operation[5])
+        self._tree.insert(entry_id + msgpack.packb(operation[op.STREAM_FIELDS :]))
+        self._trim(length_max, id_min, limit)
         return entry_id
 
     def _range(self, first: bytes, last: bytes, is_reversed: bool, count: int) -> list[Any]:

@@ -37,7 +37,7 @@ class Table:
         self._small_bytes = 0
         self.tree: Tree | None = None
         if wire is not None and len(wire) == 2:
-            self._small, self._small_bytes = wire[0], wire[1]
+            self._small, self._small_bytes = wire
         elif wire is not None:
             self.tree = Tree(pages, node_from_wire(wire), True)
 
@@ -155,11 +155,12 @@ def _random(seed: int, index: int) -> int:
 
 def apply_to_table(table: Table, pages: Pages, operation: Operation) -> Any:
     """Execute an operation on a hash or a set."""
-    number: int = operation[0]
+    number: int = operation[op.NUMBER]
     count = 0
     if number == op.HASH_PUT:
+        only_new = bool(operation[op.FLAGS])
         for at in range(2, len(operation), 2):
-            count += table.put(operation[at], operation[at + 1], bool(operation[1]))
+            count += table.put(operation[at], operation[at + 1], only_new)
         return count
     if number == op.SET_ADD:
         for member in operation[1:]:
@@ -174,16 +175,20 @@ def apply_to_table(table: Table, pages: Pages, operation: Operation) -> Any:
     if number in (op.HASH_HAS, op.SET_HAS):
         return [int(table.get(member) is not None) for member in operation[1:]]
     if number == op.HASH_INCR:
-        return _increment(table, operation[1], operation[2])
+        _, name, by = operation
+        return _increment(table, name, by)
     if number == op.HASH_INCR_FLOAT:
-        return _increment_float(table, pages, operation[1], operation[2])
+        _, name, by = operation
+        return _increment_float(table, pages, name, by)
     step = 2 if op.OPERATIONS[number].kind == op.SET else 1
     if number in (op.HASH_ALL, op.SET_ALL):
         return table.slice(0, table.count)[::step]
     if number in (op.HASH_SCAN, op.SET_SCAN):
-        cursor, items = table.scan(operation[1], operation[2])
-        return [cursor, items[::step]]
-    items = table.sample(operation[1], operation[2])[::step]
+        _, cursor, wanted = operation
+        next_cursor, items = table.scan(cursor, wanted)
+        return [next_cursor, items[::step]]
+    _, seed, wanted = operation
+    items = table.sample(seed, wanted)[::step]
     if number == op.SET_POP:
         for member in items:
             table.remove(member)
@@ -207,10 +212,10 @@ def _increment(table: Table, field: bytes, by: int) -> Any:
 
 def _increment_float(table: Table, pages: Pages, field: bytes, by: bytes) -> Any:
     value = table.get(field)
-    texts = [b"0" if value is None else value, by]
-    pages.budget.spend(ELEMENT_WORK_BYTES * sum([floats.digits_of(text) for text in texts]))
+    before = b"0" if value is None else value
+    pages.budget.spend(ELEMENT_WORK_BYTES * (floats.digits_of(before) + floats.digits_of(by)))
     try:
-        total = floats.added(texts[0], texts[1])
+        total = floats.added(before, by)
     except ValueError:
         return op.NOT_A_FLOAT
     if total is None:

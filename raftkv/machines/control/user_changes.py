@@ -118,7 +118,7 @@ class UserChanges:
     def _store(self, view: Overlay, name: str, user: User | None) -> Result:
         table = self._table
         before = table.users.get(name)
-        if before is not None and user is not None and before[:2] == user[:2]:
+        if before and user and before.credentials == user.credentials and before.grants == user.grants:
             return [OK, Outcome(table.num).pack()]
         if before is None and len(table.users) >= USERS_MAX:
             return bad_request(f"the cluster can't have more than {USERS_MAX} users")
@@ -176,7 +176,8 @@ def refuse_user_fields(number: int, fields: list[Any]) -> Result | None:
         good = type(keeps_old) is bool and (credential is None or _is_credential(credential))
         problem = None if good else "the credential is not a SHA-256 hash"
     elif problem is None and number in (ALLOW, DENY):
-        problem = _grant_problem(others[1], others[0])
+        permissions, prefix = others
+        problem = _grant_problem(prefix, permissions)
     elif problem is None and number == ADD_USER:
         problem = _user_problem(*others)
     return None if problem is None else bad_request(problem)

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, final
 
 from raftkv.machines.collections.editor import ABSENT, DAMAGED, Editor, generation_of
-from raftkv.machines.collections.operations import OPERATIONS, STRING, Operation
+from raftkv.machines.collections.operations import NUMBER, OPERATIONS, STRING, Operation
 from raftkv.machines.collections.pages import PAGE_WORK_BYTES, WORK_BYTES_MAX, Budget
 from raftkv.machines.records import Found, Root
 from raftkv.machines.results import OK, Result
@@ -97,9 +97,10 @@ class CollectionRows:
         """Store a draft that has changes, at the shard's current revision."""
         editor, key = draft.editor, draft.key
         if editor.emptied is not None:
-            owner = owner_id(key, editor.emptied[0])
+            generation, numbers = editor.emptied
+            owner = owner_id(key, generation)
             view.delete(shard.prefix + KIND_OWNER + owner)
-            for number in editor.emptied[1]:
+            for number in numbers:
                 view.delete(shard.prefix + KIND_PAGE + owner + pack_u64(number))
         if editor.kind == ABSENT:
             self._keyspace.remove_collection(view, shard, key, bytes([STRING, *editor.changed_by]))
@@ -125,7 +126,7 @@ class CollectionRows:
         self, engine: Overlay | StorageEngine, shard: Shard, key: bytes, found: Found, operations: list[Operation]
     ) -> list[Any]:
         """Return the replies to operations that only read. Raise TooLarge or BadRequest."""
-        if any(OPERATIONS[operation[0]].writes for operation in operations):
+        if any(OPERATIONS[operation[NUMBER]].writes for operation in operations):
             raise errors.BadRequest("a read has an operation that writes")
         return self.run(engine, shard, key, found, operations, Budget()).replies
 

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from raftkv.machines.collections.editor import digest_of
-from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE, Operation, decode_operations
+from raftkv.machines.collections.operations import ACKNOWLEDGE, NUMBER, REQUEUE, Operation, decode_operations
 from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Budget
 from raftkv.machines.header import CLIENT_ID, SEQ
 from raftkv.machines.machine import Command
 from raftkv.machines.records import Item, item_from_wire
-from raftkv.machines.results import BUSY, OK, Result
+from raftkv.machines.results import BUSY, CODE, OK, RETURNED, Result
 from raftkv.machines.rows import pack_u64
 from raftkv.protocol import errors
 
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 SESSION_BYTES_MAX: Final = 224
 """Larger replies are kept in a row of their own, because a session's row is rewritten by each of its writes."""
+_ERROR: Final = 2
+"""The position, in the result that a session records, of the error that refused the operations; 0 if they ran."""
 
 
 class CollectionWrites:
@@ -51,9 +53,9 @@ class CollectionWrites:
         budget = Budget()
         try:
             decoded = self._decode(operations)
-            settled = [each for each in decoded if each[0] == ACKNOWLEDGE or each[0] == REQUEUE]
+            settled = [each for each in decoded if each[NUMBER] == ACKNOWLEDGE or each[NUMBER] == REQUEUE]
             if settled:
-                decoded = [each for each in decoded if each[0] != ACKNOWLEDGE and each[0] != REQUEUE]
+                decoded = [each for each in decoded if each[NUMBER] != ACKNOWLEDGE and each[NUMBER] != REQUEUE]
                 self._collections.entry_work_bytes += ELEMENT_WORK_BYTES * len(settled)
             draft = self._collections.draft(view, shard, key, self._keyspace.live(view, shard, key), decoded, budget)
         except errors.RaftKVError as error:
@@ -71,11 +73,11 @@ class CollectionWrites:
 
     def with_replies(self, view: Overlay, shard: Shard, command: Command, result: Result) -> Result:
         """Convert what the session has recorded into the client's result: [0, packed replies], or an error."""
-        if result[0] != OK or len(result) != 3:
+        if result[CODE] != OK or len(result) != 3:
             return result
-        if type(result[2]) is list:
-            return list(result[2])
-        replies = result[1] or self._receipts.reply(view, shard, _request_id(command))
+        if type(result[_ERROR]) is list:
+            return list(result[_ERROR])
+        replies = result[RETURNED] or self._receipts.reply(view, shard, _request_id(command))
         if replies is None:
             return errors.OutcomeUnknown("this write (it was applied, but its reply is no longer kept)").to_result()
         return [OK, replies]

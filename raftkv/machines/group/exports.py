@@ -27,6 +27,7 @@ from raftkv.machines.rows import (
     KIND_TOUCHED,
     META_END,
     META_PREFIX,
+    Claim,
     ExportList,
     export_key,
     pack_export,
@@ -170,7 +171,7 @@ class Exports:
             return refusal
         shard = self._shards.serving[number]
         known = self.lists.get(number)
-        if known is not None and known[:2] == (to_gid, config_num) and attempt <= known.attempt:
+        if known is not None and known.is_for(to_gid, config_num) and attempt <= known.attempt:
             if attempt < known.attempt:
                 return [LIST_LOST, known.attempt]
             self._keep(view, shard, known._replace(asked_ms=map_time_ms))
@@ -190,11 +191,11 @@ class Exports:
         """
         known = self.lists.get(number)
         frozen = known is not None and number not in self._shards.serving
-        if not (frozen and known is not None and known[:2] == (to_gid, config_num)):
+        if not (frozen and known is not None and known.is_for(to_gid, config_num)):
             refusal = self.refusal(number, to_gid, config_num)
             if refusal is not None:
                 return refusal
-        if known is None or known[:4] != (to_gid, config_num, attempt, list_id) or base_index < list_id:
+        if known is None or known.claim() != (to_gid, config_num, attempt, list_id) or base_index < list_id:
             return [LIST_LOST, attempt if known is None else known.attempt]
         if not frozen:
             shard = self._shards.here[number]
@@ -208,7 +209,7 @@ class Exports:
         A release is acknowledged even if the shard is gone: the importer only sends it when it has the shard.
         """
         known = self.lists.get(number)
-        if known is None or number in self._shards.serving or known[:2] != (to_gid, config_num):
+        if known is None or number in self._shards.serving or not known.is_for(to_gid, config_num):
             return [OK, False]
         shard = self._shards.here[number]
         self._forget(view, shard)
@@ -241,7 +242,7 @@ class Exports:
 
     # ---- reads
 
-    def pull(self, engine: StorageEngine, number: int, claim: tuple[int, int, int, int], cursor: bytes) -> Page:
+    def pull(self, engine: StorageEngine, number: int, claim: Claim, cursor: bytes) -> Page:
         """Return the next page of the shard's rows for the group that copies it.
 
         The page begins after the suffix `cursor`; rows are in the order of their suffixes. `claim` says which copy this
@@ -251,7 +252,7 @@ class Exports:
         shard = self._claimed(number, claim)
         rows: list[list[bytes | None]] = []
         size_bytes = 0
-        after_lists = shard.prefix + bytes((KIND_TOUCHED[0] + 1,))
+        after_lists = shard.prefix + bytes((ord(KIND_TOUCHED) + 1,))
         start = shard.prefix + cursor + b"\x00" if cursor else shard.prefix
         for begin, end in (
             (start, shard.prefix + KIND_TOUCHED),
@@ -261,14 +262,13 @@ class Exports:
                 continue
             for key, row in engine.scan(begin, end):
                 if len(rows) >= PAGE_ROWS_MAX or size_bytes >= PAGE_BYTES_MAX:
-                    return rows, rows[-1][0]
+                    last_suffix, _ = rows[-1]
+                    return rows, last_suffix
                 rows.append([key[_PREFIX_BYTES:], row])
                 size_bytes += len(key) - _PREFIX_BYTES + len(row)
         return rows, None
 
-    def changes(
-        self, engine: StorageEngine, number: int, claim: tuple[int, int, int, int], since: int, cursor: bytes
-    ) -> Page:
+    def changes(self, engine: StorageEngine, number: int, claim: Claim, since: int, cursor: bytes) -> Page:
         """Return a page of the rows that entries after `since` have changed, as they are now; None for a deleted one.
 
         A group that has copied the whole shard asks for them. `claim` and `cursor` are as in `pull`. Raise ListLost as
@@ -277,7 +277,8 @@ class Exports:
         shard = self._claimed(number, claim)
         rows: list[list[bytes | None]] = []
         size_bytes = 0
-        list_prefix = shard.prefix + KIND_TOUCHED + pack_u64(claim[3])
+        _, _, _, list_id = claim
+        list_prefix = shard.prefix + KIND_TOUCHED + pack_u64(list_id)
         start = list_prefix + cursor + b"\x00" if cursor else list_prefix
         last_suffix = cursor
         for examined, (key, stamp) in enumerate(engine.scan(start, prefix_end(list_prefix))):
@@ -291,7 +292,7 @@ class Exports:
         return rows, None
 
     def changed_rows(
-        self, engine: StorageEngine, number: int, claim: tuple[int, int, int, int], since: int, cursor: bytes
+        self, engine: StorageEngine, number: int, claim: Claim, since: int, cursor: bytes
     ) -> tuple[Page, list[int] | None]:
         """Return a page of `changes`, and for a frozen shard its `counters` followed by cluster time in ms."""
         page, counters = self.changes(engine, number, claim, since, cursor), self.counters(number)
@@ -317,10 +318,11 @@ class Exports:
 
     # ---- inside
 
-    def _claimed(self, number: int, claim: tuple[int, int, int, int]) -> Shard:
+    def _claimed(self, number: int, claim: Claim) -> Shard:
         known = self.lists.get(number)
-        if known is None or known[:4] != claim:
-            raise errors.ListLost(claim[2] if known is None else known.attempt)
+        if known is None or known.claim() != claim:
+            _, _, attempt, _ = claim
+            raise errors.ListLost(attempt if known is None else known.attempt)
         return self._shards.here[number]
 
     def _forget(self, view: Overlay, shard: Shard) -> None:

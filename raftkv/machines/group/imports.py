@@ -120,7 +120,7 @@ class Imports:
         for number in [number for number in self.progress if number in numbers]:
             del self.progress[number]
             view.delete(import_key(number))
-        for number, config_num in [release for release in self.releases if release[0] in numbers]:
+        for number, config_num in [(shard, num) for shard, num in self.releases if shard in numbers]:
             self._forget_release(view, number, config_num)
 
     def sources_lost(self, view: Overlay, gids: Collection[int]) -> None:

@@ -27,10 +27,13 @@ from raftkv.machines.group.delete_marks import forget_marks, last_deleted_versio
 from raftkv.machines.group.expiry import HELD_MS, ExpiryIndex
 from raftkv.machines.group.history import CLEARED, LARGE_BYTES_MIN, RESTORED
 from raftkv.machines.records import Found, Item, Pair, Root
+from raftkv.machines.restore_commands import PAIR_KEY, PAIR_LEFT, PAIR_VALUE, PIECE_KIND
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import (
+    VALUE_FLAGS_OFFSET,
     VALUE_HEADER,
     VALUE_HEADER_BYTES,
+    VALUE_VERSION_OFFSET,
     expiry_key,
     expiry_of,
     kind_of,
@@ -53,6 +56,8 @@ TRACE_BUCKETS: Final = 1_024
 EXPIRED_MAX: Final = 1_000
 """A page ends after skipping so many expired keys. That takes 2 ms: a skipped key costs as much as a returned one."""
 _ABSENT: Final = Found(None, 0)
+_SUMMARY_KIND: Final = 0
+"""The offset of the collection's type in a summary; see `put_collection`."""
 
 
 class Keyspace:
@@ -78,16 +83,19 @@ class Keyspace:
             traces = shard.delete_traces
             trace = shard.last_delete_revision if traces is None else traces[crc32(key) % TRACE_BUCKETS]
             return Found(None, self._absent_version(shard), 0, 0, trace)
-        if row[0]:
+        if row[VALUE_FLAGS_OFFSET]:
             return self._read_flagged(shard, key, row)
-        return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[1:VALUE_HEADER_BYTES]))  # `unpack_value`, inlined
+        # `unpack_value`, inlined
+        return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
 
     def value(self, engine: StorageEngine, shard: Shard, key: bytes) -> bytes | None:
         """Return `read(...).value`, without the cost of the record. Raise WrongType for a collection."""
         row = engine.get(shard.value_prefix + key)
         if row is None:
             return None
-        return as_string(self._read_flagged(shard, key, row)).value if row[0] else row[VALUE_HEADER_BYTES:]
+        if row[VALUE_FLAGS_OFFSET]:
+            return as_string(self._read_flagged(shard, key, row)).value
+        return row[VALUE_HEADER_BYTES:]
 
     def last_version(self, engine: StorageEngine, shard: Shard, key: bytes, absent: Found) -> int:
         """Return an upper bound of the versions that a key has had, which `read` has found `absent`."""
@@ -125,7 +133,8 @@ class Keyspace:
             return page, False
         for row_key, row in engine.scan(start, end):
             key = row_key[len(base) :]
-            value, *rest = self._read_flagged(shard, key, row).to_wire() if row[0] else unpack_value(row)
+            flags = row[VALUE_FLAGS_OFFSET]
+            value, *rest = self._read_flagged(shard, key, row).to_wire() if flags else unpack_value(row)
             if value is None:
                 expired_left -= 1
                 if expired_left:
@@ -142,10 +151,11 @@ class Keyspace:
         """Yield the pairs from key `start` on that haven't expired at `clock_ms`, ascending. Locks are ignored."""
         base = shard.value_prefix
         for row_key, row in rows.scan(base + start, prefix_end(base)):
-            if not row[0]:
+            if not row[VALUE_FLAGS_OFFSET]:
                 yield Pair(row_key[len(base) :], row[VALUE_HEADER_BYTES:], 0)  # `unpack_value`, inlined
             elif not 0 < (expires_ms := expiry_of(row)) <= clock_ms:
-                key, value, left_ms = row_key[len(base) :], unpack_value(row)[0], expires_ms and expires_ms - clock_ms
+                value, _ = unpack_value(row)
+                key, left_ms = row_key[len(base) :], expires_ms and expires_ms - clock_ms
                 if kind_of(row):
                     yield Root(key, value, left_ms, kind_of(row))
                 else:
@@ -183,11 +193,11 @@ class Keyspace:
     def live(self, view: Overlay, shard: Shard, key: bytes) -> Found:
         """Read a key for a write outside transactions. To these, an absent or expired key has version 0."""
         row = view.get(shard.value_prefix + key)
-        if row is None or (row[0] and self._has_expired(shard, row)):
+        if row is None or (row[VALUE_FLAGS_OFFSET] and self._has_expired(shard, row)):
             return _ABSENT
-        if row[0]:
+        if row[VALUE_FLAGS_OFFSET]:
             return self._read_flagged(shard, key, row)
-        return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[1:VALUE_HEADER_BYTES]))
+        return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
 
     def unpurged(self, rows: Overlay | StorageEngine, shard: Shard, key: bytes) -> Found:
         """Like `live`, but an expired key remains until its purge. The result has no remaining time."""
@@ -202,8 +212,8 @@ class Keyspace:
         row = view.get(shard.value_prefix + key)
         if row is None:
             return self._absent_version(shard)
-        version = unpack_value(row)[1]
-        return version | EXPIRED_MARK if row[0] and self._has_expired(shard, row) else version
+        _, version = unpack_value(row)
+        return version | EXPIRED_MARK if row[VALUE_FLAGS_OFFSET] and self._has_expired(shard, row) else version
 
     def _has_expired(self, shard: Shard, row: bytes) -> bool:
         return 0 < expiry_of(row) <= self._shards.clock_ms(shard)
@@ -238,7 +248,7 @@ class Keyspace:
     ) -> None:
         """Store a collection at the shard's current revision. `summary` is its type, followed by its events."""
         self._history.add(shard.number, shard.revision, COLLECTION, key, summary, ttl_ms)
-        self._write_row(view, shard, key, summary[0], value, ttl_ms, expires_ms)
+        self._write_row(view, shard, key, summary[_SUMMARY_KIND], value, ttl_ms, expires_ms)
 
     def remove(self, view: Overlay, shard: Shard, key: bytes) -> None:
         """Delete a key at the shard's current revision, if it has a row."""
@@ -264,7 +274,7 @@ class Keyspace:
     def delete(self, view: Overlay, shard: Shard, key: bytes) -> bool:
         """Delete a key at the shard's next revision. Return False, and change nothing, if it is absent or expired."""
         row = view.get(shard.value_prefix + key)
-        if row is None or (row[0] and self._has_expired(shard, row)):
+        if row is None or (row[VALUE_FLAGS_OFFSET] and self._has_expired(shard, row)):
             return False
         self.next_revision(shard)
         self._remove(view, shard, DELETE, key, row)
@@ -370,7 +380,7 @@ class Keyspace:
         """Delete a value row at the shard's current revision."""
         self._history.add(shard.number, shard.revision, kind, key, summary, 0)
         view.delete(shard.value_prefix + key)
-        self._trace_delete(view, shard, key, int.from_bytes(row[1:VALUE_HEADER_BYTES]))
+        self._trace_delete(view, shard, key, int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
 
     def _trace_delete(self, view: Overlay, shard: Shard, key: bytes, version: int) -> None:
         if self._shards.level >= COLLECTIONS_LEVEL:
@@ -391,10 +401,10 @@ class Keyspace:
         header = pack_value(version, b"", 0)
         for position, shard in enumerate(shards):
             pair: list[Any] = pairs[position]
-            key: bytes = pair[0]
-            value: bytes = pair[1]
-            ttl_ms: int = pair[2]
-            kind: int = pair[3] if len(pair) > 3 else 0
+            key: bytes = pair[PAIR_KEY]
+            value: bytes = pair[PAIR_VALUE]
+            ttl_ms: int = pair[PAIR_LEFT]
+            kind: int = pair[PIECE_KIND] if len(pair) > PIECE_KIND else 0
             if ttl_ms:
                 expires_ms = min(shard.clock_ms + ttl_ms, NUMBER_MAX)
                 view.put(shard.value_prefix + key, pack_value(version, value, expires_ms, kind))

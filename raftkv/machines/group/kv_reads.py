@@ -7,7 +7,7 @@ Locked if its result depends on the outcome of a prepared transaction.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.machines.collections.operations import Operation
 from raftkv.machines.records import Found
@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from raftkv.machines.group.placement import Placement
     from raftkv.machines.group.shards import Shard, Shards
     from raftkv.storage.engine import StorageEngine
+
+_PAIR_KEY: Final = 0
+"""The position of the key in each item of a scan's page."""
 
 
 class Reads:
@@ -78,7 +81,7 @@ class Reads:
         """Return a page of the shard's keys that begin with `prefix` and follow `after_key`; see `Keyspace.page`."""
         shard = self._placement.served(number)
         page, more = self._keyspace.page(engine, shard, prefix, after_key, max_pairs, max_bytes)
-        last_key = page[-1][0] if more is True else more or None
+        last_key = page[-1][_PAIR_KEY] if more is True else more or None
         for key, txid in shard.locks.writers.items():
             is_in_range = (after_key is None or key > after_key) and (last_key is None or key <= last_key)
             if is_in_range and key.startswith(prefix):

@@ -24,7 +24,7 @@ from raftkv.machines.commands import (
 )
 from raftkv.machines.counters import incremented
 from raftkv.machines.group.clearing import fit_in_result, held_keys
-from raftkv.machines.header import KEY
+from raftkv.machines.header import KEY, NUMBER
 from raftkv.machines.machine import Command
 from raftkv.machines.results import CAS_MISMATCH, LOCKED, OK, TOO_LARGE, VERSION_MISMATCH, WRONG_TYPE, Result
 from raftkv.protocol import errors
@@ -65,11 +65,11 @@ class Writes:
 
     def execute(self, view: Overlay, shard: Shard, command: Command) -> Result:
         """Execute a command of a session. Refuse it while a transaction has locked its key; the client may retry."""
-        if not shard.locks.is_free and command[0] != CLEAR:
+        if not shard.locks.is_free and command[NUMBER] != CLEAR:
             holder = shard.locks.of_write(command[KEY], self._shards.map_time_ms)
             if holder is not None:
                 return [LOCKED, holder]
-        return self.handlers[command[0]](view, shard, command)
+        return self.handlers[command[NUMBER]](view, shard, command)
 
     def execute_set(
         self, view: Overlay, shard: Shard, key: bytes, value: bytes, ttl_ms: int, expires_ms: int

@@ -22,13 +22,16 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgpack
 
 from raftkv.machines.rows import (
+    FORMAT_OFFSET,
     KIND_FENCE,
     KIND_LOCK,
     KIND_OUTCOME,
     KIND_PREPARED,
     UnknownRowFormat,
+    pack_gid,
     pack_u64,
     prefix_end,
+    unpack_gid,
     unpack_u64,
 )
 from raftkv.protocol.frames import encode_body
@@ -51,7 +54,6 @@ _VOTES_FORMAT: Final = 1
 """The format of the prepared row and of the outcome of a transaction that its votes decide."""
 _OUTCOME = struct.Struct(">BBQQ")
 _EXPLICIT = struct.Struct(">B16s16sQ")
-_COORDINATOR = struct.Struct(">I")
 
 
 class Prepared(NamedTuple):
@@ -233,7 +235,7 @@ def load_locks(view: Overlay | StorageEngine, shard: Shard, level: int) -> Shard
     for key, row in _rows(view, shard, KIND_LOCK):
         locks.take(key, unpack_explicit(row))
     for coordinator, row in _rows(view, shard, KIND_FENCE):
-        locks.fences[_COORDINATOR.unpack(coordinator)[0]] = unpack_u64(row)
+        locks.fences[unpack_gid(coordinator)] = unpack_u64(row)
     return locks
 
 
@@ -255,7 +257,7 @@ def outcome_key(shard: Shard, txid: bytes) -> bytes:
 
 
 def fence_key(shard: Shard, coordinator: int) -> bytes:
-    return shard.prefix + KIND_FENCE + _COORDINATOR.pack(coordinator)
+    return shard.prefix + KIND_FENCE + pack_gid(coordinator)
 
 
 def pack_fence(term: int) -> bytes:
@@ -295,5 +297,5 @@ def unpack_outcome(row: bytes) -> Outcome:
 
 
 def _check(row: bytes, what: str, latest: int = _FORMAT) -> None:
-    if row[0] > latest:
-        raise UnknownRowFormat(f"{what} row of format {row[0]}")
+    if row[FORMAT_OFFSET] > latest:
+        raise UnknownRowFormat(f"{what} row of format {row[FORMAT_OFFSET]}")

@@ -17,7 +17,6 @@ or how its transaction ended, and its commands are rejected as `Expired`.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -45,6 +44,7 @@ from raftkv.machines.records import Found, Item, item_from_wire
 from raftkv.machines.results import (
     ABORTED,
     BUSY,
+    CODE,
     CONFLICT,
     EXPIRED,
     LOCKED,
@@ -57,14 +57,17 @@ from raftkv.machines.rows import (
     KIND_OUTCOME,
     OUTCOME_CURSOR_KEY,
     SAFE_POINT_KEY,
+    pack_gid,
     pack_u64,
     prefix_end,
+    unpack_gid,
     unpack_u64,
 )
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.sweeps import sweep
 from raftkv.machines.txn_commands import (
     EXPIRED_MARK,
+    PART_SHARD,
     TXN_ABORT,
     TXN_BEAT,
     TXN_COMMIT,
@@ -115,7 +118,6 @@ Parts = list[list[Any]]
 _GONE = "it was cancelled or lost its locks"
 _REPLACED = "its coordinator has been replaced"
 _OTHER_CONTENT = "this transaction ID was already used to prepare different reads or writes"
-_COORDINATOR = struct.Struct(">I")
 
 
 class InDoubt(NamedTuple):
@@ -173,7 +175,7 @@ class Participants:
         self._safe_ms = unpack_u64(engine.get(SAFE_POINT_KEY) or pack_u64(0))
         self.sweep_pending = engine.get(OUTCOME_CURSOR_KEY) is not None
         for key, row in engine.scan(FENCE_PREFIX, prefix_end(FENCE_PREFIX)):
-            self._fences[_COORDINATOR.unpack(key[len(FENCE_PREFIX) :])[0]] = unpack_u64(row)
+            self._fences[unpack_gid(key[len(FENCE_PREFIX) :])] = unpack_u64(row)
         for shard in self._shards.here.values():
             if shard.state != ShardState.IMPORTING:
                 shard.locks = load_locks(engine, shard, self._shards.level)
@@ -346,7 +348,7 @@ class Participants:
             return shards
         known = self._known(view, txid, shards)
         if known is not None:
-            return [OK, COMMITTED] if known[0] == OK else known
+            return [OK, COMMITTED] if known[CODE] == OK else known
         if any(self._is_fenced(shard, coordinator, term) for shard in shards.values()):
             return [ABORTED, _REPLACED]
         fresh = []
@@ -372,12 +374,12 @@ class Participants:
         A yes is [0, YES] if the sender can still withdraw it in some shard, else [0, VOTED]. Conflict and Aborted mean
         that there is a tombstone, so a duplicate of this command can't vote yes later.
         """
-        shards = self._served([part[0] for part in parts])
+        shards = self._served([part[PART_SHARD] for part in parts])
         if isinstance(shards, list):
             return shards
         known = self._known(view, txid, shards)
         if known is not None:
-            return [OK, COMMITTED] if known[0] == OK else known
+            return [OK, COMMITTED] if known[CODE] == OK else known
         fresh = []
         for part in parts:
             number, reads, writes = part
@@ -479,7 +481,7 @@ class Participants:
         """
         if self._fences.get(coordinator, 0) < term:
             self._fences[coordinator] = term
-            view.put(FENCE_PREFIX + _COORDINATOR.pack(coordinator), pack_u64(term))
+            view.put(FENCE_PREFIX + pack_gid(coordinator), pack_u64(term))
         found: dict[bytes, list[int]] = {}
         voted: dict[bytes, list[int]] = {}
         for number, shard in sorted(self._shards.here.items()):
@@ -506,7 +508,7 @@ class Participants:
             return self._placement.refusal(number)
         known = self._known(view, txid, {number: shard})
         if known is not None:
-            return bad_request("the transaction is already committed") if known[0] == OK else known
+            return bad_request("the transaction is already committed") if known[CODE] == OK else known
         locks = shard.locks
         refusal = self.refuse_locks(number, keys)
         if refusal is not None:
@@ -656,7 +658,8 @@ class Participants:
         for number, _, writes in parts:
             for key, wire in writes:
                 if has_operations(wire):
-                    budget, item = budget or Budget(), Item(wire[0], 0, 0, wire[1])
+                    operations, digest = wire
+                    budget, item = budget or Budget(), Item(operations, 0, 0, digest)
                     if not self._collections.is_as_expected(view, self._shards.serving[number], key, item, budget):
                         return [key]
         return []

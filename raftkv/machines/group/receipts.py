@@ -31,6 +31,8 @@ REPLY_MS: Final = 60_000
 """For how long a retry finds a reply that is too large for its session. A gateway retries for a few seconds."""
 REPORTED_MAX: Final = 10_000
 """How many requeued elements are remembered until the daemon takes them."""
+_UNDO_ELEMENT: Final = -1
+"""The position of the element in the operation that puts it back."""
 
 
 class Requeued(NamedTuple):
@@ -76,7 +78,8 @@ class Receipts:
             return True
         view.delete(row_key)
         if requeues:
-            self.requeue(view, shard, key, msgpack.unpackb(row)[1], False)
+            _, undo = msgpack.unpackb(row)
+            self.requeue(view, shard, key, undo, False)
         return True
 
     def pending(self, rows: Overlay | StorageEngine, shard: Shard, clock_ms: int) -> list[tuple[bytes, Operation]]:
@@ -98,7 +101,7 @@ class Receipts:
         return pending
 
     def requeue(self, view: Overlay, shard: Shard, key: bytes, undo: Operation, is_overdue: bool) -> None:
-        self._collections.entry_work_bytes += len(undo[-1])
+        self._collections.entry_work_bytes += len(undo[_UNDO_ELEMENT])
         try:
             draft = self._collections.draft(view, shard, key, self._keyspace.live(view, shard, key), [undo], Budget(4))
         except errors.RaftKVError:

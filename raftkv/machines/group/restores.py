@@ -20,8 +20,8 @@ import msgpack
 
 from raftkv.machines.group.collection_rows import drop_pages, fill_pages
 from raftkv.machines.group.drains import holds_data
-from raftkv.machines.restore_commands import RESTORE_IS_OVER
-from raftkv.machines.results import OK, UNAVAILABLE, Result, bad_request
+from raftkv.machines.restore_commands import PAIR_KEY, RESTORE_IS_OVER
+from raftkv.machines.results import CODE, OK, UNAVAILABLE, Result, bad_request
 from raftkv.machines.revisions import revision_after
 from raftkv.machines.rows import RESTORE_KEY
 from raftkv.machines.shard_states import ShardEvent
@@ -81,7 +81,7 @@ class Refill:
         if restore != self.closed_for:
             return bad_request(RESTORE_IS_OVER)
         here, count = self._shards.here, self._shards.count
-        numbers = [shard_of(pair[0], count) for pair in pairs]
+        numbers = [shard_of(pair[PAIR_KEY], count) for pair in pairs]
         if not here.keys() >= set(numbers):
             return bad_request("a key does not belong to this group")
         self._keyspace.fill(view, [here[number] for number in numbers], pairs, revision_after(self._floor_ms))
@@ -90,7 +90,7 @@ class Refill:
     def fill_pieces(self, view: Overlay, restore: int, pieces: list[Any]) -> Result:
         """Like `fill`, for collections. A large one comes in several pieces, in any order."""
         result = self.fill(view, restore, pieces)
-        if result[0] == OK:
+        if result[CODE] == OK:
             for key, value, _, _, pages in pieces:
                 fill_pages(view, self._shards.here[shard_of(key, self._shards.count)], key, value, pages)
         return result

@@ -419,7 +419,8 @@ class Shards:
             self.serving[shard.number] = shard
             first = next(view.scan(shard.expiry_prefix, prefix_end(shard.expiry_prefix)), None)
             if first is not None:
-                self.due[shard.number] = split_expiry_key(first[0])
+                index_key, _ = first
+                self.due[shard.number] = split_expiry_key(index_key)
             if next(view.scan(shard.prefix + KIND_OWNER, prefix_end(shard.prefix + KIND_OWNER)), None) is not None:
                 self.paged.add(shard.number)
         self.changes += 1
