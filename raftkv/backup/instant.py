@@ -18,6 +18,7 @@ from raftkv.backup.requests import ANSWER_S, BackupClient
 from raftkv.client.members import Group, View, groups_of, look
 from raftkv.client.past_owners import look_back
 from raftkv.client.rpc.cluster import bad_reply
+from raftkv.client.status import read_status
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState
@@ -209,7 +210,7 @@ class _Attempt:
         checked_bytes = view.answers[address].get("checked_bytes")
         while not (answer := await self._ask(address, BackupOp.DESCRIBE)):
             if self._loop.time() > deadline_s:
-                before, checked_bytes = checked_bytes, (await self._client.status_of(address)).get("checked_bytes")
+                before, checked_bytes = checked_bytes, (await read_status(self._client, address)).get("checked_bytes")
                 if checked_bytes == before:
                     raise Unavailable(f"the checkpoint of {group} at {address} is not ready after {MAKING_S_MAX:g} s")
                 deadline_s += MAKING_S_MAX

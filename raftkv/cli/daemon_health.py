@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 import click
 
@@ -22,6 +22,8 @@ from raftkv.protocol.errors import BadRequest, RaftKVError, TlsRefused
 
 if TYPE_CHECKING:
     import ssl
+
+    from raftkv.protocol.status import HealthReply
 
 ANSWER_TIMEOUT_S = 5.0
 
@@ -88,8 +90,8 @@ def _dialled(host: str) -> str:
     return "127.0.0.1"
 
 
-async def _ask(address: str, timeout_s: float, ssl: ssl.SSLContext | None) -> dict[str, Any]:
+async def _ask(address: str, timeout_s: float, ssl: ssl.SSLContext | None) -> HealthReply:
     from raftkv.client.controllers import Controllers
 
     async with Controllers([address], timeout_s=timeout_s, ssl=ssl) as client:
-        return await client.health_of(address)
+        return cast("HealthReply", await client.health_of(address))

@@ -40,8 +40,9 @@ Behind `sync`:
     isolated_loop      that thread's event loop
     waiting            how threads and greenlets wait for it
 
-Also: forks (fork safety), tasks (concurrent coroutines), members (group membership), past_owners (previous owners of
-shards), upgrade (the releases of all daemons) and losses (the data lost with groups whose disks are gone).
+Also: forks (fork safety), tasks (concurrent coroutines), status (polls daemons, and finds the leaders), members (group
+membership), past_owners (previous owners of shards), upgrade (the releases of all daemons) and losses (the data lost
+with groups whose disks are gone).
 
 The SDK never imports storage or daemons. `direct`, `settings` and `access` avoid slow imports, for one-shot commands.
 """

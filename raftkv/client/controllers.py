@@ -208,8 +208,8 @@ class Controllers:
                 groups.setdefault(gid, addresses)
 
         async def held(address: str) -> list[int]:
-            status = await status_unless_dead(self, address) or {}
-            return [shard for shard, _ in status.get("shards") or ()]
+            status = await status_unless_dead(self, address)
+            return [] if status is None else [shard for shard, _ in status.get("shards") or ()]
 
         asked = [(gid, address) for gid in sorted(groups.keys() - gids) for address in groups[gid]]
         found = await gather_ordered([held(address) for _, address in asked], STATUS_AT_ONCE)

@@ -11,9 +11,10 @@ applied the latest configuration: a shard can then move only to its owner, or in
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from raftkv.client.status import UNFORMED, Poller, StatusSource, current_leader, read_status
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState
@@ -28,6 +29,9 @@ from raftkv.protocol.errors import (
     Unavailable,
     WrongCluster,
 )
+
+if TYPE_CHECKING:
+    from raftkv.protocol.status import StatusReply
 
 ASKED_AT_ONCE = 64
 ROUNDS_MAX = 50
@@ -76,13 +80,12 @@ class Forecast(NamedTuple):
     in_doubt: int = 0
 
 
-class Asked(Protocol):
+class Asked(StatusSource, Protocol):
     """The part of `Controllers` that is used here."""
 
     async def query(self, num: int | None = None) -> ShardMap: ...
     async def coordinators(self) -> Mapping[int, Sequence[str]]: ...
     async def moved_away(self) -> Mapping[int, Sequence[str]]: ...
-    async def status_of(self, address: str) -> Mapping[str, Any]: ...
     async def held_shards(self, gid: int, addresses: Sequence[str]) -> HeldShards: ...
 
 
@@ -126,30 +129,13 @@ async def foresee_coordinators(client: Asked, gids: Sequence[int]) -> Forecast:
     registered = await client.coordinators()
     await _check_gone(client, "coordinator", {gid: registered[gid] for gid in gids if gid in registered})
     latest = await client.query()
-
-    async def status(address: str) -> Mapping[str, Any] | None:
-        try:
-            return await client.status_of(address)
-        except (Denied, NotAuthenticated):
-            raise
-        except RaftKVError:
-            return None
-
-    answers = await gather_ordered([status(at) for group in latest.groups.values() for at in group], ASKED_AT_ONCE)
+    poller = Poller(client.status_of, timeout_s=None)
+    addresses = [address for group in latest.groups.values() for address in group]
+    answers = await gather_ordered([poller.poll_one(address) for address in addresses], ASKED_AT_ONCE)
     leading = {gid: leader for gid in latest.groups if (leader := current_leader(gid, answers)) is not None}
     in_doubt = sum(count for answer in leading.values() for gid, count in answer.get("in_doubt", ()) if gid in gids)
     silent = tuple(sorted(latest.groups.keys() - leading.keys()))
     return Forecast("coordinator", tuple(gids), latest.num, silent=silent, in_doubt=in_doubt)
-
-
-def current_leader(gid: int, answers: Iterable[Mapping[str, Any] | None]) -> Mapping[str, Any] | None:
-    """Return the status of shardkv group `gid`'s leader, or None if no leader of the highest reported term answered.
-
-    A deposed leader calls itself leader until it learns of the new term, and lacks the latest transactions.
-    """
-    group = [answer for answer in answers if answer and (answer["role"], answer["gid"]) == ("shardkv", gid)]
-    term = max((answer["term"] for answer in group), default=0)
-    return next((answer for answer in group if answer["state"] == "leader" and answer["term"] == term), None)
 
 
 def divide(
@@ -213,18 +199,18 @@ async def living(client: Asked, role: str, groups: Mapping[int, Sequence[str]]) 
     return {
         gid: address
         for (gid, address), answer in zip(asked, answers, strict=True)
-        if answer is not None and (answer["role"], answer["gid"]) == (role, gid) and answer["state"] != "unformed"
+        if answer is not None and (answer["role"], answer["gid"]) == (role, gid) and answer["state"] != UNFORMED
     }
 
 
-async def status_unless_dead(client: Asked, address: str) -> Mapping[str, Any] | None:
+async def status_unless_dead(client: Asked, address: str) -> StatusReply | None:
     """Return the status of the daemon at `address`, or None if no daemon of this cluster responds there.
 
     Raise BadRequest if it responds with an error, such as a TLS failure: it is alive, and may still have its data.
     Denied and NotAuthenticated are raised as they are.
     """
     try:
-        return await client.status_of(address)
+        return await read_status(client, address)
     except (Denied, NotAuthenticated):
         raise
     except RaftKVError as error:

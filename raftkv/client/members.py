@@ -6,28 +6,23 @@ Raft identifies a replica by the member ID (`number`) of its data directory. Ope
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from raftkv.client.status import STATUS_TIMEOUT_S, UNFORMED, Poller, StatusSource, leader_address, leader_of, responding
 from raftkv.machines.shard_map import ShardMap
-from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
+from raftkv.protocol.errors import RaftKVError
 
-ANSWER_TIMEOUT_S = 3.0
-UNFORMED = "unformed"
-"""The state of a daemon that belongs to no group yet."""
-
-Answer = Mapping[str, Any]
-"""What a daemon answers to a STATUS request."""
+if TYPE_CHECKING:
+    from raftkv.protocol.status import StatusReply
 
 
-class Asked(Protocol):
+class Asked(StatusSource, Protocol):
     """The part of `Controllers` that is used here."""
 
     async def query(self, num: int | None = None) -> ShardMap: ...
     async def coordinators(self) -> Mapping[int, Sequence[str]]: ...
-    async def status_of(self, address: str) -> Answer: ...
 
 
 class MemberChange(NamedTuple):
@@ -109,19 +104,16 @@ class View(NamedTuple):
     `refusals` has the errors of the replicas that run, but refuse the client.
     """
 
-    answers: Mapping[str, Answer]
+    answers: Mapping[str, StatusReply]
     refusals: Mapping[str, RaftKVError] = {}
 
     @property
     def leader_address(self) -> str | None:
-        """Where the leader has answered. Of several that call themselves leader the one of the highest term counts."""
-        leading = (address for address, answer in self.answers.items() if answer["state"] == "leader")
-        return max(leading, key=lambda address: int(self.answers[address]["term"]), default=None)
+        return leader_address(self.answers)
 
     @property
-    def leader(self) -> Answer | None:
-        address = self.leader_address
-        return None if address is None else self.answers[address]
+    def leader(self) -> StatusReply | None:
+        return leader_of(self.answers)
 
     @property
     def members(self) -> Members | None:
@@ -155,7 +147,7 @@ class View(NamedTuple):
     def mistaken(self) -> list[str]:
         """The addresses at which members answer, and where daemons with empty directories say that they wait."""
         said = {address for answer in self.answers.values() for _, address in members_of(answer).waiting}
-        return sorted(address for address in said if self.answers.get(address, {}).get("state", UNFORMED) != UNFORMED)
+        return sorted(at for at, answer in self.answers.items() if at in said and answer["state"] != UNFORMED)
 
     @property
     def living(self) -> list[Member]:
@@ -163,7 +155,7 @@ class View(NamedTuple):
         members = () if self.members is None else self.members.members
         return [member for member in members if member.votes and self.answer_of(member) is not None]
 
-    def answer_of(self, member: Member) -> Answer | None:
+    def answer_of(self, member: Member) -> StatusReply | None:
         """Return the answer of a member; None if it is silent.
 
         The member may have been asked at another address than the one in the log, such as a name of its host. A daemon
@@ -182,7 +174,7 @@ class View(NamedTuple):
         return next((answer for answer in formed.values() if answer["replica"] == member.place), None)
 
 
-def members_of(answer: Answer) -> Members:
+def members_of(answer: StatusReply) -> Members:
     """Return the members of a group as the status of one of its replicas tells them."""
     said = answer.get("membership")
     if said is None:  # release 0.1.0: numbers are places, and those that have been removed are still in `members`
@@ -222,35 +214,12 @@ async def look(client: Asked, addresses: Iterable[str]) -> View:
     Raise NotAuthenticated or Denied if a replica refuses the client and no leader answers. If the leader does, that
     replica has an old user table or another cluster key, and is listed in `refusals`.
     """
-    refusals: dict[str, RaftKVError] = {}
-    answers = await _ask(client, addresses, refusals)
-    asked = {*addresses, *(str(answer["address"]) for answer in answers.values())}
+    poller = Poller(client.status_of, STATUS_TIMEOUT_S)
+    answers = responding(await poller.poll(addresses))
+    asked = {*addresses, *(answer["address"] for answer in answers.values())}
     named = dict.fromkeys(member.address for answer in answers.values() for member in members_of(answer).members)
-    answers |= await _ask(client, [address for address in named if address not in asked], refusals)
-    view = View(answers, refusals)
-    if refusals and view.leader is None:
-        raise next(iter(refusals.values()))
+    answers |= responding(await poller.poll(address for address in named if address not in asked))
+    view = View(answers, poller.refusals)
+    if view.leader is None:
+        poller.raise_refusal()
     return view
-
-
-def refused_at(address: str, error: NotAuthenticated | Denied) -> RaftKVError:
-    """Return the same error with the address of the daemon that raised it."""
-    return type(error)(f"{error.reason} (at {address})")
-
-
-async def _ask(client: Asked, addresses: Iterable[str], refusals: dict[str, RaftKVError]) -> dict[str, Answer]:
-    """Return the status of each daemon that answers, by address."""
-
-    async def one(address: str) -> Answer | None:
-        try:
-            async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                return await client.status_of(address)
-        except (NotAuthenticated, Denied) as error:
-            refusals[address] = refused_at(address, error)
-            return None
-        except (RaftKVError, OSError, TimeoutError):
-            return None
-
-    wanted = tuple(addresses)
-    found = await asyncio.gather(*map(one, wanted))
-    return {address: answer for address, answer in zip(wanted, found, strict=True) if answer is not None}

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.client.members import Answer, Asked, Group, View, groups_of, look
+from raftkv.client.members import Asked, Group, View, groups_of, look
 from raftkv.protocol.levels import GROUND, too_old
 from raftkv.raft.level import Level
+
+if TYPE_CHECKING:
+    from raftkv.protocol.status import StatusReply
 
 REFUSES = "refuses this client, because it has an old user table or another cluster key"
 
@@ -105,7 +108,7 @@ async def _of_group(client: Asked, group: Group) -> list[DaemonRelease]:
     ]
 
 
-def _release(place: str, address: str, answer: Answer | None, view: View) -> DaemonRelease:
+def _release(place: str, address: str, answer: StatusReply | None, view: View) -> DaemonRelease:
     if answer is None:
         return DaemonRelease(place, address, refuses=address in view.refusals)
     levels = tuple(map(str, answer.get("levels", (GROUND.release,))))  # release 0.1.0 says nothing of them

@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
-from raftkv.client.members import UNFORMED
 from raftkv.client.past_owners import LOOK_BACK_MAX, Queried, look_back
 from raftkv.client.rpc.cluster import CONTROLLERS_SHARD, Cluster, bad_reply
 from raftkv.client.rpc.pool import Pool
 from raftkv.client.rpc.retry import brief
 from raftkv.client.rpc.routing import LATEST
+from raftkv.client.status import UNFORMED
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands import SECRET
 from raftkv.machines.shard_map import ShardMap
@@ -24,6 +24,7 @@ from raftkv.protocol.credentials import Password, hash_secret, new_secret
 from raftkv.protocol.errors import BadRequest, NoAnswer, NotAuthenticated, RaftKVError, Unavailable, Unconfirmed
 from raftkv.protocol.levels import PRESENT, USERS_LEVEL
 from raftkv.protocol.messages import ConfigReply, Verb, decode_config_reply
+from raftkv.protocol.status import StatusReply
 from raftkv.protocol.users import Mode, Outcome, UsersOp, name_problem, names_of
 
 ANSWER_TIMEOUT_S = 1.0
@@ -34,7 +35,8 @@ GRANT_WAIT_S = 3.0
 ASKED_AT_ONCE = 64
 _LONG_GONE = f"groups that left more than {LOOK_BACK_MAX} configurations ago"
 
-Answer = dict[str, Any] | RaftKVError
+Answer = StatusReply | RaftKVError
+"""A reply to HEALTH, or the error. Without the monitor permission it has only the fields of `HealthReply`."""
 
 
 class Client(Queried, Protocol):
@@ -282,7 +284,7 @@ class Rollout:
             await anonymous.close()
 
 
-async def _health(pool: Pool, address: str) -> dict[str, Any]:
+async def _health(pool: Pool, address: str) -> StatusReply:
     channel = await pool.get(address, timeout_s=ANSWER_TIMEOUT_S)
     verb = Verb.HEALTH if channel.server_hello.highest >= USERS_LEVEL else Verb.STATUS
     try:
@@ -292,7 +294,7 @@ async def _health(pool: Pool, address: str) -> dict[str, Any]:
         raise
     if type(body) is not dict:
         raise bad_reply("a status request")
-    return body
+    return cast("StatusReply", body)
 
 
 def _unserved(latest: ShardMap, answers: dict[str, Answer]) -> list[int]:
@@ -324,7 +326,7 @@ def _table_of(answer: Answer) -> int:
     return int(answer.get("auth", {}).get("table", -1)) if isinstance(answer, dict) else -1
 
 
-def _is_below_level(status: dict[str, Any]) -> bool:
+def _is_below_level(status: StatusReply) -> bool:
     return status.get("state") != UNFORMED and status.get("level", 0) < USERS_LEVEL
 
 

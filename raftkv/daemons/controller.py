@@ -26,6 +26,7 @@ from raftkv.protocol.levels import USERS_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.losses import encode_losses
 from raftkv.protocol.messages import decode_config_body, decode_control_body, decode_level_body
+from raftkv.protocol.status import ControllerStatus
 from raftkv.protocol.users import Mode, UsersOp
 from raftkv.storage.store import Store
 
@@ -96,14 +97,14 @@ class ControllerRole:
         if self._tick_timer is not None:
             self._tick_timer.cancel()
 
-    def status(self, shows_secrets: bool) -> dict[str, Any]:
+    def status(self, shows_secrets: bool) -> ControllerStatus:
         return {
             "config_num": self.machine.config_num,
             "map_time_ms": self.machine.map_time_ms,
             "shards": [],
             "backup_age_ms": self.machine.backup_age_ms,
             "restoring": self.machine.restore.is_on,
-            "coordinators": [[gid, list(addresses)] for gid, addresses in self.machine.coordinators.items()],
+            "coordinators": [(gid, list(addresses)) for gid, addresses in self.machine.coordinators.items()],
         }
 
     # ---- events of the replica

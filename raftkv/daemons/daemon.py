@@ -13,7 +13,7 @@ import logging
 import random
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from raftkv.daemons.access.freshness import confirm_table, controllers_are_open, warn_if_exposed
 from raftkv.daemons.access.logins import Login, Logins
@@ -43,6 +43,7 @@ from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.levels import PRESENT, Release
 from raftkv.protocol.messages import Verb, decode_transfer_body
+from raftkv.protocol.status import RoleStatus, StatusReply
 from raftkv.protocol.transport.connection import Connection, Server
 from raftkv.protocol.transport.holdings import Holdings
 from raftkv.protocol.users import MONITOR, UsersOp, decode_users_body
@@ -427,8 +428,9 @@ class Daemon:
         status = self.status(client.sees_txids)
         is_relayed = client.login.users_num >= 0  # the relay has the cluster key, but its user may have no permission
         if is_relayed or not client.login.permissions.allows(MONITOR):
-            status = {name: value for name, value in status.items() if name in PUBLIC_STATUS}
-        client.reply(request_id, status)
+            client.reply(request_id, {name: value for name, value in status.items() if name in PUBLIC_STATUS})
+        else:
+            client.reply(request_id, status)
 
     def _users(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         operation, number = decode_users_body(body)
@@ -441,10 +443,10 @@ class Daemon:
         else:
             raise BadRequest(f"{self.options.name} is not a controller")
 
-    def status(self, shows_secrets: bool = True) -> dict[str, Any]:
+    def status(self, shows_secrets: bool = True) -> StatusReply:
         """Return the answer to a STATUS request. Without `shows_secrets` it has no keys and no transaction IDs."""
         return self._reporter.report(
-            self.replica, self.readiness(), self._role.status(shows_secrets), self._loop.time()
+            self.replica, self.readiness(), cast("RoleStatus", self._role.status(shows_secrets)), self._loop.time()
         )
 
     def readiness(self) -> list[Check]:

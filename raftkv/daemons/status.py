@@ -1,9 +1,11 @@
-"""Builds a daemon's reply to STATUS. Clients of all releases read it, so members are only ever added."""
+"""Builds a daemon's reply to STATUS, whose fields `protocol/status.py` describes."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from raftkv.protocol.status import HealthReply, MembershipStatus, PeerStatus, RaftStatus, RoleStatus, StatusReply
 
 if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Logins
@@ -14,7 +16,7 @@ if TYPE_CHECKING:
     from raftkv.daemons.service import Service
     from raftkv.storage.store import Store
 
-PUBLIC_STATUS = ("role", "gid", "replica", "state", "leader", "admission", "not_ready", "level", "auth")
+PUBLIC_STATUS = tuple(HealthReply.__annotations__)
 """The part of the status that HEALTH shows without a login."""
 
 
@@ -30,12 +32,11 @@ class StatusReporter:
     pid: int
     started_s: float
 
-    def report(
-        self, replica: Replica | None, checks: list[Check], of_role: dict[str, Any], now_s: float
-    ) -> dict[str, Any]:
+    def report(self, replica: Replica | None, checks: list[Check], of_role: RoleStatus, now_s: float) -> StatusReply:
         options, store, peers = self.options, self.store, self.peers
         identity = store.identity
-        report: dict[str, Any] = {
+        raft = None if replica is None else replica.raft
+        report: StatusReply = {
             "role": options.role,
             "gid": options.gid,
             "replica": options.replica,
@@ -53,37 +54,35 @@ class StatusReporter:
             "members": _addresses_by_id(options, replica, peers),
             "foreign": self.service.foreign(),
             "doubles": list(peers.inbound.claims.doubles(now_s).values()),
-            "not_ready": [[name, problem] for name, problem in checks if problem is not None],
-            "damaged": store.integrity.damage and store.integrity.damage.file,
+            "not_ready": [(name, problem) for name, problem in checks if problem is not None],
+            "damaged": None if store.integrity.damage is None else store.integrity.damage.file,
             "checked_bytes": store.integrity.read_bytes,
             "auth": self.logins.status(),
-            **of_role,
+            **of_role,  # type: ignore[typeddict-item]  # mypy can't tell which optional fields a role adds
+            "state": "unformed" if raft is None else raft.role,
+            "term": 0 if raft is None else raft.term,
+            "leader": None if raft is None or raft.leader is None else peers.directory.replica_id_of(raft.leader),
         }
         if options.certificate_expiry is not None:
-            report["certificate_expiry"] = list(options.certificate_expiry)
+            report["certificate_expiry"] = options.certificate_expiry.unix_s, options.certificate_expiry.what
         if replica is None:
-            return {
-                **report,
-                "state": "unformed",
-                "term": 0,
-                "leader": None,
-                "waits_for": list(peers.bootstrap.missing()),
-                "admission": peers.bootstrap.admission,
-            }
-        return report | _raft_state(replica, peers)
+            report["waits_for"] = list(peers.bootstrap.missing())
+            report["admission"] = peers.bootstrap.admission
+            return report
+        return {**report, **_raft_status(replica, peers)}
 
 
-def _raft_state(replica: Replica, peers: Peers) -> dict[str, Any]:
+def _raft_status(replica: Replica, peers: Peers) -> RaftStatus:
     raft = replica.raft
     now_ms = replica.now_ms()
-    place_of = peers.directory.replica_id_of
-    followers: dict[str, Any] = {}
+    replica_id_of = peers.directory.replica_id_of
+    followers: dict[str, PeerStatus] = {}
     if raft.role == "leader":
         behind_ms = raft.peers_behind_ms()
         progress = raft.peer_progress()
         for peer in _newest_last(replica, list(progress)):
             match, _, state, last_heard_ms = progress[peer]
-            followers[str(place_of(peer))] = {
+            followers[str(replica_id_of(peer))] = {
                 "match": match,
                 "state": state,
                 "last_heard_ms_ago": max(0, now_ms - last_heard_ms),
@@ -91,15 +90,12 @@ def _raft_state(replica: Replica, peers: Peers) -> dict[str, Any]:
                 "addr": peers.directory.address_of(peer),
             }
     return {
-        "state": raft.role,
-        "term": raft.term,
-        "leader": None if raft.leader is None else place_of(raft.leader),
         "commit_index": raft.commit_index,
         "applied_index": replica.applied_index,
         "last_index": raft.last_index,
         "first_index": raft.first_index,
         "log_bytes": raft.log_bytes,
-        "voters": sorted({place_of(voter) for voter in raft.membership.voters}),
+        "voters": sorted({replica_id_of(voter) for voter in raft.membership.voters}),
         "membership": _membership(replica, peers),
         "snapshots_installed": replica.snapshots.installed,
         "snapshot_rejections": replica.snapshots.rejections,
@@ -124,7 +120,7 @@ def _addresses_by_id(options: DaemonOptions, replica: Replica | None, peers: Pee
     return {str(place): found[place] for place in sorted(found)}
 
 
-def _membership(replica: Replica, peers: Peers) -> dict[str, Any]:
+def _membership(replica: Replica, peers: Peers) -> MembershipStatus:
     """Return the group's members, and the membership change in progress."""
     raft = replica.raft
     membership, plan = raft.membership, raft.membership.plan
@@ -139,7 +135,9 @@ def _membership(replica: Replica, peers: Peers) -> dict[str, Any]:
             }
             for member in membership.members
         ],
-        "plan": None if plan is None else {**plan._asdict(), "waits_for": _plan_waits_for(replica)},
+        "plan": None
+        if plan is None
+        else {"joins": plan.joins, "leaves": plan.leaves, "waits_for": _plan_waits_for(replica)},
         "waiting": [{"place": each.replica_id, "address": each.address} for each in peers.join_requests.pending()],
     }
 

@@ -17,11 +17,10 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftkv import __version__
 from raftkv.cli import interrupts
-from raftkv.cli.commands.admin.status import ask
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.local import notes as local_notes
 from raftkv.cli.local import security
@@ -39,6 +38,10 @@ from raftkv.cli.local.state import LocalProcess, LocalState, is_running
 from raftkv.cli.local.wiping import wipe_cluster
 from raftkv.cli.output.results import count
 from raftkv.client import settings
+from raftkv.client.status import UNFORMED, poll_status
+
+if TYPE_CHECKING:
+    from raftkv.protocol.status import StatusReply
 
 STOP_TIMEOUT_S = 15.0
 LOCK_FILE = "local.lock"
@@ -549,7 +552,7 @@ async def _process_states(data_dir: Path, state: LocalState, timeout_s: float) -
     running = {process.addr: process.pid for process in state.processes if is_running(data_dir, process)}
     controllers = Controllers(state.controllers, timeout_s=timeout_s, **security.access_to(data_dir))
     try:
-        answers = await ask(controllers, list(running), timeout_s)
+        answers = await poll_status(controllers, list(running), timeout_s)
     finally:
         await controllers.close()
     return [
@@ -567,11 +570,11 @@ async def _process_states(data_dir: Path, state: LocalState, timeout_s: float) -
     ]
 
 
-def _state_name(answer: Mapping[str, Any] | None) -> str:
+def _state_name(answer: StatusReply | None) -> str:
     """Return the state of a daemon by its `answer`: leader, follower (also for candidates) or down.
 
     Down is a daemon that is dead, doesn't answer, or isn't a member of its group yet.
     """
-    if answer is None or answer["state"] == "unformed":
+    if answer is None or answer["state"] == UNFORMED:
         return "down"
     return "leader" if answer["state"] == "leader" else "follower"

@@ -12,18 +12,20 @@ import subprocess
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.migration_wait import wait_for_level
-from raftkv.cli.commands.admin.status import ask, coordinators_of
+from raftkv.cli.commands.admin.status import coordinators_of
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.local.admission import admit, can_admit, place_of
 from raftkv.cli.local.security import Access
 from raftkv.cli.local.state import LocalProcess, LocalState
 from raftkv.cli.output.printers import note
+from raftkv.client.status import UNFORMED, leader_of, poll_status
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
+    from raftkv.protocol.status import StatusReply
 
 STATUS_TIMEOUT_S = 2.0
 LOG_DIRECTORY = "logs"
@@ -127,7 +129,7 @@ async def _wait_for_catch_up(children: Children, controllers: Controllers, deadl
     """
     addresses = list(children)
     while addresses:
-        answers = await ask(controllers, addresses, STATUS_TIMEOUT_S)
+        answers = await poll_status(controllers, addresses, STATUS_TIMEOUT_S)
         addresses = [
             address
             for address, answer in answers.items()
@@ -147,7 +149,7 @@ async def _look_again(
 
     Raises NotOurs if a process of another cluster answers at one of the addresses.
     """
-    answers = await ask(controllers, [process.addr for process in state.processes], STATUS_TIMEOUT_S)
+    answers = await poll_status(controllers, [process.addr for process in state.processes], STATUS_TIMEOUT_S)
     for process in state.processes:
         _check_identity(process, answers[process.addr])
     return _ended(data_dir, state, started)
@@ -200,12 +202,11 @@ async def _wait_for_coordinators(state: LocalState, controllers: Controllers, de
 
     wanted = state.coordinator_addresses
     while wanted:
-        answers = await ask(controllers, [*state.controllers, *wanted], STATUS_TIMEOUT_S)
+        answers = await poll_status(controllers, [*state.controllers, *wanted], STATUS_TIMEOUT_S)
         registered = coordinators_of({address: answers[address] for address in state.controllers}).values()
-        if any(set(wanted).intersection(addresses) for addresses in registered):
-            found = [answers[address] for address in wanted]
-            if any(answer is not None and answer["state"] == "leader" for answer in found):
-                return
+        is_registered = any(set(wanted).intersection(addresses) for addresses in registered)
+        if is_registered and leader_of({address: answers[address] for address in wanted}) is not None:
+            return
         if time.monotonic() > deadline:
             raise Unavailable("the coordinators have not registered with the controllers, or have no leader")
         await asyncio.sleep(_POLL_S)
@@ -230,11 +231,11 @@ async def _wait_for_process(
         peer for peer in state.processes if (peer.role, peer.gid) == (process.role, process.gid) and peer is not process
     ]
     while True:
-        answer = (await ask(controllers, [process.addr], STATUS_TIMEOUT_S))[process.addr]
+        answer = (await poll_status(controllers, [process.addr], STATUS_TIMEOUT_S))[process.addr]
         if child is not None and child.poll() is not None:
             raise _end_of(data_dir, process, child, "at")
         _check_identity(process, answer)
-        if answer is not None and answer["state"] != "unformed":
+        if answer is not None and answer["state"] != UNFORMED:
             return
         if answer is not None and answer.get("admission"):
             raise Unadmitted
@@ -247,7 +248,7 @@ async def _wait_for_process(
         await asyncio.sleep(_POLL_S)
 
 
-def _check_identity(process: LocalProcess, answer: Mapping[str, Any] | None) -> None:
+def _check_identity(process: LocalProcess, answer: StatusReply | None) -> None:
     """Raise NotOurs if another process than `process` has given the `answer` from its address."""
     if answer is not None and answer["pid"] != process.pid:
         raise NotOurs(

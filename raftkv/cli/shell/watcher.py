@@ -9,12 +9,13 @@ It sends only requests that every user may send, and stops if its login is refus
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.cli.commands.admin.status import all_members, ask
+from raftkv.cli.commands.admin.status import all_members
 from raftkv.cli.output.results import count
-from raftkv.client.members import Answer, members_of
+from raftkv.client.members import members_of
+from raftkv.client.status import Answers, Poller, leader_address
 
 if TYPE_CHECKING:
     from raftkv.cli.shell.known import Known
@@ -132,7 +133,7 @@ class Watcher:
         """
         known = self._leaders.get(gid, "")
         answers = await self._ask([known]) if known in addresses else {}
-        if not _leads(answers.get(known)):
+        if leader_address(answers) is None:
             answers = await self._ask(addresses)
         leader, term = leader_among(answers)
         detailed = {address: answer for address, answer in answers.items() if answer and "term" in answer}
@@ -156,24 +157,16 @@ class Watcher:
         if was_said or (known and known != leader):
             await self._tell(Notice(f"{_name(gid)}: {leader} is now the leader"))
 
-    async def _ask(self, addresses: Sequence[str]) -> dict[str, Answer | None]:
+    async def _ask(self, addresses: Sequence[str]) -> Answers:
         """Without `monitor`, the answers have no terms and no members. A replica may not know a new user yet."""
-        return await ask(self._client, addresses, LEADER_TIMEOUT_S, refused={}, request=self._client.health_of)
+        return await Poller(self._client.health_of, LEADER_TIMEOUT_S).poll(addresses)
 
 
-def leader_among(answers: Mapping[str, Answer | None]) -> tuple[str | None, int]:
-    """Return address and term of the leader with the highest term; (None, 0) if there is none."""
-    leading = [
-        (int(answer.get("term", 0)), address) for address, answer in answers.items() if answer and _leads(answer)
-    ]
-    if not leading:
-        return None, 0
-    term, address = max(leading)
-    return address, term
-
-
-def _leads(answer: Answer | None) -> bool:
-    return answer is not None and answer.get("state") == "leader"
+def leader_among(answers: Answers) -> tuple[str | None, int]:
+    """Return the leader's address and term, or (None, 0). Without terms, the highest address wins a tie."""
+    address = leader_address({address: answers[address] for address in sorted(answers, reverse=True)})
+    leader = None if address is None else answers[address]
+    return address, 0 if leader is None else leader.get("term", 0)
 
 
 def _name(gid: int) -> str:

@@ -1,6 +1,6 @@
 """Polls the whole cluster for `raftkv top`, and computes rates from two polls.
 
-A poll is a Status (commands/health.py) that also records response times. If the controllers have no quorum, it polls
+A poll is a Status (admin/status.py) that also records response times. If the controllers have no quorum, it polls
 the groups of the last known configuration. Status replies have no operation counts, so rates count committed log
 entries: concurrent writes share an entry, and reads create none.
 """
@@ -8,18 +8,20 @@ entries: concurrent writes share an entry, and reads create none.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
-from raftkv.cli.commands.admin.status import ask, cluster_health, replicas_of
+from raftkv.cli.commands.admin.replica_health import replicas_of
+from raftkv.cli.commands.admin.status import cluster_health
 from raftkv.cli.output.results import ClusterHealth
-from raftkv.client.members import Answer
+from raftkv.client.status import leaders_of, poll_status, read_status
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
+    from raftkv.protocol.status import StatusReply
 
 PATIENCE_S = 1.0
 """How long one daemon may take to answer before it counts as down: a stopped one must not stop the display."""
@@ -103,12 +105,12 @@ class Watch:
         self._controllers = controllers or self._controllers  # they may move one by one while somebody looks on
         coordinators = [replica.address for replica in replicas if replica.role == "coordinator"]
         if not coordinators and self._coordinators:  # no controller names them now, but an earlier poll found them
-            answers = await ask(client, self._coordinators, self._patience_s)
+            answers = await poll_status(client, self._coordinators, self._patience_s)
             replicas += replicas_of("coordinator", None, self._coordinators, answers, problems, notices)
         self._map, self._coordinators = recorder.map, coordinators or self._coordinators
         health = replace(health, replicas=replicas, problems=problems, notices=notices)
         now_s = asyncio.get_running_loop().time()
-        return Sample(now_s, health, recorder.latencies_s, _load(recorder.answers.values()))
+        return Sample(now_s, health, recorder.latencies_s, _load(recorder.answers))
 
 
 class _Recorder:
@@ -123,7 +125,7 @@ class _Recorder:
         self._patience_s = patience_s
         self.map = known
         self.problems: list[str] = []
-        self.answers: dict[str, Answer] = {}
+        self.answers: dict[str, StatusReply] = {}
         self.latencies_s: dict[str, float] = {}
 
     async def query(self, num: int | None = None) -> ShardMap:
@@ -147,10 +149,10 @@ class _Recorder:
         self.map = found
         return found
 
-    async def status_of(self, address: str) -> Mapping[str, Any]:
+    async def status_of(self, address: str) -> StatusReply:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
-        self.answers[address] = answer = await self._client.status_of(address)
+        self.answers[address] = answer = await read_status(self._client, address)
         self.latencies_s[address] = loop.time() - began_s
         return answer
 
@@ -158,17 +160,13 @@ class _Recorder:
         return getattr(self._client, name)
 
 
-def _load(answers: Iterable[Answer]) -> Load:
+def _load(answers: Mapping[str, StatusReply]) -> Load:
     """Sum up what the leaders say of transactions and locks."""
-    by_group: dict[Group, list[Answer]] = {}
-    for answer in answers:
-        by_group.setdefault((answer["role"], answer["gid"]), []).append(answer)
+    groups: dict[Group, list[str]] = {}
+    for address, answer in answers.items():
+        groups.setdefault((answer["role"], answer["gid"]), []).append(address)
     open_, oldest_ms, prepared, locked, waiting = 0, 0, 0, 0, 0
-    for group in by_group.values():
-        leading = [answer for answer in group if answer["state"] == "leader"]
-        if not leading:
-            continue
-        leader = max(leading, key=lambda answer: int(answer["term"]))
+    for leader in leaders_of(groups, answers).values():
         open_ += int(leader.get("open", 0))
         oldest_ms = max([oldest_ms, *(int(txn["age_ms"]) for txn in leader.get("transactions", ()))])
         prepared += int(leader.get("prepared", 0))

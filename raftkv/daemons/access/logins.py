@@ -32,6 +32,7 @@ from raftkv.protocol.users import (
 if TYPE_CHECKING:
     from raftkv.daemons.options import DaemonOptions
     from raftkv.machines.users import UserTable
+    from raftkv.protocol.status import AuthStatus
     from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.access")
@@ -144,7 +145,7 @@ class Logins:
         if self.table.num != self._num:
             self._refresh()
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> AuthStatus:
         return {
             "mode": self.table.mode.name.lower(),
             "table": self.table.num,

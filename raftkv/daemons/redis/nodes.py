@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.protocol.credentials import ClusterKey
+    from raftkv.protocol.status import StatusReply
 
 REFRESH_S = 1.0
 """How often each of the other nodes is asked for its status, if they are few."""
@@ -249,7 +250,7 @@ class Nodes:
             if channel is None or channel.closed:
                 channel = await Channel.open(address, Hello.of_client(b"", self._key), ssl=self._options.client_ssl)
                 self._channels[address] = channel
-            status = await channel.request(Verb.STATUS, [], timeout_s=ANSWER_TIMEOUT_S)
+            status: StatusReply = await channel.request(Verb.STATUS, [], timeout_s=ANSWER_TIMEOUT_S)
         except (RaftKVError, OSError):
             self._terms.pop(address, None)
             self._silent.add(address)

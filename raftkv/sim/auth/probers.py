@@ -28,6 +28,7 @@ from raftkv.sim.scenario import draw
 from raftkv.sim.workloads.redis_user import Gateways
 
 if TYPE_CHECKING:
+    from raftkv.protocol.status import StatusReply
     from raftkv.sim.cluster import Cluster
 
 TIMEOUT_S = 2.0
@@ -168,7 +169,7 @@ class Prober:
     def _needs(self, kind: str, secret: str) -> list[Access]:
         return self.accesses([secret, NEEDS[kind]]) if self.name else [ANONYMOUS]
 
-    def _must_be_current(self, target: DaemonProcess, status: dict[str, Any]) -> bool:
+    def _must_be_current(self, target: DaemonProcess, status: StatusReply) -> bool:
         """Whether a revocation applies to this daemon's status, which it shows without asking its group.
 
         No revocation waits for a replica that has left. A restarted one decides by the table that it has.

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.client.controllers import Controllers
 from raftkv.client.members import members_of
+from raftkv.client.status import read_status
 from raftkv.protocol.errors import BadRequest, NoSuchGroup, RaftKVError
 from raftkv.protocol.levels import MEMBERS_LEVEL
 from raftkv.protocol.member_messages import MemberOp
@@ -71,7 +72,7 @@ class Operator:
         if leader is None:
             return False
         try:
-            seen = members_of(await self._client.status_of(leader.options.address))
+            seen = members_of(await read_status(self._client, leader.options.address))
         except RaftKVError:
             return False
         if seen.plan is not None or seen.voters <= VOTERS_MIN:

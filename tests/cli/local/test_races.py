@@ -149,6 +149,6 @@ def test_a_daemon_that_is_exiting_is_waited_for(monkeypatch: pytest.MonkeyPatch)
     async def silence(controllers, addresses, timeout_s):
         return dict.fromkeys(addresses)
 
-    monkeypatch.setattr(ready, "ask", silence)
+    monkeypatch.setattr(ready, "poll_status", silence)
     asyncio.run(ready._wait_for_catch_up({"127.0.0.1:1": child}, None, math.inf))
     assert not statuses

@@ -5,7 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from raftkv.cli.command_table import Argument, Call, Command, Option, parse_count
+from raftkv.cli.command_table import Argument, Call, Command, Option
+from raftkv.cli.commands.admin.arguments import parse_gids, parse_groups, parse_number
 from raftkv.cli.commands.admin.backup_table import BACKUP, RESTORE
 from raftkv.cli.commands.admin.users_table import USER_COMMANDS
 from raftkv.cli.commands.admin.verify import VERIFY
@@ -14,29 +15,26 @@ from raftkv.cli.output.forms import CONFIGURATION, HEALTH, MOVES, RELEASES, TRAN
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Configuration, Done, Moves, Result
 from raftkv.cli.words import show_word
-from raftkv.protocol.addresses import split_address
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftkv.cli.session import Session
 
-_INTEGER_MAX = (1 << 63) - 1
-
 
 async def join(session: Session, call: Call) -> Result:
     """Add groups to the shard map, so that shards move to them. Their addresses are checked first."""
     groups = parse_groups(call.words)
-    from raftkv.cli.commands.admin.join_check import look_before_join
+    from raftkv.cli.commands.admin.join_check import check_join
 
     client = session.controllers(call.options)
     timeout_s = session.timeout_s(call.options)
-    silent, unnamed = await look_before_join(client, session.settings.controllers, groups, timeout_s)
+    silent, omitted = await check_join(client, session.settings.controllers, groups, timeout_s)
     config = await client.join(groups)
-    if unnamed:
+    if omitted:
         note(
             f"{session.settings.program}: joined, but the shard map omits the group's replicas at "
-            f"{', '.join(unnamed)}; clients can't find the group while only those are up; to fix this, Leave and Join "
+            f"{', '.join(omitted)}; clients can't find the group while only those are up; to fix this, Leave and Join "
             "it again with all of its replicas"
         )
     if silent:
@@ -79,7 +77,7 @@ async def leave(session: Session, call: Call) -> Result:
 
 async def move(session: Session, call: Call) -> Result:
     """Give a shard to another group, which then fetches it."""
-    shard, gid = _integer("SHARD", call.words[0]), _integer("GID", call.words[1])
+    shard, gid = parse_number("SHARD", call.words[0]), parse_number("GID", call.words[1])
     client = session.controllers(call.options)
     before = await client.query()
     config_num = await client.move(shard, gid)
@@ -154,13 +152,14 @@ async def plan(session: Session, call: Call) -> Result:
 
 async def query(session: Session, call: Call) -> Result:
     """Return the shard map: the configuration with the given number, or the latest."""
-    number = _integer("NUM", call.words[0], least=-1) if call.words else -1
+    number = parse_number("NUM", call.words[0], least=-1) if call.words else -1
     return Configuration(await session.controllers(call.options).query(None if number == -1 else number))
 
 
 async def status(session: Session, call: Call) -> Result:
     """Return the health of the whole cluster."""
-    from raftkv.cli.commands.admin.status import client_certificate, cluster_health
+    from raftkv.cli.commands.admin.notices import client_certificate
+    from raftkv.cli.commands.admin.status import cluster_health
 
     settings, timeout_s = session.settings, session.timeout_s(call.options)
     health = await cluster_health(session.controllers(call.options), settings.controllers, timeout_s)
@@ -214,56 +213,6 @@ async def txns(session: Session, call: Call) -> Result:
     from raftkv.cli.commands.admin.open_transactions import open_transactions
 
     return await open_transactions(session.controllers(call.options), session.timeout_s(call.options))
-
-
-def parse_groups(words: Sequence[bytes]) -> dict[int, list[str]]:
-    """Parse the groups of a Join, such as `1:h1:7001,h2:7001`, and return the addresses of each by gid.
-
-    Raises UsageError.
-    """
-    groups: dict[int, list[str]] = {}
-    for word in words:
-        gid, addresses = parse_group(word)
-        if gid in groups:
-            raise UsageError(f"Join: group {gid} is listed twice")
-        groups[gid] = addresses
-    return groups
-
-
-def parse_gids(words: Sequence[bytes]) -> list[int]:
-    """Parse gids with spaces or commas between them, such as `1 2,3`. Raises UsageError."""
-    gids = [_integer("GID", part) for word in words for part in word.split(b",")]
-    if len(set(gids)) != len(gids):
-        raise UsageError("Leave: a group is listed twice")
-    return gids
-
-
-def parse_group(word: bytes) -> tuple[int, list[str]]:
-    """Parse one group of a Join, `GID:ADDR,ADDR,…`: return its gid and addresses. Raises UsageError."""
-    gid_text, colon, rest = word.partition(b":")
-    if not colon:
-        raise UsageError(f"Join: {show_word(word)} is not GID:HOST:PORT,HOST:PORT,…")
-    gid = _integer("GID", gid_text)
-    addresses = rest.decode("utf-8", "replace").split(",")
-    for address in addresses:
-        try:
-            split_address(address)
-        except ValueError as error:
-            raise UsageError(f"Join: group {gid}: {error}") from None
-    if len(set(addresses)) != len(addresses):
-        raise UsageError(f"Join: group {gid} lists an address twice")
-    return gid, addresses
-
-
-def _integer(name: str, word: bytes, least: int = -_INTEGER_MAX) -> int:
-    """Convert the number of a group, shard or configuration. Raises UsageError, which begins with `name`.
-
-    Whether there is one with that number is for the controllers to check.
-    """
-    try:
-        return parse_count(word.decode("utf-8", "replace"), least, _INTEGER_MAX)
-    except ValueError as error:
-        raise UsageError(f"{name}: {error}") from None
 
 
 _NO_WAIT = Option(

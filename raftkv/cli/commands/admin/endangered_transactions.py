@@ -7,19 +7,18 @@ have been told that it committed. The list is a warning: it changes nothing, and
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from raftkv.cli.commands.admin.status import REPLICA_TIMEOUT_S, ask
 from raftkv.cli.output.results import count
 from raftkv.cli.words import show_word
-from raftkv.client.losses import Forecast, current_leader
+from raftkv.client.losses import Forecast
 from raftkv.client.past_owners import look_back
+from raftkv.client.status import STATUS_TIMEOUT_S, current_leader, poll_status
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
-    from raftkv.client.members import Answer
+    from raftkv.protocol.status import LockStatus, StatusReply
 
 TRANSACTIONS_SHOWN_MAX: Final = 20
 KEYS_SHOWN_MAX: Final = 10
@@ -45,7 +44,7 @@ async def find_endangered(client: Controllers, forecast: Forecast) -> Endangered
     past = await look_back(client, latest, range(len(latest.owners)))
     lost = forecast.gids if forecast.role == "shardkv" else ()
     groups = {gid: group for gid, group in {**past.addresses, **latest.groups}.items() if gid not in lost}
-    answers = await ask(client, [address for group in groups.values() for address in group], REPLICA_TIMEOUT_S)
+    answers = await poll_status(client, [address for group in groups.values() for address in group], STATUS_TIMEOUT_S)
     for gid, addresses in sorted(groups.items()):
         leader = current_leader(gid, map(answers.get, addresses))
         if leader is not None:
@@ -59,7 +58,7 @@ async def find_endangered(client: Controllers, forecast: Forecast) -> Endangered
     return found
 
 
-def _add_group(found: Endangered, leader: Answer, forecast: Forecast) -> None:
+def _add_group(found: Endangered, leader: StatusReply, forecast: Forecast) -> None:
     prepared = [lock for lock in leader.get("locks", ()) if lock["kind"] == "prepared"]
     if leader.get("prepared", 0) > len(prepared):
         found.gaps.append(f"group {leader['gid']} lists only some of its prepared transactions")
@@ -72,7 +71,7 @@ def _add_group(found: Endangered, leader: Answer, forecast: Forecast) -> None:
         found.keys.setdefault(lock["txid"], set()).update(lock["keys"])
 
 
-def _is_affected(lock: Mapping[str, Any], forecast: Forecast) -> bool:
+def _is_affected(lock: LockStatus, forecast: Forecast) -> bool:
     """Whether the loss may affect this transaction. Its voters are unknown before release 0.4.0 or below version 2."""
     if forecast.role == "coordinator" or not lock.get("voters"):
         return True

@@ -6,83 +6,70 @@ its daemon may not have started yet.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftkv.cli.exit_codes import LocalFailure
+from raftkv.client.status import Poller, responding
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
+    from raftkv.protocol.status import StatusReply
 
-LOOK_TIMEOUT_S = 0.8
+CHECK_TIMEOUT_S = 0.8
 
 
-async def look_before_join(
+async def check_join(
     client: Controllers, controllers: Sequence[str], groups: Mapping[int, Sequence[str]], timeout_s: float
 ) -> tuple[list[str], list[str]]:
-    """Ask who is at the addresses of a Join, before anything is changed.
+    """Check the daemons at the addresses of a Join, before anything is changed.
 
-    Returns the addresses that don't answer, and those that the Join lacks: other replicas of the group name them as
-    members. Raises LocalFailure if a daemon can't be a replica of the group that it is to join, and
-    NotAuthenticated or Denied if it refuses this client.
+    Returns the addresses that don't respond, and those of group members that the Join omits. Raises LocalFailure if a
+    daemon can't be a replica of its group, and NotAuthenticated or Denied if it refuses this client.
     """
-    from raftkv.client.members import refused_at
-    from raftkv.protocol.errors import Denied, HandshakeRefused, NotAuthenticated, RaftKVError
-
-    refused: dict[str, RaftKVError] = {}
-
-    async def ask(address: str) -> Mapping[str, Any] | HandshakeRefused | None:
-        try:
-            async with asyncio.timeout(min(timeout_s, LOOK_TIMEOUT_S)):
-                return await client.status_of(address)
-        except (NotAuthenticated, Denied) as error:
-            refused[address] = refused_at(address, error)
-            return None
-        except HandshakeRefused as error:
-            return error
-        except (RaftKVError, OSError, TimeoutError):
-            return None
-
-    asked = [(gid, address) for gid, addresses in groups.items() for address in addresses]
-    every = list(dict.fromkeys([*controllers, *(address for _, address in asked)]))
-    answers = dict(zip(every, await asyncio.gather(*map(ask, every)), strict=True))
-    for address in every:  # one controller may have an old user table
-        if address in refused and (address not in controllers or not any(map(answers.get, controllers))):
-            raise refused[address]
-    ids = [answer["cluster_id"] for address in controllers if isinstance(answer := answers[address], Mapping)]
-    cluster_id = next((known for known in ids if known), "")
-    mine = [answer for address in controllers if isinstance(answer := answers[address], Mapping)]
-    highest = max(mine, key=lambda answer: int(answer.get("level", 0)), default={})
-    for gid, address in asked:
-        answer = answers[address]
-        wrong = f"{answer}" if isinstance(answer, HandshakeRefused) else None
-        if isinstance(answer, Mapping):
-            wrong = _wrong(gid, answer, cluster_id) or _too_old(answer, highest)
-        if wrong is not None:
-            raise LocalFailure(f"Join: {address} can't be a replica of group {gid}: {wrong}; nothing was changed")
-    silent = [address for _, address in asked if answers[address] is None]
-    unnamed: dict[str, None] = {}
-    for gid, address in asked:
-        if isinstance(answer := answers[address], Mapping):
-            unnamed |= dict.fromkeys(known for known in answer["members"].values() if known not in groups[gid])
-    return silent, list(unnamed)
+    joining = [(gid, address) for gid, addresses in groups.items() for address in addresses]
+    polled = list(dict.fromkeys([*controllers, *(address for _, address in joining)]))
+    poller = Poller(client.status_of, min(timeout_s, CHECK_TIMEOUT_S))
+    answers = responding(await poller.poll(polled))
+    has_controller = any(address in answers or address in poller.handshake_errors for address in controllers)
+    for address in polled:  # one controller may have an old user table
+        if address in poller.refusals and (address not in controllers or not has_controller):
+            raise poller.refusals[address]
+    of_controllers = [answers[address] for address in controllers if address in answers]
+    cluster_id = next((answer["cluster_id"] for answer in of_controllers if answer["cluster_id"]), "")
+    newest = max(of_controllers, key=lambda answer: answer.get("level", 0), default=None)
+    silent: list[str] = []
+    omitted: dict[str | None, None] = {}
+    for gid, address in joining:
+        if address in poller.handshake_errors:
+            raise _rejected(gid, address, str(poller.handshake_errors[address]))
+        answer = answers.get(address)
+        if answer is None:
+            silent.append(address)
+        elif reason := _mismatch(gid, answer, cluster_id) or _too_old(answer, newest):
+            raise _rejected(gid, address, reason)
+        else:
+            omitted |= dict.fromkeys(member for member in answer["members"].values() if member not in groups[gid])
+    return silent, [address for address in omitted if address is not None]
 
 
-def _too_old(answer: Mapping[str, Any], controller: Mapping[str, Any]) -> str | None:
-    """Return why a replica is too old for the cluster's level, by its `answer`; None if it isn't.
+def _rejected(gid: int, address: str, reason: str) -> LocalFailure:
+    return LocalFailure(f"Join: {address} can't be a replica of group {gid}: {reason}; nothing was changed")
 
-    The level says what all daemons have to know. It is in `controller`, the answer of a controller.
-    """
-    level = int(controller.get("level", 0))
-    if len(answer.get("levels", [""])) > level:  # release 0.1.0 says nothing of them, and knows level 0
+
+def _too_old(answer: StatusReply, controller: StatusReply | None) -> str | None:
+    """Return why a replica's release doesn't support the cluster version that `controller` reports; None if it does."""
+    if controller is None:
+        return None
+    level = controller.get("level", 0)
+    if len(answer.get("levels", [""])) > level:  # release 0.1.0 omits the field, and supports only version 0
         return None
     needed = controller["levels"][level]
     return f"it runs release {answer['version']}, but cluster version {level} requires release {needed} or later"
 
 
-def _wrong(gid: int, answer: Mapping[str, Any], cluster_id: str) -> str | None:
-    """Return why the daemon that gave this `answer` can't be a replica of the group in this cluster; None if it can."""
+def _mismatch(gid: int, answer: StatusReply, cluster_id: str) -> str | None:
+    """Return how the daemon's role, group or cluster differs from the expected one; None if all match."""
     if answer["role"] != "shardkv":
         return f"it is {answer['role']} {answer['replica']}"
     if answer["gid"] != gid:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from raftkv.cli.commands.admin.ctl import parse_gids
+from raftkv.cli.commands.admin.arguments import parse_gids
 from raftkv.cli.commands.admin.endangered_transactions import find_endangered, warning_lines
 from raftkv.cli.exit_codes import LocalFailure, UsageError
 from raftkv.cli.output.forms import ranges

@@ -17,7 +17,8 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, exit_code_
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Result, count
 from raftkv.cli.words import show_word
-from raftkv.client.members import UNFORMED, Answer, Group, Members, View, groups_of, look
+from raftkv.client.members import Group, Members, View, groups_of, look
+from raftkv.client.status import UNFORMED
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, OutcomeUnknown, Unavailable
 from raftkv.protocol.levels import MEMBERS_LEVEL
@@ -27,6 +28,7 @@ from raftkv.protocol.member_messages import MemberOp
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
     from raftkv.client.controllers import Controllers
+    from raftkv.protocol.status import StatusReply
 
 POLL_S = 0.2
 HANDOVER_S = 3.0
@@ -287,7 +289,7 @@ def _who_waits(what: str, place: Place, view: View, members: Members) -> str | N
     return waiting[0]
 
 
-def _named(group: Group, answer: Answer) -> str:
+def _named(group: Group, answer: StatusReply) -> str:
     return f"{group.name}/{answer['replica']}"
 
 
@@ -364,7 +366,7 @@ def _check_intact(what: str, place: Place, view: View, address: str | None = Non
     raise LocalFailure(f"{what}: {place} is running with a damaged file, {answer['damaged']}: {advice}")
 
 
-def _check_release(what: str, op: MemberOp, group: Group, place: Place, view: View, leader: Answer) -> None:
+def _check_release(what: str, op: MemberOp, group: Group, place: Place, view: View, leader: StatusReply) -> None:
     """Raise LocalFailure if the group can't do this yet: its leader, or its level, is that of an earlier release."""
     if "membership" not in leader:
         newer = next((answer for answer in view.answers.values() if "membership" in answer), None)
@@ -452,37 +454,6 @@ async def _unanswered(
         "again"
     )
     return LocalFailure(text, exit_code_of(error))
-
-
-def plan_text(name: str, members: Members) -> str:
-    """Return a line on the change of members that is under way in the group that operators call `name`."""
-    plan = members.plan
-    assert plan is not None
-    joins, leaves = members.numbered(plan.joins), members.numbered(plan.leaves)
-    waits = f": {plan.waits_for}" if plan.waits_for else ""
-    if joins is None:
-        return f"a change of members is under way{waits}"
-    if plan.leaves < 0:
-        return f"{name}/{joins.place} at {joins.address} is being added{waits}"
-    old = f", which was at {leaves.address}," if leaves is not None and leaves.address != joins.address else ""
-    return f"{name}/{joins.place}{old} is being replaced by the daemon at {joins.address}{waits}"
-
-
-def admission_text(name: str, place: int, address: str, view: View) -> str:
-    """Return a line on a daemon with an empty directory that waits for a place, with the command that admits it.
-
-    `name` is what operators call the group, and `view` what its replicas have answered.
-    """
-    members = view.members
-    assert members is not None
-    waits = f"the daemon at {address} has an empty directory, and waits"
-    if len(view.living) < members.quorum:
-        return f"{waits}: nobody can admit it without a majority of the group's replicas; bring its own directory back"
-    present = members.at(place)
-    if not present:
-        return f"{waits}: `raftkv-ctl Add {name}/{place}={address}` adds it"
-    where = "" if any(member.address == address for member in present) else f" {address}"
-    return f"{waits}: `raftkv-ctl Replace {name}/{place}{where}` makes it {name}/{place}"
 
 
 def mistake_text(address: str) -> str:

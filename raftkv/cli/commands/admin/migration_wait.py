@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from raftkv.cli.commands.admin.status import ask, leaders_of
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, exit_code_of
 from raftkv.cli.output.results import count
+from raftkv.client.status import UNFORMED, leaders_of, poll_status
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
+    from raftkv.protocol.status import MoveStatus, StatusReply
 
 POLL_S = 0.1
 POLL_S_MAX = 0.5
@@ -72,8 +73,8 @@ async def wait_for_level(
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + min(timeout_s, LEVEL_PATIENCE_S)
     while True:
-        answers = await ask(client, list(dict.fromkeys((*controllers, *addresses))), min(timeout_s, LOOK_TIMEOUT_S))
-        members = {address: said for address, said in answers.items() if said and said["state"] != "unformed"}
+        answers = await poll_status(client, dict.fromkeys((*controllers, *addresses)), min(timeout_s, LOOK_TIMEOUT_S))
+        members = {address: said for address, said in answers.items() if said and said["state"] != UNFORMED}
         levels = {address: int(said.get("level", 0)) for address, said in members.items()}
         behind = [address for address in addresses if address in levels and levels[address] < max(levels.values())]
         if not behind:
@@ -124,7 +125,7 @@ async def _wait(client: Controllers, what: str, shards: Sequence[int], timeout_s
             pause_s = min(POLL_S_MAX, 1.5 * pause_s)
 
 
-async def _look(client: Controllers, latest: ShardMap, moved: Sequence[int]) -> tuple[list[int], tuple[Any, ...], str]:
+async def _look(client: Controllers, latest: ShardMap, moved: Sequence[int]) -> tuple[list[int], object, str]:
     """Ask the groups how far the `moved` shards are.
 
     Returns the shards that haven't arrived, a value that changes with any progress, and what the first of them waits
@@ -132,20 +133,22 @@ async def _look(client: Controllers, latest: ShardMap, moved: Sequence[int]) -> 
     """
     gids = sorted({latest.owner(shard) for shard in moved if latest.owner(shard)})
     addresses = [address for gid in gids for address in latest.groups[gid]]
-    leaders = leaders_of(latest.groups, await ask(client, addresses, LOOK_TIMEOUT_S))
-    waiting = [shard for shard in moved if latest.owner(shard) and not _serves(leaders.get(latest.owner(shard)), shard)]
+    leaders = leaders_of(latest.groups, await poll_status(client, addresses, LOOK_TIMEOUT_S))
+    waiting = [
+        shard for shard in moved if (gid := latest.owner(shard)) and _shard_state(leaders.get(gid), shard) != "serving"
+    ]
     rows = [row for answer in leaders.values() for row in answer.get("migrations", ())]
     moving = {int(row["shard"]): row for row in rows if row["phase"] != "release"}
     state = (latest.num, waiting, [(shard, moving[shard]["bytes"]) for shard in waiting if shard in moving])
     return waiting, state, _reason(latest, waiting, moving, leaders)
 
 
-def _serves(leader: Mapping[str, Any] | None, shard: int) -> bool:
-    return leader is not None and [shard, "serving"] in [list(row) for row in leader["shards"]]
+def _shard_state(leader: StatusReply | None, shard: int) -> str | None:
+    return None if leader is None else dict(leader["shards"]).get(shard)
 
 
 def _reason(
-    latest: ShardMap, waiting: Sequence[int], moving: Mapping[int, Any], leaders: Mapping[int, Mapping[str, Any]]
+    latest: ShardMap, waiting: Sequence[int], moving: Mapping[int, MoveStatus], leaders: Mapping[int, StatusReply]
 ) -> str:
     """Return why the first of the `waiting` shards hasn't arrived: `group 2 has no leader that answers`."""
     if not waiting:
@@ -154,7 +157,7 @@ def _reason(
     gid = latest.owner(shard)
     if gid not in leaders:
         return f"group {gid} has no reachable leader"
-    if [shard, "restoring"] in leaders[gid]["shards"]:
+    if _shard_state(leaders[gid], shard) == "restoring":
         return f"group {gid} is closed while a backup is restored"
     row = moving.get(shard)
     if row is None:

@@ -7,14 +7,16 @@ query (`raftkv/client/past_owners.py`).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.results import MoveHealth
 from raftkv.client.past_owners import LOOK_BACK_MAX, Past
 
 if TYPE_CHECKING:
+    from raftkv.client.status import Answers
     from raftkv.machines.shard_map import ShardMap
+    from raftkv.protocol.status import StatusReply
 
 HOLDING = ("exporting", "serving")
 """The states in which a group has all data of a shard.
@@ -22,12 +24,11 @@ HOLDING = ("exporting", "serving")
 If several groups have it, one that is `serving` counts before one that only keeps it for the next owner.
 """
 
-Answer = Mapping[str, Any]
 States = Mapping[int, Mapping[int, str]]
 """The state of each shard in each group that holds it: `states[gid][shard]`, such as `serving`."""
 
 
-def states_of(groups: Mapping[int, Sequence[str]], answers: Mapping[str, Answer | None]) -> dict[int, dict[int, str]]:
+def states_of(groups: Mapping[int, Sequence[str]], answers: Answers) -> dict[int, dict[int, str]]:
     """Return the state of each shard in each group that answers.
 
     The leader's answer counts, or without a leader that of the replica with the highest term that has applied most.
@@ -36,14 +37,13 @@ def states_of(groups: Mapping[int, Sequence[str]], answers: Mapping[str, Answer 
     for gid, addresses in groups.items():
         given = [answer for address in addresses if (answer := answers.get(address)) and answer["gid"] == gid]
         if given:
-            best = max(given, key=lambda answer: (answer["state"] == "leader", answer["term"], _applied(answer)))
+            best = max(given, key=_rank)
             states[gid] = {int(shard): str(state).lower() for shard, state in best["shards"]}
     return states
 
 
-def _applied(answer: Answer) -> int:
-    applied_index = answer.get("applied_index")
-    return -1 if applied_index is None else int(applied_index)
+def _rank(answer: StatusReply) -> tuple[bool, int, int]:
+    return answer["state"] == "leader", answer["term"], answer.get("applied_index", -1)
 
 
 def holder_of(shard: int, past: Past, states: States) -> int | None:
