@@ -42,6 +42,10 @@ OPTIONS = {
 OTHER_VARIABLES = ("RAFTKV_KEEP_GOING", "RAFTKV_PIPELINE")
 """They don't affect a one-shot command, but a bad value is an error."""
 INCR_LEVEL = 2
+CONFIG_MAP, CONFIG_TIME, CONFIG_LEVEL = 0, 1, 4
+VALUE, VERSION = 0, 1
+RETURNED = 1
+"""Field positions in the replies to a CONFIG, a get and a write (`protocol/messages.py`)."""
 TIMEOUT_S_MIN = 1.0
 """With a shorter timeout, a failed first attempt would leave too little of it."""
 REFUSED, NOT_FOUND, OUTCOME_UNKNOWN = 1, 4, 6
@@ -73,7 +77,8 @@ def try_first(arguments: Sequence[str]) -> dict[str, Any] | None:
         output = _output(name, key, body, settings["output"])
         if output is not None:
             deferral.is_printing = True
-            _print_and_exit(output, NOT_FOUND if name == "get" and body[0] is None else 0, is_write=name != "get")
+            status = NOT_FOUND if _result_in(name, body) is None else 0
+            _print_and_exit(output, status, is_write=name != "get")
             deferral.is_printing = False
     first.spent_s = min(monotonic() - started, settings["timeout"] / 2)
     from raftkv.client.rpc.calls import resume
@@ -98,7 +103,7 @@ def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, A
             raise ValueError("another option, or standard input")
         else:
             words.append(argument)
-    name = words.pop(0).lower() if words and all(word.isascii() or word[0] != "-" for word in words) else ""
+    name = words.pop(0).lower() if words and all(word.isascii() or word[:1] != "-" for word in words) else ""
     name = ALIASES.get(name, name)
     args: list[Any] = []
     if name == "incr":
@@ -106,8 +111,11 @@ def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, A
         if not (step.isascii() and step.removeprefix("-").isdigit() and len(step) <= 18):
             raise ValueError("no small integer")
         args = [int(step)]
-    if name not in COMMANDS or len(words) != COMMANDS[name][1] or any(map(os.environ.get, OTHER_VARIABLES)):
+    if name not in COMMANDS or any(map(os.environ.get, OTHER_VARIABLES)):
         raise ValueError("another command")
+    _, argument_count, _, _ = COMMANDS[name]
+    if len(words) != argument_count:
+        raise ValueError("wrong number of arguments")
     key, *values = map(os.fsencode, words)
     if len(key) > KEY_BYTES_MAX or any(value[:1] == b"@" or len(value) > VALUE_BYTES_MAX for value in values):
         raise ValueError("too large, or a file")
@@ -175,20 +183,28 @@ def _attempt(
             finally:
                 link.sock.close()
             code, fields = direct.answer_in(reply)
-            if code != direct.NOT_LEADER or type(address := fields[0]) is not str:
+            if code != direct.NOT_LEADER:
+                break
+            address, *_ = fields
+            if type(address) is not str:
                 break
         return reply
 
     request = direct.pack((direct.KIND_REQUEST, 0, direct.CONFIG, -1, -1, 0))
     reply = at_leader(settings["controllers"], "controller", 0, lambda link: link.exchange(request, timeout_s))
     code, config = direct.answer_in(reply)
-    if code != 0 or (first.name == "incr" and config[4][0] < INCR_LEVEL):
+    if code != 0:
         return None
-    config_num, owners, groups, *_ = unpackb(config[0])
+    if first.name == "incr":
+        level, *_ = config[CONFIG_LEVEL]
+        if level < INCR_LEVEL:
+            return None
+    config_num, owners, groups, *_ = unpackb(config[CONFIG_MAP])
     first.shard = shard_of(first.key, len(owners))
     first.gid = owners[first.shard]
     if first.name != "get":  # the only write of a new client
-        first.command = [COMMANDS[first.name][0], first.shard, os.urandom(16), 1, 1, config[1], first.key, *args]
+        op, _, _, _ = COMMANDS[first.name]
+        first.command = [op, first.shard, os.urandom(16), 1, 1, config[CONFIG_TIME], first.key, *args]
     body = None
 
     def send(link: Link) -> bytes | None:
@@ -200,11 +216,18 @@ def _attempt(
     return body
 
 
+def _result_in(name: str, body: list[Any]) -> Any:
+    """Return the value in the reply to a get, or what a write returned."""
+    return body[VALUE if name == "get" else RETURNED]
+
+
 def _output(name: str, key: bytes, body: list[Any], form: str) -> bytes | None:
     """Return what `forms` would print for this reply; None if it is unexpected, or needs escapes or a hint."""
     _, _, result_type, result_name = COMMANDS[name]
-    result = body[0] if name == "get" else body[1]
-    if (type(result) is not result_type and (name, result) != ("get", None)) or not isinstance(body[1], int):
+    result = _result_in(name, body)
+    if type(result) is not result_type and (name, result) != ("get", None):
+        return None
+    if name == "get" and not isinstance(body[VERSION], int):
         return None
     if (result is None or result is False) and (b"\\x" in key or key.endswith(b"*")):
         return None  # see `commands/key_hints.py`
@@ -219,7 +242,7 @@ def _output(name: str, key: bytes, body: list[Any], form: str) -> bytes | None:
             return bytes(result + b"\n") if result.decode().isprintable() else None
         fields = {"ok": True, result_name: result}
         if name == "get":
-            found = {} if result is None else {"value": result.decode(), "version": body[1]}
+            found = {} if result is None else {"value": result.decode(), "version": body[VERSION]}
             fields = {"key": key.decode(), "value": None, **found}
     except UnicodeDecodeError:
         return None

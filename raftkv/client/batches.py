@@ -107,7 +107,8 @@ class BulkWrite:
                 raise type(error)(f"{error.reason}; {self.name} is not atomic, and has changed {count}") from None
             return
         if isinstance(error, (Unavailable, OutcomeUnknown, Locked, Busy, Conflict, Aborted)):
-            problem = error.details.problem or str(error).partition("; ")[0]  # the rest is about one batch only
+            summary, _, _ = str(error).partition("; ")  # the rest is about one batch only
+            problem = error.details.problem or summary
             details = error.details._replace(command="", key=None, problem=problem)
             raise OutcomeUnknown(f"part of {self.name} ({problem})", details=details) from error
         error.add_note(f"{self.name} is not atomic: part of it may have been applied")
@@ -158,12 +159,16 @@ class BatchWriter(Generic[R]):
     @property
     def first_waiting(self) -> asyncio.Task[None] | None:
         """The task that stores the first record that isn't stored yet; None if it hasn't begun."""
-        return self._waiting[0][2].task if self._waiting else None
+        if not self._waiting:
+            return None
+        _, _, batch = self._waiting[0]
+        return batch.task
 
     @property
     def first_record(self) -> R:
         """The first record that isn't stored yet. After an error, it is in the batch that failed."""
-        return self._waiting[0][0]
+        record, _, _ = self._waiting[0]
+        return record
 
     async def add(self, record: R, key: bytes, size_bytes: int) -> None:
         """Take a record to be stored. Wait while too many are in flight. Raise the error of an earlier one."""
@@ -219,7 +224,7 @@ class BatchWriter(Generic[R]):
         self._last_of_shard[batch.shard] = batch.task
 
     async def _finish_first(self) -> None:
-        batch = self._waiting[0][2]
+        _, _, batch = self._waiting[0]
         if batch.task is None:  # with many shards no batch ever fills: one at a time, each would cost a round trip
             self.send()
         assert batch.task is not None

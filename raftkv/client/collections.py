@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgpack
 
 from raftkv.client.rpc.cluster import bad_reply
-from raftkv.client.values import Collection, Value, as_key, decode_value, expiring
+from raftkv.client.values import Collection, Value, as_key, as_ttl_ms, decode_value
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import Chunks
 from raftkv.machines.collections.editor import digest_of
@@ -91,7 +91,8 @@ class Collections:
         key = as_key(key)
         if txn is not None:
             return await txn._get(key)
-        found: Value | None = (await self._read("get", key, ReadOp.GET, [], decode_value, TYPED))[0]
+        answer: tuple[Value | None, int] = await self._read("get", key, ReadOp.GET, [], decode_value, TYPED)
+        found, _ = answer
         return found
 
     async def traced(self, key: bytes) -> Found:
@@ -189,8 +190,7 @@ class Collections:
 
     def expire(self, txn: Transaction, key: bytes, found: Collection, ttl_s: float | None) -> None:
         """Set or remove, at the commit of `txn`, the TTL of a collection that it has `found`."""
-        ttl_ms = 0 if ttl_s is None else int(expiring(b"", ttl_s, None)[1])
-        txn._write(key, [encode_operations([[op.EXPIRE, ttl_ms]]), digest_of([1])])
+        txn._write(key, [encode_operations([[op.EXPIRE, as_ttl_ms(ttl_s)]]), digest_of([1])])
         found.ttl_s, found.expires_ms = ttl_s, None  # for later reads of `txn`, which keeps this object
 
     def begin(self, shard: int, key: bytes, encoded: bytes, map_time_ms: int) -> list[Any] | None:

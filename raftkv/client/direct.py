@@ -34,6 +34,7 @@ BY_PASSWORD = 1
 WRITE, READ, CONFIG = 1, 2, 3
 GET = 1
 NOT_LEADER = 1
+CODE = 0  # its position in a command's result
 HIGHEST_LEVEL = 3
 
 READ_ATTEMPT_S = 1.0
@@ -86,11 +87,14 @@ class Link:
             self.sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NODELAY, 1)
             if ssl is not None:
                 self.sock = ssl.wrap_socket(self.sock, server_hostname=host)
-            theirs = unpackb(self.exchange(pack(client_hello(cluster_id, login)), self._timeout_s))
-            is_hello = type(theirs) is list and theirs[:2] == [KIND_HELLO_REPLY, PROTOCOL_VERSION]
-            if not is_hello or theirs[3:5] != [role, gid] or type(theirs[2]) is not bytes:
-                raise ValueError("unexpected server, or handshake refused")
-            self.cluster_id: bytes = theirs[2]
+            expected = KIND_HELLO_REPLY, PROTOCOL_VERSION, role, gid
+            match unpackb(self.exchange(pack(client_hello(cluster_id, login)), self._timeout_s)):
+                case [kind, version, bytes(its_id), its_role, its_gid, *_] if (
+                    (kind, version, its_role, its_gid) == expected
+                ):  # fmt: skip
+                    self.cluster_id = its_id
+                case _:
+                    raise ValueError("unexpected server, or handshake refused")
         except BaseException:
             self.sock.close()
             raise
@@ -179,7 +183,7 @@ class FirstAttempt:
             self.failure = error.with_traceback(None)
             return None
         code, body = answer_in(self.reply)
-        return body if code == 0 and len(body) >= 2 and (command is None or body[0] == 0) else None
+        return body if code == 0 and len(body) >= 2 and (command is None or body[CODE] == 0) else None
 
 
 def answer_in(reply: bytes) -> tuple[int, list[Any]]:

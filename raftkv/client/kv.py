@@ -51,6 +51,7 @@ from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.credentials import ClusterKey, credentials_of
 from raftkv.protocol.errors import Aborted, BadRequest, Conflict, VersionMismatch, WrongType
+from raftkv.protocol.frames import first_fields
 from raftkv.protocol.levels import INCR_LEVEL
 from raftkv.protocol.messages import FOLLOWER_OK, TYPED, ReadOp, Verb
 
@@ -173,13 +174,13 @@ class RaftKV:
 
         Below cluster version (level) 2 this runs a transaction, which is slower and may raise CommitUnknown.
         """
-        write = writes.incr(key, by)
-        call = self._cluster.call("incr", write[2], is_write=True)
-        shard = await self._shard_of(call, write[2])
+        name, op, key, args, result_type = writes.incr(key, by)
+        call = self._cluster.call(name, key, is_write=True)
+        shard = await self._shard_of(call, key)
         if call.first is not None or self._cluster.router.level >= INCR_LEVEL:
             # BadRequest: the group hasn't reached the controllers' level yet, and no attempt can have applied.
             with contextlib.suppress(BadRequest):
-                return await self._cluster.write(call, shard, write[1], [write[2], by], int)
+                return await self._cluster.write(call, shard, op, [key, *args], result_type)
         return await self.run_transaction(lambda txn: txn.incr(key, by))
 
     async def expire(self, key: bytes | str, ttl_s: float | None, *, if_version: int | None = None) -> int:
@@ -215,7 +216,8 @@ class RaftKV:
         """Return the subset of `keys` that exist, without fetching values. Like `get_many`, this is not atomic."""
 
         async def exists(key: bytes) -> bool:
-            return (await self.trace(key))[0]
+            is_there, _ = await self.trace(key)
+            return is_there
 
         found = await self._read_many("exists", ReadOp.EXISTS, as_keys(keys), _flags, exists)
         return Keys(key for key, is_there in found.items() if is_there)
@@ -581,7 +583,8 @@ class RaftKV:
             call.unknown = bulk.has_begun = True
             try:
                 for pair in chunk:
-                    await writer.add(pair, pair[0], len(pair[0]) + len(pair[1]))
+                    key, value = pair
+                    await writer.add(pair, key, len(key) + len(value))
                 await writer.finish()
             finally:
                 await writer.cancel()
@@ -596,7 +599,8 @@ def _trace(body: Any) -> tuple[bool, int]:
     found, version = decode_value(body)
     if found is not None:
         return True, version
-    return False, body[2] if len(body) > 2 and type(body[2]) is int else version & ~ABSENT_MARK
+    _, _, deletion = first_fields(body, 3)
+    return False, deletion if type(deletion) is int else version & ~ABSENT_MARK
 
 
 def _values(body: list[Any]) -> list[Value | None]:

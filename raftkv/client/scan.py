@@ -19,6 +19,7 @@ from raftkv.client.values import Collection, Value, as_key, decode_value
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.frames import first_fields
 from raftkv.protocol.limits import KEY_BYTES_MAX, PAGES_SHARDS_MAX
 from raftkv.protocol.messages import KEYS_ONLY, TYPED, ReadOp
 
@@ -100,7 +101,7 @@ async def merged(
         return _Cursor(shard, page)
 
     cursors = await gather_ordered((first(shard) for shard in shards), FIRST_PAGES_AT_ONCE)
-    heap = [(cursor.pairs[0][0], cursor.shard, cursor) for cursor in cursors if cursor.pairs]
+    heap = [(key, cursor.shard, cursor) for cursor in cursors for key, _ in cursor.pairs[:1]]
     del cursors
     heapq.heapify(heap)
     left = limit if limit is not None else -1
@@ -109,8 +110,9 @@ async def merged(
         key, shard, cursor = heap[0]
         if end is not None and key >= end:
             break
-        batch.append(cursor.pairs[cursor.position])
-        if counts_collections or type(batch[-1][1]) is not Collection:
+        _, value = pair = cursor.pairs[cursor.position]
+        batch.append(pair)
+        if counts_collections or type(value) is not Collection:
             left -= 1
         else:
             pairs_max = PAGE_PAIRS_MAX
@@ -123,7 +125,8 @@ async def merged(
             cursor.pairs, cursor.last_key = await next_page(shard, cursor.last_key)
             cursor.position = 0
         if cursor.position < len(cursor.pairs):
-            heapq.heapreplace(heap, (cursor.pairs[cursor.position][0], shard, cursor))
+            next_key, _ = cursor.pairs[cursor.position]
+            heapq.heapreplace(heap, (next_key, shard, cursor))
         else:
             heapq.heappop(heap)
     if batch:
@@ -133,8 +136,9 @@ async def merged(
 def strings_in(batch: list[Pair], skipped: Callable[[bytes], object] | None) -> Iterator[Pair]:
     """Yield the pairs that aren't collections, and pass the keys of the others to `skipped`."""
     for pair in batch:
-        if skipped is not None and type(pair[1]) is Collection:
-            skipped(pair[0])
+        key, value = pair
+        if skipped is not None and type(value) is Collection:
+            skipped(key)
         else:
             yield pair
 
@@ -275,15 +279,16 @@ def _pages(body: Any, shards: Sequence[int], prefix: bytes, after: bytes | None)
 
 def _page(body: Any, prefix: bytes, after: bytes | None) -> Page:
     """Decode one page of a scan. Raise an error unless its keys ascend from `after` on: the merge relies on that."""
-    if type(body) is not list or len(body) < 2 or type(body[0]) is not list or type(body[1]) not in (bool, bytes):
+    items, more = first_fields(body, 2)
+    if type(items) is not list or type(more) not in (bool, bytes):
         raise bad_reply("a scan")
     pairs: list[Pair] = []
-    for item in body[0]:
+    for item in items:
         if type(item) is not list or len(item) < 3:
             raise bad_reply("a scan")
-        key = item[0]
-        if len(item) == 3 and type(item[1]) is bytes and type(item[2]) is int:  # the usual case, in half the time
-            value: Value | None = tuple.__new__(Value, item[1:])
+        key, data, version, *expiry = item
+        if not expiry and type(data) is bytes and type(version) is int:  # the usual case, in half the time
+            value: Value | None = tuple.__new__(Value, (data, version))
         else:
             value, _ = decode_value(item[1:], "a scan")
         if type(key) is not bytes or value is None:
@@ -292,7 +297,6 @@ def _page(body: Any, prefix: bytes, after: bytes | None) -> Page:
             raise bad_reply("a scan")
         pairs.append((key, value))
         after = key
-    more = body[1]
     if more is False:
         return Page(pairs, None)
     if more is True and pairs:

@@ -22,6 +22,7 @@ from raftkv.client.runner import REENTERED
 from raftkv.client.values import Value, decode_value
 from raftkv.client.waiting import caller_id
 from raftkv.machines.commands import INCR
+from raftkv.machines.results import RETURNED
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, ServerError, Unavailable, show
 from raftkv.protocol.levels import INCR_LEVEL
@@ -91,7 +92,7 @@ class Shortcut:
                 decoded = None if body is None else (decode(body),)
             except ServerError:
                 decoded = None
-            value = decoded[0] if decoded else self._hand_over(first, started, partial(general, key))
+            (value,) = decoded or (self._hand_over(first, started, partial(general, key)),)
             inside.discard(thread)
         except BaseException:
             inside.discard(thread)
@@ -116,8 +117,8 @@ class Shortcut:
                     first.command = [*header, key, *args]
                     result = self._send(first, config_num, started)
             try:
-                if result is not None and type(result[1]) is result_type:
-                    value: T = result[1]
+                if result is not None and type(result[RETURNED]) is result_type:
+                    value: T = result[RETURNED]
                 else:
                     value = self._hand_over(first, started, general or (lambda: self._kv._write(*write)))
             finally:
@@ -224,7 +225,8 @@ class Shortcut:
         link = self._busy.pop(first, None)
         if link is None:
             return
-        is_answered = first.reply is not None and answer_in(first.reply)[0] >= 0
+        code, _ = (-1, []) if first.reply is None else answer_in(first.reply)
+        is_answered = code >= 0
         if (is_answered or not first.address) and _is_open(link):
             self._keep(link)
         else:
@@ -256,7 +258,8 @@ class Shortcut:
 
 
 def _value_in(body: Any) -> Value | None:
-    return decode_value(body)[0]
+    value, _ = decode_value(body)
+    return value
 
 
 def _is_open(link: Link) -> bool:

@@ -45,7 +45,7 @@ from raftkv.client.values import (
 from raftkv.machines.counters import incremented
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import has_operations, is_as_read, make_txid, value_of
+from raftkv.machines.txn_commands import PART_READS, PART_WRITES, has_operations, is_as_read, make_txid, value_of
 from raftkv.protocol.errors import (
     Aborted,
     BadRequest,
@@ -397,7 +397,7 @@ class Transaction:
                 ending = Commit(self._cluster, self._txid, parts, self.timeout_s)
                 await self._run(ending)
                 if self._advisory is not None:
-                    self._advisory.passed_on({part[0] for part in parts})
+                    self._advisory.passed_on({shard for shard, _, _ in parts})
             elif self._needs_validation():
                 await self._check_reads()
         except CommitUnknown:
@@ -524,10 +524,12 @@ class Transaction:
         return self._advisory.values.get(key)
 
     def _decode(self, key: bytes, body: Any) -> Found:
-        if type(body) is list and len(body) == 2 and body[0] is True:
-            self._contended.append(key)
-            self._is_confirmed = False
-            return decode_value(body[1])
+        if type(body) is list and len(body) == 2:
+            is_contended, answer = body
+            if is_contended is True:
+                self._contended.append(key)
+                self._is_confirmed = False
+                return decode_value(answer)
         return decode_value(body)
 
     async def _note_version(self, key: bytes, version: int) -> None:
@@ -599,7 +601,7 @@ class Transaction:
         """
         assert self._locks is not None
         parts: dict[int, list[Any]] = {shard: [shard, [], []] for shard in self._locks.shards}
-        for position, pairs in ((1, self._versions), (2, self._writes)):
+        for position, pairs in ((PART_READS, self._versions), (PART_WRITES, self._writes)):
             for key, item in sorted(pairs.items()):
                 shard = shard_of(key, self._shards)
                 parts.setdefault(shard, [shard, [], []])[position].append([key, item])

@@ -13,6 +13,7 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.client.txn.coordinators import coordinators_of, resolve_at, status_at
 from raftkv.machines.txn_commands import is_txid, txid_ms
 from raftkv.protocol.errors import BadRequest, OutcomeUnknown, RaftKVError, Timeout, Unavailable
+from raftkv.protocol.frames import first_fields
 from raftkv.protocol.messages import ReadOp
 from raftkv.protocol.txn_messages import State
 
@@ -124,6 +125,7 @@ def _outcome(body: Any) -> TxnStatus | None:
     """Decode a shard's answer: what became of the transaction there; None if the shard has no trace of it."""
     if body is None:
         return None
-    if type(body) is not list or not body or type(body[0]) is not int or body[0] not in _BY_STATE:
+    (state,) = first_fields(body, 1)
+    if type(state) is not int or state not in _BY_STATE:
         raise bad_reply("a transaction outcome request")
-    return _BY_STATE[State(body[0])]
+    return _BY_STATE[State(state)]

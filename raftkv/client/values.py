@@ -156,12 +156,18 @@ def expiring(value: bytes, ttl_s: float | None, expires_ms: int | None) -> bytes
         return value
     if ttl_s is not None and expires_ms is not None:
         raise BadRequest("specify either ttl_s or expires_ms, not both")
-    if ttl_s is not None and not ttl_s > 0:
-        raise BadRequest(f"ttl_s must be more than 0, not {ttl_s!r}")
     if expires_ms is not None and (type(expires_ms) is not int or not 0 < expires_ms <= NUMBER_MAX):
         raise BadRequest(f"expires_ms must be taken from a value that was read, not {expires_ms!r}")
-    ttl_ms = 0 if ttl_s is None else max(1, round(min(ttl_s * 1000, NUMBER_MAX)))
-    return [value, ttl_ms, expires_ms or 0]
+    return [value, as_ttl_ms(ttl_s), expires_ms or 0]
+
+
+def as_ttl_ms(ttl_s: float | None) -> int:
+    """Return a TTL as a command has it: in ms, and 0 for none. Raise BadRequest."""
+    if ttl_s is None:
+        return 0
+    if not ttl_s > 0:
+        raise BadRequest(f"ttl_s must be more than 0, not {ttl_s!r}")
+    return max(1, round(min(ttl_s * 1000, NUMBER_MAX)))
 
 
 def keeping_expiry(value: bytes, replaced: Value | None) -> bytes | list[Any]:
@@ -176,20 +182,26 @@ def decode_value(body: Any, of: str = "a get") -> tuple[Value | None, int]:
 
     If the key is absent, the value is None.
     """
-    if type(body) is list and len(body) >= 2 and type(body[1]) is int:
-        value, version, *expiry = body
-        if value is None:
-            return None, version
-        if type(value) is bytes and not expiry:
-            return Value(value, version), version
-        if type(value) is bytes and len(expiry) >= 2 and type(expiry[0]) is int and type(expiry[1]) is int:
-            if len(expiry) == 2 or type(expiry[2]) is not int or not 0 < expiry[2] <= COLLECTION_KINDS:
-                return ExpiringValue(value, version, expiry[0] / 1000, expiry[1]), version
-            found = Collection(value, version)
-            found.ttl_s, found.expires_ms, found.kind = expiry[0] / 1000 or None, expiry[1] or None, expiry[2]
-            found._read_s = time.time()
-            return found, version
-    raise bad_reply(of)
+    if type(body) is not list or len(body) < 2:
+        raise bad_reply(of)
+    value, version, *expiry = body
+    if type(version) is not int:
+        raise bad_reply(of)
+    if value is None:
+        return None, version
+    if type(value) is not bytes:
+        raise bad_reply(of)
+    if not expiry:
+        return Value(value, version), version
+    ttl_ms, expires_ms, kind = [*expiry, None, None][:3]
+    if type(ttl_ms) is not int or type(expires_ms) is not int:
+        raise bad_reply(of)
+    if type(kind) is not int or not 0 < kind <= COLLECTION_KINDS:
+        return ExpiringValue(value, version, ttl_ms / 1000, expires_ms), version
+    found = Collection(value, version)
+    found.ttl_s, found.expires_ms, found.kind = ttl_ms / 1000 or None, expires_ms or None, kind
+    found._read_s = time.time()
+    return found, version
 
 
 def decode_values(body: Any) -> list[tuple[Value | None, int]]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
-from raftkv.client.values import as_key, as_value, check_step, check_version, expiring
+from raftkv.client.values import as_key, as_ttl_ms, as_value, check_step, check_version, expiring
 from raftkv.machines.commands import APPEND, APPEND_IF, CAS, DELETE, DELETE_IF, EXPIRE_IF, INCR, PUT, PUT_EXPIRING
 
 T = TypeVar("T")
@@ -40,8 +40,7 @@ def expire(key: bytes | str, ttl_s: float | None, if_version: int | None) -> Wri
     key = as_key(key)
     if if_version is not None:
         check_version(if_version)
-    term = expiring(b"", ttl_s, None)
-    return "expire", EXPIRE_IF, key, [if_version, term[1] if type(term) is list else 0], int
+    return "expire", EXPIRE_IF, key, [if_version, as_ttl_ms(ttl_s)], int
 
 
 def delete(key: bytes | str, if_version: int | None) -> Write[bool]:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftkv.protocol.errors import BadRequest, Malformed, NotAuthenticated
-from raftkv.protocol.frames import encode_body, encode_frame
+from raftkv.protocol.frames import encode_body, encode_frame, first_fields
 from raftkv.protocol.limits import CLUSTER_KEYS_MAX, NUMBER_MAX, SECRET_BYTES_MAX
 from raftkv.protocol.users import name_problem
 
@@ -163,8 +163,8 @@ def decode_claim(field: Any) -> Claim:
     """Decode the credentials in a hello, which may be None. Raise Malformed."""
     if field is None:
         return Claim()
-    if type(field) is list and len(field) >= 3 and type(field[0]) is int:
-        how, first, second = field[:3]
+    how, first, second = first_fields(field, 3)
+    if type(how) is int:
         if how == BY_PASSWORD and name_problem(first) is None and type(second) is bytes:
             return Claim(first, hash_secret(second) if second else b"")
         if how == BY_KEY and _is_nonce(first) and type(second) is int and -1 <= second <= NUMBER_MAX:
@@ -182,18 +182,20 @@ class Challenge:
 
     def verify(self, frame: list[Any]) -> None:
         """Raise NotAuthenticated unless the frame proves that the dialler holds one of the keys."""
-        if len(frame) < 2 or frame[0] != KIND_PROOF or not _matches(frame[1], self._expected):
+        kind, proof = first_fields(frame, 2)
+        if kind != KIND_PROOF or not _matches(proof, self._expected):
             raise NotAuthenticated(NO_COMMON_KEY)
 
 
 def answer_challenge(key: ClusterKey, hello: list[Any], frame: list[Any]) -> bytes:
     """Return the dialler's proof. Raise NotAuthenticated unless the challenge proves that the acceptor holds a key."""
-    if len(frame) < 3 or not _is_nonce(frame[1]) or type(frame[2]) is not list or len(frame[2]) > CLUSTER_KEYS_MAX:
+    _, nonce, macs = first_fields(frame, 3)
+    if not _is_nonce(nonce) or type(macs) is not list or len(macs) > CLUSTER_KEYS_MAX:
         raise Malformed("handshake: bad challenge")
-    transcript = _transcript(hello, frame[1])
+    transcript = _transcript(hello, nonce)
     for each in key.keys:
         expected = [_mac(each, b"acceptor", transcript)]
-        if any(_matches(offered, expected) for offered in frame[2]):
+        if any(_matches(offered, expected) for offered in macs):
             return encode_frame([KIND_PROOF, _mac(each, b"dialler", transcript)])
     raise NotAuthenticated(NO_COMMON_KEY)
 

@@ -802,8 +802,10 @@ def from_wire(code: Any, fields: Any) -> RaftKVError:
     for value, types in zip(fields, shape, strict=False):
         if type(value) not in types:
             raise Malformed(f"{error.__name__} with an invalid field: {show_value(value)}")
-    if error is Conflict and not all(type(key) is bytes for key in fields[0]):
-        raise Malformed("Conflict with a key that is not bytes")
+    if error is Conflict:
+        keys, *_ = fields
+        if not all(type(key) is bytes for key in keys):
+            raise Malformed("Conflict with a key that is not bytes")
     return error(*fields[: len(shape)])
 
 
@@ -811,7 +813,8 @@ def from_result(result: Any) -> RaftKVError:
     """Return the error in the result of a failed command, [code, *fields]. Raise Malformed as `from_wire` does."""
     if not isinstance(result, (list, tuple)) or not result:
         raise Malformed(f"a result must be an array, not {show_value(result)}")
-    return from_wire(result[0], list(result[1:]))
+    code, *fields = result
+    return from_wire(code, fields)
 
 
 def show_value(value: Any) -> str:

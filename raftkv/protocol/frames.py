@@ -16,6 +16,9 @@ from raftkv.protocol.errors import BadRequest, Malformed, TooLarge
 from raftkv.protocol.item_count import UNCOUNTED_BYTES_MAX, check_item_count
 from raftkv.protocol.limits import ARRAY_LEN_MAX, FRAME_BYTES_MAX, MAP_LEN_MAX
 
+KIND: Final = 0
+"""The position of a message's kind in its array."""
+
 LENGTH: Final = struct.Struct(">I")
 LENGTH_BYTES: Final = LENGTH.size
 LARGE_BYTES_MIN: Final = 16 * 1024
@@ -71,6 +74,16 @@ def decode_body(body: bytes | memoryview, is_request: bool = False) -> list[Any]
     return array
 
 
+def exact_fields(value: Any, count: int) -> list[Any]:
+    """Return a decoded array of exactly `count` items. For any other value return as many Nones, to fail validation."""
+    return value if type(value) is list and len(value) == count else [None] * count
+
+
+def first_fields(value: Any, count: int) -> list[Any]:
+    """Like `exact_fields`, but ignore further items, which a later release may have appended."""
+    return value[:count] if type(value) is list and len(value) >= count else [None] * count
+
+
 class FrameParser:
     """Cuts a byte stream into decoded frames.
 
@@ -122,7 +135,7 @@ class FrameParser:
         try:
             while size - position >= LENGTH_BYTES:
                 start = position + LENGTH_BYTES
-                length = _unpack_length(data, position)[0]
+                (length,) = _unpack_length(data, position)
                 if length > self._bytes_max:
                     if length >> 16 in TLS_RECORDS:
                         raise Malformed(

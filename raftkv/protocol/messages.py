@@ -77,7 +77,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftkv.protocol.errors import BadVersion, Malformed, RaftKVError, from_wire, show_value
-from raftkv.protocol.frames import encode_frame
+from raftkv.protocol.frames import KIND, encode_frame, exact_fields, first_fields
 from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.levels import GROUND, PRESENT
 from raftkv.protocol.limits import (
@@ -170,6 +170,11 @@ KIND_HELLO_REPLY = 2
 KIND_REFUSED = 3
 KIND_REQUEST = 10
 KIND_REPLY = 11
+
+_REQUEST_ID: Final = 1
+_VERB: Final = 2
+_BODY: Final = 3
+"""Field positions in a request."""
 
 WRITE_COMMAND: Final = 1
 READ_OP: Final = 2
@@ -339,9 +344,9 @@ def decode_hello(array: list[Any]) -> Hello:
     Raise BadVersion for another version of the protocol, whatever its other fields are, and Malformed for anything else
     that isn't a hello.
     """
-    if array[0] not in (KIND_HELLO, KIND_HELLO_REPLY) or len(array) < 2:
-        raise Malformed(f"a connection must begin with a handshake, not with message kind {show_value(array[0])}")
-    version = array[1]
+    if array[KIND] not in (KIND_HELLO, KIND_HELLO_REPLY) or len(array) < 2:
+        raise Malformed(f"a connection must begin with a handshake, not with message kind {show_value(array[KIND])}")
+    _, version = array[:2]
     if type(version) is not int or not 0 <= version <= NUMBER_MAX:
         raise Malformed(f"handshake: malformed protocol version field {show_value(version)}")
     if version != PROTOCOL_VERSION:
@@ -358,8 +363,8 @@ def decode_hello(array: list[Any]) -> Hello:
     _require(type(formed) is bool, "handshake: bad flag", formed)
     _require(type(stores) is list and len(stores) <= MEMBERS_MAX, "handshake: bad stores", stores)
     for store in stores:
-        good = type(store) is list and len(store) == 2 and _in_range(store[0], 0, REPLICA_MAX)
-        _require(good and _is_id(store[1]), "handshake: bad store", store)
+        its_replica, its_id = exact_fields(store, 2)
+        _require(_in_range(its_replica, 0, REPLICA_MAX) and _is_id(its_id), "handshake: bad store", store)
     _require(type(peers) is list and len(peers) <= MEMBERS_MAX, "handshake: bad peers", peers)
     _require(all(_in_range(peer, 0, REPLICA_MAX) for peer in peers), "handshake: bad peers", peers)
     of_level_0 = 0, 0, GROUND.release, -1, "", b"", b"", b""
@@ -391,7 +396,8 @@ def encode_refused(error: RaftKVError) -> bytes:
 def decode_refused(array: list[Any]) -> RaftKVError:
     if len(array) < 3:
         raise Malformed(f"a refusal with {len(array)} items instead of 3")
-    return from_wire(array[1], array[2])
+    _, code, fields = array[:3]
+    return from_wire(code, fields)
 
 
 # Requests and replies --------------------------------------------------------------------------------
@@ -403,12 +409,12 @@ def encode_request(request_id: int, verb: int, body: list[Any] | tuple[Any, ...]
 
 def decode_request(array: list[Any]) -> tuple[int, int, list[Any]]:
     """Return (request id, verb, body). The verb may be one that this release doesn't know. Raise Malformed."""
-    if len(array) < 3 or array[0] != KIND_REQUEST:
-        raise Malformed(f"not a request: kind {show_value(array[0])}, {len(array)} items")
-    request_id, verb = array[1], array[2]
+    if len(array) < _BODY or array[KIND] != KIND_REQUEST:
+        raise Malformed(f"not a request: kind {show_value(array[KIND])}, {len(array)} items")
+    request_id, verb = array[_REQUEST_ID], array[_VERB]
     if type(request_id) is not int or not 0 <= request_id <= NUMBER_MAX or type(verb) is not int:
         raise Malformed(f"request with id {show_value(request_id)}, verb {show_value(verb)}")
-    return request_id, verb, array[3:]
+    return request_id, verb, array[_BODY:]
 
 
 def encode_reply(request_id: int, body: Any) -> bytes:
@@ -421,8 +427,8 @@ def encode_error_reply(request_id: int, code: int, fields: list[Any]) -> bytes:
 
 def decode_reply(array: list[Any]) -> tuple[int, RaftKVError | None, Any]:
     """Return (request id, error, body): the error or the body is None. Raise Malformed."""
-    if len(array) != 4 or array[0] != KIND_REPLY:
-        raise Malformed(f"not a reply: kind {show_value(array[0])}, {len(array)} items")
+    if len(array) != 4 or array[KIND] != KIND_REPLY:
+        raise Malformed(f"not a reply: kind {show_value(array[KIND])}, {len(array)} items")
     _, request_id, code, body = array
     if type(request_id) is not int or not 0 <= request_id <= NUMBER_MAX:
         raise Malformed(f"reply with id {show_value(request_id)}")
@@ -585,53 +591,61 @@ class ConfigReply(NamedTuple):
 
 def decode_write_body(body: list[Any]) -> tuple[int, bytes]:
     """Decode the body of a WRITE: the number of the client's configuration, and the command. Raise Malformed."""
-    if len(body) != 2 or not _in_range(body[0], -1, NUMBER_MAX) or type(body[1]) is not bytes:
-        raise Malformed("the body of a WRITE is [config_num, command]")
-    return body[0], body[1]
+    if len(body) == 2:
+        config_num, command = body
+        if _in_range(config_num, -1, NUMBER_MAX) and type(command) is bytes:
+            return config_num, command
+    raise Malformed("the body of a WRITE is [config_num, command]")
 
 
 def decode_read_body(body: list[Any]) -> ReadBody:
-    if len(body) < 4 or not (_in_range(body[0], -1, NUMBER_MAX) and _in_range(body[1], 0, NUMBER_MAX)):
+    config_num, flags, op, shard = first_fields(body, 4)
+    rest = body[4:]
+    if not (_in_range(config_num, -1, NUMBER_MAX) and _in_range(flags, 0, NUMBER_MAX)):
         raise Malformed("the body of a READ begins with [config_num, flags, op, shard]")
-    config_num, flags, op, shard, *rest = body
     _require(_in_range(shard, 0, SHARDS_MAX - 1), "READ: bad shard", shard)
     if op == ReadOp.GET:
-        if len(rest) != 1 or not _is_key(rest[0]):
+        if len(rest) != 1 or not _is_key(body[GET_KEY]):
             raise Malformed(f"READ GET: expected one key, as a bin of at most {KEY_BYTES_MAX} bytes")
-        return GetBody(config_num, flags, shard, rest[0])
+        return GetBody(config_num, flags, shard, body[GET_KEY])
     if op in (ReadOp.SCAN, ReadOp.PAGES):
         _require(len(rest) == (4 if op == ReadOp.SCAN else 5), "READ SCAN: bad arguments", rest)
-        prefix, after_key, max_pairs, max_bytes, *shards = rest
+        prefix, after_key, max_pairs, max_bytes = rest[:4]
         _require(_is_key(prefix), "READ SCAN: bad prefix", prefix)
         _require(after_key is None or _is_key(after_key), "READ SCAN: bad key", after_key)
         _require(_in_range(max_pairs, 1, NUMBER_MAX), "READ SCAN: bad limit", max_pairs)
         _require(_in_range(max_bytes, 1, NUMBER_MAX), "READ SCAN: bad limit", max_bytes)
         bounds = min(max_pairs, SCAN_PAIRS_MAX), min(max_bytes, SCAN_BYTES_MAX)
-        if not shards:
+        if op == ReadOp.SCAN:
             return ScanBody(config_num, flags, shard, prefix, after_key, *bounds)
-        good = type(shards[0]) is list and 0 < len(shards[0]) <= PAGES_SHARDS_MAX
-        _require(good and all(_in_range(n, 0, SHARDS_MAX - 1) for n in shards[0]), "READ SCAN: bad shards", shards[0])
-        return PagesBody(config_num, flags, shard, prefix, after_key, *bounds, shards[0])
+        (shards,) = rest[4:]
+        good = type(shards) is list and 0 < len(shards) <= PAGES_SHARDS_MAX
+        _require(good and all(_in_range(n, 0, SHARDS_MAX - 1) for n in shards), "READ SCAN: bad shards", shards)
+        return PagesBody(config_num, flags, shard, prefix, after_key, *bounds, shards)
     if op == ReadOp.OUTCOME:
-        _require(len(rest) == 1 and type(rest[0]) is bytes and len(rest[0]) == ID_BYTES, "READ OUTCOME: bad id", rest)
-        return OutcomeBody(config_num, flags, shard, rest[0])
+        (txid,) = exact_fields(rest, 1)
+        _require(type(txid) is bytes and len(txid) == ID_BYTES, "READ OUTCOME: bad id", rest)
+        return OutcomeBody(config_num, flags, shard, txid)
     if type(op) is int and op in _KEYS_BODIES:
-        keys = rest[0] if len(rest) == 1 else None
+        (keys,) = exact_fields(rest, 1)
         good = type(keys) is list and 0 < len(keys) <= TXN_KEYS_MAX and all(map(_is_key, keys))
         _require(good, "READ: bad keys", rest)
-        return _KEYS_BODIES[op](config_num, flags, shard, rest[0])
+        return _KEYS_BODIES[op](config_num, flags, shard, keys)
     if op == ReadOp.QUEUE:
-        good = len(rest) == 2 and type(rest[0]) is bytes and len(rest[0]) == ID_BYTES and type(rest[1]) is list
-        _require(good and len(rest[1]) <= ADVISORY_KEYS_MAX and all(map(_is_key, rest[1])), "READ: bad keys", rest)
-        return QueueBody(config_num, flags, shard, rest[0], rest[1])
+        txid, keys = exact_fields(rest, 2)
+        good = type(txid) is bytes and len(txid) == ID_BYTES and type(keys) is list
+        _require(good and len(keys) <= ADVISORY_KEYS_MAX and all(map(_is_key, keys)), "READ: bad keys", rest)
+        return QueueBody(config_num, flags, shard, txid, keys)
     if op == ReadOp.QUERY:
-        _require(len(rest) == 2 and _is_key(rest[0]) and type(rest[1]) is bytes, "READ QUERY: bad arguments", rest)
-        check_item_count(rest[1])
-        return QueryBody(config_num, flags, shard, rest[0], rest[1])
+        key, operations = exact_fields(rest, 2)
+        _require(_is_key(key) and type(operations) is bytes, "READ QUERY: bad arguments", rest)
+        check_item_count(operations)
+        return QueryBody(config_num, flags, shard, key, operations)
     if op == ReadOp.NODES:
-        good = len(rest) == 3 and _is_key(rest[0]) and type(rest[2]) is list and 0 < len(rest[2]) <= SCAN_PAIRS_MAX
-        _require(good and all(_in_range(n, 0, NUMBER_MAX) for n in [rest[1], *rest[2]]), "READ NODES: bad pages", rest)
-        return NodesBody(config_num, flags, shard, rest[0], rest[1], rest[2])
+        key, version, pages = exact_fields(rest, 3)
+        good = _is_key(key) and type(pages) is list and 0 < len(pages) <= SCAN_PAIRS_MAX
+        _require(good and all(_in_range(n, 0, NUMBER_MAX) for n in [version, *pages]), "READ NODES: bad pages", rest)
+        return NodesBody(config_num, flags, shard, key, version, pages)
     if op == ReadOp.SHARDS:
         return ShardsBody(config_num, flags, shard)
     raise Malformed(f"READ: unknown operation {show_value(op)}")
@@ -643,10 +657,11 @@ def decode_config_body(body: list[Any]) -> tuple[int, int, int]:
     `num` is the wanted configuration, -1 for the latest. The controller waits for one above `wait_after`, but only for
     `wait_ms`, which is cut to CONFIG_WAIT_MS_MAX here. If `wait_after` is -1 it doesn't wait.
     """
-    good = len(body) == 3 and _in_range(body[0], -1, NUMBER_MAX) and _in_range(body[1], -1, NUMBER_MAX)
-    if not good or not _in_range(body[2], 0, NUMBER_MAX):
+    num, wait_after, wait_ms = exact_fields(body, 3)
+    good = _in_range(num, -1, NUMBER_MAX) and _in_range(wait_after, -1, NUMBER_MAX)
+    if not good or not _in_range(wait_ms, 0, NUMBER_MAX):
         raise Malformed("the body of a CONFIG is [num, wait_after, wait_ms]")
-    return body[0], body[1], min(body[2], CONFIG_WAIT_MS_MAX)
+    return num, wait_after, min(wait_ms, CONFIG_WAIT_MS_MAX)
 
 
 def decode_config_reply(body: Any) -> ConfigReply:
@@ -654,7 +669,8 @@ def decode_config_reply(body: Any) -> ConfigReply:
 
     Fields that an earlier release leaves out are empty, and those that a later one has appended are ignored.
     """
-    if type(body) is not list or len(body) < 2 or type(body[0]) is not bytes:
+    encoded_map, map_time_ms = first_fields(body, 2)
+    if type(encoded_map) is not bytes:
         raise Malformed("invalid CONFIG reply")
     left_out: list[Any] = [
         0,
@@ -666,12 +682,10 @@ def decode_config_reply(body: Any) -> ConfigReply:
         list(NO_RESTORE),
         [0, 0],
     ]
-    fields = [*body, *left_out[len(body) - 2 :]]
-    encoded_map, map_time_ms, drains_over, coordinators, level, controllers, locations, losses, restore, auth = fields[
-        :10
-    ]
-    numbers = [map_time_ms, drains_over, *auth[:2]] if type(auth) is list and len(auth) >= 2 else [None]
-    good = all(_in_range(number, 0, NUMBER_MAX) for number in numbers)
+    optional = [*body[2:], *left_out[len(body) - 2 :]]
+    drains_over, coordinators, level, controllers, locations, losses, restore, auth = optional[: len(left_out)]
+    users_num, auth_mode = first_fields(auth, 2)
+    good = all(_in_range(number, 0, NUMBER_MAX) for number in [map_time_ms, drains_over, users_num, auth_mode])
     _require(good and _are_addresses(controllers), "invalid CONFIG reply:", body)
     return ConfigReply(
         encoded_map,
@@ -683,8 +697,8 @@ def decode_config_reply(body: Any) -> ConfigReply:
         decode_locations(locations),
         decode_losses(losses),
         decode_restore(restore),
-        auth[0],
-        auth[1],
+        users_num,
+        auth_mode,
     )
 
 
@@ -692,9 +706,9 @@ def decode_locations(groups: Any) -> dict[int, tuple[str, ...]]:
     """Return the addresses of groups by gid, from an array of [gid, [address, …]]. Raise Malformed."""
     locations: dict[int, tuple[str, ...]] = {}
     for group in groups if type(groups) is list else (groups,):
-        good = type(group) is list and len(group) == 2 and _in_range(group[0], 1, GID_MAX) and _are_addresses(group[1])
-        _require(good, "not a group and its addresses:", group)
-        locations[group[0]] = tuple(group[1])
+        gid, addresses = exact_fields(group, 2)
+        _require(_in_range(gid, 1, GID_MAX) and _are_addresses(addresses), "not a group and its addresses:", group)
+        locations[gid] = tuple(addresses)
     return locations
 
 
@@ -704,16 +718,16 @@ def _are_addresses(value: Any) -> bool:
 
 def _level(value: Any) -> Level:
     """Decode a level: [number, first release that knows the level]. Raise Malformed."""
-    good = type(value) is list and len(value) >= 2 and _in_range(value[0], 0, NUMBER_MAX) and _is_release(value[1])
-    _require(good, "invalid cluster version:", value)
-    return Level(value[0], value[1])
+    number, release = first_fields(value, 2)
+    _require(_in_range(number, 0, NUMBER_MAX) and _is_release(release), "invalid cluster version:", value)
+    return Level(number, release)
 
 
 def decode_level_body(body: list[Any]) -> int:
-    if len(body) != 1 or not _in_range(body[0], 0, NUMBER_MAX):
+    (level,) = exact_fields(body, 1)
+    if not _in_range(level, 0, NUMBER_MAX):
         raise Malformed("the body of a LEVEL is [level]")
-    number: int = body[0]
-    return number
+    return int(level)
 
 
 def decode_drain_body(body: list[Any]) -> tuple[int, int]:
@@ -721,23 +735,25 @@ def decode_drain_body(body: list[Any]) -> tuple[int, int]:
 
     Return the number of this drain, and that of the configuration for which it was begun. Raise Malformed.
     """
-    if len(body) != 2 or not all(_in_range(number, 1, NUMBER_MAX) for number in body):
+    drain, config_num = exact_fields(body, 2)
+    if not (_in_range(drain, 1, NUMBER_MAX) and _in_range(config_num, 1, NUMBER_MAX)):
         raise Malformed("the body of a DRAIN is [drain, config_num]")
-    return body[0], body[1]
+    return drain, config_num
 
 
 def decode_control_body(body: list[Any]) -> bytes:
-    if len(body) != 1 or type(body[0]) is not bytes:
+    (command,) = exact_fields(body, 1)
+    if type(command) is not bytes:
         raise Malformed("the body of a CONTROL is [command]")
-    return body[0]
+    return command
 
 
 def decode_transfer_body(body: list[Any]) -> int:
     """Decode the body of a TRANSFER: the id of the replica that is to lead, or -1 for any replica. Raise Malformed."""
-    if len(body) != 1 or not _in_range(body[0], -1, REPLICA_MAX):
+    (target,) = exact_fields(body, 1)
+    if not _in_range(target, -1, REPLICA_MAX):
         raise Malformed("the body of a TRANSFER is [target]")
-    target: int = body[0]
-    return target
+    return int(target)
 
 
 def _in_range(value: Any, low: int, high: int) -> bool:

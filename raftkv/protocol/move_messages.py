@@ -30,6 +30,7 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 
 from raftkv.protocol.errors import Malformed, show_value
+from raftkv.protocol.frames import first_fields
 from raftkv.protocol.limits import GID_MAX, KEY_BYTES_MAX, NUMBER_MAX, SHARDS_MAX
 
 ATTEMPT_MAX = 2**32 - 1
@@ -96,7 +97,7 @@ def encode_shard_body(body: ShardBody) -> list[Any]:
 
 def decode_shard_body(body: list[Any]) -> ShardBody:
     """Decode the body of a SHARD request. Raise Malformed."""
-    op: Any = body[0] if body else None
+    (op,) = first_fields(body, 1)
     fields = _FIELDS.get(op) if type(op) is int else None
     if fields is None:
         raise Malformed(f"SHARD: unknown operation {show_value(op)}")
@@ -116,33 +117,33 @@ def decode_shard_body(body: list[Any]) -> ShardBody:
 
 def decode_list_reply(body: Any) -> int:
     """Return the id of the old owner's list of changed keys, from its answer to a LIST. Raise Malformed."""
-    if type(body) is not list or len(body) < 2 or not _is_number(body[1], 1, NUMBER_MAX):
+    _, list_id = first_fields(body, 2)
+    if not _is_number(list_id, 1, NUMBER_MAX):
         raise Malformed("invalid LIST reply")
-    list_id: int = body[1]
-    return list_id
+    return int(list_id)
 
 
 def decode_page_reply(body: Any) -> ShardPage:
     """Decode the answer to a PULL or a CHANGES, but ignore items that a later release has appended. Raise Malformed."""
     if type(body) is not list or len(body) < 3:
         raise Malformed("invalid page of shard data")
-    index, rows, cursor = body[:3]
-    final = body[3] if len(body) > 3 else None
+    defaults: list[Any] = [None, 0]
+    index, rows, cursor, final, clock_ms = [*body, *defaults[len(body) - 3 :]][:5]
     _require(_is_number(index, 1, NUMBER_MAX), "index", index)
     _require(type(rows) is list and all(map(_is_row, rows)), "rows", rows)
     _require(cursor is None or (type(cursor) is bytes and 0 < len(cursor) <= CURSOR_BYTES_MAX), "cursor", cursor)
     if final is not None:
         good = type(final) is list and len(final) == _FINAL_ITEMS
         _require(good and all(_is_number(count, 0, NUMBER_MAX) for count in final), "counters", final)
-    clock_ms = body[4] if len(body) > 4 else 0
     _require(_is_number(clock_ms, 0, NUMBER_MAX), "clock", clock_ms)
     return ShardPage(index, rows, cursor, final, clock_ms)
 
 
 def _is_row(row: Any) -> bool:
-    if type(row) is not list or len(row) != 2 or type(row[0]) is not bytes or not row[0]:
+    if type(row) is not list or len(row) != 2:
         return False
-    return row[1] is None or type(row[1]) is bytes
+    suffix, value = row
+    return type(suffix) is bytes and suffix != b"" and (value is None or type(value) is bytes)
 
 
 def _is_number(value: Any, low: int, high: int) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftkv.protocol.errors import BadRequest, Malformed, show_value
-from raftkv.protocol.frames import encode_frame
+from raftkv.protocol.frames import KIND, encode_frame
 from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.limits import (
     FRAME_BYTES_MAX,
@@ -51,6 +51,10 @@ DOUBTFUL_VOTE_REPLY: Final = 29
 
 RAFT_KINDS: Final = range(REQUEST_VOTE, DOUBTFUL_VOTE_REPLY + 1)
 
+_TERM: Final = 1
+_SOURCE: Final = 2
+"""Field positions in every Raft message."""
+
 
 def encode_raft(message: Message) -> bytes:
     """Return the message as a frame. An AppendEntries keeps its frame, since the same one goes to several replicas."""
@@ -63,7 +67,7 @@ def encode_raft(message: Message) -> bytes:
 
 def decode_raft(array: list[Any]) -> Message:
     """Decode a Raft message. Raise Malformed for anything that `encode_raft` doesn't produce."""
-    kind = array[0] if array else None
+    kind = array[KIND] if array else None
     decode = _FROM_ARRAY.get(kind) if type(kind) is int else None
     if decode is None:
         raise Malformed(f"not a Raft message: kind {show_value(kind)}")
@@ -115,28 +119,28 @@ _TO_ARRAY: dict[type, Callable[[Any], list[Any]]] = {
 # Decoding ------------------------------------------------------------------------------------------
 
 
-def _header(array: list[Any], length: int) -> None:
+def _check_header(array: list[Any], length: int) -> None:
     """Check a message's length, term and source. Raise Malformed."""
     if len(array) != length:
-        raise Malformed(f"Raft message of kind {array[0]} with {len(array)} items instead of {length}")
-    _numbers(array, 1, 3)
-    if array[2] > STORE_NUMBER_MAX:
-        raise Malformed(f"bad member ID {array[2]} in a Raft message")
+        raise Malformed(f"Raft message of kind {array[KIND]} with {len(array)} items instead of {length}")
+    _check_numbers(array[KIND], array[_TERM], array[_SOURCE])
+    if array[_SOURCE] > STORE_NUMBER_MAX:
+        raise Malformed(f"bad member ID {array[_SOURCE]} in a Raft message")
 
 
-def _numbers(array: list[Any], start: int, end: int) -> None:
-    for value in array[start:end]:
+def _check_numbers(kind: int, *values: Any) -> None:
+    for value in values:
         if type(value) is not int or not 0 <= value <= NUMBER_MAX:
-            raise Malformed(f"Raft message of kind {array[0]}: bad number {show_value(value)}")
+            raise Malformed(f"Raft message of kind {kind}: bad number {show_value(value)}")
 
 
-def _flags(array: list[Any], start: int, end: int) -> None:
-    for value in array[start:end]:
+def _check_flags(kind: int, *values: Any) -> None:
+    for value in values:
         if type(value) is not bool:
-            raise Malformed(f"Raft message of kind {array[0]}: bad flag {show_value(value)}")
+            raise Malformed(f"Raft message of kind {kind}: bad flag {show_value(value)}")
 
 
-def _snapshot_id(value: Any) -> None:
+def _check_snapshot_id(value: Any) -> None:
     if type(value) is not bytes or not 0 < len(value) <= SNAPSHOT_ID_BYTES_MAX:
         raise Malformed(f"bad snapshot id {show_value(value)}")
 
@@ -185,83 +189,90 @@ def _entry(encoded: Any) -> Entry:
     return entry
 
 
-def _request_vote(a: list[Any]) -> Message:
-    _header(a, 7)
-    _numbers(a, 3, 5)
-    _flags(a, 5, 7)
-    return RequestVote(a[1], a[2], a[3], a[4], a[5], a[6])
+def _request_vote(array: list[Any]) -> Message:
+    _check_header(array, 7)
+    kind, term, source, last_index, last_term, pre, transfer = array
+    _check_numbers(kind, last_index, last_term)
+    _check_flags(kind, pre, transfer)
+    return RequestVote(term, source, last_index, last_term, pre, transfer)
 
 
-def _vote_reply(a: list[Any]) -> Message:
-    _header(a, 5)
-    _flags(a, 3, 5)
-    return VoteReply(a[1], a[2], a[3], a[4], a[0] == DOUBTFUL_VOTE_REPLY)
+def _vote_reply(array: list[Any]) -> Message:
+    _check_header(array, 5)
+    kind, term, source, granted, pre = array
+    _check_flags(kind, granted, pre)
+    return VoteReply(term, source, granted, pre, kind == DOUBTFUL_VOTE_REPLY)
 
 
-def _append_entries(a: list[Any]) -> Message:
-    _header(a, 8)
-    _numbers(a, 3, 7)
-    if type(a[7]) is not list:
-        raise Malformed(f"entries must be an array, not {show_value(a[7])}")
-    term, index, last_term = a[1], a[3], a[4]
-    entries = tuple([_entry(encoded) for encoded in a[7]])
+def _append_entries(array: list[Any]) -> Message:
+    _check_header(array, 8)
+    kind, term, source, prev_index, prev_term, commit, quorum_round, encoded_entries = array
+    _check_numbers(kind, prev_index, prev_term, commit, quorum_round)
+    if type(encoded_entries) is not list:
+        raise Malformed(f"entries must be an array, not {show_value(encoded_entries)}")
+    entries = tuple([_entry(encoded) for encoded in encoded_entries])
+    index, last_term = prev_index, prev_term
     for entry in entries:
         index += 1
         # A leader's log has no gap, its terms never fall, and none is above the leader's own.
         if entry.index != index or not last_term <= entry.term <= term or entry.stamp_ms > NUMBER_MAX:
             raise Malformed(f"entry ({entry.index}, term {entry.term}) where {index} was expected")
         last_term = entry.term
-    return AppendEntries(term, a[2], a[3], a[4], entries, a[5], a[6])
+    return AppendEntries(term, source, prev_index, prev_term, entries, commit, quorum_round)
 
 
-def _append_reply(a: list[Any]) -> Message:
-    _header(a, 10)
-    _flags(a, 3, 4)
-    _numbers(a, 4, 10)
-    return AppendReply(a[1], a[2], a[3], a[4], a[5], a[6], a[7], a[8], a[9])
+def _append_reply(array: list[Any]) -> Message:
+    _check_header(array, 10)
+    kind, term, source, ok, match_index, hint_index, hint_term, last_index, commit, quorum_round = array
+    _check_flags(kind, ok)
+    _check_numbers(kind, match_index, hint_index, hint_term, last_index, commit, quorum_round)
+    return AppendReply(term, source, ok, match_index, hint_index, hint_term, last_index, commit, quorum_round)
 
 
-def _install_snapshot(a: list[Any]) -> Message:
-    _header(a, 11)
-    _snapshot_id(a[3])
-    _numbers(a, 4, 6)
-    membership = decode_membership(a[6])
-    _numbers(a, 7, 9)
-    chunk, crc = a[9], a[10]
-    if type(chunk) is not bytes or len(chunk) > FRAME_BYTES_MAX or a[8] + len(chunk) > a[7]:
-        raise Malformed(f"a snapshot chunk outside of its {a[7]} bytes")
+def _install_snapshot(array: list[Any]) -> Message:
+    _check_header(array, 11)
+    kind, term, source, snapshot_id, index, index_term, encoded_membership, total_bytes, offset, chunk, crc = array
+    _check_snapshot_id(snapshot_id)
+    _check_numbers(kind, index, index_term)
+    membership = decode_membership(encoded_membership)
+    _check_numbers(kind, total_bytes, offset)
+    if type(chunk) is not bytes or len(chunk) > FRAME_BYTES_MAX or offset + len(chunk) > total_bytes:
+        raise Malformed(f"a snapshot chunk outside of its {total_bytes} bytes")
     if type(crc) is not int or not 0 <= crc < 2**32:
         raise Malformed(f"bad checksum {show_value(crc)}")
-    return InstallSnapshot(a[1], a[2], a[3], a[4], a[5], membership, a[7], a[8], chunk, crc)
+    return InstallSnapshot(term, source, snapshot_id, index, index_term, membership, total_bytes, offset, chunk, crc)
 
 
-def _snapshot_reply(a: list[Any]) -> Message:
-    _header(a, 8)
-    _snapshot_id(a[3])
-    _numbers(a, 4, 5)
-    _flags(a, 5, 7)
-    _numbers(a, 7, 8)
-    return SnapshotReply(a[1], a[2], a[3], a[4], a[5], a[6], a[7])
+def _snapshot_reply(array: list[Any]) -> Message:
+    _check_header(array, 8)
+    kind, term, source, snapshot_id, next_offset, done, failed, match_index = array
+    _check_snapshot_id(snapshot_id)
+    _check_numbers(kind, next_offset)
+    _check_flags(kind, done, failed)
+    _check_numbers(kind, match_index)
+    return SnapshotReply(term, source, snapshot_id, next_offset, done, failed, match_index)
 
 
-def _timeout_now(a: list[Any]) -> Message:
-    _header(a, 3)
-    return TimeoutNow(a[1], a[2])
+def _timeout_now(array: list[Any]) -> Message:
+    _check_header(array, 3)
+    _, term, source = array
+    return TimeoutNow(term, source)
 
 
-def _read_index_request(a: list[Any]) -> Message:
-    _header(a, 4)
-    _numbers(a, 3, 4)
-    return ReadIndexRequest(a[1], a[2], a[3])
+def _read_index_request(array: list[Any]) -> Message:
+    _check_header(array, 4)
+    kind, term, source, context = array
+    _check_numbers(kind, context)
+    return ReadIndexRequest(term, source, context)
 
 
-def _read_index_reply(a: list[Any]) -> Message:
-    _header(a, 5)
-    _numbers(a, 3, 4)
-    index = a[4]
+def _read_index_reply(array: list[Any]) -> Message:
+    _check_header(array, 5)
+    kind, term, source, context, index = array
+    _check_numbers(kind, context)
     if type(index) is not int or not -1 <= index <= NUMBER_MAX:
         raise Malformed(f"bad read index {show_value(index)}")
-    return ReadIndexReply(a[1], a[2], a[3], index)
+    return ReadIndexReply(term, source, context, index)
 
 
 _FROM_ARRAY: dict[int, Callable[[list[Any]], Message]] = {

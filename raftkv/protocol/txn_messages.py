@@ -20,6 +20,7 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from raftkv.protocol.errors import Malformed
+from raftkv.protocol.frames import exact_fields, first_fields
 from raftkv.protocol.limits import ARRAY_LEN_MAX, ID_BYTES, NUMBER_MAX, SHARDS_MAX
 
 
@@ -69,48 +70,64 @@ _ITEMS: Final[dict[int, int]] = {
 
 def decode_coordinate_body(body: list[Any]) -> CoordinateBody:
     """Decode the body of a COORDINATE request. Raise Malformed."""
-    op: Any = body[0] if body else None
+    (op,) = first_fields(body, 1)
     if type(op) is not int or len(body) != _ITEMS.get(op):
         raise Malformed("the body of a COORDINATE is [operation, …]")
     if op == CoordinateOp.DOUBT:
-        txids = body[1]
+        _, txids = body
         if type(txids) is not list or not 0 < len(txids) <= ARRAY_LEN_MAX or not all(map(_is_txid, txids)):
             raise Malformed("COORDINATE: not an array of transaction ids")
         return CoordinateBody(op, txids=tuple(txids))
     if op == CoordinateOp.RECOVER:
-        return CoordinateBody(op, voters=_shards_by_txid(body[1]))
-    if not _is_txid(body[1]):
-        raise Malformed("COORDINATE: not a transaction id")
+        _, voters = body
+        return CoordinateBody(op, voters=_shards_by_txid(voters))
     if op == CoordinateOp.STATUS:
-        return CoordinateBody(op, body[1])
+        _, txid = body
+        return CoordinateBody(op, _txid(txid))
     if op == CoordinateOp.COMMIT:
-        if type(body[2]) is not list:
-            raise Malformed("COORDINATE: the parts are not an array")
-        return CoordinateBody(op, body[1], parts=body[2])
-    if not _are_shards(body[2]):
+        _, txid, parts = body
+        return CoordinateBody(op, _txid(txid), parts=_parts(parts))
+    _, txid, shards = body
+    return CoordinateBody(op, _txid(txid), shards=_shards(shards))
+
+
+def _txid(value: Any) -> bytes:
+    if type(value) is not bytes or len(value) != ID_BYTES:
+        raise Malformed("COORDINATE: not a transaction id")
+    return value
+
+
+def _parts(value: Any) -> list[Any]:
+    if type(value) is not list:
+        raise Malformed("COORDINATE: the parts are not an array")
+    return value
+
+
+def _shards(value: Any) -> tuple[int, ...]:
+    if not _are_shards(value):
         raise Malformed("COORDINATE request: expected a list of distinct shard numbers")
-    return CoordinateBody(op, body[1], shards=tuple(body[2]))
+    return tuple(value)
 
 
 def decode_txn_body(body: list[Any]) -> bytes:
     """Decode the body of a TXN, a transaction's request to one group. Return its command. Raise Malformed."""
-    good = len(body) == 2 and type(body[0]) is int and -1 <= body[0] <= NUMBER_MAX and type(body[1]) is bytes
-    if not good:
+    config_num, command = exact_fields(body, 2)
+    if type(config_num) is not int or not -1 <= config_num <= NUMBER_MAX or type(command) is not bytes:
         raise Malformed("the body of a TXN is [config_num, command]")
-    command: bytes = body[1]
     return command
 
 
 def decode_state_reply(body: Any) -> State:
     """Decode the answer to a COMMIT, RESOLVE or STATUS. Raise Malformed."""
-    if type(body) is not list or not body or type(body[0]) is not int or body[0] not in _STATES:
+    (state,) = first_fields(body, 1)
+    if type(state) is not int or state not in _STATES:
         raise Malformed("invalid transaction state")
-    return _STATES[body[0]]
+    return _STATES[state]
 
 
 def decode_states_reply(body: Any) -> dict[bytes, State]:
     """Return the state of each transaction from the answer to a DOUBT. Raise Malformed."""
-    if type(body) is not list or not all(type(pair) is list and len(pair) == 2 and _is_txid(pair[0]) for pair in body):
+    if not _are_pairs(body) or not all(_is_txid(txid) for txid, _ in body):
         raise Malformed("invalid list of transaction states")
     return {txid: decode_state_reply([state]) for txid, state in body}
 
@@ -120,16 +137,17 @@ def decode_decide_reply(body: Any) -> dict[int, int]:
 
     Raise Malformed.
     """
-    if not _is_result(body) or not all(_is_ints(row) and len(row) == 3 for row in body[1]):
+    code, rows = exact_fields(body, 2)
+    if code != 0 or type(rows) is not list or not all(_is_ints(row) and len(row) == 3 for row in rows):
         raise Malformed("invalid reply to a transaction decision")
-    return {shard: state for shard, state, _ in body[1]}
+    return {shard: state for shard, state, _ in rows}
 
 
 def decode_vote_reply(body: Any) -> int:
     """Return the vote in a group's answer to TXN_PREPARE or TXN_VOTE, which is [0, vote]. Raise Malformed."""
-    if not _is_ints(body) or len(body) != 2 or body[0] != 0:
+    code, vote = exact_fields(body, 2)
+    if type(code) is not int or code != 0 or type(vote) is not int:
         raise Malformed("not a vote")
-    vote: int = body[1]
     return vote
 
 
@@ -138,14 +156,15 @@ def decode_resolve_reply(body: Any) -> tuple[dict[bytes, list[int]], dict[bytes,
 
     First come those that the coordinators' log decides, then those that their votes decide. Raise Malformed.
     """
-    if type(body) is not list or not _is_result(body[:2]):
+    code, logged = first_fields(body, 2)
+    if code != 0 or type(logged) is not list:
         raise Malformed("invalid TXN_RESOLVE reply")
-    return _shards_by_txid(body[1]), _shards_by_txid(body[2] if len(body) > 2 else [])
+    (voted,) = body[2:3] or [[]]  # earlier releases omit it
+    return _shards_by_txid(logged), _shards_by_txid(voted)
 
 
 def _shards_by_txid(rows: Any) -> dict[bytes, list[int]]:
-    good = type(rows) is list and all(type(row) is list and len(row) == 2 for row in rows)
-    if not good or not all(_is_txid(txid) and _are_shards(shards) for txid, shards in rows):
+    if not _are_pairs(rows) or not all(_is_txid(txid) and _are_shards(shards) for txid, shards in rows):
         raise Malformed("not an array of [transaction id, shards]")
     return dict(rows)
 
@@ -154,8 +173,8 @@ def _are_shards(value: Any) -> bool:
     return _is_ints(value) and 0 < len(set(value)) == len(value) and min(value) >= 0 and max(value) < SHARDS_MAX
 
 
-def _is_result(body: Any) -> bool:
-    return type(body) is list and len(body) == 2 and body[0] == 0 and type(body[1]) is list
+def _are_pairs(value: Any) -> bool:
+    return type(value) is list and all(type(pair) is list and len(pair) == 2 for pair in value)
 
 
 def _is_ints(value: Any) -> bool:

@@ -100,23 +100,24 @@ class PollBody:
     def __init__(self, body: list[Any]) -> None:
         """Raise Malformed."""
         self.filter = decode_filter(body, 11)
-        self.wait_ms = number(body[3], WATCH_WAIT_MS_MAX)
-        self.ticket = number(body[4], NUMBER_MAX)
-        self.position = number(body[5], NUMBER_MAX)
-        self.config_num = number(body[6], NUMBER_MAX)
-        if type(body[7]) is not bytes or len(body[7]) > SHARDS_MAX // 8 or body[7].endswith(b"\0"):
+        wait_ms, ticket, position, config_num, shards, offsets, awaited, unlisted = body[3:11]
+        self.wait_ms = number(wait_ms, WATCH_WAIT_MS_MAX)
+        self.ticket = number(ticket, NUMBER_MAX)
+        self.position = number(position, NUMBER_MAX)
+        self.config_num = number(config_num, NUMBER_MAX)
+        if type(shards) is not bytes or len(shards) > SHARDS_MAX // 8 or shards.endswith(b"\0"):
             raise Malformed("WATCH: the shards are not a bitmap without trailing zeros")
-        self.shards: bytes = body[7]
+        self.shards: bytes = shards
         self.offsets: dict[int, int] = {}
-        for pair in _by_shard(body[8], SHARDS_MAX):
-            self.offsets[pair[0]] = number(pair[1], NUMBER_MAX)
-        self.awaited = _by_shard(body[9], SHARDS_MAX)
-        for pair in self.awaited:
-            number(pair[1], NUMBER_MAX)
-        self.unlisted = _by_shard(body[10], WATCH_LISTED_SHARDS_MAX)
-        for pair in self.unlisted:
-            if pair[1] is not None:
-                _key(pair[1])
+        for shard, offset in _by_shard(offsets, SHARDS_MAX):
+            self.offsets[shard] = number(offset, NUMBER_MAX)
+        self.awaited = _by_shard(awaited, SHARDS_MAX)
+        for _, awaited_num in self.awaited:
+            number(awaited_num, NUMBER_MAX)
+        self.unlisted = _by_shard(unlisted, WATCH_LISTED_SHARDS_MAX)
+        for _, after_key in self.unlisted:
+            if after_key is not None:
+                _key(after_key)
 
     def follows(self, shard: int) -> bool:
         return shard >> 3 < len(self.shards) and self.shards[shard >> 3] >> (shard & 7) & 1 == 1
@@ -126,7 +127,8 @@ def decode_filter(body: list[Any], length: int) -> Filter:
     """Check that the body has at least `length` items, and decode the common ones. Raise Malformed."""
     if len(body) < length:
         raise Malformed("WATCH: too few fields")
-    return Filter(number(body[1], NUMBER_MAX), _key(body[2]))
+    _, flags, prefix = body[:3]
+    return Filter(number(flags, NUMBER_MAX), _key(prefix))
 
 
 def number(value: Any, most: int) -> int:
@@ -152,5 +154,6 @@ def _by_shard(value: Any, length_max: int) -> Pairs:
     for pair in value:
         if type(pair) is not list or len(pair) != 2:
             raise Malformed("WATCH: an item of a list of shards is not a pair")
-        number(pair[0], SHARDS_MAX - 1)
+        shard, _ = pair
+        number(shard, SHARDS_MAX - 1)
     return value

@@ -23,6 +23,7 @@ from raftkv.client.rpc.calls import resume
 from raftkv.client.rpc.retry import Call
 from raftkv.client.runner import Runner
 from raftkv.client.sync import SyncRaftKV
+from raftkv.machines import results
 from raftkv.machines.commands import APPEND
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
@@ -543,6 +544,7 @@ def test_the_constants_equal_those_of_the_protocol() -> None:
         assert getattr(direct, name) == getattr(messages, name)
     assert (direct.WRITE, direct.READ, direct.CONFIG, direct.GET) == (Verb.WRITE, Verb.READ, Verb.CONFIG, ReadOp.GET)
     assert errors.NotLeader.code == direct.NOT_LEADER
+    assert direct.CODE == results.CODE
     assert Hello.of_client().highest == direct.HIGHEST_LEVEL
     for cluster_id in (b"", b"C" * 16):
         assert encode_frame(direct.client_hello(cluster_id)) == messages.encode_hello(Hello.of_client(cluster_id))

@@ -19,7 +19,8 @@ from raftkv.client.rpc.routing import Router
 from raftkv.client.rpc.sessions import Sessions
 from raftkv.client.settings import TIMEOUT_S_DEFAULT as TIMEOUT_S_DEFAULT
 from raftkv.machines.commands import GROUP_COMMANDS
-from raftkv.machines.header import KEY as HEADER_ITEMS
+from raftkv.machines.header import FIRST_SENT, KEY
+from raftkv.machines.results import CODE, OK, RETURNED
 from raftkv.protocol.addresses import parse_addresses
 from raftkv.protocol.credentials import Credentials
 from raftkv.protocol.errors import BadRequest, Expired, Malformed, RaftKVError, ServerError, from_result
@@ -133,7 +134,7 @@ class Cluster:
         router, session = self.router, self.sessions.of_shard(shard)
         seq, has_failed = None, False
         if call.first is not None:  # its maker holds the number
-            assert call.first.command is not None and call.first.command[HEADER_ITEMS:] == list(args)
+            assert call.first.command is not None and call.first.command[KEY:] == list(args)
             command = call.first.command
         else:
             await router.freshen_map_time(call)
@@ -147,7 +148,7 @@ class Cluster:
                 return await self._send(call, shard, command, result_type)
             except Expired:  # nothing has applied: else the error would be OutcomeUnknown
                 await router.renew_map_time(call)
-                command[HEADER_ITEMS - 1] = router.map_time_ms
+                command[FIRST_SENT] = router.map_time_ms
                 return await self._send(call, shard, command, result_type)
         except BaseException:
             has_failed = True
@@ -216,17 +217,17 @@ def result_of(result_type: type[T]) -> Callable[[Any], T]:
     """
 
     def decode(result: Any) -> T:
-        if type(result) is not list or not result or type(result[0]) is not int:
+        if type(result) is not list or not result or type(result[CODE]) is not int:
             raise bad_reply("a write")
-        if result[0] != 0:
+        if result[CODE] != OK:
             try:
                 error = from_result(result)
             except Malformed:
                 raise bad_reply("a write") from None
             raise error
-        if len(result) < 2 or type(result[1]) is not result_type:
+        if len(result) < 2 or type(result[RETURNED]) is not result_type:
             raise bad_reply("a write")
-        value: T = result[1]
+        value: T = result[RETURNED]
         return value
 
     return decode

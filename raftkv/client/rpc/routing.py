@@ -28,6 +28,7 @@ from raftkv.protocol.errors import (
     Timeout,
     WrongGroup,
 )
+from raftkv.protocol.frames import first_fields
 from raftkv.protocol.messages import Verb, decode_locations
 
 T = TypeVar("T")
@@ -507,16 +508,23 @@ def _all_gone(call: Call, group: Replicas) -> bool:
 
 def _fetched(body: Any) -> Fetched:
     """Decode a controller's answer to a request for the shard map. Raise ServerError if it has another form."""
-    if type(body) is not list or len(body) < 2 or type(body[0]) is not bytes or type(body[1]) is not int:
+    encoded_map, map_time_ms = first_fields(body, 2)
+    if type(encoded_map) is not bytes or type(map_time_ms) is not int:
         raise ServerError(ServerError.code, "its CONFIG reply does not contain a shard map and a cluster time")
     left_out: list[Any] = [[], [], [], []]
-    coordinators, level, controllers, locations, *_ = [*body[3:], *left_out[max(0, len(body) - 3) :]]
+    coordinators, level, controllers, locations = [*body[3:], *left_out][:4]
     try:
         if type(controllers) is not list or not all(type(address) is str for address in controllers):
             raise ValueError("the controllers' addresses are not an array of strings")
-        number = level[0] if type(level) is list and level and type(level[0]) is int else 0
-        shard_map = ShardMap.decode(body[0])
-        return Fetched(shard_map, body[1], _locations(coordinators), tuple(controllers), _locations(locations), number)
+        (number,) = first_fields(level, 1)
+        return Fetched(
+            ShardMap.decode(encoded_map),
+            map_time_ms,
+            _locations(coordinators),
+            tuple(controllers),
+            _locations(locations),
+            number if type(number) is int else 0,
+        )
     except ValueError as error:
         raise ServerError(ServerError.code, str(error)) from None
 

@@ -56,7 +56,9 @@ class AdvisoryLocks:
 
     def passed_on(self, shards: Collection[int]) -> None:
         """Note that a commit over these shards has succeeded. Their groups release the locks when they apply it."""
-        self._asked = {gid: asked for gid, asked in self._asked.items() if not any(n in shards for n in asked[1])}
+        self._asked = {
+            gid: (route, locked) for gid, (route, locked) in self._asked.items() if not any(n in shards for n in locked)
+        }
 
     def release(self) -> None:
         """Release the locks without waiting for an answer. Where the request is lost they expire within a second."""

@@ -19,7 +19,7 @@ from raftkv.client.rpc.cluster import Cluster, group_command, result_of
 from raftkv.client.rpc.patience import bounded_s
 from raftkv.client.rpc.retry import Call
 from raftkv.client.txn.coordinators import commit_at, coordinators_of, resolve_at
-from raftkv.machines.txn_commands import TXN_COMMIT
+from raftkv.machines.txn_commands import PART_SHARD, TXN_COMMIT
 from raftkv.protocol.error_details import Details
 from raftkv.protocol.errors import (
     Aborted,
@@ -56,7 +56,7 @@ class Commit:
         self._cluster = cluster
         self._txid = txid
         self._parts = parts
-        self._shards = [part[0] for part in parts]
+        self._shards = [part[PART_SHARD] for part in parts]
         now = asyncio.get_running_loop().time()
         self._timeout_s = timeout_s = bounded_s(timeout_s, now)
         self._deadline = now + timeout_s

@@ -171,8 +171,8 @@ def _versions(body: Any, count: int) -> list[int]:
 
 
 def _heard(body: Any) -> None:
-    states: list[Any] = result_of(list)(body)
-    if not all(type(state) is list and len(state) > 1 for state in states):
+    rows: list[Any] = result_of(list)(body)
+    if not all(type(row) is list and len(row) > 1 for row in rows):
         raise bad_reply("the end of a transaction")
-    if any(state[1] == _NOT_HERE for state in states):
+    if any(state == _NOT_HERE for _, state, *_ in rows):
         raise WrongGroup(-1)

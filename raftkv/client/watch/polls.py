@@ -21,6 +21,7 @@ from raftkv.client.watch.events import Change
 from raftkv.machines.collections.events import EVENTS
 from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, Unavailable
+from raftkv.protocol.frames import first_fields
 from raftkv.protocol.messages import FOLLOWER_OK, Verb
 from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, GONE, PUT, RESET, TTL, WatchOp
 
@@ -104,14 +105,13 @@ class Polls:
 
     async def poll(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
         call = self.call(self.timeout_s)
-        body = [_POLL, self._flags, self._prefix, 0, ticket, *cursor.to_wire(), unlisted]
+        progress = cursor.to_wire()
 
         def attempt(route: Route) -> list[Any]:
             wait_s = self.wait_s if call.last_error is None else 0.0  # a retry has no time left to wait
             call.wait_s = wait_s + TICK_SLACK_S
-            body[1] = self._flags | FOLLOWER_OK if route.replicas is self._own.get(gid) else self._flags
-            body[3] = int(wait_s * 1000)
-            return body
+            flags = self._flags | FOLLOWER_OK if route.replicas is self._own.get(gid) else self._flags
+            return [_POLL, flags, self._prefix, int(wait_s * 1000), ticket, *progress, unlisted]
 
         try:
             reply = await self._cluster.caller.ask(call, partial(self._group_route, gid), Verb.WATCH, attempt, _reply)
@@ -141,7 +141,8 @@ class Polls:
         """Ask the group's replicas in turn for a useful reply. Raise BadRequest if none that responds knows watches."""
         cluster = self._cluster
         route = await cluster.router.group_route(self.call(), gid)
-        body = [body[0], self._flags | FOLLOWER_OK, *body[2:]]
+        op, _, *rest = body
+        body = [op, self._flags | FOLLOWER_OK, *rest]
         refusal, has_reply = None, False
         for address in sorted(route.replicas.addresses, key=lambda each: each != self._useful.get(gid)):
             alone = Route(route.config_num, Replicas("shardkv", gid, (address,), cluster.rng))
@@ -175,18 +176,20 @@ async def _given(route: Route, call: Call) -> Route:
 
 
 def _started(shard: int, wanted: int, body: Any) -> Cursor:
-    if type(body) is not list or [type(field) for field in body[:3]] != [int, int, bytes]:
+    position, config_num, bitmap = first_fields(body, 3)
+    if type(position) is not int or type(config_num) is not int or type(bitmap) is not bytes:
         raise bad_reply("a watch")
-    served = int.from_bytes(body[2], "little")
+    served = int.from_bytes(bitmap, "little")
     if not served >> shard & 1:
         raise bad_reply("a watch")
-    return Cursor(body[0], body[1], served & wanted)
+    return Cursor(position, config_num, served & wanted)
 
 
 def _reply(body: Any) -> Reply:
     try:
-        if body[0] in (GONE, RESET):
-            return Reply(body[0], reason=str(body[1]))
+        status, reason = body[:2]
+        if status in (GONE, RESET):
+            return Reply(status, reason=str(reason))
         status, ticket, position, config_num, records, left, arrived, pages = body[:8]
         is_valid = type(ticket) is type(position) is type(config_num) is int
         changes, positions = [], []
@@ -209,19 +212,19 @@ def _reply(body: Any) -> Reply:
 def listed(shard: int, pair: list[Any]) -> Change:
     """Convert a pair of a reply's page."""
     key, value, revision, *rest = pair
-    if rest and type(rest[0]) is int and rest[0] > 0:
-        return Change("put", key, None, revision, shard, None, _name(TYPE_NAMES, rest[0]))
+    (kind,) = first_fields(rest, 1)
+    if type(kind) is int and kind > 0:
+        return Change("put", key, None, revision, shard, None, _name(TYPE_NAMES, kind))
     return Change("put", key, value, revision, shard)
 
 
 def _summarised(key: bytes, summary: bytes, revision: int, shard: int, ttl_s: float | None) -> Change:
-    operations = tuple([_name(EVENTS, number) for number in summary[1:]])
-    if not summary[0]:
+    kind, *events = summary
+    operations = tuple([_name(EVENTS, number) for number in events])
+    if not kind:
         return Change("delete", key, None, revision, shard, None, None, operations)
     is_ttl = {"expire", "persist"}.issuperset(operations)
-    return Change(
-        "ttl" if is_ttl else "put", key, None, revision, shard, ttl_s, _name(TYPE_NAMES, summary[0]), operations
-    )
+    return Change("ttl" if is_ttl else "put", key, None, revision, shard, ttl_s, _name(TYPE_NAMES, kind), operations)
 
 
 def _name(names: Sequence[str], number: int) -> str:

@@ -99,8 +99,10 @@ class Watch:
         self._is_exact = key is not None
         self._scope = Scope(b"", zlib.crc32(self._prefix, self._is_exact))
         self._resumed = None if after is None else decode_token(after)
-        if self._resumed is not None and self._resumed[0].filter_crc != self._scope.filter_crc:
-            raise BadRequest("the watch token belongs to another key or prefix; watch that one, or omit the token")
+        if self._resumed is not None:
+            scope, _ = self._resumed
+            if scope.filter_crc != self._scope.filter_crc:
+                raise BadRequest("the watch token belongs to another key or prefix; watch that one, or omit the token")
         self._cluster = cluster
         self._initial = initial
         flags = (EXACT if self._is_exact else 0) | (KEYS_ONLY if keys_only else 0)
@@ -325,7 +327,7 @@ class Watch:
         return ""
 
     def _unlisted_of(self, cursor: Cursor) -> list[Any]:
-        here = (item for item in self._unlisted.items() if cursor.shards >> item[0] & 1)
+        here = ((shard, after_key) for shard, after_key in self._unlisted.items() if cursor.shards >> shard & 1)
         return list(islice(here, WATCH_LISTED_SHARDS_MAX))
 
     async def _is_replaced(self, gid: int, cursor: Cursor) -> bool:
@@ -367,7 +369,8 @@ class Watch:
         for shard, pairs, more in reply.pages:
             changes += [listed(shard, pair) for pair in pairs]
             if more:
-                self._unlisted[shard] = pairs[-1][0]
+                last_key, *_ = pairs[-1]
+                self._unlisted[shard] = last_key
             else:
                 self._unlisted.pop(shard, None)
         if changes:
@@ -384,7 +387,7 @@ class Watch:
         for shard, config_num, to_gid in reply.left:
             cursors[gid] = cursors[gid].without(shard)
             cursors[to_gid] = cursors.get(to_gid, Cursor()).awaiting(shard, config_num)
-        for to_gid in sorted({left[2] for left in reply.left}):
+        for to_gid in sorted({to_gid for _, _, to_gid in reply.left}):
             self._start_feed(to_gid, feed.as_of)
         if not cursors[gid].covered:
             del cursors[gid]

@@ -26,7 +26,7 @@ from raftkv.protocol.errors import (
     RaftKVError,
     TlsRefused,
 )
-from raftkv.protocol.frames import encode_frame
+from raftkv.protocol.frames import KIND, encode_frame
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S
 from raftkv.protocol.messages import (
     KIND_HELLO_REPLY,
@@ -113,7 +113,7 @@ class _Opening:
     def _on_first_frame(self, on_frame: OnFrame, connection: Connection, frame: list[Any]) -> None:
         key = self._hello().credentials
         connection.on_frame = on_frame
-        if isinstance(key, ClusterKey) and self._sent and frame[0] == KIND_CHALLENGE:
+        if isinstance(key, ClusterKey) and self._sent and frame[KIND] == KIND_CHALLENGE:
             connection.send(answer_challenge(key, self._sent, frame))
             key.proved(connection)
         elif isinstance(key, ClusterKey) and key.demands_proof and not _is_harmless(frame):
@@ -124,7 +124,7 @@ class _Opening:
 
 def _is_harmless(frame: list[Any]) -> bool:
     """Whether this is a refusal that a server sends before the proof, and that only makes the dialler try again."""
-    return frame[0] == KIND_REFUSED and isinstance(decode_refused(frame), (Busy, TlsRefused))
+    return frame[KIND] == KIND_REFUSED and isinstance(decode_refused(frame), (Busy, TlsRefused))
 
 
 async def _connect(factory: Callable[[], P], host: str, port: int, timeout_s: float) -> P:
@@ -302,9 +302,9 @@ class Channel:
 
     def _time_out(self) -> None:
         now_s = max(self._timer_s, self._loop.time())  # the loop's clock may be a step behind its timers
-        late = [request_id for request_id, request in self._pending.items() if request[1] <= now_s]
+        late = [request_id for request_id, (_, deadline_s, _) in self._pending.items() if deadline_s <= now_s]
         requests = [self._pending.pop(request_id) for request_id in late]
-        self._set_timer(min([request[1] for request in self._pending.values()], default=math.inf))
+        self._set_timer(min([deadline_s for _, deadline_s, _ in self._pending.values()], default=math.inf))
         for deliver, _, timeout_s in requests:
             deliver(NoAnswer(f"{self.address}: no answer within {timeout_s:.3g} s"))
 
@@ -312,12 +312,12 @@ class Channel:
         return Connection(self._on_frame, self._on_lost, label=self.address, reads_when_congested=True)
 
     def _on_frame(self, connection: Connection, frame: list[Any]) -> None:
-        if frame[0] == KIND_REFUSED:
+        if frame[KIND] == KIND_REFUSED:
             self._lost = decode_refused(frame)
             connection.close()
             return
         if self._greeting is not None:
-            if frame[0] != KIND_HELLO_REPLY:
+            if frame[KIND] != KIND_HELLO_REPLY:
                 raise Malformed("expected a handshake reply")
             hello = decode_hello(frame)
             if not self._greeting.done():
@@ -328,7 +328,8 @@ class Channel:
         self.replies_received += 1
         request = self._pending.pop(request_id, None)
         if request is not None:  # else it was given up meanwhile
-            request[0](body if error is None else error)
+            deliver, _, _ = request
+            deliver(body if error is None else error)
 
     def _on_lost(self, connection: Connection, error: Exception | None) -> None:
         if self._lost is None and isinstance(error, RaftKVError):

@@ -272,7 +272,8 @@ class Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         name = transport.get_extra_info("peername")
         if isinstance(name, tuple) and len(name) >= 2:
-            self.peername = format_address(name[0], name[1])
+            host, port = name[:2]
+            self.peername = format_address(host, port)
         self._transport.set_write_buffer_limits(high=self._high_bytes, low=self._low_bytes)
         keep_alive(transport.get_extra_info("socket"))
         if self.closing:
@@ -417,8 +418,8 @@ class Server:
     @property
     def port(self) -> int:
         assert self._server is not None
-        port: int = self._server.sockets[0].getsockname()[1]
-        return port
+        _, port = self._server.sockets[0].getsockname()[:2]
+        return int(port)
 
     def stop_listening(self) -> None:
         if self._server is not None:

@@ -82,7 +82,7 @@ class _Lookup:
         resolver = _socket if unpatched.green_library() else socket
         try:
             infos = resolver.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-            self._outcome = list(dict.fromkeys(_as_text(info[4]) for info in infos))
+            self._outcome = list(dict.fromkeys(_as_text(*address) for *_, address in infos))
             self.expires_s = time.monotonic() + KEPT_S
         except Exception as error:
             self.expires_s, self._outcome = -math.inf, error
@@ -91,7 +91,6 @@ class _Lookup:
                 loop.call_soon_threadsafe(done.set)
 
 
-def _as_text(address: tuple[Any, ...]) -> str:
-    """Return an address as text. An IPv6 address that is valid on one link only is followed by the link's number."""
-    scope = address[3] if len(address) > 3 else 0
-    return f"{address[0]}%{scope}" if scope else str(address[0])
+def _as_text(host: Any, port: Any, flow: int = 0, scope: int = 0) -> str:
+    """Return the host of a socket address as text. A link-local IPv6 address is followed by its scope ID."""
+    return f"{host}%{scope}" if scope else str(host)

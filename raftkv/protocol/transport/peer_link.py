@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from raftkv.protocol.errors import ConnectFailed, ConnectionLost, Malformed, RaftKVError
+from raftkv.protocol.frames import KIND
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S, PEER_QUEUE_BYTES_MAX, PEER_UNACKED_TIMEOUT_MS
 from raftkv.protocol.messages import (
     KIND_HELLO_REPLY,
@@ -192,13 +193,13 @@ class PeerLink:
         )
 
     def _on_frame(self, connection: Connection, frame: list[Any]) -> None:
-        if self._on_message is not None and frame[0] in RAFT_KINDS:
+        if self._on_message is not None and frame[KIND] in RAFT_KINDS:
             if connection is self._connection:
                 self._on_message(frame)
-        elif frame[0] == KIND_REFUSED:
+        elif frame[KIND] == KIND_REFUSED:
             self._refusal = decode_refused(frame)
             connection.close()
-        elif frame[0] == KIND_HELLO_REPLY and self._greeting is not None and not self._greeting.done():
+        elif frame[KIND] == KIND_HELLO_REPLY and self._greeting is not None and not self._greeting.done():
             self._greeting.set_result(decode_hello(frame))
         else:
             raise Malformed("a Raft peer may send only the handshake and Raft messages on this link")

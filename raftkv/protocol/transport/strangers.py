@@ -194,7 +194,8 @@ class Gate(asyncio.BufferedProtocol):
         self._transport = cast(asyncio.Transport, transport)
         self._protocol.connection_made(transport)
         if self.is_stranger():
-            self._strangers.enter(self, (transport.get_extra_info("peername") or [""])[0])
+            host, *_ = transport.get_extra_info("peername") or [""]
+            self._strangers.enter(self, host)
 
     def get_buffer(self, sizehint: int) -> Any:
         return self._strangers.buffer
