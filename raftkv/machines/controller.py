@@ -186,7 +186,7 @@ class ShardMapMachine(SessionedMachine):
     @property
     def present(self) -> ShardMap | None:
         """The latest configuration, with the addresses at which its groups live now instead of those that joined."""
-        return None if self._latest is None else self._directory.present(self._latest)
+        return None if self._latest is None else self._directory.with_current_addresses(self._latest)
 
     @property
     def moved_away(self) -> dict[int, tuple[str, ...]]:
@@ -232,7 +232,7 @@ class ShardMapMachine(SessionedMachine):
     @property
     def wants_ticks(self) -> bool:
         """Whether map time must advance soon even without commands, to drop old sessions or to end a drain in time."""
-        return self.sweep_pending or self._drains.any_is_on
+        return self.sweep_pending or self._drains.any_is_active
 
     def config(self, num: int) -> ShardMap:
         """Return configuration `num`, or the latest one if `num` is -1.
@@ -309,7 +309,7 @@ class ShardMapMachine(SessionedMachine):
         if map_time_ms > self._map_time_ms:
             self._set_map_time(map_time_ms)
             view.put(MAP_TIME_KEY, pack_u64(map_time_ms))
-            self._drains.end_forgotten(view, map_time_ms)
+            self._drains.end_if_timed_out(view, map_time_ms)
 
     def _flush(self, view: Overlay) -> None:
         self._sessions.flush(view)
@@ -415,7 +415,7 @@ class ShardMapMachine(SessionedMachine):
         if refusal is not None:
             return refusal
         founders = tuple((place, store) for place, store in stores)
-        return [OK, gid] if self._directory.found(view, role, gid, founders) else [GROUP_EXISTS, gid]
+        return [OK, gid] if self._directory.bootstrap(view, role, gid, founders) else [GROUP_EXISTS, gid]
 
     def _locate(self, view: Overlay, role: str, gid: int, index: int, seats: list[Any]) -> Result:
         """Keep where the members of a group live, unless a later membership of the group is known."""
@@ -447,7 +447,7 @@ class ShardMapMachine(SessionedMachine):
             return [NO_SUCH_GROUP, unknown]
         map_time_ms = max(1, self._map_time_ms)
         if role == "coordinator":
-            self._losses.note_coordinators(view, gids, map_time_ms)
+            self._losses.record_coordinators(view, gids, map_time_ms)
             self._coordinators = {gid: at for gid, at in self._coordinators.items() if gid not in gids}
             view.put(COORDINATORS_KEY, msgpack.packb(list(self._coordinators.items())))
             self._let_found_again(view, role, gids)
@@ -463,7 +463,7 @@ class ShardMapMachine(SessionedMachine):
         config = ShardMap(latest.num + 1, latest.owners, groups)
         if len(groups) < len(latest.groups):
             config = _rebalanced(latest, groups)
-        self._losses.note(view, config.num, Loss(map_time_ms, gids, shards, kept))
+        self._losses.record(view, config.num, Loss(map_time_ms, gids, shards, kept))
         self._keep(view, config)
         self._let_found_again(view, role, gids)
         return [OK, config.num]
@@ -481,7 +481,7 @@ class ShardMapMachine(SessionedMachine):
         return any(gid in self.config(num).groups for num in range(self.config_num, 0, -1))
 
     def _leave_drained(self, latest: ShardMap, gids: list[int], drain: int) -> Result | ShardMap:
-        return self._give_up(latest, gids) if self._drains.is_on(drain) else [DRAIN_OVER]
+        return self._give_up(latest, gids) if self._drains.is_active(drain) else [DRAIN_OVER]
 
     def _give_up(self, latest: ShardMap, gids: list[int]) -> Result | ShardMap:
         """Let groups leave, even if none remains. In that case the shards have no owner, and their data is given up."""
@@ -493,9 +493,9 @@ class ShardMapMachine(SessionedMachine):
     def _keep(self, view: Overlay, config: ShardMap) -> None:
         self._drains.end(view)
         if config.given_up_ms:
-            gids = self._directory.give_up(view)
+            gids = self._directory.allow_bootstrap(view)
             if gids:
-                self._losses.note(view, config.num, Loss(config.given_up_ms, gids, [], []))
+                self._losses.record(view, config.num, Loss(config.given_up_ms, gids, [], []))
         for gid, addresses in config.groups.items():
             if self._latest is not None and gid not in self._latest.groups:
                 self._directory.joined(view, gid, addresses)

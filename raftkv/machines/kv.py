@@ -59,7 +59,7 @@ class KvMachine(SessionedMachine):
     - `keyspace`: the value rows. `reads`, `writes` and `watch_reads`: clients' requests on them.
     - `collections`: the pages of collections. `receipts`: the elements that blocking pops have taken.
     - `participants`: transactions and their locks.
-    - `imports` and `exports`: the two sides of a move.
+    - `imports` and `exports`: the two sides of a migration.
     - `drain` and `refill`: close the shards before the last group leaves, and for a restore.
     - `users`: the group's copy of the user table.
     """
@@ -93,8 +93,8 @@ class KvMachine(SessionedMachine):
         self._serving = shards.serving
         self._index = 0
         self._system = {
-            op.CONFIG: configs.take,
-            op.CONFIG_LOST: configs.take_lossy,
+            op.CONFIG: configs.apply,
+            op.CONFIG_LOST: configs.apply_with_loss,
             op.MAP_TIME: self._take_map_time,
             op.STOP_SERVING: self._stop_serving,
             op.SERVE_AGAIN: self.drain.lift,
@@ -108,12 +108,12 @@ class KvMachine(SessionedMachine):
             op.USERS: self.users.take,
             op.IMPORT_START: self.imports.start,
             op.IMPORT_CHUNK: self.imports.chunk,
-            op.IMPORT_ASK: self.imports.ask,
+            op.IMPORT_ASK: self.imports.request_handoff,
             op.IMPORT_INSTALL: self._install,
             op.IMPORT_DROP: self.imports.drop,
             op.IMPORT_RELEASED: self.imports.released,
             op.EXPORT_LIST: self._export_list,
-            op.EXPORT_ASK: self.exports.ask,
+            op.EXPORT_ASK: self.exports.freeze,
             op.EXPORT_RELEASE: self.exports.release,
             **self.participants.handlers,
         }
@@ -218,8 +218,8 @@ class KvMachine(SessionedMachine):
         self._advance_map_time(view, map_time_ms)
         prefixes = [self._serving[number].session_prefix for number in sorted(self._serving)]
         self._sessions.sweep(view, [(prefix, prefix_end(prefix)) for prefix in prefixes], self._horizon_ms)
-        self.exports.map_time_taken(view, self._map_time_ms)
-        self.participants.map_time_taken(view)
+        self.exports.on_cluster_time(view, self._map_time_ms)
+        self.participants.on_cluster_time(view)
         return [OK, self._map_time_ms]
 
     def _advance_map_time(self, view: Overlay, map_time_ms: int) -> None:
@@ -265,4 +265,4 @@ class KvMachine(SessionedMachine):
         return result
 
     def _export_list(self, view: Overlay, number: int, to_gid: int, config_num: int, attempt: int) -> Result:
-        return self.exports.open_list(view, number, to_gid, config_num, attempt, self._index, self._map_time_ms)
+        return self.exports.start_change_list(view, number, to_gid, config_num, attempt, self._index, self._map_time_ms)

@@ -19,7 +19,7 @@ from raftkv.machines.commands import IMPORT_DROP as IMPORT_DROP
 from raftkv.machines.commands import IMPORT_INSTALL as IMPORT_INSTALL
 from raftkv.machines.commands import IMPORT_RELEASED as IMPORT_RELEASED
 from raftkv.machines.commands import IMPORT_START as IMPORT_START
-from raftkv.machines.rows import KIND_TOUCHED
+from raftkv.machines.rows import KIND_CHANGE_LIST
 from raftkv.protocol.limits import ARRAY_LEN_MAX, GID_MAX, NUMBER_MAX, SHARDS_MAX
 from raftkv.protocol.move_messages import ATTEMPT_MAX
 
@@ -47,12 +47,16 @@ def _are_rows(value: Any) -> bool:
 def _is_row(row: Any) -> bool:
     """Whether `row` is [suffix, row or None] and may move with its shard.
 
-    The source's list of changed keys may not: its rows stay at the source.
+    The source's change list may not: its rows stay at the source.
     """
     if type(row) is not list or len(row) != 2:
         return False
     suffix, stored = row
-    return type(suffix) is bytes and suffix[:1] not in (b"", KIND_TOUCHED) and (stored is None or type(stored) is bytes)
+    return (
+        type(suffix) is bytes
+        and suffix[:1] not in (b"", KIND_CHANGE_LIST)
+        and (stored is None or type(stored) is bytes)
+    )
 
 
 _Check = tuple[str, Callable[[Any], bool]]

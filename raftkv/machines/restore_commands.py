@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     pass
 
 FLOOR_MS_MAX: Final = 1 << 48
-"""The latest map time at which a restored cluster may open. Its versions stay below the bits that mark versions."""
+"""The latest cluster time at which a restored cluster may open. Its versions stay below the bits that mark versions."""
 MARK_BYTES_MAX: Final = 16_384
 BACKUP_OPS: Final = frozenset(
     (RESTORE_CLOSE, RESTORE_FILL, RESTORE_PIECES, RESTORE_OPEN, RESTORE_BEGIN, RESTORE_MARK, RESTORE_END, BACKED_UP)
@@ -41,7 +41,7 @@ PIECE_KIND: Final = 3
 
 
 def refuse_backup_fields(op: int, fields: list[Any]) -> Result | None:
-    """Refuse one of the BACKUP_OPS whose fields, those behind a session's header if it has one, are malformed."""
+    """Return the refusal if the fields of a command in BACKUP_OPS, after its header if it has one, are malformed."""
     first, last = fields[0], fields[-1]
     if op == RESTORE_BEGIN:
         good = type(first) is bytes and len(first) == ID_BYTES and _is_within(last, 1, FLOOR_MS_MAX)

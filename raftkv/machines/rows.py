@@ -81,7 +81,7 @@ KIND_LOCK: Final = b"l"
 KIND_PREPARED: Final = b"p"
 KIND_OUTCOME: Final = b"o"
 KIND_FENCE: Final = b"f"
-KIND_TOUCHED: Final = b"d"
+KIND_CHANGE_LIST: Final = b"d"
 KIND_EXPIRY: Final = b"e"
 KIND_PAGE: Final = b"x"
 KIND_OWNER: Final = b"y"
@@ -96,7 +96,7 @@ NAMES_OF_KINDS: Final = {
     KIND_PREPARED: "transactions",
     KIND_OUTCOME: "transactions",
     KIND_FENCE: "transactions",
-    KIND_TOUCHED: "change list",
+    KIND_CHANGE_LIST: "change list",
     KIND_EXPIRY: "expiry times",
     KIND_PAGE: "collections",
     KIND_OWNER: "collections",
@@ -178,12 +178,12 @@ NO_OWNER: Final = OwnerHistory(0, 0, 0)
 
 
 class ShardMeta(NamedTuple):
-    """What a group keeps of a shard beside its data: the content of the shard's meta row.
+    """The content of a shard's meta row.
 
     `revision` counts the writes that were ever applied to the shard, and `last_delete_revision` is the revision of the
-    last delete. Requests that were first sent before `stamp_floor_ms` are expired: a shard that begins again, empty,
-    has forgotten the sessions that would recognize them. `clock_ms` is the shard's clock less the group's replicated
-    time. While the shard is frozen, its clock stands still, and `clock_ms` is the clock itself.
+    last delete. Requests that were first sent before `stamp_floor_ms` are expired: a shard that was recreated empty has
+    lost the sessions that would recognize them. `clock_ms` is the shard's clock minus group time. While the shard is
+    frozen, its clock is stopped, and `clock_ms` is the clock itself.
     """
 
     state: ShardState
@@ -195,18 +195,18 @@ class ShardMeta(NamedTuple):
 
 
 class ImportProgress(NamedTuple):
-    """How far the import of a shard is. Group `source_gid` keeps list `list_id` of the keys that change meanwhile.
+    """The progress of an import. Group `source_gid` records the keys that change meanwhile in change list `list_id`.
 
-    The copy is made in passes: the first one copies every row, each later one what was changed after entry `since` of
-    the source's log.
+    The copy is made in passes: the first one copies every row, each later one the changes after entry `since` of the
+    source's log.
 
-    - `passes` counts the passes that are complete. `chunks` counts the pages of all passes, and IMPORT_ASK as one more;
+    - `passes` counts the complete passes. `chunks` counts the pages of all passes, and IMPORT_ASK as one more;
       `size_bytes` counts the bytes of these pages.
-    - `cursor` is the suffix of the last row that has arrived in the present pass; empty before its first row.
-    - `next_since` is the log index of the source's state from which the first page of the present pass was read. It
+    - `cursor` is the suffix of the last row received in the current pass; empty before its first row.
+    - `next_since` is the log index of the source's state from which the first page of the current pass was read. It
       becomes `since` for the next pass, and is 0 before that page.
-    - `asked` says that this group has logged the request to freeze the shard, and is bound to it. Then the present pass
-      is the last one.
+    - `asked` says that this group has logged the handoff request, which is binding. The current pass is then the last
+      one.
     """
 
     source_gid: int
@@ -224,12 +224,12 @@ Claim = tuple[int, int, int, int]
 """Identifies a change list: (destination gid, configuration number, attempt, list ID)."""
 
 
-class ExportList(NamedTuple):
-    """A list of the keys of a shard that have changed since entry `list_id`, for a group that imports the shard.
+class ChangeList(NamedTuple):
+    """Describes a change list: the keys of a shard that have changed since entry `list_id`.
 
     It is kept for attempt (`config_num`, `attempt`) of group `to_gid`. If the shard is frozen, it is frozen for that
-    attempt. `rows` and `size_bytes` are the number of the keys and their bytes, `asked_ms` is the map time at which the
-    importer last asked for the list.
+    attempt. `rows` and `size_bytes` are the number and total size of the keys. `renewed_ms` is the cluster time of the
+    destination's last request for the list.
     """
 
     to_gid: int
@@ -238,7 +238,7 @@ class ExportList(NamedTuple):
     list_id: int
     rows: int
     size_bytes: int
-    asked_ms: int
+    renewed_ms: int
 
     def claim(self) -> Claim:
         return self.to_gid, self.config_num, self.attempt, self.list_id
@@ -361,18 +361,15 @@ def unpack_import(row: bytes) -> ImportProgress:
     return ImportProgress(source_gid, list_id, bool(asked), passes, chunks, since, next_since, size_bytes, cursor)
 
 
-def pack_export(export: ExportList) -> bytes:
+def pack_export(export: ChangeList) -> bytes:
     return _EXPORT.pack(_MOVE_FORMAT, *export)
 
 
-def unpack_export(row: bytes) -> ExportList:
-    """Return the description of a list of changed keys, from its row.
-
-    Raise UnknownRowFormat if a later release has written it.
-    """
+def unpack_export(row: bytes) -> ChangeList:
+    """Decode the row that describes a change list. Raise UnknownRowFormat if a later release has written it."""
     if row[FORMAT_OFFSET] != _MOVE_FORMAT:
         raise UnknownRowFormat(f"export row of format {row[FORMAT_OFFSET]}")
-    return ExportList(*_EXPORT.unpack(row)[1:])
+    return ChangeList(*_EXPORT.unpack(row)[1:])
 
 
 def config_key(num: int) -> bytes:

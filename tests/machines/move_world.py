@@ -17,7 +17,7 @@ from typing import Any
 
 from raftkv.machines import moves as op
 from raftkv.machines.control.balance import rebalance
-from raftkv.machines.group.exports import LIST_IDLE_MS
+from raftkv.machines.group.exports import CHANGE_LIST_IDLE_MS
 from raftkv.machines.kv import APPEND, CAS, DELETE, PUT, KvMachine
 from raftkv.machines.results import EXPIRED, LIST_LOST, NOT_HOLDER, OK, SUPERSEDED, WRONG_GROUP
 from raftkv.machines.rows import Incarnation, shard_prefix, unpack_meta
@@ -102,7 +102,7 @@ class World:
         elif choice < 0.77:
             del group.proposed[rng.randrange(len(group.proposed) + 1) :]  # another leader: proposals may be lost
         elif choice < 0.78 and self.expiries:
-            self.map_time_ms += rng.choice((10, 100, 300, LIST_IDLE_MS))
+            self.map_time_ms += rng.choice((10, 100, 300, CHANGE_LIST_IDLE_MS))
             self.propose(group, map_time_command(self.map_time_ms))
         else:
             self.apply(group)

@@ -195,14 +195,14 @@ def test_a_retry_gets_the_recorded_reply_after_a_snapshot(group: Counters) -> No
 def test_a_retry_gets_the_recorded_reply_after_a_shard_move(group: Counters, during_the_copy: bool) -> None:
     target = Counters(2)
     earlier = None if during_the_copy else answered(group)
-    (_, list_id) = group.open_list(2, 2)
+    (_, list_id) = group.start_list(2, 2)
     claim = (2, 2, 1, list_id)
     rows, _ = group.machine.exports.pull(group.engine, SHARD, claim, b"")
     target.start(2)
     target.chunk(2, 0, rows, None, list_id)
-    target.bind(2)
+    target.request_handoff(2)
     commands, replies = earlier or answered(group)
-    assert group.ask(2, 2, list_id) == [0]
+    assert group.freeze(2, 2, list_id) == [0]
     assert group.run_one(commands[0])[0] == WRONG_GROUP
     (changed, _), final = group.machine.exports.changed_rows(group.engine, SHARD, claim, list_id, b"")
     assert final is not None

@@ -32,7 +32,7 @@ def test_many_worlds(monkeypatch: pytest.MonkeyPatch, bounds: tuple[int, int, in
 def run_some(
     monkeypatch: pytest.MonkeyPatch, bounds: tuple[int, int, int], expiries: bool, seeds: range
 ) -> Counter[str]:
-    for name, bound in zip(("PAGE_ROWS_MAX", "PAGE_EXAMINED_MAX", "LIST_ROWS_MAX"), bounds, strict=True):
+    for name, bound in zip(("PAGE_ROWS_MAX", "PAGE_EXAMINED_MAX", "CHANGE_LIST_ROWS_MAX"), bounds, strict=True):
         monkeypatch.setattr(exports, name, bound)
     seen: Counter[str] = Counter()
     for seed in seeds:

@@ -25,7 +25,7 @@ def reads_not_rechecked(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_tombstone(patch: pytest.MonkeyPatch) -> None:
-    end = Participants._end
+    end = Participants._finish
 
     def forget_aborts(self: Participants, view: Any, shard: Shard, txid: bytes, writes: Any) -> int:
         revision = end(self, view, shard, txid, writes)
@@ -33,7 +33,7 @@ def no_tombstone(patch: pytest.MonkeyPatch) -> None:
             view.delete(outcome_key(shard, txid))
         return revision
 
-    patch.setattr(Participants, "_end", forget_aborts)
+    patch.setattr(Participants, "_finish", forget_aborts)
 
 
 def no_outcome_of_one_group(patch: pytest.MonkeyPatch) -> None:
@@ -75,7 +75,7 @@ def prepared_holder_wounded(patch: pytest.MonkeyPatch) -> None:
         shard = self._shards.serving.get(number)
         if shard is not None:
             for younger in [other for other in shard.locks.prepared if other > age]:
-                self._end(view, shard, younger, None)
+                self._finish(view, shard, younger, None)
         return lock(self, view, txid, age, number, keys)
 
     patch.setattr(Participants, "_lock", wound)

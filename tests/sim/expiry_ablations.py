@@ -39,7 +39,7 @@ def purged_by_the_first_expiry(patch: pytest.MonkeyPatch) -> None:
             view.delete(index_key)
             view.delete(shard.value_prefix + split_expiry_key(index_key)[1])
             shard.revision = shard.last_delete_revision = shard.revision + 1
-            self._shards.counted(shard)
+            self._shards.mark_dirty(shard)
         later = next(view.scan(end, shard.expiry_prefix + b"\xff" * 9), None)
         if later is not None:
             self._shards.due[number] = split_expiry_key(later[0])

@@ -213,7 +213,7 @@ def install_not_idempotent(patch: pytest.MonkeyPatch) -> None:
             return result
         _write(view, shard, rows)
         shard.revision, shard.last_delete_revision, shard.stamp_floor_ms = revision, last_delete, floor_ms
-        self.shards.counted(shard)
+        self.shards.mark_dirty(shard)
         _forget_cached_sessions(self)
         return [OK, True]
 
@@ -282,7 +282,7 @@ def deleted_later(patch: pytest.MonkeyPatch, *, prefix_bytes: int | None = None)
         self.serving.pop(shard.number, None)
         view.delete(meta_key(shard.number))
         view.put(TO_DELETE + shard.prefix, b"")
-        self._counted.pop(shard.number, None)
+        self._dirty.pop(shard.number, None)
         del self.here[shard.number]
         self.changes += 1
 

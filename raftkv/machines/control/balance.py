@@ -11,14 +11,14 @@ from raftkv.machines.shard_map import NO_GROUP
 
 
 def rebalance(owners: Sequence[int], gids: Iterable[int]) -> tuple[int, ...]:
-    """Return new owners for the shards, so that no group has two shards more than another one.
+    """Return new owners for the shards, so that the groups' shard counts differ by at most one.
 
-    `owners` are the present owners. A shard that has none (0), or whose owner isn't among `gids`, has to move; any
-    other moves only if it must. With n shards and g groups, n mod g groups own one shard more than the others. These
-    are the groups that own most already, which keeps the number of moves least.
+    `owners` are the current owners. A shard that has none (0), or whose owner isn't among `gids`, must be reassigned;
+    any other only if the balance requires it. With n shards and g groups, n mod g groups own one extra shard. These are
+    the groups that already own the most, which minimizes the number of migrations.
 
-    Ties go to the lower gid. A group with too many shards gives up the highest ones. Free shards are handed out in
-    ascending order to gids in ascending order.
+    Ties go to the lower gid. A group with too many shards loses its highest ones. Free shards are assigned in ascending
+    order to gids in ascending order.
     """
     members = sorted(set(gids))
     assert not members or members[0] > NO_GROUP, members

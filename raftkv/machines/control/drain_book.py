@@ -12,15 +12,11 @@ if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
 
 DRAIN_MAX_MS: Final = 10_000
-"""How long the last groups may take to leave, which is called a drain, in map time. There is a limit because the client
-that began the drain may have gone."""
+"""The timeout of a drain, in cluster time. It is needed because the client that started the drain may have died."""
 
 
 class DrainRecord(NamedTuple):
-    """The latest drain that the controllers began, which lets all groups of the map leave.
-
-    `gids` are these groups, or empty once the drain is over.
-    """
+    """The latest drain, which lets all groups of the shard map leave. `gids` are those groups; empty once it ends."""
 
     num: int
     gids: tuple[int, ...]
@@ -28,7 +24,7 @@ class DrainRecord(NamedTuple):
 
 
 class DrainBook:
-    """What the controllers know of drains, by which the last groups leave: which is going on, and which are over."""
+    """Tracks which drain is active, and which have ended."""
 
     def __init__(self) -> None:
         self.load(None)
@@ -42,34 +38,31 @@ class DrainBook:
 
     @property
     def over(self) -> int:
-        """The number of the latest drain that is over. All earlier drains are over, too."""
+        """The number of the latest drain that has ended. All earlier drains have ended, too."""
         return self._last.num - 1 if self._last.gids else self._last.num
 
     def begin(self, view: Overlay, gids: tuple[int, ...], map_time_ms: int) -> int:
-        """Begin to drain these groups, unless a drain of them is going on already, and return the drain's number."""
+        """Start to drain these groups, unless their drain is already active, and return the drain's number."""
         if self._last.gids != gids:
-            self._keep(view, DrainRecord(self._last.num + 1, gids, map_time_ms))
+            self._save(view, DrainRecord(self._last.num + 1, gids, map_time_ms))
         return self._last.num
 
     @property
-    def any_is_on(self) -> bool:
+    def any_is_active(self) -> bool:
         return bool(self._last.gids)
 
-    def is_on(self, num: int) -> bool:
-        return self.any_is_on and self._last.num == num
+    def is_active(self, num: int) -> bool:
+        return self.any_is_active and self._last.num == num
 
     def end(self, view: Overlay, num: int | None = None) -> None:
-        """End drain `num`, or the one that is going on if `num` is None: its groups can't leave by it any more.
-
-        Do nothing if that drain is over already.
-        """
+        """End drain `num` if it is active, or any active drain if `num` is None. Its groups can no longer leave."""
         if self._last.gids and num in (None, self._last.num):
-            self._keep(view, self._last._replace(gids=()))
+            self._save(view, self._last._replace(gids=()))
 
-    def end_forgotten(self, view: Overlay, map_time_ms: int) -> None:
+    def end_if_timed_out(self, view: Overlay, map_time_ms: int) -> None:
         if self._last.gids and map_time_ms - self._last.began_ms >= DRAIN_MAX_MS:
             self.end(view)
 
-    def _keep(self, view: Overlay, intent: DrainRecord) -> None:
-        self._last = intent
-        view.put(DRAIN_KEY, msgpack.packb(intent))
+    def _save(self, view: Overlay, record: DrainRecord) -> None:
+        self._last = record
+        view.put(DRAIN_KEY, msgpack.packb(record))

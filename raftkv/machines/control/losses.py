@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class LossBook:
-    """All losses so far. `groups` and `coordinators` are those of `Losses`."""
+    """All loss records. `groups` and `coordinators` are the fields of `Losses`."""
 
     def __init__(self) -> None:
         self.load(None)
@@ -30,24 +30,24 @@ class LossBook:
         if engine is None:
             return
         for key, row in engine.scan(LOSS_PREFIX, prefix_end(LOSS_PREFIX)):
-            self._take(unpack_u64(key[len(LOSS_PREFIX) :]), Loss(*msgpack.unpackb(row)))
+            self._cache(unpack_u64(key[len(LOSS_PREFIX) :]), Loss(*msgpack.unpackb(row)))
         coordinators = engine.get(LOST_COORDINATORS_KEY)
         self.coordinators = {} if coordinators is None else dict(msgpack.unpackb(coordinators))
 
     def as_of(self, config_num: int) -> Losses:
-        """Return what a group has to know when it takes this configuration."""
+        """Return the losses that a group needs to apply this configuration."""
         return Losses(self._losses.get(config_num), self.groups, self.coordinators)
 
-    def note(self, view: Overlay, config_num: int, loss: Loss) -> None:
-        """Keep what configuration `config_num` gives up."""
+    def record(self, view: Overlay, config_num: int, loss: Loss) -> None:
+        """Store what configuration `config_num` declares lost."""
         view.put(loss_key(config_num), msgpack.packb(loss))
-        self._take(config_num, loss)
+        self._cache(config_num, loss)
 
-    def note_coordinators(self, view: Overlay, gids: list[int], map_time_ms: int) -> None:
-        """Keep that these groups of coordinators were given up at this map time."""
+    def record_coordinators(self, view: Overlay, gids: list[int], map_time_ms: int) -> None:
+        """Store that these coordinator groups were declared lost at this cluster time."""
         self.coordinators |= dict.fromkeys(gids, map_time_ms)
         view.put(LOST_COORDINATORS_KEY, msgpack.packb(list(self.coordinators.items())))
 
-    def _take(self, config_num: int, loss: Loss) -> None:
+    def _cache(self, config_num: int, loss: Loss) -> None:
         self._losses[config_num] = loss
         self.groups |= dict.fromkeys(loss.gids, config_num)

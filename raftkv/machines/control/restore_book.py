@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 
 class RestoreBook:
-    """What the controllers know of restores and backups.
+    """Tracks the latest restore and the last backup.
 
-    `ahead_ms` is how far map time is ahead of their replicated time. `backed_up_ms` is the map time of the last backup
-    that was completed, 0 if there is none.
+    `ahead_ms` is how far cluster time is ahead of the controllers' group time. `backed_up_ms` is the cluster time of
+    the last complete backup, 0 if there is none.
     """
 
     def __init__(self) -> None:
@@ -36,11 +36,11 @@ class RestoreBook:
             self.latest = Restore(*latest)
 
     def begin(self, view: Overlay, backup_id: bytes, floor_ms: int, map_time_ms: int) -> Result:
-        """Begin to restore a backup, unless that is going on already. Return [0, the restore's number]."""
+        """Start to restore a backup, unless its restore is already in progress. Return [0, the restore's number]."""
         latest = self.latest
         if not latest.is_on:
             floor_ms = min(max(floor_ms, map_time_ms + SESSION_LIFETIME_MS), FLOOR_MS_MAX)
-            self._keep(view, Restore(latest.number + 1, backup_id, b"", floor_ms, latest.completed))
+            self._save(view, Restore(latest.number + 1, backup_id, b"", floor_ms, latest.completed))
         elif latest.backup_id != backup_id:
             return bad_request(
                 "another backup is being restored; resume that restore, or run `raftkv-ctl Restore --cancel`"
@@ -48,30 +48,30 @@ class RestoreBook:
         return [OK, self.latest.number]
 
     def mark(self, view: Overlay, restore: int, mark: bytes) -> Result:
-        if not self._is_on(restore):
+        if not self._is_in_progress(restore):
             return bad_request(RESTORE_IS_OVER)
-        self._keep(view, self.latest._replace(mark=mark))
+        self._save(view, self.latest._replace(mark=mark))
         return [OK, restore]
 
     def end(self, view: Overlay, number: int, is_complete: bool, map_time_ms: int) -> Result:
-        """End a restore, unless it is over. Return [0, the number of the last one that is complete]."""
-        if self._is_on(number):
+        """Complete or cancel a restore if it is in progress. Return [0, the number of the last complete restore]."""
+        if self._is_in_progress(number):
             latest = self.latest._replace(backup_id=b"", mark=b"")
             if is_complete:
                 latest = latest._replace(completed=number)
                 self.ahead_ms += max(0, latest.floor_ms - map_time_ms)
                 self.backed_up_ms = 0
-            self._keep(view, latest)
+            self._save(view, latest)
         return [OK, self.latest.completed]
 
     def backed_up(self, view: Overlay, map_time_ms: int) -> Result:
         self.backed_up_ms = max(self.backed_up_ms, map_time_ms)
-        self._keep(view, self.latest)
+        self._save(view, self.latest)
         return [OK, self.backed_up_ms]
 
-    def _is_on(self, number: int) -> bool:
+    def _is_in_progress(self, number: int) -> bool:
         return self.latest.is_on and self.latest.number == number
 
-    def _keep(self, view: Overlay, latest: Restore) -> None:
+    def _save(self, view: Overlay, latest: Restore) -> None:
         self.latest = latest
         view.put(RESTORE_KEY, msgpack.packb([latest, self.ahead_ms, self.backed_up_ms]))

@@ -88,9 +88,9 @@ class UserChanges:
         return self._store(view, name, User(user.credentials, grants))
 
     def _deny(self, view: Overlay, name: str, permissions: int, prefix: bytes) -> Result:
-        """Take permissions away under a prefix, including the grants of longer prefixes.
+        """Revoke permissions under a prefix, including the grants of longer prefixes.
 
-        Grants only add. So this is refused if a grant that it doesn't name would still give one of the permissions.
+        Grants are additive, so this is refused if another grant would still give one of the permissions.
         """
         user = self._table.users.get(name)
         if user is None:
@@ -129,7 +129,7 @@ class UserChanges:
         table.put(view, name, None if user is None else User(user.credentials, user.grants, table.num + 1))
         if user is None:
             table.removed_num = table.num + 1
-        return self._changed(view, revokes=before is not None and (user is None or _loses(before, user)))
+        return self._changed(view, revokes=before is not None and (user is None or _revokes(before, user)))
 
     def _changed(self, view: Overlay, *, revokes: bool) -> Result:
         table = self._table
@@ -147,7 +147,7 @@ def _is_admin(user: User | None) -> bool:
     return user is not None and user.grants.get(b"", 0) & ADMIN != 0
 
 
-def _loses(before: User, after: User) -> bool:
+def _revokes(before: User, after: User) -> bool:
     keeps_credentials = set(before.credentials) <= set(after.credentials)
     return not keeps_credentials or not Permissions(after.grants).includes(Permissions(before.grants))
 

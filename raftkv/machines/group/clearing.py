@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 FEW_KEYS_MAX: Final = 1_000
 FEW_BYTES_MAX: Final = 1024 * 1024
-"""Up to FEW_KEYS_MAX keys with so many bytes are deleted one by one: each deleted range slows the engine down."""
+"""Keys within both limits are deleted individually, because each range delete slows the engine down."""
 HELD_BYTES_MAX: Final = 4 * 1024
-"""How many bytes of locked keys a result may name, since it is kept in the session. With more, CLEAR is refused."""
+"""The maximum size of the locked keys in a result, which the session stores. With more, CLEAR is refused."""
 
 
 def held_keys(locks: ShardLocks, prefix: bytes, spared: bytes, map_time_ms: int) -> list[bytes]:

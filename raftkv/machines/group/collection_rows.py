@@ -31,14 +31,14 @@ if TYPE_CHECKING:
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 REAPED_PAGES_MAX: Final = 256
 REAPED_BYTES_MAX: Final = 4 * 1024 * 1024
-"""One REAP stops after so many pages, or their size."""
+"""The maximum number and total size of the pages that one REAP deletes."""
 
 _CURSOR: Final = 8
 
 
 @final
 class Draft:
-    """The changes to a key that aren't stored yet. `expires_ms` is the expiry that the key has so far."""
+    """The changes to a key that aren't stored yet. `expires_ms` is the key's expiry before them."""
 
     __slots__ = ("editor", "expires_ms", "key", "replies")
 
@@ -56,11 +56,11 @@ class CollectionRows:
         self._shards = shards
         self._keyspace = keyspace
         self.entry_work_bytes = 0
-        """The work of the present entry so far; see `Budget`."""
+        """The work of the current entry so far; see `Budget`."""
 
     @property
     def is_entry_full(self) -> bool:
-        """Whether the entry has taken so long that its further commands on collections are refused."""
+        """Whether the entry has used up its work budget, so that its further commands on collections are refused."""
         return self.entry_work_bytes >= WORK_BYTES_MAX
 
     def run(
@@ -86,7 +86,7 @@ class CollectionRows:
     def draft(
         self, view: Overlay, shard: Shard, key: bytes, found: Found, operations: list[Operation], budget: Budget
     ) -> Draft:
-        """Like `run`, as part of the present entry's work."""
+        """Like `run`, as part of the current entry's work."""
         spent_bytes = budget.work_bytes
         try:
             return self.run(view, shard, key, found, operations, budget)
@@ -131,7 +131,7 @@ class CollectionRows:
         return self.run(engine, shard, key, found, operations, Budget()).replies
 
     def pages(self, engine: StorageEngine, shard: Shard, key: bytes, value: bytes, numbers: list[int]) -> list[bytes]:
-        """Return the first of these pages of the collection `value`, as many as fit into a reply. Raise BadRequest.
+        """Return as many of these pages of the collection `value`, in order, as fit into a reply. Raise BadRequest.
 
         Only the first must exist. The others are empty if they don't: the reader's own writes may have added them.
         """
@@ -171,7 +171,7 @@ class CollectionRows:
             return [OK, False]
         prefix = shard.prefix + KIND_PAGE + owner
         size_bytes = 0
-        # The cursor spares each REAP from skipping the tombstones of those before it.
+        # With the cursor, a REAP needn't skip the tombstones that earlier ones have left.
         for count, (row_key, page) in enumerate(view.scan(prefix + row[:_CURSOR], prefix_end(prefix))):
             if count == REAPED_PAGES_MAX or size_bytes > REAPED_BYTES_MAX:
                 view.put(shard.prefix + KIND_OWNER + owner, row_key[len(prefix) :] + row[_CURSOR:])

@@ -45,7 +45,7 @@ class CollectionWrites:
     def operate(self, view: Overlay, shard: Shard, command: Command) -> Result:
         """Apply all operations at one revision, or none. Return [0, packed replies, 0] for the session to record.
 
-        Large replies are nil there; see `with_replies`. Receipts are settled last, and their replies come last.
+        Large replies are recorded as nil; see `with_replies`. Receipts are settled last, and their replies come last.
         """
         if self._collections.is_entry_full:
             return [BUSY, "the log entry has too much work on collections"]

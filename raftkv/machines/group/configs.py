@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class Configs:
-    """Executes CONFIG and CONFIG_LOST. Both answer [0, latest configuration's number], and ignore a duplicate."""
+    """Executes CONFIG and CONFIG_LOST. Both return [0, latest configuration's number], and ignore a duplicate."""
 
     def __init__(
         self,
@@ -47,10 +47,10 @@ class Configs:
         self._refill = refill
         self._participants = participants
 
-    def take(self, view: Overlay, encoded_map: bytes) -> Result:
-        return self._take(view, encoded_map, NO_LOSS)
+    def apply(self, view: Overlay, encoded_map: bytes) -> Result:
+        return self._apply(view, encoded_map, NO_LOSS)
 
-    def take_lossy(
+    def apply_with_loss(
         self,
         view: Overlay,
         encoded_map: bytes,
@@ -59,10 +59,10 @@ class Configs:
         shards: list[int],
         kept: list[list[int]],
     ) -> Result:
-        """Take a configuration that declares groups lost, and with them the data of some shards."""
-        return self._take(view, encoded_map, Loss(map_time_ms, gids, shards, kept))
+        """Apply a configuration that declares groups lost, together with the data of some shards."""
+        return self._apply(view, encoded_map, Loss(map_time_ms, gids, shards, kept))
 
-    def _take(self, view: Overlay, encoded_map: bytes, loss: Loss) -> Result:
+    def _apply(self, view: Overlay, encoded_map: bytes, loss: Loss) -> Result:
         try:
             config = ShardMap.decode(encoded_map)
         except ValueError:
@@ -77,17 +77,17 @@ class Configs:
         lost = frozenset(loss.shards)
         if max([*lost, *(number for number, _ in loss.kept)], default=0) >= config.shards:
             return bad_request("the configuration declares a nonexistent shard lost")
-        if self._refill.closed_for:  # the restore is over, and the leader has to log first how it has ended
+        if self._refill.closed_for:  # the restore is over, but the leader must log its outcome first
             return [UNAVAILABLE, CLOSED]
-        self._drain.config_taken(view)
+        self._drain.on_config(view)
         if config.given_up_ms or shards.gid in loss.gids:
-            self._drop(view, range(config.shards))
+            self._discard(view, range(config.shards))
         elif loss.gids:
-            self._drop(view, lost)
+            self._discard(view, lost)
             kept = [number for number, gid in loss.kept if gid == shards.gid]
-            self._exports.importers_lost(view, loss.gids, kept, revision_after(loss.map_time_ms))
+            self._exports.on_destinations_lost(view, loss.gids, kept, revision_after(loss.map_time_ms))
             self._participants.seal_votes(view, [shards.serving[number] for number in kept if number in shards.serving])
-            self._imports.sources_lost(view, loss.gids)
+            self._imports.on_sources_lost(view, loss.gids)
         for number in shards.take_config(view, config, encoded_map, loss):
             floor_ms = shards.floor_ms
             revision = revision_after(floor_ms) if shards.level >= FENCES_LEVEL else 0
@@ -95,12 +95,12 @@ class Configs:
                 revision, floor_ms = revision_after(loss.map_time_ms), loss.map_time_ms
             meta = ShardMeta(ShardState.SERVING, Incarnation(config.num, 0), revision, revision, floor_ms)
             shards.arrive(view, number, ShardEvent.FIRST_ASSIGNED, meta)
-        self._imports.config_taken(view)
-        self._exports.config_taken(view)
+        self._imports.on_config(view)
+        self._exports.on_config(view)
         return [OK, config.num]
 
-    def _drop(self, view: Overlay, numbers: Collection[int]) -> None:
+    def _discard(self, view: Overlay, numbers: Collection[int]) -> None:
         """Delete these shards with their imports and exports."""
-        self._imports.give_up(view, numbers)
-        self._exports.give_up(view, numbers)
-        self._shards.give_up(view, numbers)
+        self._imports.discard(view, numbers)
+        self._exports.discard(view, numbers)
+        self._shards.discard(view, numbers)

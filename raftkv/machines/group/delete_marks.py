@@ -1,10 +1,10 @@
 """Delete marks: for recently deleted keys, the version of the value that was deleted.
 
 Redis' WATCH on an absent key must notice if the key is created and deleted again, and must not fail because of other
-keys. The marks answer that in bounded space. They are rows, so they survive restarts and move with the shard.
+keys. The marks answer that in bounded space. They are rows, so they survive restarts and migrations.
 
 A shard's keys are hashed into buckets, each of which is one row: a *floor*, and the last MARKS_MAX marks. An evicted
-mark raises the floor. So an answer is never too low, and is exact until that many other keys of the bucket have been
+mark raises the floor. So an answer is never too low, and is exact until MARKS_MAX other keys of the bucket have been
 written and deleted. One more row has the floor of the whole shard; without it, no mark is valid.
 """
 

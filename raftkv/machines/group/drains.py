@@ -10,6 +10,8 @@ A *drain* has three steps:
 A drain ends when the shard map changes, when the client cancels it (LIFT), or after `DRAIN_MAX_MS`. A group reopens its
 closed shards when it applies a later configuration, or when the controllers report that the drain has ended. Drain
 numbers only increase, so a delayed message can't be mistaken for one of the current drain.
+
+This module is the group's side, and `control/drain_book.py` the controllers'.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class Drain:
-    """Closes the shards of a group that is about to leave as one of the last, and opens them again if it stays.
+    """Closes the shards of a last group that is about to leave, and reopens them if it stays.
 
     `num` is the number of the drain for which the shards are closed, or 0 if they are open.
     """
@@ -40,11 +42,11 @@ class Drain:
         row = None if engine is None else engine.get(DRAIN_KEY)
         self.num = 0 if row is None else unpack_u64(row)
 
-    def begin(self, view: Overlay, num: int, config_num: int, lists: int) -> Result:
+    def begin(self, view: Overlay, num: int, config_num: int, exports: int) -> Result:
         """Close all shards of this group for drain `num`, so that the group can leave.
 
-        This is refused if a shard has data, or is on its way to or from another group, or if `config_num` isn't the
-        latest configuration here. `lists` is the number of shards that other groups are copying.
+        This is rejected if a shard has data or is migrating, or if `config_num` isn't this group's latest
+        configuration. `exports` is the number of shards that other groups are copying.
         """
         shards = self._shards
         if config_num > shards.config_num:
@@ -52,47 +54,44 @@ class Drain:
         if config_num < shards.config_num or num < self.num:
             return [DRAIN_OVER]
         if not self.num:
-            if lists or not shards.ours == shards.here.keys() == shards.serving.keys():
+            if exports or not shards.ours == shards.here.keys() == shards.serving.keys():
                 return [UNAVAILABLE, f"shards are migrating to or from group {shards.gid}"]
             if any(holds_data(view, shard) for shard in shards.here.values()):
                 return [LAST_GROUP, shards.gid]
             for shard in list(shards.here.values()):
                 shards.change(view, shard, ShardEvent.DRAINED)
-        self._set(view, num)
+        self._save(view, num)
         return [OK, num]
 
     def lift(self, view: Overlay, drain: int) -> Result:
-        """Open the shards again if they are closed for drain `drain`, because the group stays.
+        """Reopen the shards if they are closed for drain `drain`, because the group stays.
 
-        Return [0, number of the drain for which the shards are closed after that, or 0 if they are open].
+        Return [0, number of the drain for which the shards remain closed, or 0 if they are open].
         """
         if drain == self.num != 0:
             for shard in list(self._shards.here.values()):
                 self._shards.change(view, shard, ShardEvent.LIFTED)
-            self._set(view, 0)
+            self._save(view, 0)
         return [OK, self.num]
 
-    def config_taken(self, view: Overlay) -> None:
-        """Open the shards again if they are closed: a new configuration ends the drain.
-
-        This has to be called before the configuration is taken.
-        """
+    def on_config(self, view: Overlay) -> None:
+        """Reopen the shards, because a new configuration ends the drain. Call this before it is applied."""
         if self.num:
             self.lift(view, self.num)
 
     def is_drained(self, number: int) -> bool:
         return self._shards.state(number) == ShardState.DRAINED
 
-    def _set(self, view: Overlay, num: int) -> None:
+    def _save(self, view: Overlay, num: int) -> None:
         self.num = num
         view.put(DRAIN_KEY, pack_u64(num))
 
 
 def holds_data(view: Overlay, shard: Shard) -> bool:
-    """Whether the shard has any key, lock or receipt. Then it can't be drained or restored.
+    """Whether the shard has any key, lock or receipt, and so can't be drained or restored.
 
-    Sessions and outcomes of transactions don't count, and may be lost. When the shard begins again, it refuses every
-    request that was first sent before, so that none of them has to be recognized.
+    Sessions and transaction outcomes don't count, and may be lost: the recreated shard rejects all requests below its
+    minimum timestamp, so it needn't recognize a retry.
     """
     prefixes = [shard.prefix + kind for kind in (KIND_LOCK, KIND_PREPARED, KIND_RECEIPT)]
     return has_keys(view, shard) or any(True for prefix in prefixes for _ in view.scan(prefix, prefix_end(prefix)))

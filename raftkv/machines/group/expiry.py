@@ -39,12 +39,12 @@ class ExpiryIndex:
         return self._changes + self._shards.changes
 
     def next_due(self) -> int | None:
-        """Return when the next check is due, in ms of the group's replicated time; None if no key expires."""
+        """Return when the next check is due, in ms of group time; None if no key expires."""
         shards = self._shards
         return min((at_ms - shards.serving[number].clock_ms for number, (at_ms, _) in shards.due.items()), default=None)
 
     def due_shards(self, time_ms: int) -> list[int]:
-        """Return the shards with checks that are due by replicated time `time_ms`, the longest overdue first."""
+        """Return the shards with checks that are due by group time `time_ms`, the longest overdue first."""
         shards = self._shards
         due = [(at_ms - shards.serving[number].clock_ms, number) for number, (at_ms, _) in shards.due.items()]
         return [number for at_ms, number in sorted(due) if at_ms <= time_ms]

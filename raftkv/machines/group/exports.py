@@ -1,6 +1,6 @@
 """The source side of a shard migration: the commands and reads that hand a shard to the destination group.
 
-    Serving ── list ──> Serving, with a list ── ask ──> Exporting ── release ──> Absent
+    Serving ── EXPORT_LIST ──> Serving, with a change list ── EXPORT_ASK ──> Exporting ── EXPORT_RELEASE ──> Absent
 
 1. EXPORT_LIST starts a *change list*. From that entry on, the list records every changed key of the shard with the
    index of the entry that changed it, including deletes and rows of all kinds. A destination that has copied the rows
@@ -24,11 +24,11 @@ from typing import TYPE_CHECKING, Any, Final
 from raftkv.machines.group.shards import META_KEY_BYTES, Shard, Shards
 from raftkv.machines.results import BUSY, LIST_LOST, NOT_HOLDER, OK, SUPERSEDED, UNAVAILABLE, Result, bad_request
 from raftkv.machines.rows import (
-    KIND_TOUCHED,
+    KIND_CHANGE_LIST,
     META_END,
     META_PREFIX,
+    ChangeList,
     Claim,
-    ExportList,
     export_key,
     pack_export,
     pack_u64,
@@ -43,41 +43,38 @@ if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
     from raftkv.storage.engine import Overlay, StorageEngine
 
-# The bounds of lists are part of the state machine: other values need a new level (docs/upgrading.md).
-LIST_ROWS_MAX: Final = 1_000_000
-LIST_BYTES_MAX: Final = 128 * 1024 * 1024
-"""How many bytes the keys in the list of a shard's changed keys may have; LIST_ROWS_MAX is how many keys. Beyond either
-limit the list is dropped, and the importer copies the whole shard again."""
-LIST_IDLE_MS: Final = 600_000
-"""A list of changed keys is dropped when the group that copies the shard hasn't asked for it for so long, in map time.
-It asks every few minutes."""
+# These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
+CHANGE_LIST_ROWS_MAX: Final = 1_000_000
+CHANGE_LIST_BYTES_MAX: Final = 128 * 1024 * 1024
+"""The maximum number and total size of the keys in a change list. Beyond either limit the list is dropped, and the
+destination copies the whole shard again."""
+CHANGE_LIST_IDLE_MS: Final = 600_000
+"""A change list is dropped unless the destination renews it within this cluster time. It does so every few minutes."""
 PAGE_ROWS_MAX: Final = 1_000
 PAGE_BYTES_MAX: Final = 64 * 1024
-"""A page of copied rows is full when it has so many bytes, or PAGE_ROWS_MAX rows. Pages are small so that clients are
-served between them."""
+"""The size at which a page of copied rows is full. Pages are small so that clients are served between them."""
 PAGE_EXAMINED_MAX: Final = 4_000
-"""How many keys of a list of changed keys are examined for one page, at most. Most of them may have changed before the
-entry from which the importer asks: they take time, but don't get on the page."""
+"""The maximum number of change list keys that are examined for one page. Keys whose last change the destination already
+has take time to examine, but are not returned."""
 
 _PREFIX_BYTES: Final = 15
 _ID_BYTES: Final = 8
 
 Page = tuple[list[list[bytes | None]], bytes | None]
-"""The rows of a page as [suffix, row], with None for a deleted row, and the cursor with which to ask for the next page.
-After the last page the cursor is None."""
+"""The rows of a page as [suffix, row], with None for a deleted row, and the cursor of the next page or None."""
 
 
 class Exports:
-    """What a group keeps for those to which its shards move: lists of changed keys, and frozen shards."""
+    """The source's state of outgoing migrations: change lists and frozen shards."""
 
     def __init__(self, shards: Shards, keyspace: Keyspace) -> None:
         self._shards = shards
         self._keyspace = keyspace
-        self.lists: dict[int, ExportList] = {}
+        self.lists: dict[int, ChangeList] = {}
         self._by_prefix: dict[bytes, Shard] = {}
 
     def load(self, engine: StorageEngine | None) -> None:
-        """Replace what is in memory by the lists that the engine holds. `Shards.load` has to come first."""
+        """Load the change lists from the engine, replacing those in memory. Call this after `Shards.load`."""
         self.lists.clear()
         self._by_prefix.clear()
         if engine is None:
@@ -88,65 +85,66 @@ class Exports:
                 self.lists[shard.number] = unpack_export(row)
                 self._by_prefix[shard.prefix] = shard
 
-    # ---- what goes on beside the commands
+    # ---- maintaining the change lists
 
     def note_changes(self, view: Overlay, index: int) -> None:
-        """Note in the lists which keys entry `index` has changed. This has to be called at the end of each entry."""
+        """Record the keys that entry `index` has changed in the change lists. Call this at the end of each entry."""
         if not self.lists:
             return
-        stamp = pack_u64(index)
+        changed_at = pack_u64(index)
         for key in [key for key in view.changes if key[:_PREFIX_BYTES] in self._by_prefix]:
             shard = self._by_prefix.get(key[:_PREFIX_BYTES])
             suffix = key[_PREFIX_BYTES:]
-            if shard is None or suffix[:1] == KIND_TOUCHED:
-                continue  # its list has just been dropped for its length; or this is a row of the list itself
-            known = self.lists[shard.number]
-            touched_key = shard.prefix + KIND_TOUCHED + pack_u64(known.list_id) + suffix
-            if view.get(touched_key) is None:
-                known = known._replace(rows=known.rows + 1, size_bytes=known.size_bytes + len(suffix))
-                self._keep(view, shard, known)
-            view.put(touched_key, stamp)
-            too_long = known.rows > LIST_ROWS_MAX or known.size_bytes > LIST_BYTES_MAX
-            if too_long and shard.state == ShardState.SERVING:  # if this very entry has frozen it, the list has to stay
+            if shard is None or suffix[:1] == KIND_CHANGE_LIST:
+                continue  # the change list was just dropped as too long, or this is one of its own rows
+            change_list = self.lists[shard.number]
+            list_key = shard.prefix + KIND_CHANGE_LIST + pack_u64(change_list.list_id) + suffix
+            if view.get(list_key) is None:
+                size_bytes = change_list.size_bytes + len(suffix)
+                change_list = change_list._replace(rows=change_list.rows + 1, size_bytes=size_bytes)
+                self._save(view, shard, change_list)
+            view.put(list_key, changed_at)
+            too_long = change_list.rows > CHANGE_LIST_ROWS_MAX or change_list.size_bytes > CHANGE_LIST_BYTES_MAX
+            if too_long and shard.state == ShardState.SERVING:  # a shard that this entry froze keeps its list
                 self._drop(view, shard)
 
     def range_deleted(self, view: Overlay, shard: Shard) -> None:
-        """Drop the list of a shard that is served here, if it has one: nobody knows which keys were in the range."""
+        """Drop a served shard's change list, if it has one, because the keys of a range delete are unknown."""
         if shard.number in self.lists:
             self._drop(view, shard)
 
-    def config_taken(self, view: Overlay) -> None:
-        """After a new configuration, drop the lists of changed keys whose importer doesn't own the shard any more.
+    def on_config(self, view: Overlay) -> None:
+        """Drop the change lists whose destination no longer owns the shard in the new configuration.
 
-        The list of a frozen shard stays.
+        A frozen shard keeps its change list.
         """
-        for number, known in sorted(self.lists.items()):
+        for number, change_list in sorted(self.lists.items()):
             last, _, since = self._shards.owner(number)
-            if number in self._shards.serving and (last, since) != (known.to_gid, known.config_num):
+            if number in self._shards.serving and (last, since) != (change_list.to_gid, change_list.config_num):
                 self._drop(view, self._shards.here[number])
 
-    def map_time_taken(self, view: Overlay, map_time_ms: int) -> None:
-        """Drop the lists of changed keys for which no importer has asked in the last `LIST_IDLE_MS` of map time.
+    def on_cluster_time(self, view: Overlay, map_time_ms: int) -> None:
+        """Drop the change lists that weren't renewed in the last `CHANGE_LIST_IDLE_MS` of cluster time.
 
-        The list of a frozen shard stays.
+        A frozen shard keeps its change list.
         """
-        for number, known in sorted(self.lists.items()):
-            if number in self._shards.serving and known.asked_ms + LIST_IDLE_MS < map_time_ms:
+        for number, change_list in sorted(self.lists.items()):
+            if number in self._shards.serving and change_list.renewed_ms + CHANGE_LIST_IDLE_MS < map_time_ms:
                 self._drop(view, self._shards.here[number])
 
-    def give_up(self, view: Overlay, numbers: Collection[int]) -> None:
-        """Forget the lists of changed keys of these shards, since a configuration gives them up with their data."""
+    def discard(self, view: Overlay, numbers: Collection[int]) -> None:
+        """Forget the change lists of these shards, which a configuration discards with their data."""
         for number in [number for number in self.lists if number in numbers]:
             self._forget(view, self._shards.here[number])
 
-    def importers_lost(self, view: Overlay, gids: Collection[int], kept: Collection[int], revision: int) -> None:
-        """Decide what becomes of the shards that are frozen for groups that are lost.
+    def on_destinations_lost(self, view: Overlay, gids: Collection[int], kept: Collection[int], revision: int) -> None:
+        """Thaw or delete the shards that are frozen for groups that were declared lost.
 
-        This group serves those in `kept` again, and their next write gets a higher revision than `revision`. Any other
-        is deleted: the lost group had it, and has handed it on.
+        This group serves those in `kept` again, and their next write gets a higher revision than `revision`. The others
+        are deleted, because the lost group had received them and handed them off to another group.
         """
-        for number, known in sorted(self.lists.items()):
-            if known.to_gid not in gids or number in self._shards.serving:
+        for number, change_list in sorted(self.lists.items()):
+            if change_list.to_gid not in gids or number in self._shards.serving:
                 continue
             shard = self._shards.here[number]
             if number in kept:
@@ -159,44 +157,45 @@ class Exports:
 
     # ---- commands
 
-    def open_list(
+    def start_change_list(
         self, view: Overlay, number: int, to_gid: int, config_num: int, attempt: int, index: int, map_time_ms: int
     ) -> Result:
-        """Begin to list which keys of the shard change while group `to_gid` copies it, and return [0, list id].
+        """Execute EXPORT_LIST: start a change list for the copy by group `to_gid`, and return [0, list ID].
 
-        The same attempt at the copy gets the same list again.
+        A repeated request of the same attempt renews the list, and gets the same ID.
         """
         refusal = self.refusal(number, to_gid, config_num)
         if refusal is not None:
             return refusal
         shard = self._shards.serving[number]
-        known = self.lists.get(number)
-        if known is not None and known.is_for(to_gid, config_num) and attempt <= known.attempt:
-            if attempt < known.attempt:
-                return [LIST_LOST, known.attempt]
-            self._keep(view, shard, known._replace(asked_ms=map_time_ms))
-            return [OK, known.list_id]
-        if known is not None:
+        change_list = self.lists.get(number)
+        if change_list is not None and change_list.is_for(to_gid, config_num) and attempt <= change_list.attempt:
+            if attempt < change_list.attempt:
+                return [LIST_LOST, change_list.attempt]
+            self._save(view, shard, change_list._replace(renewed_ms=map_time_ms))
+            return [OK, change_list.list_id]
+        if change_list is not None:
             self._drop(view, shard)
         self._by_prefix[shard.prefix] = shard
-        self._keep(view, shard, ExportList(to_gid, config_num, attempt, index, 0, 0, map_time_ms))
+        self._save(view, shard, ChangeList(to_gid, config_num, attempt, index, 0, 0, map_time_ms))
         return [OK, index]
 
-    def ask(
+    def freeze(
         self, view: Overlay, number: int, to_gid: int, config_num: int, attempt: int, list_id: int, base_index: int
     ) -> Result:
-        """Freeze the shard, so that group `to_gid` can copy the last changes and then serve it. Return [0].
+        """Execute a handoff request: freeze the shard, so that group `to_gid` can copy the last changes. Return [0].
 
-        The same request gets [0] again. It is refused if the list of changed keys on which the copy is based is lost.
+        A duplicate request succeeds, too. The request is rejected if the change list on which the copy is based is
+        lost.
         """
-        known = self.lists.get(number)
-        frozen = known is not None and number not in self._shards.serving
-        if not (frozen and known is not None and known.is_for(to_gid, config_num)):
+        change_list = self.lists.get(number)
+        frozen = change_list is not None and number not in self._shards.serving
+        if not (frozen and change_list is not None and change_list.is_for(to_gid, config_num)):
             refusal = self.refusal(number, to_gid, config_num)
             if refusal is not None:
                 return refusal
-        if known is None or known.claim() != (to_gid, config_num, attempt, list_id) or base_index < list_id:
-            return [LIST_LOST, attempt if known is None else known.attempt]
+        if change_list is None or change_list.claim() != (to_gid, config_num, attempt, list_id) or base_index < list_id:
+            return [LIST_LOST, attempt if change_list is None else change_list.attempt]
         if not frozen:
             shard = self._shards.here[number]
             self._shards.change(view, shard, ShardEvent.FROZEN)
@@ -204,12 +203,13 @@ class Exports:
         return [OK]
 
     def release(self, view: Overlay, number: int, to_gid: int, config_num: int) -> Result:
-        """Delete a frozen shard that has arrived at its next owner, and return [0, whether it was still here].
+        """Delete a frozen shard that the destination has installed, and return [0, whether it was still here].
 
-        A release is acknowledged even if the shard is gone: the importer only sends it when it has the shard.
+        A release is acknowledged even if the shard is gone, because the destination sends it only once it has the
+        shard.
         """
-        known = self.lists.get(number)
-        if known is None or number in self._shards.serving or not known.is_for(to_gid, config_num):
+        change_list = self.lists.get(number)
+        if change_list is None or number in self._shards.serving or not change_list.is_for(to_gid, config_num):
             return [OK, False]
         shard = self._shards.here[number]
         self._forget(view, shard)
@@ -217,11 +217,11 @@ class Exports:
         return [OK, True]
 
     def refusal(self, number: int, to_gid: int, config_num: int) -> Result | None:
-        """Return why the shard can't go to group `to_gid`, or can't go yet; None if it can.
+        """Return why the shard can't migrate to group `to_gid`, now or ever; None if it can.
 
-        `config_num` is the configuration that gave the shard to that group. Even a replica whose state is old may
-        answer. If it says Superseded or NotHolder, that stays true: a group that has handed a shard over doesn't get it
-        back by the same configuration.
+        `config_num` is the configuration that assigned the shard to that group. Even a stale replica may answer.
+        Superseded and NotHolder are permanent: a group that has handed a shard off never gets it back in the same
+        configuration.
         """
         shards = self._shards
         if shards.config_num < config_num:
@@ -243,19 +243,18 @@ class Exports:
     # ---- reads
 
     def pull(self, engine: StorageEngine, number: int, claim: Claim, cursor: bytes) -> Page:
-        """Return the next page of the shard's rows for the group that copies it.
+        """Return the next page of the shard's rows for the destination.
 
-        The page begins after the suffix `cursor`; rows are in the order of their suffixes. `claim` says which copy this
-        is, as (to_gid, configuration number, attempt, list id). Raise ListLost unless exactly that list of changed keys
-        is kept.
+        Rows are ordered by suffix, and the page begins after the suffix `cursor`. Raise ListLost unless the shard's
+        change list is exactly the one that `claim` identifies.
         """
-        shard = self._claimed(number, claim)
+        shard = self._claimed_shard(number, claim)
         rows: list[list[bytes | None]] = []
         size_bytes = 0
-        after_lists = shard.prefix + bytes((ord(KIND_TOUCHED) + 1,))
+        after_lists = prefix_end(shard.prefix + KIND_CHANGE_LIST)
         start = shard.prefix + cursor + b"\x00" if cursor else shard.prefix
         for begin, end in (
-            (start, shard.prefix + KIND_TOUCHED),
+            (start, shard.prefix + KIND_CHANGE_LIST),
             (max(start, after_lists), prefix_end(shard.prefix)),
         ):
             if begin >= end:
@@ -269,23 +268,23 @@ class Exports:
         return rows, None
 
     def changes(self, engine: StorageEngine, number: int, claim: Claim, since: int, cursor: bytes) -> Page:
-        """Return a page of the rows that entries after `since` have changed, as they are now; None for a deleted one.
+        """Return a page of the current rows of the keys that changed after entry `since`; None for a deleted row.
 
-        A group that has copied the whole shard asks for them. `claim` and `cursor` are as in `pull`. Raise ListLost as
-        `pull` does.
+        The destination requests these after it has copied the whole shard. `claim`, `cursor` and ListLost are as in
+        `pull`.
         """
-        shard = self._claimed(number, claim)
+        shard = self._claimed_shard(number, claim)
         rows: list[list[bytes | None]] = []
         size_bytes = 0
         _, _, _, list_id = claim
-        list_prefix = shard.prefix + KIND_TOUCHED + pack_u64(list_id)
+        list_prefix = shard.prefix + KIND_CHANGE_LIST + pack_u64(list_id)
         start = list_prefix + cursor + b"\x00" if cursor else list_prefix
         last_suffix = cursor
-        for examined, (key, stamp) in enumerate(engine.scan(start, prefix_end(list_prefix))):
+        for examined, (key, changed_at) in enumerate(engine.scan(start, prefix_end(list_prefix))):
             if examined >= PAGE_EXAMINED_MAX or len(rows) >= PAGE_ROWS_MAX or size_bytes >= PAGE_BYTES_MAX:
                 return rows, last_suffix
             last_suffix = key[_PREFIX_BYTES + 1 + _ID_BYTES :]
-            if unpack_u64(stamp) > since:
+            if unpack_u64(changed_at) > since:
                 row = engine.get(shard.prefix + last_suffix)
                 rows.append([last_suffix, row])
                 size_bytes += len(last_suffix) + len(row or b"")
@@ -299,9 +298,9 @@ class Exports:
         return page, None if counters is None else [*counters, self._shards.map_time_ms]
 
     def counters(self, number: int) -> list[Any] | None:
-        """Return the counters that move with a frozen shard: [revision, last-delete revision, stamp floor in ms].
+        """Return the counters that migrate with a frozen shard: [revision, last-delete revision, minimum timestamp].
 
-        None if the shard isn't frozen: then they may still change.
+        Return None if the shard isn't frozen, because they may still change.
         """
         shard = self._shards.here.get(number)
         if shard is None or shard.state != ShardState.EXPORTING:
@@ -309,34 +308,34 @@ class Exports:
         return [shard.revision, shard.last_delete_revision, shard.stamp_floor_ms]
 
     def clock_ms(self, number: int) -> int:
-        """Return the time at which the clock of a frozen shard has stopped, in ms. The shard's keys expire by it.
+        """Return the time, in ms, at which a frozen shard's clock has stopped. The shard's keys expire by this clock.
 
         It is 0 if no key in the shard expires, or if the shard isn't frozen.
         """
         shard = self._shards.here.get(number)
         return 0 if shard is None or shard.state != ShardState.EXPORTING else shard.clock_ms
 
-    # ---- inside
+    # ---- helpers
 
-    def _claimed(self, number: int, claim: Claim) -> Shard:
-        known = self.lists.get(number)
-        if known is None or known.claim() != claim:
+    def _claimed_shard(self, number: int, claim: Claim) -> Shard:
+        change_list = self.lists.get(number)
+        if change_list is None or change_list.claim() != claim:
             _, _, attempt, _ = claim
-            raise errors.ListLost(attempt if known is None else known.attempt)
+            raise errors.ListLost(attempt if change_list is None else change_list.attempt)
         return self._shards.here[number]
 
     def _forget(self, view: Overlay, shard: Shard) -> None:
-        """Forget the shard's list of changed keys. The keys themselves are rows of the shard, and stay."""
+        """Forget the shard's change list. Its keys are rows of the shard, and remain until the shard is deleted."""
         del self.lists[shard.number]
         del self._by_prefix[shard.prefix]
         view.delete(export_key(shard.number))
 
-    def _keep(self, view: Overlay, shard: Shard, known: ExportList) -> None:
-        self.lists[shard.number] = known
-        view.put(export_key(shard.number), pack_export(known))
+    def _save(self, view: Overlay, shard: Shard, change_list: ChangeList) -> None:
+        self.lists[shard.number] = change_list
+        view.put(export_key(shard.number), pack_export(change_list))
 
     def _drop(self, view: Overlay, shard: Shard) -> None:
-        """Drop the shard's list of changed keys: from now on nobody notes which of its keys change."""
+        """Delete the shard's change list with its keys, and stop recording changes."""
         self._forget(view, shard)
-        lists = shard.prefix + KIND_TOUCHED
+        lists = shard.prefix + KIND_CHANGE_LIST
         view.delete_range(lists, prefix_end(lists))

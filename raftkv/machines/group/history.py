@@ -13,8 +13,8 @@ same positions, but may retain different ranges of them. No command may depend o
 Every write pays for the history, and most are never watched. So recording allocates nothing for a plain put, and each
 entry's records are packed while they are still in the CPU's cache. They become tuples only when they are read.
 
-A large value is kept apart, with its length in the record. Large values are evicted first, so they don't shorten the
-history of other keys.
+A large value is stored separately, with its length in the record. Large values are evicted first, so they don't
+shorten the history of other keys.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The destination side of a shard migration: the commands with which a group imports a shard from the source group.
 
-    Absent ── start ──> Importing ── ask ──> Importing, asked ── install ──> Serving
-                            └───────── drop ────────┘── drop ──> Absent
+    Absent ── start ──> Importing ── handoff request ──> Importing, handoff requested ── install ──> Serving
+                            └── drop ──> Absent                      └── drop ──> Absent
 
 During the copy nothing is frozen yet, so a configuration that assigns the shard to another group cancels the import.
 IMPORT_ASK records that this group is about to send the handoff request, which freezes the shard at the source. From
@@ -46,12 +46,12 @@ if TYPE_CHECKING:
 
 
 Rows = list[list[bytes | None]]
-"""Rows of a shard that come from another group: an array of [suffix, row], with None for a row that was deleted. The
+"""Rows of a shard that come from the source: an array of [suffix, row], with None for a row that was deleted. The
 suffix is what follows the shard's prefix in the row's key."""
 
 
 class Counters(NamedTuple):
-    """The counters that come with a frozen shard from the group that had it.
+    """The counters that the source sends with a frozen shard.
 
     `clock_ms` is the time at which the shard's clock has stopped. It is 0 if no key in the shard expires.
     """
@@ -63,7 +63,7 @@ class Counters(NamedTuple):
 
 
 class Release(NamedTuple):
-    """A shard that has arrived here by configuration `config_num`, and that group `source_gid` still has to delete."""
+    """A shard that was imported for configuration `config_num`, and whose copy group `source_gid` must delete."""
 
     shard: int
     config_num: int
@@ -71,18 +71,16 @@ class Release(NamedTuple):
 
 
 class Imports:
-    """The shards that a group copies from others, and those that have arrived and that the others still have to delete.
+    """The destination's state of incoming migrations: imports in progress, and releases that await acknowledgement.
 
-    The latter are called releases. Every command answers [0, whether it changed anything]. One that comes too late
-    changes nothing.
+    Every command returns [0, whether it changed anything]. A stale command changes nothing.
     """
 
     def __init__(self, shards: Shards) -> None:
         self._shards = shards
         self.progress: dict[int, ImportProgress] = {}
         self.releases: dict[tuple[int, int], int] = {}
-        """For each shard that has arrived here, the gid of the group that still keeps its copy, by (shard,
-        configuration number). It is removed when that group has acknowledged the release of the shard."""
+        """The source's gid by (shard, configuration number), from the install until it acknowledges the release."""
 
     def load(self, engine: StorageEngine | None) -> None:
         self.progress.clear()
@@ -97,7 +95,7 @@ class Imports:
                 self.releases[split_release_key(key)] = unpack_gid(row)
 
     def import_of(self, number: int) -> tuple[Incarnation, ImportProgress] | None:
-        """Return which import of the shard is in progress, and how far it is; None if there is none."""
+        """Return the incarnation and the progress of the shard's import; None if no import is in progress."""
         progress = self.progress.get(number)
         return None if progress is None else (self._shards.here[number].incarnation, progress)
 
@@ -105,45 +103,45 @@ class Imports:
         """Return the releases that their sources haven't acknowledged yet, ascending."""
         return [Release(number, config_num, gid) for (number, config_num), gid in sorted(self.releases.items())]
 
-    def config_taken(self, view: Overlay) -> None:
-        """End the imports of shards that the new configuration has given to other groups.
+    def on_config(self, view: Overlay) -> None:
+        """Cancel the imports of shards that the new configuration assigns to other groups.
 
-        An import goes on if this group has logged that it asks the source for the shard: the source may have frozen it.
+        An import continues once its handoff request is logged, because the source may have frozen the shard.
         """
         for number, progress in sorted(self.progress.items()):
             shard = self._shards.here[number]
             if not progress.asked and not self._shards.is_ours(number, shard.incarnation.config_num):
-                self._end(view, shard)
+                self._cancel(view, shard)
 
-    def give_up(self, view: Overlay, numbers: Collection[int]) -> None:
-        """Forget the imports and releases of these shards, since a configuration gives them up with their data."""
+    def discard(self, view: Overlay, numbers: Collection[int]) -> None:
+        """Forget the imports and releases of these shards, which a configuration discards with their data."""
         for number in [number for number in self.progress if number in numbers]:
             del self.progress[number]
             view.delete(import_key(number))
         for number, config_num in [(shard, num) for shard, num in self.releases if shard in numbers]:
             self._forget_release(view, number, config_num)
 
-    def sources_lost(self, view: Overlay, gids: Collection[int]) -> None:
-        """End what this group still has to do with groups that are lost: copy shards, and tell them to delete some."""
+    def on_sources_lost(self, view: Overlay, gids: Collection[int]) -> None:
+        """Cancel the imports from groups that were declared lost, and the pending releases to them."""
         for number, progress in sorted(self.progress.items()):
             if progress.source_gid in gids:
-                self._end(view, self._shards.here[number])
+                self._cancel(view, self._shards.here[number])
         for number, config_num in [release for release, gid in self.releases.items() if gid in gids]:
             self._forget_release(view, number, config_num)
 
     # ---- commands
 
     def start(self, view: Overlay, number: int, config_num: int, attempt: int, source_gid: int, list_id: int) -> Result:
-        """Begin to import a shard that the map has given to this group.
+        """Start to import a shard that the shard map has assigned to this group.
 
-        Group `source_gid` still has the shard, and notes in list `list_id` which keys change during the copy.
+        Group `source_gid` holds the shard, and records the keys that change during the copy in change list `list_id`.
         """
         shards = self._shards
         if number in shards.here or not shards.is_ours(number, config_num):
             return [OK, False]
         meta = ShardMeta(ShardState.IMPORTING, Incarnation(config_num, attempt), 0, 0, 0)
         shards.arrive(view, number, ShardEvent.IMPORT_STARTED, meta)
-        self._keep(view, number, ImportProgress(source_gid, list_id, False, 0, 0, list_id, 0, 0, b""))
+        self._save(view, number, ImportProgress(source_gid, list_id, False, 0, 0, list_id, 0, 0, b""))
         return [OK, True]
 
     def chunk(
@@ -158,7 +156,7 @@ class Imports:
         cursor: bytes | None,
         source_index: int,
     ) -> Result:
-        """Store a page of copied rows, if `chunk` is the number of the page that comes next.
+        """Store a page of copied rows, if `chunk` is the next page number.
 
         `cursor` is None on the last page of a pass over the shard.
         """
@@ -176,21 +174,21 @@ class Imports:
         )
         if cursor is None and not progress.asked:
             progress = progress._replace(passes=progress.passes + 1, since=next_since, next_since=0)
-        self._keep(view, number, progress)
+        self._save(view, number, progress)
         return [OK, True]
 
-    def ask(self, view: Overlay, number: int, config_num: int, attempt: int, list_id: int) -> Result:
-        """Note that this group is about to ask the source to freeze the shard, and begin the last pass of the copy.
+    def request_handoff(self, view: Overlay, number: int, config_num: int, attempt: int, list_id: int) -> Result:
+        """Record that this group is about to send the handoff request, and start the last pass of the copy.
 
-        From now on only an answer of the source can end the import. The last pass brings all changes since the last
-        complete one. Pages that were read before this entry must not count towards it: this command counts as a page,
-        so they are refused for their earlier numbers.
+        From now on only the source's response can cancel the import. The last pass copies all changes since the last
+        complete pass. Pages that were read before this entry must not count towards it: this command takes a page
+        number, so they are rejected as stale.
         """
         shard = self._find(number, config_num, attempt, list_id)
         if shard is None or self.progress[number].asked or self.progress[number].passes == 0:
             return [OK, False]
         progress = self.progress[number]
-        self._keep(view, number, progress._replace(asked=True, chunks=progress.chunks + 1, cursor=b""))
+        self._save(view, number, progress._replace(asked=True, chunks=progress.chunks + 1, cursor=b""))
         return [OK, True]
 
     def install(
@@ -204,8 +202,7 @@ class Imports:
         rows: Rows,
         counters: Counters,
     ) -> Result:
-        """Finish the import of a shard: store the last changes, which were copied after the source froze it, and serve
-        it from here on."""
+        """Finish an import: store the last changes, which were read from the frozen shard, and start serving it."""
         shard = self._find(number, config_num, attempt, list_id)
         if shard is None or not self.progress[number].asked or self.progress[number].chunks != chunk:
             return [OK, False]
@@ -220,32 +217,32 @@ class Imports:
         return [OK, True]
 
     def drop(self, view: Overlay, number: int, config_num: int, attempt: int, list_id: int) -> Result:
-        """End this attempt to import the shard, and delete what was copied."""
+        """Cancel this import attempt, and delete the copied rows."""
         shard = self._find(number, config_num, attempt, list_id)
         if shard is None:
             return [OK, False]
-        self._end(view, shard)
+        self._cancel(view, shard)
         return [OK, True]
 
     def released(self, view: Overlay, number: int, config_num: int) -> Result:
-        """Note that the source has acknowledged the release of the shard: it needn't be told again to delete it."""
+        """Record that the source has acknowledged the release, so that it isn't sent again."""
         if (number, config_num) not in self.releases:
             return [OK, False]
         self._forget_release(view, number, config_num)
         self._shards.changes += 1
         return [OK, True]
 
-    # ---- inside
+    # ---- helpers
 
     def _find(self, number: int, config_num: int, attempt: int, list_id: int) -> Shard | None:
-        """Return the shard if exactly this attempt is importing it, with this list of changed keys; else None."""
+        """Return the shard if exactly this attempt is importing it, with this change list; otherwise None."""
         progress = self.progress.get(number)
         if progress is None or progress.list_id != list_id:
             return None
         shard = self._shards.here[number]
         return shard if shard.incarnation == (config_num, attempt) else None
 
-    def _keep(self, view: Overlay, number: int, progress: ImportProgress) -> None:
+    def _save(self, view: Overlay, number: int, progress: ImportProgress) -> None:
         self.progress[number] = progress
         view.put(import_key(number), pack_import(progress))
 
@@ -253,14 +250,14 @@ class Imports:
         del self.releases[number, config_num]
         view.delete(release_key(number, config_num))
 
-    def _end(self, view: Overlay, shard: Shard) -> None:
+    def _cancel(self, view: Overlay, shard: Shard) -> None:
         del self.progress[shard.number]
         view.delete(import_key(shard.number))
         self._shards.leave(view, shard, ShardEvent.SUPERSEDED)
 
 
 def _write(view: Overlay, shard: Shard, rows: Rows) -> int:
-    """Store copied rows under the shard's prefix at this group, and return their size in bytes."""
+    """Store copied rows under the shard's local prefix, and return their size in bytes."""
     size_bytes = 0
     for suffix, row in rows:
         assert suffix is not None

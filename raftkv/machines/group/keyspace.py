@@ -52,9 +52,9 @@ if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
 
 TRACE_BUCKETS: Final = 1_024
-"""A shard's keys are hashed into so many buckets. For each, a replica remembers the revision of its last delete."""
+"""A shard's keys are hashed into this many buckets. For each, a replica remembers the revision of its last delete."""
 EXPIRED_MAX: Final = 1_000
-"""A page ends after skipping so many expired keys. That takes 2 ms: a skipped key costs as much as a returned one."""
+"""A page ends after skipping this many expired keys. That takes 2 ms: a skipped key costs as much as a returned one."""
 _ABSENT: Final = Found(None, 0)
 _SUMMARY_KIND: Final = 0
 """The offset of the collection's type in a summary; see `put_collection`."""
@@ -74,7 +74,7 @@ class Keyspace:
     # ---- reads for clients
 
     def read(self, engine: StorageEngine, shard: Shard, key: bytes) -> Found:
-        """Read a key. Its remaining time is that at the last entry applied.
+        """Read a key. Its remaining time is as of the last applied entry.
 
         Raise Locked if the key has expired while a prepared transaction holds it.
         """
@@ -98,7 +98,7 @@ class Keyspace:
         return row[VALUE_HEADER_BYTES:]
 
     def last_version(self, engine: StorageEngine, shard: Shard, key: bytes, absent: Found) -> int:
-        """Return an upper bound of the versions that a key has had, which `read` has found `absent`."""
+        """Return an upper bound of the versions that an absent key has had. `absent` is the result of `read`."""
         if absent.trace & EXPIRED_MARK:
             return absent.trace ^ EXPIRED_MARK
         return min(absent.trace, last_deleted_version(engine, shard, self._shards.count, key))
@@ -114,9 +114,9 @@ class Keyspace:
     ) -> tuple[list[list[Any]], bool | bytes]:
         """Return a page of the keys that begin with `prefix` and follow `after_key`, and whether there are more.
 
-        The page is in wire form: for each key, ascending, the key followed by `Found.to_wire`. If True comes with it,
-        the next page begins after its last key. If a key comes instead, the next page begins after that key: a page
-        ends after skipping many expired keys, even if it is empty.
+        The page is in wire form: for each key, ascending, the key followed by `Found.to_wire`. If the second value is
+        True, the next page begins after this page's last key. If it is a key, the next page begins after that key: a
+        page ends after skipping many expired keys, even if it is empty.
 
         `max_pairs` and `max_bytes`, which counts keys and values, are capped at the protocol's limits. The first pair
         is returned whatever its size, or the scan would never get past it. Raise Locked as `read` does.
@@ -191,7 +191,7 @@ class Keyspace:
     # ---- reads for commands, which check locks themselves
 
     def live(self, view: Overlay, shard: Shard, key: bytes) -> Found:
-        """Read a key for a write outside transactions. To these, an absent or expired key has version 0."""
+        """Read a key for a write outside transactions, for which an absent or expired key has version 0."""
         row = view.get(shard.value_prefix + key)
         if row is None or (row[VALUE_FLAGS_OFFSET] and self._has_expired(shard, row)):
             return _ABSENT
@@ -230,7 +230,7 @@ class Keyspace:
         return shard.revision
 
     def set_ttl(self, view: Overlay, shard: Shard, key: bytes, found: Found, ttl_ms: int) -> int:
-        """Let a key expire after `ttl_ms`, or never if that is 0, and return its new version.
+        """Set a key's time to live, or remove it if `ttl_ms` is 0, and return its new version.
 
         `found` is the key's current value, which the caller has read.
         """
@@ -257,7 +257,7 @@ class Keyspace:
             self._remove(view, shard, DELETE, key, row)
 
     def remove_collection(self, view: Overlay, shard: Shard, key: bytes, summary: bytes) -> None:
-        """Like `remove`. Without a row, the same batch has created the key, which a WATCH must notice too."""
+        """Like `remove`. If there is no row, the same batch created the key, and a WATCH must still notice that."""
         row = view.get(shard.value_prefix + key)
         if row is None:
             self._trace_delete(view, shard, key, shard.revision)
@@ -344,7 +344,7 @@ class Keyspace:
 
     def next_revision(self, shard: Shard) -> None:
         shard.revision += 1
-        self._shards.counted(shard)
+        self._shards.mark_dirty(shard)
 
     def _store(
         self, view: Overlay, shard: Shard, kind: int, key: bytes, value: bytes, ttl_ms: int, expires_ms: int
@@ -369,7 +369,7 @@ class Keyspace:
         if ttl_ms:
             expires_ms = min(clock_ms + ttl_ms, NUMBER_MAX)
         before = view.get(row_key)
-        # A live value that expires no later than the new one already has a check that comes in time.
+        # A live value that expires no later than the new one already has an early enough check.
         if before is None or not clock_ms < expiry_of(before) <= expires_ms:
             self.expiry.schedule(view, shard, expires_ms, key)
         view.put(row_key, pack_value(shard.revision, value, expires_ms, kind))
@@ -421,7 +421,7 @@ class Keyspace:
         self._history.add(shard.number, 0, RESTORED, b"", None, 0)
 
     def cancel_restore(self, view: Overlay, shard: Shard) -> None:
-        """Delete all that `fill` has stored."""
+        """Delete the rows that `fill` has stored."""
         for prefix in (shard.value_prefix, shard.expiry_prefix):
             view.delete_range(prefix, prefix_end(prefix))
 
@@ -448,7 +448,7 @@ def as_string(found: Found) -> Found:
 
 
 def _reset_traces(view: Overlay, shard: Shard) -> None:
-    """Note that any key may have been deleted at the shard's current revision."""
+    """Record that any key may have been deleted at the shard's current revision."""
     shard.last_delete_revision = shard.revision
     shard.delete_traces = None
     forget_marks(view, shard)

@@ -25,7 +25,7 @@ _PAIR_KEY: Final = 0
 
 
 class Reads:
-    """Reads keys by the number of their shard."""
+    """Serves client reads. Each method takes the number of the key's shard."""
 
     def __init__(self, shards: Shards, placement: Placement, keyspace: Keyspace, collections: CollectionRows) -> None:
         self._collections = collections
@@ -34,7 +34,7 @@ class Reads:
         self._keyspace = keyspace
 
     def get(self, engine: StorageEngine, number: int, key: bytes, may_be_stale: bool = False) -> Found:
-        """Read a key. With `may_be_stale`, a prepared write is ignored, and the value from before it is returned."""
+        """Read a key. With `may_be_stale`, a prepared write is ignored, and the previous value is returned."""
         return self._keyspace.read(engine, self._readable(number, key, may_be_stale), key)
 
     def value(self, engine: StorageEngine, number: int, key: bytes) -> bytes | None:

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 CAS_CURRENT_BYTES_MAX: Final = 128
 """The reply to a failed CAS contains the current value only up to this size, because the session's row keeps the reply.
-Instead of a longer value it has None, beside a version that isn't 0."""
+A longer value is replaced by None, with a nonzero version."""
 
 
 class Writes:
@@ -135,7 +135,7 @@ class Writes:
         return [OK, self._keyspace.put(view, shard, key, new, 0, 0)]
 
     def _expire_if(self, view: Overlay, shard: Shard, command: Command) -> Result:
-        """Let the value expire after `ttl_ms`, or never if that is 0. Unlike a PUT, this doesn't log the value."""
+        """Set the key's time to live, or remove it if `ttl_ms` is 0. Unlike a PUT, this doesn't log the value."""
         _, _, _, _, _, _, key, if_version, ttl_ms = command
         found = self._keyspace.live(view, shard, key)
         if found.value is None:

@@ -41,27 +41,26 @@ if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
 
 LOCK_MS: Final = 6_000
-"""How long a lock that a client has asked for lasts after the client's last heartbeat, in map time."""
+"""How long an explicit lock lasts after the client's last heartbeat, in cluster time."""
 LOCKS_MAX: Final = 100_000
-"""How many keys of one group may have locks that clients have asked for, from level 1 on: enough for ten of the largest
-transactions."""
+"""The limit of a group's explicit locks, from cluster version 1 on: enough for ten of the largest transactions."""
 
 SEALED: Final = 0
 """The term of a vote that its coordinator can no longer withdraw."""
 
 _FORMAT: Final = 0
 _VOTES_FORMAT: Final = 1
-"""The format of the prepared row and of the outcome of a transaction that its votes decide."""
+"""The format of the prepared row and of the outcome of a transaction that commits by votes (TXN_VOTE)."""
 _OUTCOME = struct.Struct(">BBQQ")
 _EXPLICIT = struct.Struct(">B16s16sQ")
 
 
 class Prepared(NamedTuple):
-    """A transaction that this group has voted for, and that isn't decided yet.
+    """An undecided transaction on which this group has voted yes.
 
-    `coordinator` and `term` are the gid of the coordinators and the term of their leader, `since_ms` is the group's map
-    time at the vote. `writes` are as in a command's parts. `shards` are all shards of a transaction that its votes
-    decide (TXN_VOTE); the list is empty if the coordinators' log decides (TXN_PREPARE).
+    `coordinator` and `term` are the coordinator group's gid and its leader's term. `since_ms` is the cluster time of
+    the vote. `writes` are as in a command's parts. `shards` are all of the transaction's shards if it commits by votes
+    (TXN_VOTE), and empty if the coordinators' log decides (TXN_PREPARE).
     """
 
     coordinator: int
@@ -73,9 +72,9 @@ class Prepared(NamedTuple):
 
 
 class Explicit(NamedTuple):
-    """A lock that a client has asked for: transaction `txid` holds the key until map time `deadline_ms`.
+    """An explicit lock: transaction `txid` holds the key until cluster time `deadline_ms`.
 
-    `age` says how old the transaction is (see `commands.py`): if two want a key, the older one gets it.
+    `age` is the transaction's age (see `commands.py`). The older of two transactions gets the lock.
     """
 
     txid: bytes
@@ -84,7 +83,7 @@ class Explicit(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """How a transaction ended in a shard, recorded at map time `recorded_ms`.
+    """How a transaction ended in a shard, recorded at cluster time `recorded_ms`.
 
     `revision` is the revision of the transaction's writes; 0 if it was aborted. `by_votes` marks a commit that the
     votes decided: recovery needs this row while any other shard is still prepared.
@@ -97,13 +96,13 @@ class Outcome(NamedTuple):
 
 
 class ShardLocks:
-    """The locks in one shard. Transactions are known by their txids.
+    """The locks in one shard. Transactions are identified by their txids.
 
     - `prepared` has the prepared transactions.
     - `writers` has, for each key, the prepared transaction that writes it; `readers` has those that have read it.
     - `explicit` has the explicit locks by key; `held` has the keys on which each transaction holds one.
-    - `deadlines` says until when in map time each transaction holds its explicit locks. It is None at level 0, where
-      each lock has its own deadline.
+    - `deadlines` has the cluster time until which each transaction holds its explicit locks. It is None at cluster
+      version 0, where each lock has its own deadline.
     - `fences` has the term of each fence, by the coordinators' gid.
     """
 
@@ -118,7 +117,7 @@ class ShardLocks:
         self.held: dict[bytes, set[bytes]] = {}
         self.fences: dict[int, int] = {}
 
-    # ---- who is in the way
+    # ---- conflicts
 
     @property
     def is_free(self) -> bool:
@@ -126,13 +125,13 @@ class ShardLocks:
         return not self.prepared and not self.held
 
     def of_write(self, key: bytes, map_time_ms: int, txid: bytes = b"") -> bytes | None:
-        """Return a transaction, other than `txid`, whose lock forbids to write the key; None if there is none."""
+        """Return a transaction, other than `txid`, whose lock blocks writes to the key; None if there is none."""
         return self.of_prepared(key, txid) or self.of_explicit(key, map_time_ms, txid)
 
     def of_read(self, key: bytes, txid: bytes = b"") -> bytes | None:
         """Return the prepared transaction, other than `txid`, that writes the key; None if there is none.
 
-        Nobody can read the key before that transaction has ended, since its outcome decides what the key holds.
+        Reads of the key must wait for that transaction, because its outcome determines the key's value.
         """
         writer = self.writers.get(key)
         return None if writer == txid else writer
@@ -155,10 +154,10 @@ class ShardLocks:
         deadline_ms = lock.deadline_ms if self.deadlines is None else self.deadlines[lock.txid]
         return None if deadline_ms < map_time_ms else lock.txid
 
-    def silent(self, map_time_ms: int) -> list[bytes]:
-        """Return the keys whose explicit locks have to be dropped, since no heartbeat has come before their deadline.
+    def expired_keys(self, map_time_ms: int) -> list[bytes]:
+        """Return the keys whose explicit locks have expired, because no heartbeat arrived before their deadline.
 
-        Locks of prepared transactions stay.
+        The locks of prepared transactions don't expire.
         """
         if self.deadlines is None:
             late = [key for key, lock in self.explicit.items() if lock.deadline_ms < map_time_ms]
@@ -169,11 +168,11 @@ class ShardLocks:
     # ---- changes
 
     def raise_level(self, level: int) -> None:
-        """Adapt to the group's level: from level 1 on a transaction has one deadline for all its explicit locks."""
+        """Adapt to the cluster version: from version 1 on, all explicit locks of a transaction share one deadline."""
         if level and self.deadlines is None:
             self.deadlines = {}
             for lock in self.explicit.values():
-                self._note_deadline(lock)
+                self._raise_deadline(lock)
 
     def prepare(self, txid: bytes, prepared: Prepared) -> None:
         self.prepared[txid] = prepared
@@ -193,18 +192,18 @@ class ShardLocks:
                     del self.readers[key]
         return prepared
 
-    def take(self, key: bytes, lock: Explicit) -> None:
-        self.drop(key)
+    def acquire(self, key: bytes, lock: Explicit) -> None:
+        self.release(key)
         self.explicit[key] = lock
         self.held.setdefault(lock.txid, set()).add(key)
-        self._note_deadline(lock)
+        self._raise_deadline(lock)
 
-    def _note_deadline(self, lock: Explicit) -> None:
+    def _raise_deadline(self, lock: Explicit) -> None:
         if self.deadlines is not None:
             self.deadlines[lock.txid] = max(lock.deadline_ms, self.deadlines.get(lock.txid, 0))
 
-    def prolong(self, txid: bytes, deadline_ms: int) -> list[bytes]:
-        """Extend a transaction's explicit locks to map time `deadline_ms`.
+    def extend(self, txid: bytes, deadline_ms: int) -> list[bytes]:
+        """Extend a transaction's explicit locks to cluster time `deadline_ms`.
 
         Return the keys whose lock rows must be rewritten.
         """
@@ -217,7 +216,7 @@ class ShardLocks:
             self.explicit[key] = self.explicit[key]._replace(deadline_ms=deadline_ms)
         return keys
 
-    def drop(self, key: bytes) -> None:
+    def release(self, key: bytes) -> None:
         lock = self.explicit.pop(key, None)
         if lock is not None:
             self.held[lock.txid].discard(key)
@@ -233,7 +232,7 @@ def load_locks(view: Overlay | StorageEngine, shard: Shard, level: int) -> Shard
     for txid, row in _rows(view, shard, KIND_PREPARED):
         locks.prepare(txid, unpack_prepared(row))
     for key, row in _rows(view, shard, KIND_LOCK):
-        locks.take(key, unpack_explicit(row))
+        locks.acquire(key, unpack_explicit(row))
     for coordinator, row in _rows(view, shard, KIND_FENCE):
         locks.fences[unpack_gid(coordinator)] = unpack_u64(row)
     return locks
@@ -271,7 +270,7 @@ def pack_prepared(prepared: Prepared) -> bytes:
 
 
 def unpack_prepared(row: bytes) -> Prepared:
-    _check(row, "prepared", _VOTES_FORMAT)
+    _check_format(row, "prepared", _VOTES_FORMAT)
     coordinator, term, since_ms, reads, writes, *shards = msgpack.unpackb(row[1:])
     return Prepared(coordinator, term, since_ms, reads, writes, shards[0] if shards else [])
 
@@ -281,7 +280,7 @@ def pack_explicit(lock: Explicit) -> bytes:
 
 
 def unpack_explicit(row: bytes) -> Explicit:
-    _check(row, "lock")
+    _check_format(row, "lock")
     return Explicit(*_EXPLICIT.unpack(row)[1:])
 
 
@@ -291,11 +290,11 @@ def pack_outcome(outcome: Outcome) -> bytes:
 
 
 def unpack_outcome(row: bytes) -> Outcome:
-    _check(row, "outcome", _VOTES_FORMAT)
+    _check_format(row, "outcome", _VOTES_FORMAT)
     row_format, committed, revision, recorded_ms = _OUTCOME.unpack(row)
     return Outcome(bool(committed), revision, recorded_ms, row_format == _VOTES_FORMAT)
 
 
-def _check(row: bytes, what: str, latest: int = _FORMAT) -> None:
+def _check_format(row: bytes, what: str, latest: int = _FORMAT) -> None:
     if row[FORMAT_OFFSET] > latest:
         raise UnknownRowFormat(f"{what} row of format {row[FORMAT_OFFSET]}")

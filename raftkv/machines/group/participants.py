@@ -92,30 +92,29 @@ if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
 
 OUTCOME_LIFETIME_MS: Final = 3_600_000
-"""How long a group remembers at least how a transaction ended (its outcome), in map time. A transaction that is older
-and has no outcome is refused."""
+"""The minimum cluster time for which an outcome is kept. An older transaction without an outcome is rejected."""
 CONFLICT_KEYS_MAX: Final = 100
-"""When a transaction is refused because keys have changed or are locked, the refusal names no more keys than this."""
+"""The maximum number of changed or locked keys that a conflict reports."""
 SEARCHED_WRITES_MAX: Final = 64
 """How many writes of a prepared transaction `prepared_write` searches."""
 
 YES: Final = 1
-"""As a vote: the transaction can commit. In the answer to TXN_DECIDE: it is committed in that shard."""
+"""As a vote: the transaction can commit. In the result of TXN_DECIDE: it is committed in that shard."""
 NO: Final = 0
-"""In the answer to TXN_DECIDE: the transaction is aborted in that shard."""
+"""In the result of TXN_DECIDE: the transaction is aborted in that shard."""
 NOT_HERE: Final = -1
-"""In the answer to TXN_DECIDE: this group doesn't serve that shard."""
+"""In the result of TXN_DECIDE: this group doesn't serve that shard."""
 COMMITTED: Final = 2
-"""In the answer to TXN_PREPARE or TXN_VOTE, in place of a vote: the transaction is committed already."""
+"""In the result of TXN_PREPARE or TXN_VOTE, in place of a vote: the transaction is committed already."""
 VOTED: Final = 3
-"""In the answer to TXN_VOTE or TXN_PROBE: a yes that is sealed. To TXN_DECIDE: a yes, so the abort is refused."""
+"""In the result of TXN_VOTE or TXN_PROBE: a sealed yes. Of TXN_DECIDE: a yes, so the abort is refused."""
 FORGOTTEN: Final = -2
-"""In the answer to an abort or a probe: the shard has no trace of the transaction, which is too old to get a vote."""
+"""In the result of an abort or a probe: the shard has no record of the transaction, which is too old to get a vote."""
 
 Parts = list[list[Any]]
-"""What a transaction has read and writes, by shard; `commands.py` describes it."""
+"""A transaction's reads and writes, by shard; `commands.py` describes them."""
 
-_GONE = "it was cancelled or lost its locks"
+_CANCELLED = "it was cancelled or lost its locks"
 _REPLACED = "its coordinator has been replaced"
 _OTHER_CONTENT = "this transaction ID was already used to prepare different reads or writes"
 
@@ -140,7 +139,7 @@ class HeldLock(NamedTuple):
 
 
 class Participants:
-    """Votes on transactions, commits and aborts them, and gives them locks, in the shards of one group."""
+    """Executes the transaction commands in the shards of one group: votes, commits, aborts and explicit locks."""
 
     def __init__(self, shards: Shards, keyspace: Keyspace, placement: Placement, collections: CollectionWrites) -> None:
         self._collections = collections
@@ -153,17 +152,17 @@ class Participants:
             TXN_DECIDE: self._decide,
             TXN_RESOLVE: self._resolve,
             TXN_LOCK: self._lock,
-            TXN_BEAT: self._beat,
+            TXN_BEAT: self._heartbeat,
             TXN_VOTE: self._vote,
             TXN_PROBE: self._probe,
             TXN_ABORT: self._abort,
-            TXN_SWEEP: self._take_safe_point,
+            TXN_SWEEP: self._advance_safe_point,
         }
         self._releases = 0
         self.load(None)
 
     def load(self, engine: StorageEngine | None) -> None:
-        """Replace what is in memory by the locks that the engine holds. `Shards.load` has to come first."""
+        """Load the locks and fences from the engine, replacing those in memory. Call this after `Shards.load`."""
         self._fences: dict[int, int] = {}
         self._explicit = 0
         self._explicit_as_of = -1
@@ -181,7 +180,7 @@ class Participants:
                 shard.locks = load_locks(engine, shard, self._shards.level)
 
     def arrived(self, view: Overlay, shard: Shard) -> None:
-        """Load the locks of a shard that has just been imported, from the rows that came with it."""
+        """Load the locks of a shard that has just been imported, from its imported rows."""
         shard.locks = load_locks(view, shard, self._shards.level)
         self._explicit_as_of = -1
         self.seal_votes(view, [shard])
@@ -259,7 +258,7 @@ class Participants:
         return shard is not None and (txid in shard.locks.prepared or txid in shard.locks.held)
 
     def voters(self, number: int, txid: bytes) -> list[int]:
-        """Return all shards of a transaction if this one, even frozen, holds its yes to TXN_VOTE; else no shards."""
+        """Return all shards of a transaction if this shard, even if frozen, has voted yes to TXN_VOTE; otherwise []."""
         shard = self._shards.here.get(number)
         prepared = None if shard is None else shard.locks.prepared.get(txid)
         return [] if prepared is None else prepared.shards
@@ -298,7 +297,7 @@ class Participants:
 
     @property
     def explicit_locks(self) -> int:
-        """How many keys have explicit locks. While there are any, map time has to advance, or they would never end."""
+        """The number of explicit locks. While there are any, cluster time must advance, or they would never expire."""
         if self._explicit_as_of != self._shards.changes:
             self._explicit_as_of = self._shards.changes
             self._explicit = sum(len(shard.locks.explicit) for shard in self._shards.serving.values())
@@ -321,7 +320,7 @@ class Participants:
     def _commit(self, view: Overlay, txid: bytes, parts: Parts) -> Result:
         """Commit a transaction whose shards are all here, or abort it on a conflict.
 
-        Return [0, [[shard, revision] …]], or the conflict. All its shards record whether it was committed or aborted.
+        Return [0, [[shard, revision] …]], or the conflict. All its shards record the outcome.
         """
         shards = self._served(number for number, _, _ in parts)
         if isinstance(shards, list):
@@ -334,9 +333,9 @@ class Participants:
         conflicts = self._conflicts(view, txid, parts)
         if conflicts:
             for shard in shards.values():
-                self._end(view, shard, txid, None)
+                self._finish(view, shard, txid, None)
             return [CONFLICT, conflicts]
-        return [OK, [[number, self._end(view, shards[number], txid, writes)] for number, _, writes in parts]]
+        return [OK, [[number, self._finish(view, shards[number], txid, writes)] for number, _, writes in parts]]
 
     def _prepare(self, view: Overlay, txid: bytes, coordinator: int, term: int, parts: Parts) -> Result:
         """Vote on a transaction. If it can commit, lock its keys, and return [0, YES].
@@ -365,7 +364,7 @@ class Participants:
         for number, reads, writes in fresh:
             shard = shards[number]
             prepared = Prepared(coordinator, term, self._shards.map_time_ms, [key for key, _ in reads], writes, [])
-            self._hold(view, shard, txid, prepared)
+            self._save_prepared(view, shard, txid, prepared)
         return [OK, YES]
 
     def _vote(self, view: Overlay, txid: bytes, coordinator: int, term: int, voters: list[int], parts: Parts) -> Result:
@@ -391,7 +390,7 @@ class Participants:
                 if self._is_fenced(shard, coordinator, term):
                     return self._vote_no(view, txid, shards, [ABORTED, _REPLACED])
                 fresh.append(part)
-            elif not before.shards:  # a leader at an earlier level prepared it, and left no record
+            elif not before.shards:  # a leader prepared it at an earlier cluster version, and left no record
                 return self._vote_no(view, txid, shards, [ABORTED, _REPLACED])
             elif before.shards != voters or not _is_same(before, reads, writes):
                 return bad_request(_OTHER_CONTENT)
@@ -400,7 +399,7 @@ class Participants:
             return self._vote_no(view, txid, shards, [CONFLICT, conflicts])
         for number, reads, writes in fresh:
             prepared = Prepared(coordinator, term, self._shards.map_time_ms, [key for key, _ in reads], writes, voters)
-            self._hold(view, shards[number], txid, prepared)
+            self._save_prepared(view, shards[number], txid, prepared)
         vote = VOTED
         for shard in shards.values():
             if _is_owned(shard.locks.prepared[txid], coordinator, term):
@@ -411,14 +410,14 @@ class Participants:
 
     def _vote_no(self, view: Overlay, txid: bytes, shards: dict[int, Shard], refusal: Result) -> Result:
         for shard in shards.values():
-            self._end(view, shard, txid, None)
+            self._finish(view, shard, txid, None)
         return refusal
 
     def _probe(self, view: Overlay, txid: bytes, coordinator: int, term: int, numbers: list[int]) -> Result:
         """Make the votes of these shards final, and return [0, [[shard, state, revision] …]].
 
-        A yes that another leader asked for is sealed, and its state is VOTED. The sender's own is withdrawn: as in a
-        shard that hasn't voted, a tombstone is left. The other states are those of TXN_DECIDE.
+        A yes vote that another leader requested is sealed, and its state is VOTED. One that the sender requested is
+        withdrawn and leaves a tombstone, as in a shard that hasn't voted. The other states are those of TXN_DECIDE.
         """
         states: list[list[int]] = []
         for number in numbers:
@@ -445,16 +444,16 @@ class Participants:
             return [number, YES if known.committed else NO, known.revision]
         if self._shards.level >= VOTES_LEVEL and not self.holds_locks(number, txid) and self.is_expired(shard, txid):
             return [number, FORGOTTEN, 0]  # it may have committed here, so a tombstone could be false
-        self._end(view, shard, txid, None)
+        self._finish(view, shard, txid, None)
         return [number, NO, 0]
 
     def _decide(self, view: Overlay, txid: bytes, commit: bool, numbers: list[int]) -> Result:
         """Commit or abort a transaction in these shards, and return [0, [[shard, state, revision] …]].
 
-        The state is YES if the transaction is committed in the shard, and NO if it is aborted there. An outcome that
-        the shard has recorded before stays as it is. NOT_HERE says that the shard isn't served here: then the decision
-        has to be sent to the group that serves it. An abort has no effect on a yes to TXN_VOTE, because the votes may
-        have committed the transaction; the state is VOTED then. It may also be FORGOTTEN.
+        The state is YES if the transaction is committed in the shard, and NO if it is aborted there. A recorded outcome
+        never changes. NOT_HERE means that the decision must be sent to the group that serves the shard. An abort has no
+        effect on a yes to TXN_VOTE, because the votes may have committed the transaction; the state is then VOTED. It
+        may also be FORGOTTEN.
         """
         return [OK, [self._decide_in(view, txid, commit, number) for number in numbers]]
 
@@ -466,18 +465,17 @@ class Participants:
         if not commit:
             return [number, VOTED, 0] if prepared and prepared.shards else self._abort_in(view, txid, number)
         if prepared is not None:
-            return [number, YES, self._end(view, shard, txid, prepared.writes)]
+            return [number, YES, self._finish(view, shard, txid, prepared.writes)]
         known = self.outcome(view, shard, txid)
         if known is None:  # it was committed so long ago that the outcome has been dropped
             return [number, YES, 0]
         return [number, YES if known.committed else NO, known.revision]
 
     def _resolve(self, view: Overlay, coordinator: int, term: int) -> Result:
-        """Forbid earlier leaders of the coordinators to prepare anything more here, and return what they have prepared.
+        """Fence the coordinator leaders of all terms before `term`, and return the transactions that they prepared.
 
-        These are the leaders of all terms before `term`. The result is [0, [[txid, shards] …]]. Shards that are frozen
-        for their next owner are included. Transactions that their votes decide are in a third item, if there are any,
-        each with all its shards.
+        The result is [0, [[txid, shards] …]], and includes frozen shards. Transactions that commit by votes are in a
+        third item, if there are any, each with all its shards.
         """
         if self._fences.get(coordinator, 0) < term:
             self._fences[coordinator] = term
@@ -498,7 +496,7 @@ class Participants:
         return [OK, _as_array(found), _as_array(voted)] if voted else [OK, _as_array(found)]
 
     def _lock(self, view: Overlay, txid: bytes, age: bytes, number: int, keys: list[bytes]) -> Result:
-        """Give a transaction explicit locks on these keys, and return [0, [version …]] of them.
+        """Acquire explicit locks on these keys for a transaction, and return [0, the keys' versions].
 
         When another transaction holds one of the keys, the older of the two gets it (wound-wait): a younger holder is
         aborted here, and an older one keeps its lock, so that the result is Locked. A prepared holder always keeps it.
@@ -525,47 +523,47 @@ class Participants:
             if holder is not None:
                 return [LOCKED, holder]
         for victim in sorted(victims):
-            self._end(view, shard, victim, None)
+            self._finish(view, shard, victim, None)
         lock = Explicit(txid, age, self._shards.map_time_ms + LOCK_MS)
         for key in keys:
             if key in locks.explicit and locks.explicit[key].txid != txid:
-                self._drop(view, shard, key)
+                self._unlock(view, shard, key)
             self._explicit += key not in locks.explicit
-            locks.take(key, lock)
+            locks.acquire(key, lock)
             view.put(explicit_key(shard, key), pack_explicit(lock))
         return [OK, [self._keyspace.version(view, shard, key) for key in keys]]
 
-    def _beat(self, view: Overlay, txid: bytes, numbers: list[int]) -> Result:
-        """Take a heartbeat of a transaction's client: extend the transaction's explicit locks in these shards.
+    def _heartbeat(self, view: Overlay, txid: bytes, numbers: list[int]) -> Result:
+        """Handle a client's heartbeat: extend the transaction's explicit locks in these shards.
 
-        Return [0, map time until which it holds them]. The result is Aborted if the transaction has lost its locks in
-        one of the shards.
+        Return [0, their new deadline in cluster time], or Aborted if the transaction has lost its locks in one of the
+        shards.
         """
         shards = self._served(numbers)
         if isinstance(shards, list):
             return shards
         if any(txid not in shard.locks.held for shard in shards.values()):
-            return [ABORTED, _GONE]
+            return [ABORTED, _CANCELLED]
         deadline_ms = self._shards.map_time_ms + LOCK_MS
         for shard in shards.values():
-            for key in shard.locks.prolong(txid, deadline_ms):
+            for key in shard.locks.extend(txid, deadline_ms):
                 view.put(explicit_key(shard, key), pack_explicit(shard.locks.explicit[key]))
         return [OK, deadline_ms]
 
     # ---- time
 
-    def map_time_taken(self, view: Overlay) -> None:
-        """Drop explicit locks that are past their deadline, and some outcomes that are too old."""
+    def on_cluster_time(self, view: Overlay) -> None:
+        """Release the explicit locks that have expired, and garbage-collect some old outcomes."""
         for _, shard in sorted(self._shards.serving.items()):
-            for key in shard.locks.silent(self._shards.map_time_ms):
-                self._drop(view, shard, key)
+            for key in shard.locks.expired_keys(self._shards.map_time_ms):
+                self._unlock(view, shard, key)
         self._sweep(view)
 
-    def _take_safe_point(self, view: Overlay, safe_ms: int, numbers: list[int]) -> Result:
+    def _advance_safe_point(self, view: Overlay, safe_ms: int, numbers: list[int]) -> Result:
         """Advance the safe point to `safe_ms`, sweep, and return [0, [[shard, floor or NOT_HERE, 0] …]].
 
-        A shard's floor is a map time. It holds no vote for an earlier txid, and never will. The coordinators' next safe
-        point is the lowest floor of all shards.
+        A shard's floor is a cluster time: the shard holds no vote for an earlier txid, and never will. The
+        coordinators' next safe point is the lowest floor of all shards.
         """
         if safe_ms > self._safe_ms:
             self._safe_ms = safe_ms
@@ -586,10 +584,10 @@ class Participants:
     def _is_garbage(self, txid: bytes, row: bytes) -> bool:
         outcome = unpack_outcome(row)
         if outcome.by_votes and txid_ms(txid) >= self._safe_ms:
-            return False  # to recovery a missing outcome looks like a shard that never voted
+            return False  # recovery would mistake a missing outcome for a shard that never voted
         return max(outcome.recorded_ms, txid_ms(txid)) < self._horizon_ms
 
-    # ---- inside
+    # ---- helpers
 
     def _served(self, numbers: Iterable[int]) -> dict[int, Shard] | Result:
         """Return these shards by number, or the refusal if one of them isn't served here."""
@@ -602,7 +600,7 @@ class Participants:
         return shards
 
     def _known(self, view: Overlay, txid: bytes, shards: dict[int, Shard]) -> Result | None:
-        """Return the answer to a command whose transaction has ended, or is so old that nobody can know whether it has.
+        """Return the result for a transaction that has ended, or is so old that its outcome may have been dropped.
 
         Return None if the transaction hasn't ended. It is committed if any of `shards` has recorded that.
         """
@@ -619,7 +617,7 @@ class Participants:
         if committed:
             return [OK, committed]
         if is_aborted:
-            return [ABORTED, _GONE]
+            return [ABORTED, _CANCELLED]
         if is_expired and not any(txid in shard.locks.prepared for shard in shards.values()):
             return [EXPIRED, "the transaction is too old"]
         return None
@@ -627,14 +625,14 @@ class Participants:
     def _is_fenced(self, shard: Shard, coordinator: int, term: int) -> bool:
         return max(self._fences.get(coordinator, 0), shard.locks.fences.get(coordinator, 0)) > term
 
-    def _hold(self, view: Overlay, shard: Shard, txid: bytes, prepared: Prepared) -> None:
+    def _save_prepared(self, view: Overlay, shard: Shard, txid: bytes, prepared: Prepared) -> None:
         shard.locks.prepare(txid, prepared)
         view.put(prepared_key(shard, txid), pack_prepared(prepared))
 
     def _seal(self, view: Overlay, shard: Shard, txid: bytes) -> None:
         prepared = shard.locks.prepared[txid]
         if prepared.shards and prepared.term != SEALED:
-            self._hold(view, shard, txid, prepared._replace(term=SEALED))
+            self._save_prepared(view, shard, txid, prepared._replace(term=SEALED))
 
     def _conflicts(self, view: Overlay, txid: bytes, parts: Parts) -> list[bytes]:
         """Return the keys that other transactions have locked, or that have changed since `parts` were read."""
@@ -650,9 +648,9 @@ class Participants:
                 if held is not None or not is_as_read(version, found):
                     conflicts.append(key)
             conflicts += [key for key, _ in writes if locks.of_write(key, now, txid) is not None]
-        return sorted(set(conflicts))[:CONFLICT_KEYS_MAX] or self._unexpected(view, parts)
+        return sorted(set(conflicts))[:CONFLICT_KEYS_MAX] or self._digest_conflicts(view, parts)
 
-    def _unexpected(self, view: Overlay, parts: Parts) -> list[bytes]:
+    def _digest_conflicts(self, view: Overlay, parts: Parts) -> list[bytes]:
         """Return the first key whose operations don't give the replies that the transaction expects, if any."""
         budget: Budget | None = None
         for number, _, writes in parts:
@@ -664,7 +662,7 @@ class Participants:
                         return [key]
         return []
 
-    def _end(self, view: Overlay, shard: Shard, txid: bytes, writes: list[list[Any]] | None) -> int:
+    def _finish(self, view: Overlay, shard: Shard, txid: bytes, writes: list[list[Any]] | None) -> int:
         """Commit `writes` in the shard, or abort the transaction there if `writes` is None.
 
         The transaction's locks in the shard are released, and its outcome is recorded. Return the revision of the
@@ -679,16 +677,16 @@ class Participants:
             view.delete(prepared_key(shard, txid))
         if txid in locks.held:
             for key in sorted(locks.held[txid]):
-                self._drop(view, shard, key)
+                self._unlock(view, shard, key)
         by_votes = writes is not None and prepared is not None and len(prepared.shards) > 0
         outcome = Outcome(writes is not None, revision, self._shards.map_time_ms, by_votes)
         view.put(outcome_key(shard, txid), pack_outcome(outcome))
         return revision
 
-    def _drop(self, view: Overlay, shard: Shard, key: bytes) -> None:
+    def _unlock(self, view: Overlay, shard: Shard, key: bytes) -> None:
         self._releases += 1
         self._explicit -= 1
-        shard.locks.drop(key)
+        shard.locks.release(key)
         view.delete(explicit_key(shard, key))
 
 
@@ -697,7 +695,7 @@ def _is_same(prepared: Prepared, reads: list[list[Any]], writes: list[list[Any]]
 
 
 def _is_owned(prepared: Prepared, coordinator: int, term: int) -> bool:
-    """Whether the leader of this term asked for the vote, and can still withdraw it."""
+    """Whether the leader of this term requested the vote, and can still withdraw it."""
     return prepared.coordinator == coordinator and prepared.term == term
 
 

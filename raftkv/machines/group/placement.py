@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Placement:
-    """Combines the shard map with the moves, drains and restores in progress."""
+    """Combines the shard map with the migrations, drains and restores in progress."""
 
     def __init__(self, shards: Shards, imports: Imports, exports: Exports, drain: Drain, refill: Refill) -> None:
         self._shards = shards
@@ -45,7 +45,7 @@ class Placement:
     def holder(self, number: int) -> int:
         """Return the gid of the group to ask for a shard that isn't served here; -1 if none is known.
 
-        For a shard in transit that is the group at the other end. Otherwise it is the shard's last owner, or the
+        For a migrating shard that is the source or the destination. Otherwise it is the shard's last owner, or the
         previous one if the last is this group.
         """
         importing, exporting = self._imports.progress.get(number), self._exports.lists.get(number)
@@ -61,10 +61,10 @@ class Placement:
         return -1 if gid == NO_GROUP else gid
 
     def held_shards(self) -> list[list[int]]:
-        """Return [shard, state, gid, since] of every shard that isn't absent, ascending, as replies carry it.
+        """Return [shard, state, gid, since] of every shard that isn't absent, ascending, in wire form.
 
-        For a shard in transit, `gid` is the group at the other end and `since` the configuration that moves it;
-        otherwise both are 0.
+        For a migrating shard, `gid` is the other group of the migration and `since` the configuration that reassigned
+        the shard; otherwise both are 0.
         """
         found = []
         for number, shard in sorted(self._shards.here.items()):

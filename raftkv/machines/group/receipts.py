@@ -4,7 +4,7 @@ A *receipt* holds an element that was popped for a client. The gateway acknowled
 or has it requeued if the client has gone. If the gateway dies, it is unknown whether the client got the element. The
 element is then requeued after RECEIPT_MS, so a job may run twice, but is never lost.
 
-Both kinds of rows are scheduled in the expiry index. They therefore use the shard's clock, and move with the shard.
+Both kinds of rows are scheduled in the expiry index. They therefore use the shard's clock, and migrate with it.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ if TYPE_CHECKING:
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 RECEIPT_MS: Final = 10_000
 REPLY_MS: Final = 60_000
-"""For how long a retry finds a reply that is too large for its session. A gateway retries for a few seconds."""
+"""How long a reply that is too large for its session is kept for retries. A gateway retries for a few seconds."""
 REPORTED_MAX: Final = 10_000
-"""How many requeued elements are remembered until the daemon takes them."""
+"""How many requeued elements are buffered until the daemon collects them."""
 _UNDO_ELEMENT: Final = -1
 """The position of the element in the operation that puts it back."""
 
 
 class Requeued(NamedTuple):
-    """An element of `key` was put back, because it `is_overdue` or its client had gone.
+    """An element of `key` was requeued, because its receipt timed out (`is_overdue`) or its client disconnected.
 
-    It `is_dropped` instead if the key now has another type.
+    `is_dropped` says that it was dropped instead, because the key now has another type.
     """
 
     key: bytes
@@ -47,7 +47,7 @@ class Requeued(NamedTuple):
 
 
 class Receipts:
-    """The receipts and reply rows of one group. The daemon takes `requeued` for its log and its metrics."""
+    """The receipts and reply rows of one group. The daemon collects `requeued` for its log and its metrics."""
 
     def __init__(self, shards: Shards, keyspace: Keyspace, collections: CollectionRows) -> None:
         self._shards = shards
@@ -127,7 +127,7 @@ class Receipts:
                 self._keyspace.expiry.schedule_row(view, shard, self._shards.clock_ms(shard) + HELD_MS, suffix)
 
     def _requeue_overdue(self, view: Overlay, shard: Shard, suffix: bytes) -> bool:
-        """Return False if that has to wait."""
+        """Requeue the element of a receipt that has timed out. Return False if that must be retried later."""
         if self._collections.is_entry_full:
             return False
         row = view.get(shard.prefix + suffix)

@@ -10,6 +10,8 @@
 
 A restore number never closes a group twice, so a delayed message can't close or overwrite shards in use. On completion,
 cluster time jumps to the restore's `floor_ms`, which exceeds all timestamps, txids and versions of the old cluster.
+
+This module is the group's side, and `control/restore_book.py` the controllers'.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
 
 
 class Refill:
-    """Closes the shards of a group for a restore, fills them, and opens them again.
+    """Closes a group's shards for a restore, fills them, and reopens them.
 
     `closed_for` is the number of the restore for which they are closed, or 0 if they are open.
     """
@@ -47,25 +49,25 @@ class Refill:
     def load(self, engine: StorageEngine | None) -> None:
         row = None if engine is None else engine.get(RESTORE_KEY)
         self.closed_for = 0
-        self._over = 0
+        self._last_ended = 0
         self._floor_ms = 0
         if row is not None:
-            self.closed_for, self._over, self._floor_ms = msgpack.unpackb(row)
+            self.closed_for, self._last_ended, self._floor_ms = msgpack.unpackb(row)
 
-    def close(self, view: Overlay, restore: int, config_num: int, floor_ms: int, lists: int) -> Result:
+    def close(self, view: Overlay, restore: int, config_num: int, floor_ms: int, exports: int) -> Result:
         """Close all shards, unless one has data. Return [0, whether they are closed].
 
-        `config_num` is the configuration that the restore began with, and `lists` the number of shards that other
+        `config_num` is the configuration in which the restore started, and `exports` the number of shards that other
         groups are copying.
         """
         shards = self._shards
-        if restore <= self._over or config_num < shards.config_num:
+        if restore <= self._last_ended or config_num < shards.config_num:
             return bad_request(RESTORE_IS_OVER)
         if restore == self.closed_for:
             return [OK, True]
         if config_num > shards.config_num or self.closed_for:
             return [UNAVAILABLE, f"group {shards.gid} has not caught up with the controllers yet"]
-        if lists or not shards.ours == shards.here.keys() == shards.serving.keys():
+        if exports or not shards.ours == shards.here.keys() == shards.serving.keys():
             return [UNAVAILABLE, f"shards are migrating to or from group {shards.gid}"]
         if any(holds_data(view, shard) for shard in shards.here.values()):
             return [OK, False]
@@ -73,11 +75,11 @@ class Refill:
             drop_pages(view, shard)  # orphans, which may have the owner ID of a restored collection
             shards.change(view, shard, ShardEvent.CLOSED)
         self.closed_for, self._floor_ms = restore, floor_ms
-        self._keep(view)
+        self._save(view)
         return [OK, True]
 
     def fill(self, view: Overlay, restore: int, pairs: list[Any]) -> Result:
-        """Store `pairs`, which are [key, value, remaining time in ms or 0] each. Return [0, how many they are]."""
+        """Store `pairs`, which are [key, value, remaining time in ms or 0] each. Return [0, their number]."""
         if restore != self.closed_for:
             return bad_request(RESTORE_IS_OVER)
         here, count = self._shards.here, self._shards.count
@@ -96,7 +98,7 @@ class Refill:
         return result
 
     def open(self, view: Overlay, restore: int, is_complete: bool) -> Result:
-        """Serve the shards again: with what was stored if the restore is complete, and else empty."""
+        """Serve the shards again: with the restored keys if the restore is complete, and otherwise empty."""
         if restore != self.closed_for:
             return [OK, self.closed_for]
         for _, shard in sorted(self._shards.here.items()):
@@ -107,9 +109,9 @@ class Refill:
                 self._keyspace.cancel_restore(view, shard)
                 drop_pages(view, shard)
             self._shards.change(view, shard, ShardEvent.OPENED)
-        self.closed_for, self._over = 0, restore
-        self._keep(view)
+        self.closed_for, self._last_ended = 0, restore
+        self._save(view)
         return [OK, 0]
 
-    def _keep(self, view: Overlay) -> None:
-        view.put(RESTORE_KEY, msgpack.packb([self.closed_for, self._over, self._floor_ms]))
+    def _save(self, view: Overlay) -> None:
+        view.put(RESTORE_KEY, msgpack.packb([self.closed_for, self._last_ended, self._floor_ms]))

@@ -55,19 +55,18 @@ if TYPE_CHECKING:
 
 META_KEY_BYTES = len(meta_key(0))
 PAST_CONFIGS_KEPT: Final = 16
-"""How many earlier configurations are kept in memory, decoded: when many shards move, the last few are needed again and
-again."""
+"""How many earlier configurations are cached decoded. When many shards migrate, the last few are read repeatedly."""
 
 
 class Shard:
-    """One shard that the group has, in whatever state; `locks` has the locks of transactions in it.
+    """One shard that the group holds, in any state. `locks` has its transaction locks.
 
     `Keyspace` advances `revision` and `last_delete_revision` in memory. The meta row with both is written once, at the
     end of the entry.
 
-    `delete_traces` belongs to `Keyspace`, too: for each bucket of keys, the revision of its last delete or a later one.
-    Only reads depend on it, so it isn't stored. None, as after a start or a move, means `last_delete_revision` for all.
-    `has_marks` says that the floor row of the delete marks is known to exist.
+    `Keyspace` also maintains `delete_traces`: for each bucket of keys, the revision of its last delete or a later one.
+    Only reads depend on it, so it isn't stored. None, as after a restart or a migration, means `last_delete_revision`
+    for all buckets. `has_marks` says that the floor row of the delete marks is known to exist.
     """
 
     __slots__ = (
@@ -119,28 +118,26 @@ class Shard:
 
 
 class Shards:
-    """The shards of group `gid`, the latest configuration, and each shard's owners so far.
+    """The shards of group `gid`, the latest configuration, and each shard's ownership history.
 
-    - `here` has the shards that the group has, by number, and `serving` those of them that it serves. Both are always
-      the same dicts.
-    - `ours` has the numbers of the shards whose latest owner is this group, whether they are here or not.
-    - `began` says of each shard that was ever lost which configuration let it begin again, empty. Groups that had the
-      shard before have nothing of it that counts.
-    - `is_given_up` says whether the latest configuration counts this group itself as lost. Then nothing is its own.
-    - `changes` is a counter that advances whenever the code that moves shards may have something new to do.
-    - `addresses` is what the log says of where others live. `groups` has the latest known addresses of each group of
-      the latest configuration.
-    - `history` has the recent changes of keys, and the moves of shards.
-    - `floor_ms` is the map time at which all shards were given up last. A shard that is assigned for the first time
-      after that refuses requests that were first sent before it.
-    - `time_ms` is the group's replicated time: the stamp of the last entry applied. Each shard has a *clock*, which
-      moves with the shard and stands still while it is frozen. So keys that expire keep their remaining time when they
-      move.
-    - `map_time_ms` is cluster time, by which sessions, locks and outcomes of transactions expire.
-    - `due` has (time by the shard's clock, key) for each shard that is served here and has keys that expire: the key to
-      be looked at next.
-    - `absent_mark` marks the versions of absent keys as soon as any key can expire in this group. Releases that don't
-      know the mark can't take part in the group any more by then. From COLLECTIONS_LEVEL on they are always marked.
+    - `here` has the shards that the group holds, by number, and `serving` those that it serves. Neither dict is ever
+      replaced, so other components may keep a reference.
+    - `ours` has the numbers of the shards whose latest owner is this group, whether it holds them or not.
+    - `began` has, for each shard that was ever lost, the configuration that recreated it empty. Any copy at an earlier
+      owner is obsolete.
+    - `is_declared_lost` says whether the latest configuration counts this group as lost. If so, it owns no shard.
+    - `changes` is a counter that advances whenever the migration driver may have new work.
+    - `addresses` has the logged addresses of the controllers and other groups. `groups` has the latest known addresses
+      of each group in the latest configuration.
+    - `history` has the recent changes of keys, and markers for migrations.
+    - `floor_ms` is the cluster time at which all shards were last discarded. It is the minimum timestamp of every shard
+      that is first assigned afterwards.
+    - `time_ms` is group time: the timestamp of the last applied entry. Each shard has a *clock*, which migrates with
+      the shard and stops while it is frozen. Expiring keys therefore keep their remaining time in a migration.
+    - `map_time_ms` is cluster time, by which sessions, locks and transaction outcomes expire.
+    - `due` has the next expiry check, as (time on the shard's clock, key), of each served shard with expiring keys.
+    - `absent_mark` marks the versions of absent keys as soon as any key can expire in this group. By then, releases
+      that don't know the mark can no longer be members. From COLLECTIONS_LEVEL on they are always marked.
     - `paged` has the shards that may have pages of collections. No command depends on it.
     """
 
@@ -152,8 +149,8 @@ class Shards:
         self.ours: set[int] = set()
         self.paged: set[int] = set()
         self._past: dict[int, ShardMap] = {}
-        self._left: dict[int, tuple[str, ...]] = {}
-        """The addresses of groups that have left the map, as far as `addresses_of` has looked them up."""
+        self._former_addresses: dict[int, tuple[str, ...]] = {}
+        """A cache for `addresses_of`: the addresses of groups that have left the shard map."""
         self.addresses = Addresses()
         self.history = History()
         self.changes = 0
@@ -162,7 +159,7 @@ class Shards:
         self.load(None)
 
     def load(self, engine: StorageEngine | None) -> None:
-        """Replace what is in memory by the state that the engine holds."""
+        """Load the state from the engine, replacing that in memory."""
         self.config: ShardMap | None = None
         self.groups: dict[int, tuple[str, ...]] = {}
         self.owners: list[OwnerHistory] = []
@@ -175,10 +172,10 @@ class Shards:
         self.due.clear()
         self.ours.clear()
         self._past.clear()
-        self._left.clear()
+        self._former_addresses.clear()
         self.began: dict[int, int] = {}
-        self.is_given_up = False
-        self._counted: dict[int, Shard] = {}
+        self.is_declared_lost = False
+        self._dirty: dict[int, Shard] = {}
         self.addresses.load(engine)
         self.history.clear()
         self.changes += 1
@@ -192,9 +189,9 @@ class Shards:
         self._locate_groups()
         began = engine.get(BEGAN_KEY)
         if began is not None:
-            self.is_given_up, shards = msgpack.unpackb(began)
+            self.is_declared_lost, shards = msgpack.unpackb(began)
             self.began = dict(shards)
-        self._take_owners(unpack_history(history))
+        self._set_owners(unpack_history(history))
         floor = engine.get(FLOOR_KEY)
         self.floor_ms = 0 if floor is None else unpack_u64(floor)
         time = engine.get(TIME_KEY)
@@ -203,7 +200,7 @@ class Shards:
             self.absent_mark = ABSENT_MARK
         for key, meta_row in engine.scan(META_PREFIX, META_END):
             if len(key) == META_KEY_BYTES:
-                self._place(engine, Shard(shard_of_meta_key(key), unpack_meta(meta_row), self.level))
+                self._register(engine, Shard(shard_of_meta_key(key), unpack_meta(meta_row), self.level))
 
     def set_level(self, level: int) -> None:
         self.level = level
@@ -238,14 +235,14 @@ class Shards:
         return self.owners[number] if 0 <= number < len(self.owners) else NO_OWNER
 
     def is_ours(self, number: int, config_num: int) -> bool:
-        """Whether this group owns the shard as of the latest configuration, and got it in `config_num`."""
+        """Whether this group owns the shard in the latest configuration, and was assigned it by `config_num`."""
         return number in self.ours and self.owners[number].since == config_num
 
     def past_owners(self, engine: StorageEngine, number: int) -> Iterator[int]:
-        """Yield the other groups that ever owned the shard, the latest first, once each.
+        """Yield the shard's other owners so far, newest first, once each.
 
-        Those that had it before it was lost don't count. The groups are read from the rows of the configurations, so
-        `engine` must hold the state that was applied last.
+        Owners from before a loss of the shard are omitted. The groups are read from the stored configurations, so
+        `engine` must hold the latest applied state.
         """
         seen = {self.gid, NO_GROUP}
         began = self.began.get(number, 0)
@@ -263,10 +260,10 @@ class Shards:
             return self.groups[gid]
         if gid in self.addresses.groups:
             return self.addresses.groups[gid]
-        addresses = self._left.get(gid)
+        addresses = self._former_addresses.get(gid)
         if addresses is None:
             addresses = next((past.groups[gid] for past in self._past_configs(engine) if gid in past.groups), ())
-            self._left[gid] = addresses
+            self._former_addresses[gid] = addresses
         return addresses
 
     def _past_configs(self, engine: StorageEngine) -> Iterator[ShardMap]:
@@ -284,9 +281,9 @@ class Shards:
             yield config
 
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:
-        """Return the ranges of engine keys where only shards that have left had rows: their disk space can be freed.
+        """Return the key ranges between the data of the current shards, whose disk space can be freed.
 
-        They lie between the data of the present shards.
+        Only shards that have left had rows there.
         """
         found = []
         start = DATA_PREFIX
@@ -298,26 +295,26 @@ class Shards:
     # ---- changes
 
     def take_config(self, view: Overlay, config: ShardMap, encoded: bytes, loss: Loss = NO_LOSS) -> list[int]:
-        """Make `config` the latest configuration, and return the shards of which it makes this group the first owner.
+        """Make `config` the latest configuration, and return the shards whose first owner this group becomes.
 
-        A configuration that gives up all shards forgets their owners. `loss` is what else `config` gives up.
+        A configuration that discards all shards resets their ownership history. `loss` is what `config` declares lost.
         """
         before = list(self.owners) or [NO_OWNER] * config.shards
         if config.given_up_ms:
             before = [NO_OWNER] * config.shards
             self.floor_ms = config.given_up_ms
             view.put(FLOOR_KEY, pack_u64(self.floor_ms))
-        self._take_loss(view, before, config.num, loss)
+        self._apply_loss(view, before, config.num, loss)
         first = [
             number
             for number, owner in enumerate(config.owners)
-            if owner == self.gid and before[number].last == NO_GROUP and not self.is_given_up
+            if owner == self.gid and before[number].last == NO_GROUP and not self.is_declared_lost
         ]
-        self._take_owners([known.then(owner, config.num) for known, owner in zip(before, config.owners, strict=True)])
+        self._set_owners([known.then(owner, config.num) for known, owner in zip(before, config.owners, strict=True)])
         self.config = config
         self._locate_groups()
         self._past.pop(config.num - 1 - PAST_CONFIGS_KEPT, None)
-        self._left.clear()
+        self._former_addresses.clear()
         self.changes += 1
         view.put(config_key(config.num), encoded)
         view.put(CONFIG_NUM_KEY, pack_u64(config.num))
@@ -325,7 +322,7 @@ class Shards:
         return first
 
     def located(self, view: Overlay, controllers: list[str], groups: list[Any]) -> Result:
-        """Carry out LOCATED: remember where the controllers live, and the groups that have moved."""
+        """Execute LOCATED: store the addresses of the controllers, and of the groups whose addresses have changed."""
         result = self.addresses.located(view, controllers, groups)
         self._locate_groups()
         return result
@@ -335,36 +332,36 @@ class Shards:
             moved = self.addresses.groups
             self.groups = {gid: moved.get(gid, joined) for gid, joined in self.config.groups.items()}
 
-    def _take_loss(self, view: Overlay, before: list[OwnerHistory], config_num: int, loss: Loss) -> None:
-        """Correct the shards' owners so far (`before`) by what configuration `config_num` gives up as lost.
+    def _apply_loss(self, view: Overlay, before: list[OwnerHistory], config_num: int, loss: Loss) -> None:
+        """Correct the ownership history, `before`, for what configuration `config_num` declares lost.
 
-        A shard that is lost has had none. One that is kept belonged to the group that still has it.
+        A lost shard has no previous owner. The previous owner of a kept shard is the group that still holds it.
         """
-        is_given_up = self.gid in loss.gids
+        is_declared_lost = self.gid in loss.gids
         for number in loss.shards:
             before[number] = NO_OWNER
             self.began[number] = config_num
         for number, gid in loss.kept:
             before[number] = OwnerHistory(gid, NO_GROUP, config_num)
-        if loss.shards or is_given_up != self.is_given_up:
-            self.is_given_up = is_given_up
-            view.put(BEGAN_KEY, msgpack.packb([is_given_up, sorted(self.began.items())]))
+        if loss.shards or is_declared_lost != self.is_declared_lost:
+            self.is_declared_lost = is_declared_lost
+            view.put(BEGAN_KEY, msgpack.packb([is_declared_lost, sorted(self.began.items())]))
 
-    def _take_owners(self, owners: list[OwnerHistory]) -> None:
+    def _set_owners(self, owners: list[OwnerHistory]) -> None:
         self.owners = owners
-        owner = NO_GROUP if self.is_given_up else self.gid
+        owner = NO_GROUP if self.is_declared_lost else self.gid
         self.ours = {number for number, history in enumerate(owners) if owner and history.last == owner}
 
     def arrive(self, view: Overlay, number: int, event: ShardEvent, meta: ShardMeta) -> Shard:
-        """Add a shard that wasn't here. Its state is the one that `event` leads to, whatever `meta` says."""
+        """Add an absent shard. Its state results from `event`; the state in `meta` is ignored."""
         assert number not in self.here, f"shard {number} is here already"
         shard = Shard(number, meta._replace(state=next_state(ShardState.ABSENT, event)), self.level)
         view.put(shard.meta_key, shard.meta_row())
-        self._place(view, shard)
+        self._register(view, shard)
         return shard
 
     def change(self, view: Overlay, shard: Shard, event: ShardEvent) -> None:
-        """Change the state of a shard that stays here to the one that `event` leads to, and write its meta row."""
+        """Apply the state transition for `event` to a shard that stays here, and write its meta row."""
         self.serving.pop(shard.number, None)
         expires = self.due.pop(shard.number, None) is not None
         shard.state = next_state(shard.state, event)
@@ -375,7 +372,7 @@ class Shards:
         elif event in (ShardEvent.INSTALLED, ShardEvent.THAWED, ShardEvent.OPENED) and shard.clock_ms:
             shard.clock_ms -= self.time_ms
         view.put(shard.meta_key, shard.meta_row())
-        self._place(view, shard)
+        self._register(view, shard)
 
     def leave(self, view: Overlay, shard: Shard, event: ShardEvent) -> None:
         """Remove the shard, with its meta row and all rows under the prefix of its incarnation."""
@@ -384,36 +381,33 @@ class Shards:
         self.due.pop(shard.number, None)
         view.delete(shard.meta_key)
         view.delete_range(shard.prefix, prefix_end(shard.prefix))
-        self._counted.pop(shard.number, None)
+        self._dirty.pop(shard.number, None)
         del self.here[shard.number]
         self.changes += 1
 
-    def give_up(self, view: Overlay, numbers: Collection[int]) -> None:
-        """Remove these shards with their data, as far as they are here, since a configuration has given them up."""
+    def discard(self, view: Overlay, numbers: Collection[int]) -> None:
+        """Delete those of these shards that are here, because a configuration has discarded them."""
         for shard in [shard for number, shard in sorted(self.here.items()) if number in numbers]:
             self.history.discarded(shard.number, shard.incarnation.config_num)
             self.leave(view, shard, ShardEvent.GIVEN_UP)
 
     def clock_ms(self, shard: Shard) -> int:
-        """Return the time on the clock of a shard that is served here, in ms. Its keys expire by this clock.
-
-        The clock never goes back.
-        """
+        """Return the time on a served shard's clock, in ms. Its keys expire by this clock, which is monotonic."""
         return self.time_ms + shard.clock_ms
 
-    def counted(self, shard: Shard) -> None:
-        """Note that the shard's counters have advanced, so that `flush` writes its meta row at the end of the entry."""
-        self._counted[shard.number] = shard
+    def mark_dirty(self, shard: Shard) -> None:
+        """Mark the shard's counters as changed, so that `flush` writes its meta row at the end of the entry."""
+        self._dirty[shard.number] = shard
 
     def flush(self, view: Overlay) -> None:
-        for shard in self._counted.values():
+        for shard in self._dirty.values():
             view.put(shard.meta_key, shard.meta_row())
-        self._counted.clear()
-        if self.due:  # else nothing depends on the time, and the next entry's stamp tells it again
+        self._dirty.clear()
+        if self.due:  # otherwise nothing depends on group time, and the next entry's timestamp restores it
             view.put(TIME_KEY, pack_u64(self.time_ms))
             self.absent_mark = ABSENT_MARK
 
-    def _place(self, view: Overlay | StorageEngine, shard: Shard) -> None:
+    def _register(self, view: Overlay | StorageEngine, shard: Shard) -> None:
         self.here[shard.number] = shard
         if shard.state == ShardState.SERVING:
             self.serving[shard.number] = shard

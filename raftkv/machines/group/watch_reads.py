@@ -114,7 +114,10 @@ class WatchReads:
         return batch
 
     def _find_arrivals(self, batch: Batch, poll: PollBody, is_fresh: bool) -> None:
-        """A source freezes a shard only after the destination has logged its import, which then ends by arrival."""
+        """Report the awaited shards that have arrived, or GONE if an arrival is no longer known.
+
+        A source freezes a shard only after the destination has logged its import, which then ends with the arrival.
+        """
         for number, config_num in poll.awaited:
             position = self._history.moves.get((ARRIVED, number, config_num))
             shard = self._shards.here.get(number)

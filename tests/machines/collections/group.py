@@ -15,7 +15,7 @@ from raftkv.machines.commands import OPERATE, PURGE, REAP
 from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
-from raftkv.machines.rows import KIND_TOUCHED
+from raftkv.machines.rows import KIND_CHANGE_LIST
 from raftkv.machines.txn_commands import TXN_COMMIT, TXN_DECIDE, TXN_PREPARE, make_txid
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from tests.machines.group.test_moves import KEYS, SHARD, Group
@@ -113,12 +113,12 @@ class Kv:
         new.machine.set_level(self.machine.level)
         new.stamp_ms = old.stamp_ms + 777_000
         old.take(gid, gid)
-        assert old.ask(gid, gid, old.open_list(gid, gid)[1]) == [0]
+        assert old.freeze(gid, gid, old.start_list(gid, gid)[1]) == [0]
         shard = self.shard
-        rows = [list(pair) for pair in self.rows(bytes(set(range(256)) - set(KIND_TOUCHED))).items()]
+        rows = [list(pair) for pair in self.rows(bytes(set(range(256)) - set(KIND_CHANGE_LIST))).items()]
         new.start(gid, gid - 1)
         new.chunk(gid, 0, rows, None)
-        new.bind(gid)
+        new.request_handoff(gid)
         counters = [shard.revision, shard.last_delete_revision, shard.stamp_floor_ms, 0, shard.clock_ms]
         assert new.run_one([moves.IMPORT_INSTALL, SHARD, gid, 1, 70, 2, [], *counters])[:2] == [0, True]
         self.group = new

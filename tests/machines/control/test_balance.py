@@ -1,4 +1,4 @@
-"""Balance is even, moves as little as can be, and doesn't depend on the order of anything."""
+"""Rebalancing is even, needs the fewest migrations, and doesn't depend on the order of the gids."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def check_even(owners: tuple[int, ...], gids: set[int]) -> None:
 
 
 def least_moves(owners: tuple[int, ...], gids: set[int]) -> int:
-    """By trying every assignment."""
+    """Return the minimum number of migrations, by exhaustive search."""
     best = len(owners)
     for candidate in product(sorted(gids), repeat=len(owners)):
         counts = [candidate.count(gid) for gid in gids]
@@ -36,7 +36,7 @@ small = st.tuples(
 
 
 @given(small)
-def test_even_with_the_fewest_moves(case: tuple[tuple[int, ...], set[int]]) -> None:
+def test_the_result_is_even_with_the_fewest_migrations(case: tuple[tuple[int, ...], set[int]]) -> None:
     owners, gids = case
     balanced = rebalance(owners, gids)
     check_even(balanced, gids)
@@ -49,19 +49,17 @@ def test_even_with_the_fewest_moves(case: tuple[tuple[int, ...], set[int]]) -> N
     st.sets(st.integers(1, 40), max_size=30),
     st.randoms(),
 )
-def test_deterministic_and_stable(owners: list[int], gids: set[int], rng: random.Random) -> None:
+def test_rebalancing_is_deterministic_and_idempotent(owners: list[int], gids: set[int], rng: random.Random) -> None:
     shuffled = list(gids)
     rng.shuffle(shuffled)
     balanced = rebalance(owners, shuffled)
     check_even(balanced, gids)
     assert balanced == rebalance(owners, sorted(gids))
-    assert rebalance(balanced, gids) == balanced, "what is balanced already doesn't move"
+    assert rebalance(balanced, gids) == balanced, "a balanced assignment doesn't change"
 
 
 @given(st.integers(1, 60), st.sets(st.integers(1, 30), min_size=1, max_size=20), st.data())
-def test_a_group_that_stays_gains_nothing_from_another_that_stays(
-    shards: int, gids: set[int], data: st.DataObject
-) -> None:
+def test_no_shard_migrates_between_two_remaining_groups(shards: int, gids: set[int], data: st.DataObject) -> None:
     before = rebalance((0,) * shards, gids)
     other = data.draw(st.sets(st.integers(1, 30), min_size=1, max_size=20))
     after = rebalance(before, other)
@@ -74,6 +72,6 @@ def test_first_assignment_gives_contiguous_shards() -> None:
     assert rebalance((0,) * 10, [3, 1, 2]) == (1, 1, 1, 1, 2, 2, 2, 3, 3, 3)
 
 
-def test_free_shards_go_out_in_ascending_order() -> None:
+def test_free_shards_are_assigned_in_ascending_order() -> None:
     assert rebalance((3, 3, 3, 2, 2, 2), [2, 3, 4, 5]) == (3, 3, 4, 2, 2, 5)
     assert rebalance((9, 3, 3, 3, 3, 9), [3, 4, 5]) == (4, 3, 3, 4, 5, 5)

@@ -1,4 +1,4 @@
-"""What the controllers know of groups beside the map: a group is founded once, and shown where its members live."""
+"""The group directory: a group is bootstrapped only once, and is published with its members' current addresses."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OTHERS = [[0, b"D" * 16], [1, b"E" * 16], [2, b"F" * 16]]
 
 
 class Directory(Controllers):
-    """The controllers at level 1. After each command what a restart reads from the rows must be the same."""
+    """Controllers at cluster version 1. After each command, a restart must load the same state from the rows."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -34,18 +34,18 @@ class Directory(Controllers):
         )
         return result
 
-    def found(self, stores: list[Any], gid: int = 1, role: str = "shardkv") -> list[Any]:
+    def bootstrap(self, stores: list[Any], gid: int = 1, role: str = "shardkv") -> list[Any]:
         return self.send(FOUND, role, gid, stores)
 
     def locate(self, index: int, *addresses: str | None, gid: int = 1, role: str = "shardkv") -> None:
-        """Report the members' addresses by place; None for a place that nobody has."""
-        seats = [[place, address] for place, address in enumerate(addresses) if address is not None]
-        assert self.send(LOCATE, role, gid, index, seats) == [OK, gid]
+        """Report the members' addresses by replica ID; None for an unused ID."""
+        members = [[replica_id, address] for replica_id, address in enumerate(addresses) if address is not None]
+        assert self.send(LOCATE, role, gid, index, members) == [OK, gid]
 
     def join_at(self, *addresses: str, gid: int = 1) -> None:
         assert self.send(JOIN, [[gid, list(addresses)]])[0] == OK
 
-    def shown(self, gid: int = 1) -> tuple[str, ...]:
+    def published(self, gid: int = 1) -> tuple[str, ...]:
         assert self.machine.present is not None
         return self.machine.present.groups[gid]
 
@@ -55,82 +55,82 @@ def controllers() -> Directory:
     return Directory()
 
 
-def test_a_group_is_founded_once(controllers: Directory) -> None:
-    assert controllers.found(STORES) == [OK, 1]
-    assert controllers.found(OTHERS) == [GROUP_EXISTS, 1]
-    assert controllers.found(STORES) == [OK, 1], "it heard no answer"
-    assert controllers.found(OTHERS, role="coordinator") == [OK, 1], "that is another group"
-    assert controllers.found(OTHERS, gid=2) == [OK, 2]
+def test_a_group_is_bootstrapped_only_once(controllers: Directory) -> None:
+    assert controllers.bootstrap(STORES) == [OK, 1]
+    assert controllers.bootstrap(OTHERS) == [GROUP_EXISTS, 1]
+    assert controllers.bootstrap(STORES) == [OK, 1], "a retry after a lost reply"
+    assert controllers.bootstrap(OTHERS, role="coordinator") == [OK, 1], "that is another group"
+    assert controllers.bootstrap(OTHERS, gid=2) == [OK, 2]
 
 
-def test_a_group_from_before_the_records_is_not_founded_again(controllers: Directory) -> None:
+def test_a_group_that_predates_the_directory_is_not_bootstrapped_again(controllers: Directory) -> None:
     controllers.locate(7, "a:1", "a:2", "a:3")
-    assert controllers.found(STORES) == [GROUP_EXISTS, 1]
+    assert controllers.bootstrap(STORES) == [GROUP_EXISTS, 1]
 
 
-def test_groups_are_founded_again_when_all_data_was_given_up(controllers: Directory) -> None:
-    controllers.found(STORES)
-    controllers.found(STORES, role="coordinator")
+def test_groups_may_be_bootstrapped_again_after_all_data_was_discarded(controllers: Directory) -> None:
+    controllers.bootstrap(STORES)
+    controllers.bootstrap(STORES, role="coordinator")
     controllers.join(1)
     controllers.join(2)
     controllers.leave(1)
-    assert controllers.found(OTHERS) == [GROUP_EXISTS, 1], "it may still hold what hasn't moved yet"
+    assert controllers.bootstrap(OTHERS) == [GROUP_EXISTS, 1], "it may still hold shards that haven't migrated"
     controllers.leave(2, force=True)
-    assert controllers.found(OTHERS, role="coordinator") == [GROUP_EXISTS, 1]
-    assert controllers.found(OTHERS) == [OK, 1]
-    assert controllers.found(STORES) == [GROUP_EXISTS, 1]
+    assert controllers.bootstrap(OTHERS, role="coordinator") == [GROUP_EXISTS, 1]
+    assert controllers.bootstrap(OTHERS) == [OK, 1]
+    assert controllers.bootstrap(STORES) == [GROUP_EXISTS, 1]
 
 
-def test_a_group_that_comes_back_with_its_stores_is_not_founded_again(controllers: Directory) -> None:
+def test_a_group_that_rejoins_with_its_stores_is_not_bootstrapped_again(controllers: Directory) -> None:
     """It was drained, so it left without data, and its directories are still there."""
-    controllers.found(STORES)
+    controllers.bootstrap(STORES)
     controllers.join(1)
     controllers.leave(1, force=True)
     controllers.locate(5, "a:1")
     controllers.join(1)
     controllers.locate(5, "a:1")
-    assert controllers.found(OTHERS) == [GROUP_EXISTS, 1]
+    assert controllers.bootstrap(OTHERS) == [GROUP_EXISTS, 1]
 
 
-def test_members_that_move_are_shown_where_they_live(controllers: Directory) -> None:
+def test_the_current_addresses_of_members_are_published(controllers: Directory) -> None:
     controllers.locate(5, "a:1", "a:2", "a:3")
     controllers.join_at("a:1", "a:2", "a:3")
-    assert controllers.shown() == ("a:1", "a:2", "a:3")
+    assert controllers.published() == ("a:1", "a:2", "a:3")
     controllers.locate(9, "a:1", "b:2", "a:3")
-    assert controllers.shown() == ("a:1", "b:2", "a:3")
+    assert controllers.published() == ("a:1", "b:2", "a:3")
     controllers.locate(7, "a:1", "a:2", "a:3")
-    assert controllers.shown() == ("a:1", "b:2", "a:3"), "that came from an earlier leader"
+    assert controllers.published() == ("a:1", "b:2", "a:3"), "that came from an earlier leader"
     controllers.locate(10, "b:2", "a:1", "a:3")
-    assert controllers.shown() == ("b:2", "a:1", "a:3"), "two have changed places"
+    assert controllers.published() == ("b:2", "a:1", "a:3"), "two members have swapped addresses"
     controllers.locate(11, "b:2", None, "a:3")
     controllers.locate(12, "b:2", None, "a:3", "a:4")
-    assert controllers.shown() == ("b:2", "a:3", "a:4")
+    assert controllers.published() == ("b:2", "a:3", "a:4")
     assert controllers.latest.groups[1] == ("a:1", "a:2", "a:3"), "a configuration never changes"
 
 
-def test_an_address_that_no_member_has_reported_stays(controllers: Directory) -> None:
+def test_an_address_that_no_member_has_reported_is_kept(controllers: Directory) -> None:
     """Clients outside of a container network know published ports."""
     controllers.join_at("host:1", "host:2", "host:3")
     controllers.locate(5, "a:1", "a:2", "a:3")
     controllers.locate(6, "a:1", "a:2", "b:3")
-    assert controllers.shown() == ("host:1", "host:2", "host:3")
+    assert controllers.published() == ("host:1", "host:2", "host:3")
 
 
-def test_a_member_that_moved_before_the_first_report_is_shown_where_it_lives(controllers: Directory) -> None:
+def test_the_first_report_corrects_an_outdated_address(controllers: Directory) -> None:
     controllers.join_at("a:1", "a:2", "a:3")
     controllers.locate(5, "a:1", "b:2", "a:3")
-    assert controllers.shown() == ("a:1", "b:2", "a:3")
+    assert controllers.published() == ("a:1", "b:2", "a:3")
     controllers.locate(6, "a:1", "b:2", "b:3")
-    assert controllers.shown() == ("a:1", "b:2", "b:3")
+    assert controllers.published() == ("a:1", "b:2", "b:3")
 
 
-def test_a_group_that_joins_with_an_address_that_a_member_has_left(controllers: Directory) -> None:
+def test_a_join_with_an_outdated_address_is_corrected(controllers: Directory) -> None:
     controllers.locate(5, "a:1", "b:2", "a:3", gid=2)
     controllers.join_at("a:1", "a:2", gid=2)
-    assert controllers.shown(gid=2) == ("a:1", "b:2")
+    assert controllers.published(gid=2) == ("a:1", "b:2")
 
 
-def test_a_group_that_left_and_moved(controllers: Directory) -> None:
+def test_new_addresses_of_a_former_group_are_published(controllers: Directory) -> None:
     """It may still hold shards, so the others have to find it."""
     controllers.join(1, 2)
     controllers.locate(5, *addresses_of(1))
@@ -140,18 +140,18 @@ def test_a_group_that_left_and_moved(controllers: Directory) -> None:
     assert controllers.machine.moved_away == {1: ("b:1", *addresses_of(1)[1:])}
     controllers.join_at("c:1")
     assert controllers.machine.moved_away == {}
-    assert controllers.shown() == ("c:1",), "who joins it knows best"
+    assert controllers.published() == ("c:1",), "the operator's addresses take precedence"
 
 
-def test_coordinators_are_where_they_report(controllers: Directory) -> None:
+def test_a_coordinators_report_overrides_its_registration(controllers: Directory) -> None:
     assert controllers.send(REGISTER, 3, ["t:1", "t:2"]) == [OK, 3]
     controllers.locate(5, "t:1", "u:2", gid=3, role="coordinator")
     assert controllers.machine.coordinators == {3: ("t:1", "u:2")}
-    assert controllers.send(REGISTER, 3, ["t:1", "t:2"]) == [OK, 3], "from a leader that is behind"
+    assert controllers.send(REGISTER, 3, ["t:1", "t:2"]) == [OK, 3], "from a stale leader"
     assert controllers.machine.coordinators == {3: ("t:1", "u:2")}
 
 
-def test_there_is_a_limit() -> None:
+def test_the_number_of_listings_is_limited() -> None:
     controllers = Controllers()
     controllers.machine.set_level(1)
     for gid in range(1, LISTINGS_MAX + 1):
@@ -161,7 +161,7 @@ def test_there_is_a_limit() -> None:
         assert refused[0] == BAD_REQUEST
 
 
-def test_a_group_of_coordinators_too_many(controllers: Directory) -> None:
+def test_the_number_of_coordinator_groups_is_limited(controllers: Directory) -> None:
     for gid in range(1, COORDINATORS_MAX + 1):
         controllers.locate(1, "t:1", gid=gid, role="coordinator")
     assert controllers.send(LOCATE, "coordinator", 99, 1, [[0, "t:1"]])[0] == BAD_REQUEST
@@ -183,14 +183,14 @@ def test_a_group_of_coordinators_too_many(controllers: Directory) -> None:
         [LOCATE, "shardkv", 1, 5, [[0, "no port"]]],
         [LOCATE, "shardkv", 1, 5, [[0, "a:1"], [1, "a:1"]]],
         [LOCATE, "shardkv", 1, 5, [[1, "a:1"], [0, "a:2"]]],
-        [LOCATE, "shardkv", 1, 5, [[place, f"a:{place + 1}"] for place in range(17)]],
+        [LOCATE, "shardkv", 1, 5, [[replica_id, f"a:{replica_id + 1}"] for replica_id in range(17)]],
     ],
 )
-def test_malformed_reports(controllers: Directory, fields: list[Any]) -> None:
+def test_malformed_reports_are_rejected(controllers: Directory, fields: list[Any]) -> None:
     assert controllers.send(*fields)[0] == BAD_REQUEST
 
 
-def test_earlier_levels_have_none_of_this() -> None:
+def test_cluster_version_0_rejects_directory_commands() -> None:
     controllers = Controllers()
     for op, *fields in ((FOUND, "shardkv", 1, STORES), (LOCATE, "shardkv", 1, 5, [[0, "a:1"]])):
         assert controllers.run_one(controllers.client.command(op, *fields, shard=-1))[0] == BAD_REQUEST

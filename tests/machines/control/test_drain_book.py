@@ -21,7 +21,7 @@ def test_the_last_groups_leave_by_a_drain() -> None:
     assert controllers.leave_drained(1, 2, 1) == [DRAIN_OVER]
 
 
-def test_one_drain_at_a_time_shared_by_whoever_wants_the_same() -> None:
+def test_clients_that_drain_the_same_groups_share_one_drain() -> None:
     controllers = Controllers()
     controllers.join(1)
     assert controllers.drain(1) == controllers.drain(1) == [0, 1]
@@ -30,11 +30,11 @@ def test_one_drain_at_a_time_shared_by_whoever_wants_the_same() -> None:
     assert controllers.drain(1) == [0, 2]
     assert controllers.machine.drains_over == 1
     controllers.lift(1)
-    assert controllers.machine.drains_over == 1, "somebody late, about another drain"
+    assert controllers.machine.drains_over == 1, "a delayed cancellation of an earlier drain"
     assert controllers.leave_drained(2, 1) == [0, 2]
 
 
-def test_every_change_of_the_map_ends_a_drain() -> None:
+def test_a_shard_map_change_ends_a_drain() -> None:
     controllers = Controllers()
     controllers.join(1)
     assert controllers.drain(1) == [0, 1]
@@ -43,7 +43,7 @@ def test_every_change_of_the_map_ends_a_drain() -> None:
     assert controllers.leave_drained(1, 1) == [DRAIN_OVER]
 
 
-def test_only_all_groups_of_the_latest_map_are_drained() -> None:
+def test_a_drain_must_name_all_groups_of_the_latest_configuration() -> None:
     controllers = Controllers()
     controllers.join(1, 2)
     assert controllers.drain(1) == [DRAIN_OVER], "it isn't the last one"
@@ -55,7 +55,7 @@ def test_only_all_groups_of_the_latest_map_are_drained() -> None:
     assert controllers.machine.drains_over == 0
 
 
-def test_a_forgotten_drain_ends() -> None:
+def test_an_abandoned_drain_times_out() -> None:
     controllers = Controllers()
     controllers.join(1)
     controllers.tick(5_000)

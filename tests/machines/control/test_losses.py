@@ -1,4 +1,4 @@
-"""Groups that are lost with all their disks: what giving them up does at the controllers, and at the other groups."""
+"""Declaring groups lost with all their disks: the effects at the controllers, and at the other groups."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def lossy(config: ShardMap, gids: list[int], shards: list[int], kept: list[list[
 
 
 class Upgraded(Group):
-    """A group at the level that brought losses."""
+    """A group at cluster version 1, which introduced losses."""
 
     def __init__(self, gid: int, *owners: int) -> None:
         super().__init__(gid)
@@ -58,7 +58,7 @@ class UpgradedControllers(Controllers):
 # ---- the controllers
 
 
-def test_a_lost_group_leaves_and_its_loss_is_told_beside_the_map() -> None:
+def test_a_lost_group_leaves_and_its_loss_is_recorded_outside_the_shard_map() -> None:
     controllers = UpgradedControllers()
     controllers.join(1, 2, 3)
     controllers.tick(LOST_MS)
@@ -73,7 +73,7 @@ def test_a_lost_group_leaves_and_its_loss_is_told_beside_the_map() -> None:
         controllers.machine.load(controllers.engine)
 
 
-def test_a_group_that_has_left_before_is_given_up_without_moving_anything_else() -> None:
+def test_declaring_a_former_group_lost_reassigns_no_shards() -> None:
     controllers = UpgradedControllers()
     controllers.join(1, 2, 3)
     controllers.leave(2)
@@ -83,10 +83,10 @@ def test_a_group_that_has_left_before_is_given_up_without_moving_anything_else()
     assert controllers.latest == ShardMap(before.num + 1, before.owners, before.groups)
 
 
-def test_what_can_not_be_given_up() -> None:
+def test_invalid_loss_declarations_are_rejected() -> None:
     controllers = UpgradedControllers()
     controllers.join(1, 2)
-    assert controllers.lose("shardkv", [2], 0, [1], [])[0] == 8, "somebody else has changed the map"
+    assert controllers.lose("shardkv", [2], 0, [1], [])[0] == 8, "another client has changed the shard map"
     assert controllers.lose("shardkv", [2, 1], 1, [], []) == [26, 1], "--force is for the last one"
     assert controllers.lose("shardkv", [2], 1, [10], []) == [errors.BadShard.code, 10, 10]
     for bad in (
@@ -104,7 +104,7 @@ def test_what_can_not_be_given_up() -> None:
     assert "requires cluster version 1" in old.run_one(old.client.command(LOSE, "shardkv", [2], 0, [], [], shard=-1))[1]
 
 
-def test_lost_coordinators_are_no_longer_named() -> None:
+def test_lost_coordinators_are_no_longer_listed() -> None:
     controllers = UpgradedControllers()
     for gid in (1, 2):
         controllers.run_one(controllers.client.command(REGISTER, gid, ["h:1"], shard=-1))
@@ -119,21 +119,21 @@ def test_lost_coordinators_are_no_longer_named() -> None:
 # ---- the other groups
 
 
-def test_a_lost_shard_begins_again_empty_and_refuses_what_was_sent_before() -> None:
+def test_a_lost_shard_is_recreated_empty_and_rejects_older_requests() -> None:
     group, client, key = Upgraded(1, 2), Client(1), KEYS[0]
     assert group.run_one(lossy(owned_by(2, 1), [2], [SHARD])) == [0, 2]
     for _ in range(2):
         assert group.machine.serves(SHARD) and group.machine.placement.awaited_shards() == []
         assert read_key(group.machine, group.engine, SHARD, key) == (None, revision_after(LOST_MS))
-        assert group.past_owners() == [], "nobody has anything of it that counts"
+        assert group.past_owners() == [], "earlier owners' copies are obsolete"
         group.reload()
     assert group.run_one(client.command(PUT, key, b"late", None, stamp_ms=LOST_MS - 1))[0] == errors.Expired.code
     _, version = group.run_one(client.command(PUT, key, b"new", None, stamp_ms=LOST_MS))
-    assert version == revision_after(LOST_MS) + 1, "no version from before stands for this value"
+    assert version == revision_after(LOST_MS) + 1, "no earlier version is reused"
 
 
-def test_it_moves_on_like_any_other_shard() -> None:
-    """Groups that had it before it was lost aren't asked for it, even if the later ones are silent."""
+def test_a_recreated_shard_migrates_only_from_owners_since_the_loss() -> None:
+    """Owners from before the loss aren't asked for the shard, even if the later ones don't respond."""
     group = Upgraded(4, 2, 3)
     assert group.run_one(lossy(owned_by(3, 1), [3], [SHARD])) == [0, 3]
     group.take(4, 4)
@@ -142,12 +142,12 @@ def test_it_moves_on_like_any_other_shard() -> None:
         group.reload()
 
 
-def test_an_import_from_a_lost_group_ends() -> None:
-    """It can't go on, also if the lost group was asked to freeze the shard. The owner begins with it empty."""
+def test_an_import_from_a_lost_group_is_cancelled() -> None:
+    """This holds even after the handoff request. The owner recreates the shard empty."""
     group = Upgraded(1, 2, 1)
     assert group.start(2, source=2) == [0, True]
     assert group.chunk(2, 0, [[b"k" + KEYS[0], bytes(9) + b"half"]], None) == [0, True]
-    assert group.bind(2) == [0, True]
+    assert group.request_handoff(2) == [0, True]
     assert group.run_one(lossy(owned_by(3, 1), [2], [SHARD])) == [0, 3]
     assert group.machine.imports.progress == {} and group.machine.serves(SHARD)
     assert read_key(group.machine, group.engine, SHARD, KEYS[0])[0] is None
@@ -157,8 +157,8 @@ def test_an_import_from_a_lost_group_ends() -> None:
 def frozen_for_2() -> tuple[Upgraded, Client]:
     group, client = Upgraded(1, 1, 2), Client(1)
     assert group.run_one(client.command(PUT, KEYS[0], b"kept", None)) == [0, 1]
-    _, list_id = group.open_list(2, 2)
-    assert group.ask(2, 2, list_id) == [0]
+    _, list_id = group.start_list(2, 2)
+    assert group.freeze(2, 2, list_id) == [0]
     assert group.machine.placement.held_shards()[SHARD] == [SHARD, ShardState.EXPORTING, 2, 2]
     return group, client
 
@@ -172,32 +172,32 @@ def test_a_shard_that_was_frozen_for_a_lost_group_is_served_again() -> None:
         assert read_key(group.machine, group.engine, SHARD, KEYS[0]) == (b"kept", 1)
         group.reload()
     _, version = group.run_one(client.command(PUT, KEYS[0], b"on", None))
-    assert version > revision_after(LOST_MS), "the lost group may have given out higher ones"
-    assert group.open_list(3, 3)[0] == 0, "its next owner gets it from here"
+    assert version > revision_after(LOST_MS), "the lost group may have assigned higher versions"
+    assert group.start_list(3, 3)[0] == 0, "its next owner gets it from here"
     importer = Upgraded(3, 1, 2)
     importer.run_one(lossy(owned_by(3, 3), [2], [], [[SHARD, 1]]))
     assert importer.past_owners()[-1] == 1 and importer.machine.placement.awaited_shards() == [SHARD]
 
 
-def test_what_a_lost_group_has_handed_on_is_deleted_where_it_came_from() -> None:
-    """Else two groups would serve it."""
+def test_a_frozen_copy_is_deleted_if_the_lost_group_handed_the_shard_off() -> None:
+    """Otherwise two groups would serve it."""
     group, _ = frozen_for_2()
     assert group.run_one(lossy(owned_by(3, 3), [2], [], [])) == [0, 3]
     assert group.is_in(ShardState.ABSENT) and group.rows_of_shard() == []
 
 
-def test_releases_to_a_lost_group_end() -> None:
+def test_pending_releases_to_a_lost_group_are_dropped() -> None:
     group = Upgraded(1, 2, 1)
     group.start(2, source=2)
     group.chunk(2, 0, [], None)
-    group.bind(2)
+    group.request_handoff(2)
     assert group.install(2, 2, [], 0, 0, 0, 0) == [0, True]
     assert group.machine.imports.pending_releases() == [(SHARD, 2, 2)]
     assert group.run_one(lossy(owned_by(3, 1), [2], [])) == [0, 3]
     assert group.machine.imports.pending_releases() == [] and group.machine.serves(SHARD)
 
 
-def test_a_lost_group_that_comes_back_has_nothing_and_may_join_again() -> None:
+def test_a_lost_group_that_returns_discards_its_shards_and_may_rejoin() -> None:
     group = Upgraded(2, 2)
     assert group.run_one(lossy(owned_by(2, 1), [2], [SHARD])) == [0, 2]
     assert group.machine.shards.states() == [] and group.rows_of_shard() == []
@@ -205,12 +205,12 @@ def test_a_lost_group_that_comes_back_has_nothing_and_may_join_again() -> None:
     assert group.machine.placement.awaited_shards() == [SHARD] and group.past_owners() == [1]
 
 
-def test_a_group_that_is_founded_anew_serves_nothing_of_its_namesake() -> None:
-    """It takes all configurations from the first one on. In those the shards seem to be assigned for the first time."""
-    given_up = Loss(LOST_MS, [2], [SHARD], [])
+def test_a_new_group_with_a_lost_gid_serves_none_of_its_predecessors_shards() -> None:
+    """It replays all configurations, in which the predecessor's shards look like first assignments."""
+    declared = Loss(LOST_MS, [2], [SHARD], [])
     group = Upgraded(2)
     for num, owner in ((1, 2), (2, 2), (3, 1)):
-        losses = Losses(given_up if num == 3 else None, {2: 3})
+        losses = Losses(declared if num == 3 else None, {2: 3})
         loss = losses.for_group(2, num)
         assert loss is not None and loss.gids == [2]
         assert group.run_one([CONFIG_LOST, owned_by(num, owner).encode(), *loss]) == [0, num]
@@ -220,13 +220,13 @@ def test_a_group_that_is_founded_anew_serves_nothing_of_its_namesake() -> None:
             group.reload()
     assert Losses(None, {2: 3}).for_group(2, 4) is None and Losses(None, {2: 3}).for_group(1, 2) is None
     assert group.run_one(config_command(owned_by(4, 2))) == [0, 4]
-    assert group.machine.placement.awaited_shards() == [SHARD], "it gets what it owns from others"
+    assert group.machine.placement.awaited_shards() == [SHARD], "it imports its shards from other groups"
 
 
 @pytest.mark.parametrize(
     "loss", [[0, [2], [10], []], [0, [2], [], [[10, 1]]], [-1, [2], [], []], [0, [2], None, []], [0, 2, [], []]]
 )
-def test_a_loss_that_makes_no_sense_has_no_effect(loss: list[Any]) -> None:
+def test_a_malformed_loss_has_no_effect(loss: list[Any]) -> None:
     group = Upgraded(1, 1)
     before = dict(group.engine.rows)
     assert group.run_one([CONFIG_LOST, owned_by(2, 1).encode(), *loss])[0] == 8

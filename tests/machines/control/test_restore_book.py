@@ -20,37 +20,37 @@ class Restoring(Controllers):
         self.machine.set_level(1)
         self.join(1, 2)
         self.tick(500)
-        assert self.ask(op.RESTORE_BEGIN, BACKUP, FLOOR_MS) == [OK, 1]
+        assert self.send(op.RESTORE_BEGIN, BACKUP, FLOOR_MS) == [OK, 1]
 
-    def ask(self, number: int, *fields: Any) -> list[Any]:
+    def send(self, number: int, *fields: Any) -> list[Any]:
         result = self.run_one(self.client.command(number, *fields, shard=-1, stamp_ms=self.machine.map_time_ms))
         self.machine.load(self.engine)
         return result
 
 
-def test_the_map_stays_as_it_is_until_the_end() -> None:
+def test_the_shard_map_cannot_change_during_a_restore() -> None:
     controllers = Restoring()
     for code, text in (controllers.join(3), controllers.leave(1), controllers.move(0, 2), controllers.drain(1, 2)):
         assert code == BAD_REQUEST and "Restore --cancel" in text
-    assert controllers.ask(op.RESTORE_END, 1, False) == [OK, 0]
-    assert controllers.ask(op.RESTORE_END, 1, True) == [OK, 0]
+    assert controllers.send(op.RESTORE_END, 1, False) == [OK, 0]
+    assert controllers.send(op.RESTORE_END, 1, True) == [OK, 0]
     assert controllers.join(3) == [OK, 2]
     assert controllers.machine.map_time_ms == 500
 
 
-def test_only_the_same_backup_goes_on() -> None:
+def test_a_restore_can_be_resumed_only_with_the_same_backup() -> None:
     controllers = Restoring()
-    controllers.ask(op.RESTORE_MARK, 1, b"here")
-    assert controllers.ask(op.RESTORE_BEGIN, b"o" * 16, FLOOR_MS)[0] == BAD_REQUEST
-    assert controllers.ask(op.RESTORE_BEGIN, BACKUP, FLOOR_MS + 7) == [OK, 1]
+    controllers.send(op.RESTORE_MARK, 1, b"here")
+    assert controllers.send(op.RESTORE_BEGIN, b"o" * 16, FLOOR_MS)[0] == BAD_REQUEST
+    assert controllers.send(op.RESTORE_BEGIN, BACKUP, FLOOR_MS + 7) == [OK, 1]
     assert controllers.machine.restore == (1, BACKUP, b"here", FLOOR_MS, 0)
 
 
-def test_map_time_jumps_at_the_end_and_goes_on_from_there() -> None:
+def test_cluster_time_jumps_when_a_restore_completes_and_continues_from_there() -> None:
     controllers = Restoring()
-    assert controllers.ask(op.RESTORE_END, 1, True) == controllers.ask(op.RESTORE_END, 1, False) == [OK, 1]
+    assert controllers.send(op.RESTORE_END, 1, True) == controllers.send(op.RESTORE_END, 1, False) == [OK, 1]
     assert (controllers.machine.map_time_ms, controllers.machine.backup_age_ms) == (FLOOR_MS, None)
-    controllers.ask(op.BACKED_UP, FLOOR_MS)
-    controllers.ask(op.BACKED_UP, 1)
+    controllers.send(op.BACKED_UP, FLOOR_MS)
+    controllers.send(op.BACKED_UP, 1)
     controllers.tick(1_000)
     assert (controllers.machine.map_time_ms, controllers.machine.backup_age_ms) == (FLOOR_MS + 1_000, 1_000)

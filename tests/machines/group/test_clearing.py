@@ -18,7 +18,7 @@ TXID = make_txid(0, b"12345678")
 
 
 class Filled(Group):
-    """A group at level 1 that has all KEYS, in a shard that group 2 may fetch."""
+    """A group at cluster version 1 that has all KEYS, in a shard that group 2 may import."""
 
     def __init__(self) -> None:
         super().__init__(1, 1, 2)
@@ -41,12 +41,12 @@ def group(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Fi
 
 
 @pytest.mark.parametrize(("prefix", "spared"), [(b"", b""), (b"key-1", b""), (b"", b"key-2"), (b"key-3", b"key-3")])
-def test_only_the_keys_that_are_meant_go(group: Filled, prefix: bytes, spared: bytes) -> None:
+def test_clear_deletes_keys_with_the_prefix_except_spared_ones(group: Filled, prefix: bytes, spared: bytes) -> None:
     assert group.clear(prefix, spared)[:2] == [0, []]
     assert group.left() == [key for key in KEYS if not key.startswith(prefix) or (spared and key.startswith(spared))]
 
 
-def test_sent_again_it_leaves_what_was_written_since(group: Filled) -> None:
+def test_a_retried_clear_keeps_later_writes(group: Filled) -> None:
     command = group.client.command(CLEAR, b"", b"", shard=SHARD)
     before, after = (Client(number).command(PUT, KEYS[number], b"new", None) for number in (2, 3))
     _, first, _ = group.run(before, command, after)
@@ -55,7 +55,7 @@ def test_sent_again_it_leaves_what_was_written_since(group: Filled) -> None:
     assert group.left() == [KEYS[3]]
 
 
-def test_keys_of_transactions_stay_and_are_named(group: Filled) -> None:
+def test_locked_keys_are_kept_and_reported(group: Filled) -> None:
     read, written, locked = random.Random(1).sample(KEYS, 3)
     parts = [[SHARD, [[read, KEYS.index(read) + 1]], [[written, b"w"]]]]
     assert group.run_one([TXN_PREPARE, TXID, 9, 1, parts])[0] == 0
@@ -64,40 +64,40 @@ def test_keys_of_transactions_stay_and_are_named(group: Filled) -> None:
     assert group.clear()[1] == sorted(group.left()) == sorted((read, written, locked))
 
 
-def test_with_too_many_held_keys_nothing_goes(group: Filled, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clear_is_refused_if_too_many_keys_are_locked(group: Filled, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clearing, "HELD_BYTES_MAX", 10)
     group.run_one([TXN_LOCK, TXID, TXID, SHARD, sorted(KEYS[:5])])
     assert group.clear() == [errors.Locked.code, TXID]
     assert group.left() == KEYS
 
 
-def test_transactions_and_watchers_notice(group: Filled) -> None:
+def test_transactions_and_watchers_detect_a_clear(group: Filled) -> None:
     trace = group.machine.shards.serving[SHARD].last_delete_revision
     group.clear()
     assert group.machine.reads.get(group.engine, SHARD, KEYS[0]).trace != trace
     assert group.run_one([TXN_COMMIT, TXID, [[SHARD, [[KEYS[0], 1]], [[KEYS[1], b"w"]]]]])[0] == errors.Conflict.code
 
 
-def test_the_next_owner_hears_of_each_key_or_copies_again(group: Filled) -> None:
-    _, list_id = group.open_list(2, 2)
+def test_a_clear_is_recorded_in_the_change_list_or_drops_it(group: Filled) -> None:
+    _, list_id = group.start_list(2, 2)
     group.clear()
     if clearing.FEW_KEYS_MAX:
         (rows, _), _ = group.machine.exports.changed_rows(group.engine, SHARD, (2, 2, 1, list_id), list_id, b"")
         assert {suffix for suffix, row in rows if row is None} == {b"k" + key for key in KEYS}
     else:
-        assert group.ask(2, 2, list_id) == [LIST_LOST, 1]
+        assert group.freeze(2, 2, list_id) == [LIST_LOST, 1]
 
 
 @pytest.mark.parametrize(
     ("prefix", "spared"), [("k", b""), (b"", None), (b"a", b"b"), (b"k" * 9000, b"")], ids=range(4)
 )
-def test_a_wrong_command_deletes_nothing(prefix: Any, spared: Any) -> None:
+def test_a_malformed_clear_deletes_nothing(prefix: Any, spared: Any) -> None:
     group = Filled()
     assert group.clear(prefix, spared)[0] in (errors.BadRequest.code, errors.TooLarge.code)
     assert group.left() == KEYS
 
 
-def test_a_delete_with_a_condition() -> None:
+def test_delete_if_requires_the_expected_version() -> None:
     group = Filled()
     results = [group.run_one(group.client.command(DELETE_IF, KEYS[0], version))[:2] for version in (2, 0, 1, 1, 0)]
     mismatch = errors.VersionMismatch.code

@@ -24,7 +24,7 @@ ENDINGS: dict[str, Callable[[Kv], object]] = {
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_a_delete_leaves_the_pages_to_reap(ending: str) -> None:
+def test_a_delete_leaves_the_pages_for_reap(ending: str) -> None:
     kv = Kv()
     kv.operate(OTHER, PUSH_MANY)
     others = kv.rows(b"xy")

@@ -103,7 +103,7 @@ def test_decisions_count_as_work_but_are_never_refused() -> None:
     assert kv.query(KEY, [op.LENGTH, op.LIST]) == 20 and kv.elements(OTHER) == []
 
 
-def test_more_arguments_than_could_run_are_not_even_validated() -> None:
+def test_operations_beyond_the_work_budget_are_refused_before_validation() -> None:
     with pytest.raises(errors.TooLarge):
         decode_operations(encode_operations([[op.SET_ADD, *[None] * (WORK_BYTES_MAX // ELEMENT_WORK_BYTES + 2)]]))
 

@@ -1,4 +1,4 @@
-"""The last group leaves only when it is empty, and no acknowledged write is lost by that."""
+"""The last group leaves only when it is empty, so that no acknowledged write is lost."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def lift(group: Replica[KvMachine], num: int) -> list[Any]:
 # ---- the group
 
 
-def test_a_drained_group_serves_nothing_until_the_drain_is_lifted() -> None:
+def test_a_drained_group_serves_nothing_until_the_drain_is_cancelled() -> None:
     group, client = kv_replica(), Client(1)
     assert group.run_one(client.command(PUT, KEY, b"1", None))[0] == 0
     assert drain(group, 1) == [LAST_GROUP, 1]
@@ -45,7 +45,7 @@ def test_a_drained_group_serves_nothing_until_the_drain_is_lifted() -> None:
     assert group.run_one(client.command(PUT, KEY, b"3", None))[0] == 0
 
 
-def test_a_later_drain_takes_over_and_an_earlier_one_is_refused() -> None:
+def test_a_later_drain_supersedes_and_an_earlier_one_is_refused() -> None:
     group = kv_replica()
     assert drain(group, 2) == [0, 2]
     assert drain(group, 1) == [DRAIN_OVER]
@@ -53,7 +53,7 @@ def test_a_later_drain_takes_over_and_an_earlier_one_is_refused() -> None:
     assert lift(group, 2) == [0, 3]
 
 
-def test_the_group_and_the_drain_are_of_one_configuration() -> None:
+def test_a_drain_applies_only_in_its_own_configuration() -> None:
     group = kv_replica()
     assert drain(group, 1, config_num=2)[0] == UNAVAILABLE
     assert drain(group, 1) == [0, 1]
@@ -63,29 +63,29 @@ def test_the_group_and_the_drain_are_of_one_configuration() -> None:
     assert drain(group, 1) == [DRAIN_OVER]
 
 
-def test_shards_on_their_way_keep_the_group() -> None:
+def test_a_group_with_migrating_shards_cannot_be_drained() -> None:
     group = kv_replica(config=one_group(2))
     assert group.run_one(config_command(one_group(1, num=2)))[0] == 0
     assert drain(group, 1, 2) == [UNAVAILABLE, "shards are migrating to or from group 1"]
     group = kv_replica()
     assert group.run_one(config_command(one_group(2, num=2)))[0] == 0
-    assert drain(group, 1, 2)[0] == UNAVAILABLE, "it still serves what is another group's by now"
+    assert drain(group, 1, 2)[0] == UNAVAILABLE, "it still serves shards that were reassigned"
 
 
 @pytest.mark.parametrize("numbers", [[], [1], [0, 1], [1, None], [1, 1, 1], [2**64 - 1, 1]])
-def test_malformed_drains(numbers: list[Any]) -> None:
+def test_malformed_drains_are_rejected(numbers: list[Any]) -> None:
     assert kv_replica().run_one([commands.STOP_SERVING, *numbers])[0] == 8
     with pytest.raises(Exception, match="clients may not"):
         kv_replica().machine.validate([commands.STOP_SERVING, 1, 1])
 
 
-# ---- both, with everything late, twice, or never
+# ---- the controllers and the group, with delayed, duplicated and lost messages
 
 
 class World:
-    """Controllers, group 1, administrators who let it leave, and a client that writes to it and deletes.
+    """Controllers, group 1, operators who make it leave, and a client that writes and deletes keys.
 
-    Group 2 is somewhere else: it may join and leave, and never gets anything. Messages stay in flight for ever.
+    Group 2 isn't modelled: it may join and leave, but never imports a shard. Messages may be delayed indefinitely.
     """
 
     def __init__(self, seed: int) -> None:
@@ -94,7 +94,7 @@ class World:
         self.controllers.join(1)
         self.group = Replica(KvMachine(1))
         self.client = Client(7, stamp_ms=0)
-        self.asks: list[tuple[int, int]] = []
+        self.requests: list[tuple[int, int]] = []
         self.drained: set[int] = set()
         self.polls: list[tuple[int, int]] = []
         self.lifts: list[int] = []
@@ -103,14 +103,14 @@ class World:
 
     def step(self) -> None:
         action = self.rng.choice([
-            self.write, self.delete, self.delete, self.delete, self.begin, self.ask, self.ask, self.leave,
-            self.leave, self.give_up, self.poll, self.poll, self.take, self.take, self.take, self.lift, self.change_map,
-            self.rejoin, self.tick,
+            self.write, self.delete, self.delete, self.delete, self.begin, self.request_close, self.request_close,
+            self.leave, self.leave, self.cancel, self.poll, self.poll, self.take, self.take, self.take, self.lift,
+            self.change_map, self.rejoin, self.tick,
         ])  # fmt: skip
         action()
 
     def run(self, command: list[Any]) -> bool:
-        """Return whether the group has executed the command. It must not if the map has given up the shards already."""
+        """Return whether the group has executed the command. It must not after the shards were discarded."""
         result = self.group.run_one(command)
         if result[0] != 0:
             assert result[0] in (WRONG_GROUP, 9)
@@ -138,11 +138,11 @@ class World:
         latest = self.controllers.latest
         result = self.controllers.drain(*latest.groups) if latest.groups else [DRAIN_OVER]
         if result[0] == 0:
-            self.asks.append((result[1], latest.num))
+            self.requests.append((result[1], latest.num))
 
-    def ask(self) -> None:
-        if self.asks:
-            num, config_num = self.rng.choice(self.asks[-4:])
+    def request_close(self) -> None:
+        if self.requests:
+            num, config_num = self.rng.choice(self.requests[-4:])
             result = drain(self.group, num, config_num)
             self.refused += result[0] == LAST_GROUP
             if result[0] == 0:
@@ -156,9 +156,9 @@ class World:
                 assert not self.live, "left with data"
                 self.leaves += 1
 
-    def give_up(self) -> None:
-        if self.asks:
-            self.controllers.lift(self.rng.choice(self.asks[-3:])[0])
+    def cancel(self) -> None:
+        if self.requests:
+            self.controllers.lift(self.rng.choice(self.requests[-3:])[0])
 
     def poll(self) -> None:
         self.polls.append((self.controllers.machine.config_num, self.controllers.machine.drains_over))
@@ -200,7 +200,7 @@ class World:
 
 
 @pytest.mark.long
-def test_no_write_is_lost_however_late_anything_comes() -> None:
+def test_no_write_is_lost_when_messages_are_delayed() -> None:
     leaves = lifted = refused = 0
     for seed in range(60):
         world = World(seed)
@@ -210,8 +210,8 @@ def test_no_write_is_lost_however_late_anything_comes() -> None:
     assert min(leaves, lifted, refused) > 60, (leaves, lifted, refused)
 
 
-def test_the_world_notices_a_lift_that_is_taken_from_an_older_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The group takes "no drain went on when I asked" for "my drain is over"."""
+def test_the_model_detects_a_group_that_reopens_on_a_stale_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The group mistakes "no drain was active at my last poll" for "my drain has ended"."""
     take = World.take
 
     def take_and_lift(self: World) -> None:
@@ -221,4 +221,4 @@ def test_the_world_notices_a_lift_that_is_taken_from_an_older_answer(monkeypatch
 
     monkeypatch.setattr(World, "take", take_and_lift)
     with pytest.raises(AssertionError, match=r"acknowledged, and lost|left with data"):
-        test_no_write_is_lost_however_late_anything_comes()
+        test_no_write_is_lost_when_messages_are_delayed()

@@ -1,4 +1,4 @@
-"""Keys that expire: only the stamps of entries count as time. `Replica.stamp_ms` is that of the next entry."""
+"""Key expiry, for which only the entries' timestamps count as time. `Replica.stamp_ms` is that of the next entry."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ CONFLICT, LOCKED, CAS_MISMATCH, VERSION_MISMATCH = (
 
 
 class Kv:
-    """A client and a replica, whose replicated time begins at 5 s."""
+    """A client and a replica, whose group time begins at 5 s."""
 
     def __init__(self, replica: Replica | None = None) -> None:
         self.replica = replica or kv_replica()
@@ -54,14 +54,14 @@ class Kv:
     def get(self, key: bytes = KEY) -> tuple[Any, ...]:
         return read_key(self.replica.machine, self.replica.engine, SHARD, key)
 
-    def looks(self) -> int:
-        """How many rows say when to look at a key."""
+    def index_rows(self) -> int:
+        """Return the number of rows in the expiry index."""
         return sum(key[15:16] == KIND_EXPIRY for key in self.replica.engine.rows if key[:1] == b"s")
 
     def purge(self, rows_max: int = 100) -> int:
-        (code, looked) = self.replica.run_one([PURGE, SHARD, rows_max])
+        (code, checked) = self.replica.run_one([PURGE, SHARD, rows_max])
         assert code == 0
-        return int(looked)
+        return int(checked)
 
     def scan(self) -> list[bytes]:
         page, more = self.replica.machine.reads.scan(self.replica.engine, SHARD, b"", None, 100, 10**6)
@@ -72,7 +72,7 @@ class Kv:
         return self.replica.machine.keyspace.expiry.next_due()
 
 
-def test_a_key_is_there_until_its_time_and_not_a_millisecond_longer() -> None:
+def test_a_key_expires_exactly_at_its_expiry_time() -> None:
     kv = Kv()
     assert kv.put(KEY, b"v", 100) == [0, 1]
     assert kv.run(PUT, OTHER, b"w", None) == [0, 2]
@@ -87,14 +87,14 @@ def test_a_key_is_there_until_its_time_and_not_a_millisecond_longer() -> None:
     assert kv.replica.machine.reads.versions(kv.replica.engine, SHARD, [KEY, OTHER]) == [1 | EXPIRED_MARK, 2]
     assert kv.purge() == 1
     assert kv.get() == (None, 3 | ABSENT_MARK), "a purge is a delete"
-    assert kv.looks() == 0
+    assert kv.index_rows() == 0
     assert kv.due() is None
     assert kv.purge() == 0
 
 
-def test_a_value_gets_another_time_without_being_sent() -> None:
+def test_expire_if_changes_the_expiry_without_resending_the_value() -> None:
     kv = Kv()
-    assert kv.run(EXPIRE_IF, KEY, None, 100)[0] == errors.BadRequest.code  # at level 0
+    assert kv.run(EXPIRE_IF, KEY, None, 100)[0] == errors.BadRequest.code  # at cluster version 0
     kv.replica.machine.set_level(1)
     assert kv.run(EXPIRE_IF, KEY, None, 100) == [VERSION_MISMATCH, 0], "it isn't there"
     kv.put(KEY, b"v", 100)
@@ -104,15 +104,15 @@ def test_a_value_gets_another_time_without_being_sent() -> None:
     assert kv.get() == (b"v", 2, 800, 5_900)
     assert kv.run(EXPIRE_IF, KEY, 2, 0) == [0, 3]
     kv.replica.tick(10_000)
-    assert kv.get() == (b"v", 3), "for ever"
+    assert kv.get() == (b"v", 3), "it never expires"
     assert kv.run(EXPIRE_IF, KEY, None, 1) == [0, 4]
     kv.replica.tick(1)
     assert kv.run(EXPIRE_IF, KEY, None, 100) == [VERSION_MISMATCH, 0], "it has expired"
-    for spoilt in ([b"7", 100], [-1, 100], [None, -1], [None, None], [None, 1 << 63], [None]):
-        assert kv.run(EXPIRE_IF, KEY, *spoilt)[0] == errors.BadRequest.code
+    for malformed in ([b"7", 100], [-1, 100], [None, -1], [None, None], [None, 1 << 63], [None]):
+        assert kv.run(EXPIRE_IF, KEY, *malformed)[0] == errors.BadRequest.code
 
 
-def test_to_every_command_an_expired_key_is_absent() -> None:
+def test_every_command_treats_an_expired_key_as_absent() -> None:
     def expired() -> Kv:
         kv = Kv()
         kv.put(KEY, b"v", 100)
@@ -126,7 +126,7 @@ def test_to_every_command_an_expired_key_is_absent() -> None:
     for op, *args in ((PUT, b"w", 0), (APPEND, b"w")):
         kv = expired()
         assert kv.run(op, KEY, *args) == [0, 2]
-        assert kv.get() == (b"w", 2), "and it stays"
+        assert kv.get() == (b"w", 2), "the new value doesn't expire"
         assert kv.purge() == 1
         assert kv.get() == (b"w", 2)
     kv = expired()
@@ -135,7 +135,7 @@ def test_to_every_command_an_expired_key_is_absent() -> None:
     assert kv.get() == (b"w", 2, 50, 5_150)
 
 
-def test_which_writes_keep_the_expiry() -> None:
+def test_append_keeps_the_expiry_and_put_and_cas_remove_it() -> None:
     kv = Kv()
     kv.put(KEY, b"v", 100)
     kv.replica.tick(10)
@@ -143,7 +143,7 @@ def test_which_writes_keep_the_expiry() -> None:
     assert kv.get() == (b"vw", 2, 90, 5_100)
     assert kv.run(PUT_EXPIRING, KEY, b"x", 2, 0, 5_100) == [0, 3]
     assert kv.get() == (b"x", 3, 90, 5_100)
-    assert kv.looks() == 1, "one is enough"
+    assert kv.index_rows() == 1, "one is enough"
     assert kv.run(CAS, KEY, b"x", b"y") == [0, 4]
     assert kv.get() == (b"y", 4)
     kv.put(KEY, b"v", 100)
@@ -153,12 +153,12 @@ def test_which_writes_keep_the_expiry() -> None:
     assert kv.get() == (b"z", 6)
 
 
-def test_a_key_whose_expiry_is_put_off_has_one_row_for_it() -> None:
+def test_a_key_whose_expiry_is_extended_has_one_index_row() -> None:
     kv = Kv()
     for _ in range(50):
         kv.put(KEY, b"v", 100)
         kv.replica.tick(10)
-        assert kv.looks() == 1
+        assert kv.index_rows() == 1
         if kv.replica.machine.keyspace.expiry.due_shards(kv.replica.stamp_ms):
             assert kv.purge() == 1
     kv.put(KEY, b"v", 5)
@@ -167,10 +167,10 @@ def test_a_key_whose_expiry_is_put_off_has_one_row_for_it() -> None:
     assert kv.get()[0] is None
     kv.replica.tick(200)
     assert kv.purge() == 2
-    assert (kv.looks(), kv.due()) == (0, None)
+    assert (kv.index_rows(), kv.due()) == (0, None)
 
 
-def test_a_purge_is_bounded_and_says_so() -> None:
+def test_a_purge_is_bounded_and_returns_its_count() -> None:
     kv = Kv()
     for number, key in enumerate(KEYS[:9]):
         kv.put(key, b"v", 10 + number)
@@ -183,15 +183,15 @@ def test_a_purge_is_bounded_and_says_so() -> None:
     assert kv.replica.run_one([PURGE, SHARD + 1, 4]) == [0, 0]
 
 
-def test_a_purge_goes_on_behind_what_was_removed_within_a_millisecond_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Removed rows cost an engine time until it has compacted them."""
+def test_a_purge_resumes_after_the_deleted_rows_even_within_one_millisecond(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Deleted rows slow down the engine's scans until it has compacted them."""
     kv = Kv()
     for key in KEYS[:9]:
         kv.put(key, b"v", 10)
     kv.replica.tick(10)
     engine = kv.replica.engine
     scan, starts = engine.scan, list[bytes]()
-    looks = sorted(key for key in engine.rows if key[15:16] == KIND_EXPIRY)
+    index_rows = sorted(key for key in engine.rows if key[15:16] == KIND_EXPIRY)
 
     def noted(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         starts.append(start)
@@ -200,11 +200,11 @@ def test_a_purge_goes_on_behind_what_was_removed_within_a_millisecond_too(monkey
     monkeypatch.setattr(engine, "scan", noted)
     while kv.due() is not None:
         kv.purge(2)
-    assert starts == looks[::2]
+    assert starts == index_rows[::2]
 
 
-def test_after_a_restart_time_is_where_it_was() -> None:
-    """Entries without commands move it on too, while something expires."""
+def test_group_time_survives_a_restart() -> None:
+    """While any key expires, entries without commands advance the stored time too."""
     kv = Kv()
     kv.replica.tick(10)
     assert TIME_KEY not in kv.replica.engine.rows, "nothing expires: nothing is written"
@@ -216,7 +216,7 @@ def test_after_a_restart_time_is_where_it_was() -> None:
     assert kv.due() == 5_110
 
 
-def test_a_time_without_end() -> None:
+def test_expiry_times_are_capped_and_validated() -> None:
     kv = Kv()
     kv.put(KEY, b"v", NUMBER_MAX)
     assert kv.get()[3] == NUMBER_MAX
@@ -226,7 +226,7 @@ def test_a_time_without_end() -> None:
         kv.replica.machine.validate([PURGE, SHARD, 5])
 
 
-def test_a_page_ends_behind_so_many_expired_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_page_ends_after_skipping_too_many_expired_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keyspace, "EXPIRED_MAX", 3)
     kv = Kv()
     keys = sorted(KEYS[:8])
@@ -253,8 +253,8 @@ def test_a_page_ends_behind_so_many_expired_keys(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("seed", range(15))
-def test_any_order_of_writes_purges_and_restarts(seed: int) -> None:
-    """Reads see what a dict with times would show, and no row is left when all times are over."""
+def test_random_writes_purges_and_restarts_match_a_model(seed: int) -> None:
+    """Reads match a dict with expiry times, and no row is left once all keys have expired."""
     rng = random.Random(seed)
     kv = Kv()
     model: dict[bytes, tuple[bytes, int]] = {}
@@ -292,7 +292,7 @@ def test_any_order_of_writes_purges_and_restarts(seed: int) -> None:
     kv.replica.tick(400)
     while kv.due() is not None:
         assert kv.purge(3) > 0
-    assert kv.looks() == 0
+    assert kv.index_rows() == 0
     assert kv.scan() == sorted(known for known, it in model.items() if it[1] == NEVER)
     assert sum(row[0] == 1 for row_key, row in kv.replica.engine.rows.items() if row_key[15:16] == b"k") == 0
 
@@ -310,7 +310,7 @@ def prepare(kv: Kv, txid: bytes, reads: list[Any], writes: list[Any]) -> list[An
     return kv.replica.run_one([TXN_PREPARE, txid, 9, 1, [[SHARD, reads, writes]]])
 
 
-def test_a_transaction_notices_that_what_it_read_has_expired() -> None:
+def test_a_transaction_conflicts_if_a_key_that_it_read_has_expired() -> None:
     kv = Kv()
     kv.put(KEY, b"v", 100)
     assert commit(kv, TXID, [[KEY, 1]], [[OTHER, [b"w", 70, 0]]]) == [0, [[SHARD, 2]]]
@@ -324,23 +324,23 @@ def test_a_transaction_notices_that_what_it_read_has_expired() -> None:
     assert commit(kv, make_txid(0, b"txn-0005"), [[KEY, absent]], [[THIRD, b"x"]])[0] == 0
 
 
-def test_a_transaction_that_has_found_a_key_absent_does_not_mind_that_others_expire() -> None:
+def test_a_read_of_an_absent_key_stays_valid_when_other_keys_expire() -> None:
     kv = Kv()
     kv.put(OTHER, b"v", 100)
     _, (absent,) = kv.replica.run_one([TXN_LOCK, TXID, TXID, SHARD, [KEY]])
     assert kv.get() == (None, absent)
     kv.replica.tick(100)
     assert kv.purge() == 1
-    assert kv.get()[1] != absent, "without a lock nobody knows what it was meanwhile"
+    assert kv.get()[1] != absent, "the version of absent keys has changed"
     kv.replica.machine = KvMachine(1)
     kv.replica.machine.load(kv.replica.engine)
     assert commit(kv, TXID, [[KEY, absent]], [[KEY, b"w"]])[0] == 0
     assert commit(kv, LATER, [[KEY, absent]], [[THIRD, b"x"]]) == [CONFLICT, [KEY]]
 
 
-def test_what_a_prepared_transaction_has_read_does_not_expire_under_it() -> None:
-    """Otherwise somebody could read that the key is gone, as after the transaction, and then a key at another group
-    that the transaction hasn't written yet, as before it."""
+def test_an_expired_key_stays_locked_while_its_reader_is_prepared() -> None:
+    """Otherwise a client could find the key absent, which orders it after the transaction, and then read a key at
+    another group that the transaction hasn't written yet, which orders it before."""
     kv = Kv()
     kv.put(KEY, b"v", 100)
     assert prepare(kv, TXID, [[KEY, 1]], [[OTHER, [b"w", 0, 5_100]]]) == [0, 1]
@@ -356,46 +356,46 @@ def test_what_a_prepared_transaction_has_read_does_not_expire_under_it() -> None
         kv.get()
     assert kv.replica.run_one([TXN_DECIDE, TXID, True, [SHARD]])[0] == 0
     assert kv.get()[0] is None
-    assert kv.get(OTHER)[0] is None, "written for a time that is over"
+    assert kv.get(OTHER)[0] is None, "its expiry time has already passed"
     kv.replica.tick(HELD_MS)
     kv.purge()
     assert not any(key[15:16] == b"k" for key in kv.replica.engine.rows if key[:1] == b"s")
 
 
-def test_shapes_of_writes_that_expire() -> None:
+def test_malformed_expiring_writes_are_rejected() -> None:
     kv = Kv()
     for wrong in ([b"v"], [b"v", 0, 0], [b"v", 1, 1], [None, 1, 0], [b"v", 1, 0, 0]):
         assert commit(kv, TXID, [], [[KEY, wrong]])[0] == errors.BadRequest.code
     assert commit(kv, TXID, [], [[KEY, [bytes(1024 * 1024 + 1), 1, 0]]])[0] == errors.TooLarge.code
 
 
-# ---- moves
+# ---- migrations
 
 
 def moved(source: Group, stamp_ms: int) -> Group:
-    """Return SHARD at another group, which has another replicated time."""
+    """Migrate SHARD to a group with a different group time, and return that group."""
     target = Group(2, 1, 2)
     target.stamp_ms = stamp_ms
-    (_, list_id) = source.open_list(2, 2)
+    (_, list_id) = source.start_list(2, 2)
     claim = (2, 2, 1, list_id)
     rows, cursor = source.machine.exports.pull(source.engine, SHARD, claim, b"")
     assert cursor is None
     target.start(2)
     target.chunk(2, 0, rows, None, list_id)
-    target.bind(2)
+    target.request_handoff(2)
     source.tick(15)
-    assert source.ask(2, 2, list_id) == [0]
-    source.tick(10_000)  # the shard's clock stands still
+    assert source.freeze(2, 2, list_id) == [0]
+    source.tick(10_000)  # the shard's clock is stopped
     (changed, _), final = source.machine.exports.changed_rows(source.engine, SHARD, claim, list_id, b"")
     assert final is not None
     seen = target.machine.keyspace.expiry.changes
     assert target.install(2, 2, changed, *final, source.machine.exports.clock_ms(SHARD)) == [0, True]
-    assert target.machine.keyspace.expiry.changes != seen, "whoever plans the next look has to hear of it"
+    assert target.machine.keyspace.expiry.changes != seen, "the purge scheduler must be notified"
     return target
 
 
 @pytest.mark.parametrize("stamp_ms", [0, 900_000])
-def test_the_remaining_time_moves_with_the_shard(stamp_ms: int) -> None:
+def test_the_remaining_time_migrates_with_the_shard(stamp_ms: int) -> None:
     source = Group(1, 1, 2)
     kv = Kv(source)
     kv.put(KEY, b"v", 100)
@@ -415,7 +415,7 @@ def test_the_remaining_time_moves_with_the_shard(stamp_ms: int) -> None:
         assert there.purge() == 2
 
 
-def test_a_shard_in_which_nothing_expires_moves_as_it_always_did() -> None:
+def test_a_shard_without_expiring_keys_migrates_in_the_old_format() -> None:
     source = Group(1, 1, 2)
     source.stamp_ms = 7_000
     source.run_one(Client(1).command(PUT, KEY, b"v", None))
@@ -424,7 +424,7 @@ def test_a_shard_in_which_nothing_expires_moves_as_it_always_did() -> None:
     again = Group(2, 1, 2)
     again.start(2)
     again.chunk(2, 0, [], None)
-    again.bind(2)
+    again.request_handoff(2)
     assert again.install(2, 2, [], 1, 0, 0, 0) == [0, True], "an entry of an earlier release has no clock"
 
 

@@ -71,14 +71,14 @@ class Group(Replica[KvMachine]):
         self.run(config_command(ShardMap(self.machine.config_num + 1, owners, GROUPS)))
 
     def export(self, shard: int) -> None:
-        """Hand over a shard that the latest configuration has given to group 2."""
+        """Hand off a shard that the latest configuration has assigned to group 2."""
         num = self.machine.config_num
         self.run([op.EXPORT_LIST, shard, 2, num, 1])
         ask = [op.EXPORT_ASK, shard, 2, num, 1, self.index, self.index]
         assert self.run(ask, ask, [op.EXPORT_RELEASE, shard, 2, num]) == [[0], [0], [0, True]]
 
     def begin_import(self, shard: int) -> list[Any]:
-        """Copy a shard that the latest configuration has given back. Return the command that installs it."""
+        """Copy a shard that the latest configuration has assigned back. Return the command that installs it."""
         which, rows = (shard, self.machine.config_num, 1), [[b"kimported", bytes(9) + b"v"]]
         self.run([op.IMPORT_START, *which, 2, 7], [op.IMPORT_CHUNK, *which, 7, 0, rows, None, 7])
         self.run([op.IMPORT_ASK, *which, 7])
@@ -165,7 +165,7 @@ def test_a_small_flush_records_its_keys_and_a_large_one_a_marker() -> None:
     assert group.recorded(many) == [(6, CLEARED, b"m", b"ms", 0)]
 
 
-def test_moves_and_restores_record_only_markers() -> None:
+def test_migrations_and_restores_record_only_markers() -> None:
     group = Group()
     for restore, is_complete in ((1, False), (2, True)):
         group.run([op.RESTORE_CLOSE, restore, 1, 5], [op.RESTORE_FILL, restore, [[b"r", b"v", 0]]])
@@ -185,7 +185,7 @@ def test_moves_and_restores_record_only_markers() -> None:
 
 
 @pytest.mark.parametrize(("level", "version"), [(FENCES_LEVEL - 1, 1), (FENCES_LEVEL, revision_after(5000) + 1)])
-def test_versions_after_the_last_group_has_left(level: int, version: int) -> None:
+def test_the_first_version_of_a_recreated_shard_depends_on_the_cluster_version(level: int, version: int) -> None:
     group = Group(level=level)
     assert [record[0] for record in group.recorded(put(b"a"), put(b"a"))] == [1, 2]
     group.run(config_command(ShardMap(2, (0,), {}, given_up_ms=5000)))

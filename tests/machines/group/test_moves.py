@@ -1,4 +1,4 @@
-"""The commands that move a shard, one rule at a time. test_move_world.py has whole moves with faults of all kinds."""
+"""The shard migration commands, one rule at a time. test_move_world.py runs whole migrations under faults."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def owned_by(num: int, *owners: int) -> ShardMap:
 
 
 class Group(Replica[KvMachine]):
-    """A group that has taken a configuration for each of `owners` of SHARD, numbered from 1."""
+    """A group that has applied a configuration for each of `owners` of SHARD, numbered from 1."""
 
     def __init__(self, gid: int, *owners: int) -> None:
         super().__init__(KvMachine(gid))
@@ -43,10 +43,10 @@ class Group(Replica[KvMachine]):
     def is_in(self, state: ShardState) -> bool:
         return self.machine.shards.state(SHARD) is state
 
-    def open_list(self, to_gid: int, num: int, attempt: int = 1) -> list[Any]:
+    def start_list(self, to_gid: int, num: int, attempt: int = 1) -> list[Any]:
         return self.run_one([op.EXPORT_LIST, SHARD, to_gid, num, attempt])
 
-    def ask(self, to_gid: int, num: int, list_id: int, attempt: int = 1, base: int = 10**6) -> list[Any]:
+    def freeze(self, to_gid: int, num: int, list_id: int, attempt: int = 1, base: int = 10**6) -> list[Any]:
         return self.run_one([op.EXPORT_ASK, SHARD, to_gid, num, attempt, list_id, base])
 
     def release(self, to_gid: int, num: int) -> list[Any]:
@@ -61,7 +61,7 @@ class Group(Replica[KvMachine]):
     def chunk(self, num: int, number: int, rows: list[Any], cursor: bytes | None, index: int = 80) -> list[Any]:
         return self.run_one([op.IMPORT_CHUNK, SHARD, num, 1, 70, number, rows, cursor, index])
 
-    def bind(self, num: int) -> list[Any]:
+    def request_handoff(self, num: int) -> list[Any]:
         return self.run_one([op.IMPORT_ASK, SHARD, num, 1, 70])
 
     def install(self, num: int, number: int, rows: list[Any], *final: int) -> list[Any]:
@@ -71,7 +71,7 @@ class Group(Replica[KvMachine]):
         return self.run_one([op.IMPORT_DROP, SHARD, num, attempt, list_id])
 
 
-# ---- the exporter: who may have it
+# ---- the source: which group may import the shard
 
 
 def test_a_configuration_alone_freezes_nothing() -> None:
@@ -80,101 +80,101 @@ def test_a_configuration_alone_freezes_nothing() -> None:
     assert group.run_one(Client(1).command(PUT, KEYS[0], b"v", None)) == [0, 1]
 
 
-def test_who_gets_a_list_and_who_does_not() -> None:
+def test_only_the_current_owner_gets_a_change_list_and_only_from_the_holder() -> None:
     group = Group(1, 1, 2)
-    assert group.open_list(2, 3) == [UNAVAILABLE, "group 1 has not applied configuration 3 yet"]
-    assert group.open_list(3, 2)[0] == 8, "another group than that configuration's"
-    assert group.open_list(1, 1) == [SUPERSEDED, 2]
-    assert group.open_list(2, 1) == [SUPERSEDED, 2]
-    assert group.open_list(2, 2) == [0, group.index]
+    assert group.start_list(2, 3) == [UNAVAILABLE, "group 1 has not applied configuration 3 yet"]
+    assert group.start_list(3, 2)[0] == 8, "that configuration assigned it to another group"
+    assert group.start_list(1, 1) == [SUPERSEDED, 2]
+    assert group.start_list(2, 1) == [SUPERSEDED, 2]
+    assert group.start_list(2, 2) == [0, group.index]
     group.take(3, 4)
-    assert group.open_list(2, 2) == [SUPERSEDED, 3]
-    assert Group(2, 1, 2, 4).open_list(4, 3) == [NOT_HOLDER, -1], "it never asked for it itself"
+    assert group.start_list(2, 2) == [SUPERSEDED, 3]
+    assert Group(2, 1, 2, 4).start_list(4, 3) == [NOT_HOLDER, -1], "this group never imported the shard"
     importing = Group(2, 1, 2)
     importing.start(2)
     importing.chunk(2, 0, [], None)
-    importing.bind(2)
+    importing.request_handoff(2)
     importing.take(3, 4)
-    assert importing.open_list(4, 3) == [BUSY, "shard 3 is still migrating to group 2"]
+    assert importing.start_list(4, 3) == [BUSY, "shard 3 is still migrating to group 2"]
     with pytest.raises(errors.BadRequest):
         group.machine.validate([op.EXPORT_LIST, SHARD, 2, 2, 1])
 
 
-def test_the_same_attempt_gets_the_same_list_and_an_older_one_none() -> None:
+def test_the_same_attempt_gets_the_same_change_list_and_an_older_one_none() -> None:
     group = Group(1, 1, 2)
-    (_, first) = group.open_list(2, 2)
-    assert group.open_list(2, 2) == [0, first]
-    assert group.open_list(2, 2, attempt=3) == [0, group.index]
-    assert group.open_list(2, 2, attempt=2) == [LIST_LOST, 3]
-    assert group.ask(2, 2, first) == [LIST_LOST, 3], "replaced"
+    (_, first) = group.start_list(2, 2)
+    assert group.start_list(2, 2) == [0, first]
+    assert group.start_list(2, 2, attempt=3) == [0, group.index]
+    assert group.start_list(2, 2, attempt=2) == [LIST_LOST, 3]
+    assert group.freeze(2, 2, first) == [LIST_LOST, 3], "replaced"
     assert group.is_in(ShardState.SERVING)
 
 
-def test_the_ask_freezes_and_may_be_repeated() -> None:
+def test_a_handoff_request_freezes_the_shard_and_is_idempotent() -> None:
     group, client = Group(1, 1, 2), Client(1)
-    (_, list_id) = group.open_list(2, 2)
-    assert group.ask(2, 2, list_id + 1) == [LIST_LOST, 1]
-    assert group.ask(2, 2, list_id, attempt=2) == [LIST_LOST, 1]
-    assert group.ask(2, 2, list_id, base=list_id - 1) == [LIST_LOST, 1]
+    (_, list_id) = group.start_list(2, 2)
+    assert group.freeze(2, 2, list_id + 1) == [LIST_LOST, 1]
+    assert group.freeze(2, 2, list_id, attempt=2) == [LIST_LOST, 1]
+    assert group.freeze(2, 2, list_id, base=list_id - 1) == [LIST_LOST, 1]
     assert group.is_in(ShardState.SERVING), "nothing was frozen"
     put = client.command(PUT, KEYS[0], b"v", None)
     late = client.command(PUT, KEYS[1], b"v", None)
     ask = [op.EXPORT_ASK, SHARD, 2, 2, 1, list_id, list_id]
-    assert group.run(put, ask, late) == [[0, 1], [0], [2, 2, 2]], "decided where it stands in the log"
+    assert group.run(put, ask, late) == [[0, 1], [0], [2, 2, 2]], "the order in the log decides"
     group.take(3, 4)
-    assert group.ask(2, 2, list_id) == [0], "it was granted before it was superseded"
-    assert group.ask(4, 3, list_id) == [NOT_HOLDER, 2]
-    assert group.open_list(4, 3) == [NOT_HOLDER, 2]
+    assert group.freeze(2, 2, list_id) == [0], "it was granted before it was superseded"
+    assert group.freeze(4, 3, list_id) == [NOT_HOLDER, 2]
+    assert group.start_list(4, 3) == [NOT_HOLDER, 2]
     with pytest.raises(errors.WrongGroup) as refused:
         group.machine.reads.get(group.engine, SHARD, KEYS[0])
     assert refused.value.holder_gid == 2
     group.machine.load(group.engine)
-    assert group.ask(2, 2, list_id) == [0]
+    assert group.freeze(2, 2, list_id) == [0]
 
 
-def test_a_superseded_ask_is_never_granted() -> None:
+def test_a_superseded_handoff_request_is_never_granted() -> None:
     group = Group(1, 1, 2)
-    (_, list_id) = group.open_list(2, 2)
+    (_, list_id) = group.start_list(2, 2)
     group.take(3, 4)
-    assert group.ask(2, 2, list_id) == [SUPERSEDED, 3]
+    assert group.freeze(2, 2, list_id) == [SUPERSEDED, 3]
     group.take(4, 2)
-    assert group.ask(2, 2, list_id) == [SUPERSEDED, 4]
+    assert group.freeze(2, 2, list_id) == [SUPERSEDED, 4]
     assert group.is_in(ShardState.SERVING)
 
 
-def test_only_its_importer_releases_it_and_nothing_is_left() -> None:
+def test_only_the_destination_can_release_a_shard_and_no_rows_remain() -> None:
     group = Group(1, 1, 2)
     group.run_one(Client(1).command(PUT, KEYS[0], b"v", None))
-    (_, list_id) = group.open_list(2, 2)
+    (_, list_id) = group.start_list(2, 2)
     assert group.release(2, 2) == [0, False], "it was never frozen"
-    group.ask(2, 2, list_id)
+    group.freeze(2, 2, list_id)
     assert group.release(3, 2) == [0, False]
     assert group.release(2, 1) == [0, False]
     assert group.rows_of_shard()
     assert group.release(2, 2) == [0, True]
     assert group.rows_of_shard() == []
     assert group.is_in(ShardState.ABSENT)
-    assert group.release(2, 2) == [0, False], "acknowledged all the same"
-    assert group.ask(2, 2, list_id) == [NOT_HOLDER, -1]
+    assert group.release(2, 2) == [0, False], "a duplicate is acknowledged too"
+    assert group.freeze(2, 2, list_id) == [NOT_HOLDER, -1]
 
 
-def test_a_shard_that_came_back_is_not_hit_by_an_old_release() -> None:
+def test_a_stale_release_does_not_delete_a_shard_that_has_returned() -> None:
     group = Group(1, 1, 2)
-    (_, list_id) = group.open_list(2, 2)
-    group.ask(2, 2, list_id)
+    (_, list_id) = group.start_list(2, 2)
+    group.freeze(2, 2, list_id)
     group.release(2, 2)
     group.take(3, 1)
     assert group.machine.placement.awaited_shards() == [SHARD]
     group.start(3, source=2)
     group.chunk(3, 0, [[b"kx", bytes(9)]], None)
-    group.bind(3)
+    group.request_handoff(3)
     assert group.install(3, 2, [], 5, 4, 0, 0) == [0, True]
     rows = group.rows_of_shard()
     assert group.release(2, 2) == [0, False]
     assert group.rows_of_shard() == rows
 
 
-# ---- the exporter: what is copied
+# ---- the source: what is copied
 
 
 def changes_of(group: Group, list_id: int, since: int) -> list[Any]:
@@ -183,10 +183,10 @@ def changes_of(group: Group, list_id: int, since: int) -> list[Any]:
     return rows
 
 
-def test_the_list_has_every_kind_of_row_and_deletes_too() -> None:
+def test_the_change_list_records_all_kinds_of_rows_and_deletes() -> None:
     group, client = Group(1, 1, 2), Client(1)
     group.run_one(client.command(PUT, KEYS[0], b"old", None))
-    (_, list_id) = group.open_list(2, 2)
+    (_, list_id) = group.start_list(2, 2)
     assert changes_of(group, list_id, list_id) == []
     group.run(client.command(PUT, KEYS[1], b"new", None), client.command(DELETE, KEYS[0]))
     changed = dict(changes_of(group, list_id, list_id))
@@ -199,21 +199,21 @@ def test_the_list_has_every_kind_of_row_and_deletes_too() -> None:
     assert changes_of(group, list_id, group.index) == []
 
 
-def test_a_swept_session_is_noted_as_deleted() -> None:
+def test_a_swept_session_is_recorded_as_deleted() -> None:
     group, client = Group(1, 1, 2), Client(1)
     group.run_one(client.command(PUT, KEYS[0], b"v", None))
     group.run_one(map_time_command(3_500_000))
-    (_, list_id) = group.open_list(2, 2)
+    (_, list_id) = group.start_list(2, 2)
     group.run_one(map_time_command(3_600_001))
     assert changes_of(group, list_id, list_id) == [[b"c" + client.client_id, None]]
 
 
-def test_pages_of_a_pull(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pull_returns_all_rows_in_pages_except_the_change_list(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exports, "PAGE_ROWS_MAX", 2)
     group, client = Group(1, 1, 2), Client(1)
     for key in KEYS[:5]:
         group.run_one(client.command(PUT, key, b"v", None))
-    (_, list_id) = group.open_list(2, 2)
+    (_, list_id) = group.start_list(2, 2)
     group.run_one(client.command(PUT, KEYS[0], b"w", None))
     pages, cursor = [], b""
     while True:
@@ -224,14 +224,14 @@ def test_pages_of_a_pull(monkeypatch: pytest.MonkeyPatch) -> None:
         assert after == rows[-1][0]
         cursor = after
     expected = [b"c" + client.client_id, *sorted(b"k" + key for key in KEYS[:5])]
-    assert pages == [expected[0:2], expected[2:4], expected[4:6]], "and the list of touched keys isn't in it"
+    assert pages == [expected[0:2], expected[2:4], expected[4:6]], "the change list isn't included"
 
 
-def test_pages_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A page also ends when it has examined many keys. So it may be empty although there are more."""
+def test_a_page_of_changes_examines_a_bounded_number_of_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A page may therefore be empty although more changes follow."""
     monkeypatch.setattr(exports, "PAGE_EXAMINED_MAX", 2)
     group, client = Group(1, 1, 2), Client(1)
-    (_, list_id) = group.open_list(2, 2)
+    (_, list_id) = group.start_list(2, 2)
     for key in sorted(KEYS[:4]):
         group.run_one(client.command(PUT, key, b"v", None))
     since, cursor, pages = group.index - 1, b"", []
@@ -244,22 +244,22 @@ def test_pages_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     assert pages == [[b"c" + client.client_id], [], [b"k" + sorted(KEYS[:4])[3]]]
 
 
-def test_the_counters_come_with_a_frozen_shard_only() -> None:
+def test_counters_are_sent_only_for_a_frozen_shard() -> None:
     group, client = Group(1, 1, 2), Client(1)
     group.run_one(map_time_command(500))
     group.run(client.command(PUT, KEYS[0], b"v", None), client.command(DELETE, KEYS[0]))
-    (_, list_id) = group.open_list(2, 2)
+    (_, list_id) = group.start_list(2, 2)
     claim = (2, 2, 1, list_id)
     assert group.machine.exports.changed_rows(group.engine, SHARD, claim, list_id, b"") == (([], None), None)
-    group.ask(2, 2, list_id)
+    group.freeze(2, 2, list_id)
     assert group.machine.exports.changed_rows(group.engine, SHARD, claim, list_id, b"") == (([], None), [2, 2, 0, 500])
 
 
-def test_without_the_list_nothing_is_read() -> None:
+def test_reads_without_the_matching_change_list_raise_list_lost() -> None:
     group = Group(1, 1, 2)
     with pytest.raises(errors.ListLost):
         group.machine.exports.pull(group.engine, SHARD, (2, 2, 1, 1), b"")
-    (_, list_id) = group.open_list(2, 2)
+    (_, list_id) = group.start_list(2, 2)
     for claim in ((2, 2, 2, list_id), (2, 2, 1, list_id + 1), (3, 2, 1, list_id), (2, 1, 1, list_id)):
         with pytest.raises(errors.ListLost):
             group.machine.exports.pull(group.engine, SHARD, claim, b"")
@@ -267,13 +267,13 @@ def test_without_the_list_nothing_is_read() -> None:
             group.machine.exports.changed_rows(group.engine, SHARD, claim, 0, b"")
 
 
-# ---- the exporter: lists that go
+# ---- the source: dropping change lists
 
 
-def test_a_list_that_is_too_long_goes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exports, "LIST_ROWS_MAX", 4)
+def test_an_oversized_change_list_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(exports, "CHANGE_LIST_ROWS_MAX", 4)
     group, client = Group(1, 1, 2), Client(1)
-    (_, list_id) = group.open_list(2, 2)
+    (_, list_id) = group.start_list(2, 2)
     for _ in range(20):
         group.run_one(client.command(APPEND, KEYS[0], b"v"))
     assert group.machine.exports.lists, "a key counts once"
@@ -281,47 +281,47 @@ def test_a_list_that_is_too_long_goes(monkeypatch: pytest.MonkeyPatch) -> None:
         group.run_one(client.command(PUT, key, b"v", None))
     assert not group.machine.exports.lists
     assert not [key for key in group.rows_of_shard() if key[15:16] == b"d"]
-    assert group.ask(2, 2, list_id) == [LIST_LOST, 1]
-    assert group.open_list(2, 2, attempt=2) == [0, group.index]
+    assert group.freeze(2, 2, list_id) == [LIST_LOST, 1]
+    assert group.start_list(2, 2, attempt=2) == [0, group.index]
 
 
-def test_a_list_goes_with_its_importer() -> None:
+def test_a_change_list_is_dropped_when_the_shard_is_reassigned() -> None:
     group = Group(1, 1, 2)
-    group.open_list(2, 2)
+    group.start_list(2, 2)
     rows = group.rows_of_shard()
     group.take(3, 2)
-    assert group.rows_of_shard() == rows, "the same owner still"
+    assert group.rows_of_shard() == rows, "the owner is unchanged"
     group.take(4, 1)
     assert group.rows_of_shard() == [b"m\x00\x03"]
 
 
-def test_a_list_that_nobody_asks_for_goes() -> None:
+def test_an_idle_change_list_is_dropped() -> None:
     group = Group(1, 1, 2)
-    group.open_list(2, 2)
+    group.start_list(2, 2)
     group.run_one(map_time_command(400_000))
-    group.open_list(2, 2)
+    group.start_list(2, 2)
     group.run_one(map_time_command(900_000))
     assert group.machine.exports.lists
     group.run_one(map_time_command(1_000_001))
     assert not group.machine.exports.lists
 
 
-# ---- the importer
+# ---- the destination
 
 
-def test_only_the_owner_imports_and_by_the_configuration_that_made_it_one() -> None:
+def test_only_the_owner_imports_and_only_for_the_assigning_configuration() -> None:
     group = Group(2, 1, 2)
     assert group.start(1) == [0, False]
     assert group.start(3) == [0, False]
     assert group.start(2) == [0, True]
-    assert group.start(2, attempt=2) == [0, False], "there is one under way"
+    assert group.start(2, attempt=2) == [0, False], "an import is in progress"
     assert group.is_in(ShardState.IMPORTING)
     assert group.machine.placement.holder(SHARD) == 1
     assert Group(3, 1, 2).start(2) == [0, False]
     assert Group(1, 1, 2).start(2) == [0, False]
 
 
-def test_chunks_are_taken_in_order_and_once() -> None:
+def test_chunks_are_applied_in_order_and_once() -> None:
     group = Group(2, 1, 2)
     group.start(2)
     assert group.chunk(2, 1, [], None) == [0, False]
@@ -339,33 +339,33 @@ def test_chunks_are_taken_in_order_and_once() -> None:
     assert group.run_one([op.IMPORT_CHUNK, SHARD, 2, 2, 70, 2, [], None, 9]) == [0, False], "another attempt"
 
 
-def test_an_import_that_has_not_asked_follows_the_map() -> None:
+def test_reassignment_cancels_an_import_before_its_handoff_request() -> None:
     group = Group(2, 1, 2)
     group.start(2)
     group.chunk(2, 0, [[b"ka", b"1" * 9]], None)
     group.take(3, 4)
     assert group.is_in(ShardState.ABSENT)
     assert group.rows_of_shard() == []
-    assert group.bind(2) == [0, False]
+    assert group.request_handoff(2) == [0, False]
     group.take(4, 2)
     assert group.start(2) == [0, False]
     assert group.start(4) == [0, True]
 
 
-def test_an_import_that_has_asked_is_bound() -> None:
+def test_an_import_survives_reassignment_after_its_handoff_request() -> None:
     group = Group(2, 1, 2)
     group.start(2)
-    assert group.bind(2) == [0, False], "nothing is copied yet"
+    assert group.request_handoff(2) == [0, False], "nothing is copied yet"
     group.chunk(2, 0, [[b"ka", b"1" * 9]], None)
-    assert group.install(2, 1, [], 1, 0, 0, 0) == [0, False], "it hasn't asked"
-    assert group.bind(2) == [0, True]
-    assert group.bind(2) == [0, False]
-    assert group.chunk(2, 1, [], None) == [0, False], "read before the ask"
+    assert group.install(2, 1, [], 1, 0, 0, 0) == [0, False], "no handoff request yet"
+    assert group.request_handoff(2) == [0, True]
+    assert group.request_handoff(2) == [0, False]
+    assert group.chunk(2, 1, [], None) == [0, False], "read before the handoff request"
     group.take(3, 4)
     group.machine.load(group.engine)
     assert group.is_in(ShardState.IMPORTING)
     assert group.chunk(2, 2, [[b"kb", b"2" * 9]], b"kb") == [0, True]
-    assert group.install(2, 2, [], 1, 0, 0, 0) == [0, False], "the chunk before"
+    assert group.install(2, 2, [], 1, 0, 0, 0) == [0, False], "a stale chunk number"
     assert group.install(2, 3, [[b"ka", None], [b"kc", b"3" * 9]], 9, 8, 7, 600) == [0, True]
     assert group.is_in(ShardState.SERVING)
     assert group.machine.map_time_ms == 600
@@ -375,11 +375,11 @@ def test_an_import_that_has_asked_is_bound() -> None:
     assert group.install(2, 3, [], 1, 0, 0, 0) == [0, False]
 
 
-def test_the_release_is_owed_until_it_is_acknowledged() -> None:
+def test_a_release_is_pending_until_it_is_acknowledged() -> None:
     group = Group(2, 1, 2)
     group.start(2)
     group.chunk(2, 0, [], None)
-    group.bind(2)
+    group.request_handoff(2)
     group.install(2, 2, [], 1, 0, 0, 0)
     group.machine.load(group.engine)
     assert group.machine.imports.pending_releases() == [(SHARD, 2, 1)]
@@ -390,11 +390,11 @@ def test_the_release_is_owed_until_it_is_acknowledged() -> None:
     assert sorted(key for key in group.rows_of_shard()) == [b"m\x00\x03"]
 
 
-def test_a_drop_hits_its_own_attempt_only() -> None:
+def test_a_drop_cancels_only_its_own_attempt() -> None:
     group = Group(2, 1, 2)
     group.start(2)
     group.chunk(2, 0, [[b"ka", b"1" * 9]], None)
-    group.bind(2)
+    group.request_handoff(2)
     assert group.drop(2, attempt=2) == [0, False]
     assert group.drop(2, list_id=71) == [0, False]
     assert group.drop(2) == [0, True]
@@ -402,10 +402,10 @@ def test_a_drop_hits_its_own_attempt_only() -> None:
     assert group.start(2, list_id=75) == [0, True]
 
 
-# ---- whom to ask
+# ---- finding the holder
 
 
-def test_past_owners_and_addresses() -> None:
+def test_past_owners_are_listed_newest_first_and_keep_their_addresses() -> None:
     group = Group(2, 1, 3, 1, 2, 4, 2)
     assert list(group.machine.shards.past_owners(group.engine, SHARD)) == [4, 1, 3]
     assert group.machine.shards.owner(SHARD).since == 6
@@ -413,7 +413,7 @@ def test_past_owners_and_addresses() -> None:
     assert group.machine.shards.addresses_of(group.engine, 4) == tuple(ADDRESSES)
     gone = ShardMap(7, (2,) * 10, {2: ("new:1",)})
     assert group.run_one(config_command(gone)) == [0, 7]
-    assert group.machine.shards.addresses_of(group.engine, 4) == tuple(ADDRESSES), "where it was"
+    assert group.machine.shards.addresses_of(group.engine, 4) == tuple(ADDRESSES), "its last known addresses"
     assert group.machine.shards.addresses_of(group.engine, 2) == ("new:1",)
     assert group.machine.shards.addresses_of(group.engine, 9) == ()
 
@@ -434,7 +434,7 @@ def test_configurations_are_not_decoded_again_for_each_shard(monkeypatch: pytest
     assert len(decoded) < 7
 
 
-def test_every_command_has_a_shape() -> None:
+def test_malformed_migration_commands_are_detected() -> None:
     for command in sorted(op.MOVE_OPS):
         assert shape_problem([command]) == "wrong number of items in the command"
     assert shape_problem([op.IMPORT_RELEASED, -1, 1]) == "invalid value for the shard"
@@ -443,14 +443,14 @@ def test_every_command_has_a_shape() -> None:
     assert shape_problem([op.IMPORT_CHUNK, 3, 1, 1, 7, 0, [[b"k", b""]], None, 1]) is None
 
 
-def given_up(num: int, map_time_ms: int) -> list[Any]:
+def discard_all(num: int, map_time_ms: int) -> list[Any]:
     return config_command(ShardMap(num, (0,) * 10, {}, map_time_ms))
 
 
-def test_giving_up_all_shards_leaves_nothing_and_the_next_owner_begins_empty() -> None:
+def test_discarded_shards_leave_no_rows_and_are_recreated_empty() -> None:
     group, client, key = Group(1, 1), Client(1), KEYS[0]
     assert group.run_one(client.command(PUT, key, b"v", None)) == [0, 1]
-    assert group.run_one(given_up(2, 5_000)) == [0, 2]
+    assert group.run_one(discard_all(2, 5_000)) == [0, 2]
     assert group.machine.shards.states() == [] and group.rows_of_shard() == []
     assert group.run_one(client.command(PUT, key, b"w", None))[0] == errors.WrongGroup.code
     group.take(3, 1)
@@ -462,17 +462,17 @@ def test_giving_up_all_shards_leaves_nothing_and_the_next_owner_begins_empty() -
     assert group.run_one(client.command(PUT, key, b"new", None, stamp_ms=5_000)) == [0, 1]
 
 
-def test_giving_up_ends_imports_exports_and_releases() -> None:
+def test_discarding_shards_cancels_imports_exports_and_releases() -> None:
     source, target, arrived = Group(1, 1, 2), Group(2, 1, 2), Group(2, 1, 2)
-    _, list_id = source.open_list(2, 2)
-    assert source.ask(2, 2, list_id) == [0]
+    _, list_id = source.start_list(2, 2)
+    assert source.freeze(2, 2, list_id) == [0]
     assert target.start(2) == arrived.start(2) == [0, True]
     arrived.chunk(2, 0, [], None)
-    arrived.bind(2)
+    arrived.request_handoff(2)
     assert arrived.install(2, 2, [], 0, 0, 0, 0) == [0, True]
     assert arrived.machine.imports.pending_releases() != []
     for group in (source, target, arrived):
-        assert group.run_one(given_up(3, 7)) == [0, 3]
+        assert group.run_one(discard_all(3, 7)) == [0, 3]
         assert group.machine.shards.states() == [] and group.rows_of_shard() == []
         assert group.machine.imports.progress == {} and group.machine.imports.pending_releases() == []
     assert source.release(2, 2) == [0, False]

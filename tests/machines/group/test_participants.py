@@ -67,16 +67,16 @@ def test_the_keys_are_of_different_shards() -> None:
 # ---- one group
 
 
-def test_a_commit_at_one_group_is_one_entry() -> None:
+def test_a_single_group_commit_is_one_entry() -> None:
     replica = group()
     result = replica.run_one([TXN_COMMIT, A, [part(ONE, b"a", 0), part(TWO, b"b")]])
     assert result == [OK, [[S1, 1], [S2, 1]]]
     assert value(replica, ONE) == (b"a", 1)
-    assert replica.run_one([TXN_COMMIT, A, [part(ONE, b"other")]]) == [OK, [[S1, 1]]], "it has been"
+    assert replica.run_one([TXN_COMMIT, A, [part(ONE, b"other")]]) == [OK, [[S1, 1]]], "it is already committed"
     assert value(replica, ONE) == (b"a", 1)
 
 
-def test_a_conflict_is_its_end_in_all_shards() -> None:
+def test_a_conflict_aborts_the_transaction_in_all_shards() -> None:
     replica = group()
     replica.run_one([TXN_COMMIT, A, [part(ONE, b"a")]])
     assert replica.run_one([TXN_COMMIT, B, [part(ONE, b"b", 0), part(TWO, b"b")]]) == [CONFLICT, [ONE]]
@@ -90,7 +90,7 @@ def test_nothing_changes_if_only_absent_keys_are_deleted() -> None:
     assert value(replica, ONE) == (None, 0)
 
 
-def test_what_a_coordinator_has_prepared_only_that_one_ends() -> None:
+def test_a_prepared_transaction_cannot_be_committed_directly() -> None:
     replica = group()
     replica.run_one(prepare(A, part(ONE, b"a")))
     assert replica.run_one([TXN_COMMIT, A, [part(ONE, b"a")]])[0] == BAD
@@ -100,31 +100,31 @@ def test_what_a_coordinator_has_prepared_only_that_one_ends() -> None:
 # ---- votes
 
 
-def test_a_yes_locks_and_hides() -> None:
+def test_a_yes_vote_locks_the_keys_and_blocks_reads_of_its_writes() -> None:
     replica = group()
     assert replica.run_one(prepare(A, part(ONE, b"a", 0), part(TWO, version=0, write=False))) == [OK, YES]
     assert replica.run_one(prepare(A, part(ONE, b"a", 0), part(TWO, version=0, write=False))) == [OK, YES], "again"
     with pytest.raises(Locked) as locked:
         value(replica, ONE)
     assert locked.value.txn == A
-    assert value(replica, TWO) == (None, 0), "who only reads hides nothing"
+    assert value(replica, TWO) == (None, 0), "a read lock doesn't block reads"
     client = Client(1)
     for key in (ONE, TWO):
         assert replica.run_one(client.command(PUT, key, b"v", None, stamp_ms=NOW_MS)) == [LOCKED, A]
         assert replica.run_one(prepare(B, part(key, b"b"))) == [CONFLICT, [key]]
-    assert replica.run_one(prepare(B, part(TWO, version=0, write=False))) == [OK, YES], "readers go together"
+    assert replica.run_one(prepare(B, part(TWO, version=0, write=False))) == [OK, YES], "read locks are shared"
     assert replica.machine.participants.writer_blocked_by(S1, ONE) == A
     assert replica.machine.participants.is_prepared(S1, A) and not replica.machine.participants.is_prepared(S1, B)
 
 
-def test_a_no_takes_no_lock() -> None:
+def test_a_no_vote_takes_no_lock() -> None:
     replica = group()
     replica.run_one(prepare(A, part(ONE, b"a")))
     assert replica.run_one(prepare(B, part(ONE, b"b"), part(TWO, b"b"))) == [CONFLICT, [ONE]]
     assert [txid for txid, *_ in replica.machine.participants.in_doubt()] == [A]
 
 
-def test_a_prepare_again_is_a_yes_only_with_the_same_content() -> None:
+def test_a_repeated_prepare_succeeds_only_with_the_same_content() -> None:
     replica = group()
     ours = prepare(A, part(ONE, b"1", 0), part(TWO, b"2"))
     assert [replica.run_one(ours) for _ in range(2)] == [[OK, YES]] * 2
@@ -135,29 +135,31 @@ def test_a_prepare_again_is_a_yes_only_with_the_same_content() -> None:
     assert value(replica, ONE)[0] == b"1"
 
 
-def test_the_decision_and_what_it_leaves() -> None:
+def test_a_decision_applies_the_writes_and_records_a_final_outcome() -> None:
     replica = group()
     replica.run_one(prepare(A, part(ONE, b"a"), part(TWO, b"a")))
     unlocks = replica.machine.participants.unlocks
     assert replica.run_one([TXN_DECIDE, A, True, [S1]]) == [OK, [[S1, YES, 1]]]
     assert replica.machine.participants.unlocks != unlocks
     assert value(replica, ONE) == (b"a", 1)
-    assert replica.run_one([TXN_DECIDE, A, False, [S1]]) == [OK, [[S1, YES, 1]]], "what is recorded stays"
+    assert replica.run_one([TXN_DECIDE, A, False, [S1]]) == [OK, [[S1, YES, 1]]], "an outcome never changes"
     assert replica.run_one([TXN_DECIDE, A, True, [S2]]) == [OK, [[S2, YES, 1]]]
     assert outcome_in(replica, S2, A) == Outcome(True, 1, NOW_MS)
     assert replica.run_one(prepare(A, part(ONE, b"a"))) == [OK, COMMITTED]
     assert replica.machine.participants.in_doubt() == []
 
 
-def test_an_abort_is_a_tombstone_even_before_the_prepare() -> None:
+def test_an_abort_leaves_a_tombstone_even_before_the_prepare() -> None:
     replica = group()
     assert replica.run_one([TXN_DECIDE, A, False, [S1, S2]]) == [OK, [[S1, NO, 0], [S2, NO, 0]]]
     assert replica.run_one(prepare(A, part(ONE, b"a")))[0] == ABORTED
     assert replica.run_one([TXN_DECIDE, A, True, [S1]]) == [OK, [[S1, NO, 0]]]
-    assert replica.run_one([TXN_DECIDE, B, True, [S1]]) == [OK, [[S1, YES, 0]]], "a commit is heard without a prepare"
+    assert replica.run_one([TXN_DECIDE, B, True, [S1]]) == [OK, [[S1, YES, 0]]], (
+        "a commit is acknowledged without a prepare"
+    )
 
 
-def test_a_shard_that_is_elsewhere_acknowledges_nothing() -> None:
+def test_commands_for_another_groups_shard_are_not_acknowledged() -> None:
     replica = Replica(KvMachine(1))
     owners = tuple(2 if shard == S2 else 1 for shard in range(SHARDS))
     config = ShardMap(1, owners, {gid: tuple(addresses_of(gid)) for gid in (1, 2)})
@@ -177,7 +179,7 @@ def test_a_shard_that_is_elsewhere_acknowledges_nothing() -> None:
         replica.machine.reads.versions(replica.engine, S2, [TWO])
 
 
-def test_resolve_shows_what_earlier_terms_have_prepared_and_keeps_them_out() -> None:
+def test_resolve_fences_earlier_terms_and_returns_their_prepared_transactions() -> None:
     replica = group()
     replica.run_one(prepare(A, part(ONE, b"a"), part(TWO, b"a"), term=3))
     replica.run_one(prepare(B, part(b"9", b"b"), term=4))
@@ -185,7 +187,7 @@ def test_resolve_shows_what_earlier_terms_have_prepared_and_keeps_them_out() -> 
     assert replica.run_one([TXN_RESOLVE, 7, 4]) == [OK, [[A, sorted([S1, S2])]]]
     assert replica.run_one(prepare(txid_of(4), part(b"q", b"q"), term=3))[0] == ABORTED
     assert replica.run_one(prepare(txid_of(5), part(b"q", b"q"), term=4)) == [OK, YES]
-    assert replica.run_one([TXN_RESOLVE, 7, 2])[0] == OK, "a late one lowers nothing"
+    assert replica.run_one([TXN_RESOLVE, 7, 2])[0] == OK, "a delayed resolve doesn't lower the fence"
     assert replica.run_one(prepare(txid_of(6), part(b"r", b"r"), term=3))[0] == ABORTED
     replica.machine.load(replica.engine)
     assert replica.run_one(prepare(txid_of(6), part(b"r", b"r"), term=3))[0] == ABORTED
@@ -194,7 +196,7 @@ def test_resolve_shows_what_earlier_terms_have_prepared_and_keeps_them_out() -> 
 # ---- the horizon
 
 
-def test_what_is_older_than_the_horizon_and_has_left_no_record_is_expired() -> None:
+def test_a_txid_behind_the_horizon_without_an_outcome_is_expired() -> None:
     replica = group()
     old, just_not = txid_of(1, OUTCOME_LIFETIME_MS + 1), txid_of(2, OUTCOME_LIFETIME_MS)
     rows = dict(replica.engine.rows)
@@ -207,11 +209,11 @@ def test_what_is_older_than_the_horizon_and_has_left_no_record_is_expired() -> N
     assert replica.engine.rows == rows
     assert replica.run_one(prepare(just_not, part(ONE, b"a"))) == [OK, YES]
     replica.run_one(map_time_command(2 * NOW_MS))
-    assert replica.run_one(prepare(just_not, part(ONE, b"a"))) == [OK, YES], "what is prepared is known"
+    assert replica.run_one(prepare(just_not, part(ONE, b"a"))) == [OK, YES], "a prepared transaction never expires"
     assert replica.run_one([TXN_DECIDE, just_not, True, [S1]]) == [OK, [[S1, YES, 1]]]
 
 
-def test_outcomes_go_an_hour_after_they_were_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outcomes_are_dropped_an_hour_after_they_were_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sweeps, "SWEEP_ROWS_MAX", 4)
     replica = group()
     keys = [b"%d" % n for n in range(10)]
@@ -239,7 +241,7 @@ def test_outcomes_go_an_hour_after_they_were_made(monkeypatch: pytest.MonkeyPatc
 # ---- explicit locks
 
 
-def test_an_explicit_lock_keeps_writers_out_and_lets_readers_pass() -> None:
+def test_an_explicit_lock_blocks_writers_but_not_readers() -> None:
     replica = group()
     assert replica.run_one([TXN_LOCK, A, A, S1, [ONE]]) == [OK, [0]]
     assert replica.machine.participants.explicit_locks == 1
@@ -250,7 +252,7 @@ def test_an_explicit_lock_keeps_writers_out_and_lets_readers_pass() -> None:
     assert replica.machine.participants.explicit_locks == 0
 
 
-def test_the_older_one_wounds_unless_the_younger_is_prepared() -> None:
+def test_an_older_transaction_wounds_a_younger_one_unless_it_is_prepared() -> None:
     replica = group()
     old, young = txid_of(1, 5_000), txid_of(2)
     replica.run_one([TXN_LOCK, young, young, S1, [ONE]])
@@ -264,7 +266,7 @@ def test_the_older_one_wounds_unless_the_younger_is_prepared() -> None:
     assert replica.run_one([TXN_LOCK, oldest, oldest, S1, [ONE]]) == [LOCKED, old]
 
 
-def test_a_lock_ends_after_its_clients_last_sign_of_life() -> None:
+def test_an_explicit_lock_expires_without_heartbeats() -> None:
     replica = group()
     replica.run_one([TXN_LOCK, A, A, S1, [ONE]])
     replica.run_one(map_time_command(NOW_MS + 5_000))
@@ -283,7 +285,7 @@ def rows_written(replica: Replica[KvMachine], command: list[Any]) -> int:
     return sum(before.get(key) != row for key, row in replica.engine.rows.items())
 
 
-def test_a_sign_of_life_costs_one_row_from_level_1_on() -> None:
+def test_a_heartbeat_writes_one_row_from_cluster_version_1_on() -> None:
     keys = KEYS_OF_S1
     replica = group()
     replica.run_one([TXN_LOCK, A, A, S1, keys[1:]])
@@ -304,13 +306,13 @@ def test_a_sign_of_life_costs_one_row_from_level_1_on() -> None:
     assert replica.machine.participants.explicit_locks == 0
 
 
-def test_a_group_holds_so_many_locks_from_level_1_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_locks_are_limited_from_cluster_version_1_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(participants, "LOCKS_MAX", 4)
     keys = KEYS_OF_S1
     replica = group()
     replica.run_one([TXN_LOCK, A, A, S1, keys[:3]])
     replica.machine.set_level(1)
-    assert replica.run_one([TXN_LOCK, B, B, S2, [TWO]])[0] == OK, "just below it"
+    assert replica.run_one([TXN_LOCK, B, B, S2, [TWO]])[0] == OK, "exactly at the limit"
     refusal = replica.run_one([TXN_LOCK, A, A, S1, keys[:4]])
     assert refusal[0] == BUSY and "4 transaction locks" in refusal[1]
     assert replica.run_one([TXN_LOCK, A, A, S1, keys[:3]])[0] == OK, "held already"
@@ -320,7 +322,7 @@ def test_a_group_holds_so_many_locks_from_level_1_on(monkeypatch: pytest.MonkeyP
     assert replica.run_one([TXN_LOCK, A, A, S1, keys[:4]])[0] == OK
 
 
-def test_a_key_that_is_read_and_written_counts_once_from_level_1_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_read_and_written_key_counts_once_from_cluster_version_1_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(txn_commands, "TXN_KEYS_MAX", 2)
     commands = [[TXN_COMMIT, txid_of(n), [part(ONE, b"v", 0), part(TWO, b"v", 0)]] for n in (1, 2)]
     replica = group()
@@ -331,7 +333,7 @@ def test_a_key_that_is_read_and_written_counts_once_from_level_1_on(monkeypatch:
     assert replica.run_one([TXN_COMMIT, A, [three]])[0] == TOO_LARGE
 
 
-def test_all_of_it_is_there_again_after_a_restart() -> None:
+def test_locks_and_prepared_transactions_survive_a_restart() -> None:
     replica = group()
     replica.run_one(prepare(A, part(ONE, b"a", 0), part(TWO, version=0, write=False)))
     replica.run_one([TXN_LOCK, B, B, shard_of(b"x", SHARDS), [b"x"]])
@@ -342,7 +344,7 @@ def test_all_of_it_is_there_again_after_a_restart() -> None:
     assert replica.machine.participants.writer_blocked_by(S2, TWO) == A
 
 
-def test_check_gives_versions_of_one_state_or_says_who_is_in_the_way() -> None:
+def test_validation_returns_the_versions_or_raises_locked() -> None:
     replica = group()
     replica.run_one([TXN_COMMIT, A, [part(ONE, b"a")]])
     replica.run_one([TXN_COMMIT, B, [part(ONE, None)]])

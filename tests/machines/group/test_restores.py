@@ -1,4 +1,4 @@
-"""A restore closes empty shards, fills them, and opens them with all of it or nothing."""
+"""A restore closes empty shards, fills them, and reopens them with all of its keys or none."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def get(replica: Replica[KvMachine], key: bytes) -> tuple[Any, ...]:
     return read_key(replica.machine, replica.engine, shard_of(key, 10), key)
 
 
-def test_nothing_is_served_before_the_opening() -> None:
+def test_shards_are_not_served_during_a_restore() -> None:
     replica = group(CLOSE, FILL, CLOSE, FILL)
     assert replica.run_one(Client(1).command(op.PUT, b"k", b"v", None))[0] == WRONG_GROUP
     assert replica.run_one(config_command(one_group(num=2)))[0] == UNAVAILABLE
@@ -55,7 +55,7 @@ def test_a_group_is_loading_only_while_it_is_closed() -> None:
     assert [group(*commands).machine.is_loading() for commands in histories] == [False, True, True, False, False]
 
 
-def test_the_time_of_the_restore_costs_keys_nothing() -> None:
+def test_a_restore_does_not_consume_the_time_to_live_of_keys() -> None:
     replica = group(CLOSE, FILL)
     replica.tick(7_200_000)
     replica.run(OPEN)
@@ -66,7 +66,7 @@ def test_the_time_of_the_restore_costs_keys_nothing() -> None:
     assert replica.run_one([op.PURGE, shard_of(b"goes", 10), 10]) == [OK, 1]
 
 
-def test_what_is_older_than_the_restore_has_expired() -> None:
+def test_requests_and_txids_from_before_the_restore_are_expired() -> None:
     replica = group(CLOSE, FILL, OPEN)
     assert replica.run_one(Client(1, stamp_ms=FLOOR_MS - 1).command(op.PUT, b"k", b"v", None))[0] == EXPIRED
     assert replica.machine.participants.is_expired(replica.machine.shards.serving[0], make_txid(FLOOR_MS - 1, bytes(8)))
@@ -74,14 +74,14 @@ def test_what_is_older_than_the_restore_has_expired() -> None:
     assert VERSION < version < revision_after(FLOOR_MS + 1)
 
 
-def test_late_messages_do_nothing() -> None:
+def test_delayed_restore_commands_have_no_effect() -> None:
     replica = group(CLOSE, FILL, OPEN)
     rows = dict(replica.engine.rows)
     assert [code for code, _ in replica.run(CLOSE, FILL, [op.RESTORE_OPEN, 1, False])] == [BAD_REQUEST, BAD_REQUEST, OK]
     assert replica.engine.rows == rows
 
 
-def test_a_cancelled_restore_leaves_nothing() -> None:
+def test_a_cancelled_restore_leaves_no_rows() -> None:
     replica = group(CLOSE, FILL, [op.RESTORE_OPEN, 1, False])
     assert not [key for key in replica.engine.rows if key.startswith(b"s")]
     assert replica.machine.keyspace.expiry.next_due() is None
@@ -95,14 +95,14 @@ def test_a_group_with_a_key_stays_open() -> None:
     assert get(replica, b"k") == (b"v", 1)
 
 
-def test_a_group_waits_for_its_shards_and_takes_no_keys_of_others() -> None:
+def test_a_group_waits_for_its_migrations_and_rejects_other_groups_keys() -> None:
     elsewhere = ShardMap(1, (2,) * 10, {1: ("a:1",), 2: ("b:1",)})
     awaiting = group(config_command(one_group(num=2)), config=elsewhere)
     assert awaiting.run_one([op.RESTORE_CLOSE, 1, 2, FLOOR_MS])[0] == UNAVAILABLE
     assert group(CLOSE, config=elsewhere).run_one(FILL) == [BAD_REQUEST, "a key does not belong to this group"]
 
 
-def test_spoiled_commands_get_an_answer() -> None:
+def test_malformed_restore_commands_never_raise() -> None:
     rng = random.Random(1)
     for _ in range(150):
         replica, controllers = group(CLOSE), Restoring()

@@ -1,4 +1,4 @@
-"""SET: what a PUT does, for the Redis gateway, which never sends a command twice; so no reply is kept."""
+"""SET: a PUT without a session, for the Redis gateway, which never sends a command twice."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ SHARD = shard_of(KEY, 10)
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_set_leaves_what_a_put_leaves_but_for_the_session(seed: int) -> None:
+def test_set_writes_the_same_rows_as_put_except_the_session(seed: int) -> None:
     rng = random.Random(seed)
     by_set, by_put, client = kv_replica(), kv_replica(), Client(1)
     by_set.machine.set_level(PRESENT.highest)
-    for turn in range(60):
-        key, value, ttl_ms = b"%d" % rng.randrange(9), b"%d" % turn, rng.choice([0, 0, 50])
+    for step in range(60):
+        key, value, ttl_ms = b"%d" % rng.randrange(9), b"%d" % step, rng.choice([0, 0, 50])
         shard = shard_of(key, 10)
         put = (
             client.command(PUT_EXPIRING, key, value, None, ttl_ms, 0)
@@ -32,7 +32,7 @@ def test_a_set_leaves_what_a_put_leaves_but_for_the_session(seed: int) -> None:
             else client.command(PUT, key, value, None)
         )
         assert by_set.run_one([SET, shard, key, value, ttl_ms, 0]) == by_put.run_one(put)
-        if turn % 7 == 0:
+        if step % 7 == 0:
             by_set.tick(20)
             by_put.tick(20)
     sessions = {row for row in by_put.engine.rows if client.client_id in row}
@@ -41,7 +41,7 @@ def test_a_set_leaves_what_a_put_leaves_but_for_the_session(seed: int) -> None:
     assert by_set.engine.rows == {key: row for key, row in by_put.engine.rows.items() if key not in sessions}
 
 
-def test_a_group_below_its_level_refuses_it_and_so_does_every_group_from_a_client() -> None:
+def test_set_is_refused_at_cluster_version_0_and_from_clients() -> None:
     replica = kv_replica()
     command = [SET, SHARD, KEY, b"v", 0, 0]
     assert replica.run_one(command)[0] == errors.BadRequest.code
@@ -51,7 +51,7 @@ def test_a_group_below_its_level_refuses_it_and_so_does_every_group_from_a_clien
     assert replica.run_one(command) == [0, 1]
 
 
-def test_it_waits_for_transactions_and_for_its_shard() -> None:
+def test_set_is_refused_for_a_locked_key_and_at_the_wrong_group() -> None:
     replica = kv_replica()
     replica.machine.set_level(PRESENT.highest)
     txid = make_txid(5, b"entropy8")
@@ -63,13 +63,13 @@ def test_it_waits_for_transactions_and_for_its_shard() -> None:
 
 
 @pytest.mark.parametrize(
-    "spoilt",
+    "malformed",
     [[SHARD, KEY, b"v", 0], [SHARD, KEY, b"v", 5, 5], [SHARD, KEY, b"v", None, 0], [SHARD, KEY, b"v", 0, -1],
      [SHARD, KEY, "v", 0, 0], [SHARD + 1, KEY, b"v", 0, 0], [None, KEY, b"v", 0, 0], [SHARD, None, b"v", 0, 0]],
 )  # fmt: skip
-def test_spoilt_ones_change_nothing(spoilt: list[object]) -> None:
+def test_a_malformed_set_changes_nothing(malformed: list[object]) -> None:
     replica = kv_replica()
     replica.machine.set_level(PRESENT.highest)
     rows = dict(replica.engine.rows)
-    assert replica.run_one([SET, *spoilt])[0] == errors.BadRequest.code
+    assert replica.run_one([SET, *malformed])[0] == errors.BadRequest.code
     assert replica.engine.rows == rows

@@ -1,4 +1,4 @@
-"""The commands of level 2 at one group: votes, probes and aborts, what seals a vote, and the safe point."""
+"""The commands of cluster version 2 at one group: votes, probes and aborts, what seals a vote, and the safe point."""
 
 from __future__ import annotations
 
@@ -120,14 +120,14 @@ def test_a_replaced_leader_cannot_turn_a_yes_into_a_no(group: Group) -> None:
         ([TXN_COMMIT, A, [FIRST]], BAD_REQUEST),
     ],
 )
-def test_refusals_that_are_no_vote_change_nothing(group: Group, command: list[Any], code: int) -> None:
+def test_refusals_other_than_a_no_vote_change_nothing(group: Group, command: list[Any], code: int) -> None:
     group.run_one(vote(FIRST))
     rows = dict(group.engine.rows)
     assert group.run_one(command)[0] == code
     assert group.engine.rows == rows
 
 
-def test_a_prepare_from_before_the_upgrade_is_no_vote(group: Group) -> None:
+def test_a_prepare_from_before_the_upgrade_does_not_count_as_a_vote(group: Group) -> None:
     group.run(prepare(A, FIRST), prepare(A, SECOND))
     assert group.run_one(vote(FIRST, term=2))[0] == ABORTED
     assert states(group, probe(S2, term=2)) == [NO]
@@ -180,7 +180,7 @@ def test_only_txn_abort_aborts_a_sealed_vote(group: Group) -> None:
 # ---- old transactions
 
 
-def test_an_old_txid_without_a_trace_gets_neither_a_vote_nor_a_tombstone(group: Group) -> None:
+def test_an_old_unknown_txid_gets_neither_a_vote_nor_a_tombstone(group: Group) -> None:
     group.run(vote(FIRST), map_time_command(LATER_MS))
     rows = dict(group.engine.rows)
     assert group.run_one(vote(FIRST)) == [OK, YES]

@@ -1,4 +1,4 @@
-"""Replies to polls: where they end, and when they say GONE or RESET."""
+"""Replies to watch polls: where they end, and when their status is GONE or RESET."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_the_largest_reply_fits_in_a_frame() -> None:
     assert [len(batch.changes) for batch in read_all(group, cursor)] == [1 + count, 2, 1]
 
 
-def test_resuming_at_the_eviction_boundary_on_a_deletion() -> None:
+def test_a_delete_at_the_eviction_boundary_is_not_skipped() -> None:
     """etcd #18089."""
     group = Group()
     group.run(*[put(b"a")] * CHUNK_RECORDS_MAX, group.client.command(op.DELETE, b"a"), *[put(b"b")] * CHUNK_RECORDS_MAX)
