@@ -30,7 +30,8 @@ The following fields need explanation. `_ms` stands for milliseconds, and a gid 
     cursor             the suffix after which the next page begins; nil at the end of a pass
     source_index       the log index of the source's state that the page was read from
     base_index         the source's log index up to which its changes have been copied
-    drain              the number of a drain (`drains.py`)
+    stamp_floor_ms     the shard's minimum timestamp
+    drain              the number of a drain (`group/drains.py`)
     gids, shards, kept the fields of a loss record (`protocol/losses.py`)
     restore            the number of a restore; `protocol/restores.py` explains backup_id, floor_ms and mark
     pieces             an array of [key, value, ttl_ms or 0, type, [[number, page], …]]: collections with some pages

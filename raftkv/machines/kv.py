@@ -201,7 +201,7 @@ class KvMachine(SessionedMachine):
             _, _, key, value, ttl_ms, expires_ms = command
             return self.writes.execute_set(view, shard, key, value, ttl_ms, expires_ms)
         session_key = shard.session_prefix + command[CLIENT_ID]
-        horizon_ms = max(self._horizon_ms, shard.stamp_floor_ms)
+        horizon_ms = max(self._horizon_ms, shard.min_timestamp_ms)
         result = self._sessions.answer_once(view, session_key, horizon_ms, command, self.writes.execute, shard)
         if command[NUMBER] == op.OPERATE:
             return self.collection_writes.with_replies(view, shard, command, result)
@@ -232,10 +232,10 @@ class KvMachine(SessionedMachine):
         self.shards.map_time_ms = map_time_ms
 
     def _stop_serving(self, view: Overlay, drain: int, config_num: int) -> Result:
-        return self.drain.begin(view, drain, config_num, len(self.exports.lists))
+        return self.drain.begin(view, drain, config_num, len(self.exports.change_lists))
 
     def _close_for_restore(self, view: Overlay, restore: int, config_num: int, floor_ms: int) -> Result:
-        return self.refill.close(view, restore, config_num, floor_ms, len(self.exports.lists))
+        return self.refill.close(view, restore, config_num, floor_ms, len(self.exports.change_lists))
 
     def _install(
         self,

@@ -181,16 +181,16 @@ class ShardMeta(NamedTuple):
     """The content of a shard's meta row.
 
     `revision` counts the writes that were ever applied to the shard, and `last_delete_revision` is the revision of the
-    last delete. Requests that were first sent before `stamp_floor_ms` are expired: a shard that was recreated empty has
-    lost the sessions that would recognize them. `clock_ms` is the shard's clock minus group time. While the shard is
-    frozen, its clock is stopped, and `clock_ms` is the clock itself.
+    last delete. Requests that were first sent before `min_timestamp_ms` are expired: a shard that was recreated empty
+    has lost the sessions that would recognize them. `clock_ms` is the shard's clock minus group time. While the shard
+    is frozen, its clock is stopped, and `clock_ms` is the clock itself.
     """
 
     state: ShardState
     incarnation: Incarnation
     revision: int
     last_delete_revision: int
-    stamp_floor_ms: int
+    min_timestamp_ms: int
     clock_ms: int = 0
 
 
@@ -205,13 +205,13 @@ class ImportProgress(NamedTuple):
     - `cursor` is the suffix of the last row received in the current pass; empty before its first row.
     - `next_since` is the log index of the source's state from which the first page of the current pass was read. It
       becomes `since` for the next pass, and is 0 before that page.
-    - `asked` says that this group has logged the handoff request, which is binding. The current pass is then the last
-      one.
+    - `handoff_requested` says that this group has logged the handoff request, which is binding. The current pass is
+      then the last one.
     """
 
     source_gid: int
     list_id: int
-    asked: bool
+    handoff_requested: bool
     passes: int
     chunks: int
     since: int
@@ -356,9 +356,11 @@ def unpack_import(row: bytes) -> ImportProgress:
     """Return how far an import is, by its row. Raise UnknownRowFormat if a later release has written it."""
     if row[FORMAT_OFFSET] != _MOVE_FORMAT:
         raise UnknownRowFormat(f"import row of format {row[FORMAT_OFFSET]}")
-    _, source_gid, list_id, asked, passes, chunks, since, next_since, size_bytes = _IMPORT.unpack_from(row)
+    _, source_gid, list_id, handoff_requested, passes, chunks, since, next_since, size_bytes = _IMPORT.unpack_from(row)
     cursor = row[_IMPORT.size :]
-    return ImportProgress(source_gid, list_id, bool(asked), passes, chunks, since, next_since, size_bytes, cursor)
+    return ImportProgress(
+        source_gid, list_id, bool(handoff_requested), passes, chunks, since, next_since, size_bytes, cursor
+    )
 
 
 def pack_export(export: ChangeList) -> bytes:

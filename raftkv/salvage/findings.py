@@ -161,7 +161,7 @@ def _latest_ms(survivor: Survivor) -> int:
     """
     machine = survivor.machine
     if isinstance(machine, KvMachine):
-        return max([survivor.map_time_ms, *(shard.stamp_floor_ms for shard in machine.shards.here.values())])
+        return max([survivor.map_time_ms, *(shard.min_timestamp_ms for shard in machine.shards.here.values())])
     if isinstance(machine, ShardMapMachine) and machine.restore.is_on:
         return max(survivor.map_time_ms, machine.restore.floor_ms)
     return survivor.map_time_ms

@@ -103,7 +103,7 @@ def _holding(copies: list[_Held], history: _History) -> Holding | None:
     if survivor.candidate.copy.is_unordered:
         return Holding(Condition.STALE, survivor.gid, "without a MANIFEST, any value may be an older one")
     if shard.state == ShardState.EXPORTING:
-        export = machine.exports.lists[shard.number]
+        export = machine.exports.change_lists[shard.number]
         is_waiting = any(
             held.survivor.gid == export.to_gid
             and held.shard.state == ShardState.IMPORTING

@@ -99,7 +99,7 @@ class Audit:
         self._holes = holes
         self._omitted = set(manifest.salvage.omitted)
         self._behind = {*manifest.salvage.stale, *manifest.salvage.missing}
-        floors = [shard.stamp_floor_ms for shard, _ in contents.shards.values()]
+        floors = [shard.min_timestamp_ms for shard, _ in contents.shards.values()]
         self._oldest = make_txid(max(0, manifest.map_time_ms - OUTCOME_LIFETIME_MS, *floors), b"")
         """Shards may have discarded the outcomes of earlier txids, so that their absence proves nothing."""
 
@@ -163,7 +163,7 @@ class Audit:
         if not prepared.shards:
             return self._has_all_decisions(prepared.coordinator, txid)
         shards = [self._contents.shards[number][0] for number in (absent - self._behind) & self._contents.shards.keys()]
-        return any(shard.stamp_floor_ms <= txid_ms(txid) for shard in shards)  # the others were declared lost since
+        return any(shard.min_timestamp_ms <= txid_ms(txid) for shard in shards)  # the others were declared lost since
 
     def _has_all_decisions(self, coordinator: int, txid: bytes) -> bool:
         return coordinator in self._coordinators and self._coordinators[coordinator] <= txid_ms(txid)

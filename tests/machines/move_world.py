@@ -228,14 +228,14 @@ class World:
         import_id = [number, *incarnation, progress.list_id]
         source = self.groups[progress.source_gid]
         claim = (group.gid, *incarnation, progress.list_id)
-        if progress.asked and rng.random() < 0.5:
+        if progress.handoff_requested and rng.random() < 0.5:
             ask = [op.EXPORT_ASK, number, *claim, progress.since]
             self.ask_log(source.gid, ask, lambda result: self.asked(group, import_id, result))
-        elif progress.asked or progress.passes:
-            if not progress.asked and rng.random() < 0.3:
+        elif progress.handoff_requested or progress.passes:
+            if not progress.handoff_requested and rng.random() < 0.3:
                 self.propose(group, [op.IMPORT_ASK, *import_id])
                 return
-            chunk, since, cursor, asked = progress.chunks, progress.since, progress.cursor, progress.asked
+            chunk, since, cursor, asked = progress.chunks, progress.since, progress.cursor, progress.handoff_requested
             self.messages.append(lambda: self.changes(group, source, import_id, claim, chunk, since, cursor, asked))
         else:
             chunk, cursor = progress.chunks, progress.cursor

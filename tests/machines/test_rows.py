@@ -98,7 +98,7 @@ def test_golden_rows_of_moves() -> None:
     assert import_key(10) == b"m\x00\x0ai"
     assert pack_import(progress) == row + b"kcursor"
     assert unpack_import(row + b"kcursor") == progress
-    assert type(unpack_import(row).asked) is bool
+    assert type(unpack_import(row).handoff_requested) is bool
     export = ChangeList(3, 4, 1, 70, 9, 120, 60_000)
     row = bytes.fromhex(
         "00 00000003 0000000000000004 00000001 0000000000000046 0000000000000009 0000000000000078 000000000000ea60"

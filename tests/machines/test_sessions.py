@@ -318,7 +318,7 @@ def test_a_shard_that_began_again_refuses_older_stamps() -> None:
     """The stamp floor is written into the meta row by hand; it is set when all shards were given up before."""
     replica = kv_replica()
     row = replica.engine.rows[meta_key(SHARD)]
-    replica.engine.rows[meta_key(SHARD)] = pack_meta(*unpack_meta(row)._replace(stamp_floor_ms=70))
+    replica.engine.rows[meta_key(SHARD)] = pack_meta(*unpack_meta(row)._replace(min_timestamp_ms=70))
     replica.machine.load(replica.engine)
     assert replica.run_one(Client(1).command(APPEND, KEY, b"x", stamp_ms=69)) == TOO_OLD
     assert replica.run_one(Client(1).command(APPEND, KEY, b"x", stamp_ms=70)) == [0, 1]

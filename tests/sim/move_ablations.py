@@ -166,7 +166,7 @@ def installed_without_a_freeze(patch: pytest.MonkeyPatch) -> None:
 
     def counters(self: Exports, number: int) -> list[Any]:
         shard = self._shards.here[number]
-        return [shard.revision, shard.last_delete_revision, shard.stamp_floor_ms]
+        return [shard.revision, shard.last_delete_revision, shard.min_timestamp_ms]
 
     patch.setattr(Moves, "_ask", ask_but_for_ask)
     patch.setattr(Exports, "counters", counters)
@@ -174,13 +174,13 @@ def installed_without_a_freeze(patch: pytest.MonkeyPatch) -> None:
 
 def served_by_the_configuration_alone(patch: pytest.MonkeyPatch) -> None:
     """The new owner serves at once, with whatever it has."""
-    take = Shards.take_config
+    take = Shards.apply_config
 
     def take_and_serve(self: Shards, view: Any, config: Any, *rest: Any) -> list[int]:
         take(self, view, config, *rest)
         return [number for number in config.shards_of(self.gid) if number not in self.here]
 
-    patch.setattr(Shards, "take_config", take_and_serve)
+    patch.setattr(Shards, "apply_config", take_and_serve)
 
 
 # ---- what happens twice, early or late
@@ -212,7 +212,7 @@ def install_not_idempotent(patch: pytest.MonkeyPatch) -> None:
         if result[1] or shard is None or shard.incarnation != (config_num, attempt):
             return result
         _write(view, shard, rows)
-        shard.revision, shard.last_delete_revision, shard.stamp_floor_ms = revision, last_delete, floor_ms
+        shard.revision, shard.last_delete_revision, shard.min_timestamp_ms = revision, last_delete, floor_ms
         self.shards.mark_dirty(shard)
         _forget_cached_sessions(self)
         return [OK, True]
@@ -253,7 +253,7 @@ def late_release_obeyed(patch: pytest.MonkeyPatch) -> None:
         shard = self._shards.here.get(number)
         if shard is None or shard.state is ShardState.IMPORTING:
             return release(self, view, number, to_gid, config_num)
-        if self.lists.pop(number, None) is not None:
+        if self.change_lists.pop(number, None) is not None:
             del self._by_prefix[shard.prefix]
             view.delete(export_key(number))
         served = shard.state is ShardState.SERVING

@@ -284,7 +284,7 @@ class Moves:
             await self._begin(shard, move)
             return
         incarnation, progress = under_way
-        if progress.asked:
+        if progress.handoff_requested:
             await self._finish(shard, incarnation, progress, move)
         elif progress.passes and not progress.next_since and (move.is_small or progress.passes > PASSES_MAX):
             await self._propose(op.IMPORT_ASK, shard, *incarnation, progress.list_id)
@@ -487,6 +487,6 @@ def rest_s(took_s: float, quickest_s: float) -> float:
 def _phase(progress: ImportProgress | None) -> str:
     if progress is None:
         return "search"
-    if progress.asked:
+    if progress.handoff_requested:
         return "handover"
     return "changes" if progress.passes else "copy"

@@ -88,7 +88,7 @@ class Configs:
             self._exports.on_destinations_lost(view, loss.gids, kept, revision_after(loss.map_time_ms))
             self._participants.seal_votes(view, [shards.serving[number] for number in kept if number in shards.serving])
             self._imports.on_sources_lost(view, loss.gids)
-        for number in shards.take_config(view, config, encoded_map, loss):
+        for number in shards.apply_config(view, config, encoded_map, loss):
             floor_ms = shards.floor_ms
             revision = revision_after(floor_ms) if shards.level >= FENCES_LEVEL else 0
             if number in lost:

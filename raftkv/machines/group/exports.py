@@ -70,26 +70,26 @@ class Exports:
     def __init__(self, shards: Shards, keyspace: Keyspace) -> None:
         self._shards = shards
         self._keyspace = keyspace
-        self.lists: dict[int, ChangeList] = {}
+        self.change_lists: dict[int, ChangeList] = {}
         self._by_prefix: dict[bytes, Shard] = {}
 
     def load(self, engine: StorageEngine | None) -> None:
         """Load the change lists from the engine, replacing those in memory. Call this after `Shards.load`."""
-        self.lists.clear()
+        self.change_lists.clear()
         self._by_prefix.clear()
         if engine is None:
             return
         for key, row in engine.scan(META_PREFIX, META_END):
             if key[META_KEY_BYTES:] == b"x":
                 shard = self._shards.here[int.from_bytes(key[1:META_KEY_BYTES])]
-                self.lists[shard.number] = unpack_export(row)
+                self.change_lists[shard.number] = unpack_export(row)
                 self._by_prefix[shard.prefix] = shard
 
     # ---- maintaining the change lists
 
     def note_changes(self, view: Overlay, index: int) -> None:
         """Record the keys that entry `index` has changed in the change lists. Call this at the end of each entry."""
-        if not self.lists:
+        if not self.change_lists:
             return
         changed_at = pack_u64(index)
         for key in [key for key in view.changes if key[:_PREFIX_BYTES] in self._by_prefix]:
@@ -97,7 +97,7 @@ class Exports:
             suffix = key[_PREFIX_BYTES:]
             if shard is None or suffix[:1] == KIND_CHANGE_LIST:
                 continue  # the change list was just dropped as too long, or this is one of its own rows
-            change_list = self.lists[shard.number]
+            change_list = self.change_lists[shard.number]
             list_key = shard.prefix + KIND_CHANGE_LIST + pack_u64(change_list.list_id) + suffix
             if view.get(list_key) is None:
                 size_bytes = change_list.size_bytes + len(suffix)
@@ -110,7 +110,7 @@ class Exports:
 
     def range_deleted(self, view: Overlay, shard: Shard) -> None:
         """Drop a served shard's change list, if it has one, because the keys of a range delete are unknown."""
-        if shard.number in self.lists:
+        if shard.number in self.change_lists:
             self._drop(view, shard)
 
     def on_config(self, view: Overlay) -> None:
@@ -118,7 +118,7 @@ class Exports:
 
         A frozen shard keeps its change list.
         """
-        for number, change_list in sorted(self.lists.items()):
+        for number, change_list in sorted(self.change_lists.items()):
             last, _, since = self._shards.owner(number)
             if number in self._shards.serving and (last, since) != (change_list.to_gid, change_list.config_num):
                 self._drop(view, self._shards.here[number])
@@ -128,13 +128,13 @@ class Exports:
 
         A frozen shard keeps its change list.
         """
-        for number, change_list in sorted(self.lists.items()):
+        for number, change_list in sorted(self.change_lists.items()):
             if number in self._shards.serving and change_list.renewed_ms + CHANGE_LIST_IDLE_MS < map_time_ms:
                 self._drop(view, self._shards.here[number])
 
     def discard(self, view: Overlay, numbers: Collection[int]) -> None:
         """Forget the change lists of these shards, which a configuration discards with their data."""
-        for number in [number for number in self.lists if number in numbers]:
+        for number in [number for number in self.change_lists if number in numbers]:
             self._forget(view, self._shards.here[number])
 
     def on_destinations_lost(self, view: Overlay, gids: Collection[int], kept: Collection[int], revision: int) -> None:
@@ -143,7 +143,7 @@ class Exports:
         This group serves those in `kept` again, and their next write gets a higher revision than `revision`. The others
         are deleted, because the lost group had received them and handed them off to another group.
         """
-        for number, change_list in sorted(self.lists.items()):
+        for number, change_list in sorted(self.change_lists.items()):
             if change_list.to_gid not in gids or number in self._shards.serving:
                 continue
             shard = self._shards.here[number]
@@ -168,7 +168,7 @@ class Exports:
         if refusal is not None:
             return refusal
         shard = self._shards.serving[number]
-        change_list = self.lists.get(number)
+        change_list = self.change_lists.get(number)
         if change_list is not None and change_list.is_for(to_gid, config_num) and attempt <= change_list.attempt:
             if attempt < change_list.attempt:
                 return [LIST_LOST, change_list.attempt]
@@ -188,7 +188,7 @@ class Exports:
         A duplicate request succeeds, too. The request is rejected if the change list on which the copy is based is
         lost.
         """
-        change_list = self.lists.get(number)
+        change_list = self.change_lists.get(number)
         frozen = change_list is not None and number not in self._shards.serving
         if not (frozen and change_list is not None and change_list.is_for(to_gid, config_num)):
             refusal = self.refusal(number, to_gid, config_num)
@@ -208,7 +208,7 @@ class Exports:
         A release is acknowledged even if the shard is gone, because the destination sends it only once it has the
         shard.
         """
-        change_list = self.lists.get(number)
+        change_list = self.change_lists.get(number)
         if change_list is None or number in self._shards.serving or not change_list.is_for(to_gid, config_num):
             return [OK, False]
         shard = self._shards.here[number]
@@ -237,7 +237,7 @@ class Exports:
         if shard.state == ShardState.IMPORTING:
             return [BUSY, f"shard {number} is still migrating to group {shards.gid}"]
         if shard.state == ShardState.EXPORTING:
-            return [NOT_HOLDER, self.lists[number].to_gid]
+            return [NOT_HOLDER, self.change_lists[number].to_gid]
         return None
 
     # ---- reads
@@ -305,7 +305,7 @@ class Exports:
         shard = self._shards.here.get(number)
         if shard is None or shard.state != ShardState.EXPORTING:
             return None
-        return [shard.revision, shard.last_delete_revision, shard.stamp_floor_ms]
+        return [shard.revision, shard.last_delete_revision, shard.min_timestamp_ms]
 
     def clock_ms(self, number: int) -> int:
         """Return the time, in ms, at which a frozen shard's clock has stopped. The shard's keys expire by this clock.
@@ -318,7 +318,7 @@ class Exports:
     # ---- helpers
 
     def _claimed_shard(self, number: int, claim: Claim) -> Shard:
-        change_list = self.lists.get(number)
+        change_list = self.change_lists.get(number)
         if change_list is None or change_list.claim() != claim:
             _, _, attempt, _ = claim
             raise errors.ListLost(attempt if change_list is None else change_list.attempt)
@@ -326,12 +326,12 @@ class Exports:
 
     def _forget(self, view: Overlay, shard: Shard) -> None:
         """Forget the shard's change list. Its keys are rows of the shard, and remain until the shard is deleted."""
-        del self.lists[shard.number]
+        del self.change_lists[shard.number]
         del self._by_prefix[shard.prefix]
         view.delete(export_key(shard.number))
 
     def _save(self, view: Overlay, shard: Shard, change_list: ChangeList) -> None:
-        self.lists[shard.number] = change_list
+        self.change_lists[shard.number] = change_list
         view.put(export_key(shard.number), pack_export(change_list))
 
     def _drop(self, view: Overlay, shard: Shard) -> None:

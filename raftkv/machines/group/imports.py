@@ -58,7 +58,7 @@ class Counters(NamedTuple):
 
     revision: int
     last_delete_revision: int
-    stamp_floor_ms: int
+    min_timestamp_ms: int
     clock_ms: int
 
 
@@ -110,7 +110,7 @@ class Imports:
         """
         for number, progress in sorted(self.progress.items()):
             shard = self._shards.here[number]
-            if not progress.asked and not self._shards.is_ours(number, shard.incarnation.config_num):
+            if not progress.handoff_requested and not self._shards.is_ours(number, shard.incarnation.config_num):
                 self._cancel(view, shard)
 
     def discard(self, view: Overlay, numbers: Collection[int]) -> None:
@@ -172,7 +172,7 @@ class Imports:
             cursor=cursor or b"",
             next_since=next_since,
         )
-        if cursor is None and not progress.asked:
+        if cursor is None and not progress.handoff_requested:
             progress = progress._replace(passes=progress.passes + 1, since=next_since, next_since=0)
         self._save(view, number, progress)
         return [OK, True]
@@ -185,10 +185,10 @@ class Imports:
         number, so they are rejected as stale.
         """
         shard = self._find(number, config_num, attempt, list_id)
-        if shard is None or self.progress[number].asked or self.progress[number].passes == 0:
+        if shard is None or self.progress[number].handoff_requested or self.progress[number].passes == 0:
             return [OK, False]
         progress = self.progress[number]
-        self._save(view, number, progress._replace(asked=True, chunks=progress.chunks + 1, cursor=b""))
+        self._save(view, number, progress._replace(handoff_requested=True, chunks=progress.chunks + 1, cursor=b""))
         return [OK, True]
 
     def install(
@@ -204,10 +204,10 @@ class Imports:
     ) -> Result:
         """Finish an import: store the last changes, which were read from the frozen shard, and start serving it."""
         shard = self._find(number, config_num, attempt, list_id)
-        if shard is None or not self.progress[number].asked or self.progress[number].chunks != chunk:
+        if shard is None or not self.progress[number].handoff_requested or self.progress[number].chunks != chunk:
             return [OK, False]
         _write(view, shard, rows)
-        shard.revision, shard.last_delete_revision, shard.stamp_floor_ms, shard.clock_ms = counters
+        shard.revision, shard.last_delete_revision, shard.min_timestamp_ms, shard.clock_ms = counters
         self._shards.change(view, shard, ShardEvent.INSTALLED)
         self._shards.history.arrived(number, config_num)
         source_gid = self.progress.pop(number).source_gid

@@ -210,7 +210,7 @@ class Participants:
 
         Such a transaction is refused if there is no outcome.
         """
-        return txid_ms(txid) < max(self._horizon_ms, shard.stamp_floor_ms)
+        return txid_ms(txid) < max(self._horizon_ms, shard.min_timestamp_ms)
 
     def outcome(self, view: Overlay | StorageEngine, shard: Shard, txid: bytes) -> Outcome | None:
         row = view.get(outcome_key(shard, txid))

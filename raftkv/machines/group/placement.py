@@ -48,7 +48,7 @@ class Placement:
         For a migrating shard that is the source or the destination. Otherwise it is the shard's last owner, or the
         previous one if the last is this group.
         """
-        importing, exporting = self._imports.progress.get(number), self._exports.lists.get(number)
+        importing, exporting = self._imports.progress.get(number), self._exports.change_lists.get(number)
         last, before, _ = self._shards.owner(number)
         if self._drain.is_drained(number):
             gid = NO_GROUP
@@ -72,7 +72,7 @@ class Placement:
             if shard.state is ShardState.IMPORTING:
                 gid, since = self._imports.progress[number].source_gid, shard.incarnation.config_num
             elif shard.state is ShardState.EXPORTING:
-                gid, since = self._exports.lists[number].to_gid, self._exports.lists[number].config_num
+                gid, since = self._exports.change_lists[number].to_gid, self._exports.change_lists[number].config_num
             found.append([number, int(shard.state), gid, since])
         return found
 

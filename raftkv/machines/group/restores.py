@@ -104,7 +104,7 @@ class Refill:
         for _, shard in sorted(self._shards.here.items()):
             if is_complete:
                 self._keyspace.complete_restore(view, shard, revision_after(self._floor_ms))
-                shard.stamp_floor_ms = max(shard.stamp_floor_ms, self._floor_ms)
+                shard.min_timestamp_ms = max(shard.min_timestamp_ms, self._floor_ms)
             else:
                 self._keyspace.cancel_restore(view, shard)
                 drop_pages(view, shard)

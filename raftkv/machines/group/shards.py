@@ -78,11 +78,11 @@ class Shard:
         "last_delete_revision",
         "locks",
         "meta_key",
+        "min_timestamp_ms",
         "number",
         "prefix",
         "revision",
         "session_prefix",
-        "stamp_floor_ms",
         "state",
         "value_prefix",
     )
@@ -94,7 +94,7 @@ class Shard:
             self.incarnation,
             self.revision,
             self.last_delete_revision,
-            self.stamp_floor_ms,
+            self.min_timestamp_ms,
             self.clock_ms,
         ) = meta
         self.meta_key = meta_key(number)
@@ -112,7 +112,7 @@ class Shard:
             self.incarnation,
             self.revision,
             self.last_delete_revision,
-            self.stamp_floor_ms,
+            self.min_timestamp_ms,
             self.clock_ms,
         )
 
@@ -294,7 +294,7 @@ class Shards:
 
     # ---- changes
 
-    def take_config(self, view: Overlay, config: ShardMap, encoded: bytes, loss: Loss = NO_LOSS) -> list[int]:
+    def apply_config(self, view: Overlay, config: ShardMap, encoded: bytes, loss: Loss = NO_LOSS) -> list[int]:
         """Make `config` the latest configuration, and return the shards whose first owner this group becomes.
 
         A configuration that discards all shards resets their ownership history. `loss` is what `config` declares lost.

@@ -119,7 +119,7 @@ class Kv:
         new.start(gid, gid - 1)
         new.chunk(gid, 0, rows, None)
         new.request_handoff(gid)
-        counters = [shard.revision, shard.last_delete_revision, shard.stamp_floor_ms, 0, shard.clock_ms]
+        counters = [shard.revision, shard.last_delete_revision, shard.min_timestamp_ms, 0, shard.clock_ms]
         assert new.run_one([moves.IMPORT_INSTALL, SHARD, gid, 1, 70, 2, [], *counters])[:2] == [0, True]
         self.group = new
 

@@ -276,10 +276,10 @@ def test_an_oversized_change_list_is_dropped(monkeypatch: pytest.MonkeyPatch) ->
     (_, list_id) = group.start_list(2, 2)
     for _ in range(20):
         group.run_one(client.command(APPEND, KEYS[0], b"v"))
-    assert group.machine.exports.lists, "a key counts once"
+    assert group.machine.exports.change_lists, "a key counts once"
     for key in KEYS[1:4]:
         group.run_one(client.command(PUT, key, b"v", None))
-    assert not group.machine.exports.lists
+    assert not group.machine.exports.change_lists
     assert not [key for key in group.rows_of_shard() if key[15:16] == b"d"]
     assert group.freeze(2, 2, list_id) == [LIST_LOST, 1]
     assert group.start_list(2, 2, attempt=2) == [0, group.index]
@@ -301,9 +301,9 @@ def test_an_idle_change_list_is_dropped() -> None:
     group.run_one(map_time_command(400_000))
     group.start_list(2, 2)
     group.run_one(map_time_command(900_000))
-    assert group.machine.exports.lists
+    assert group.machine.exports.change_lists
     group.run_one(map_time_command(1_000_001))
-    assert not group.machine.exports.lists
+    assert not group.machine.exports.change_lists
 
 
 # ---- the destination
