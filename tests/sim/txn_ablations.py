@@ -18,8 +18,9 @@ from raftkv.daemons import map_follower
 from raftkv.daemons.coordinator import open_transactions, safe_point
 from raftkv.daemons.coordinator import role as coordinator_daemon
 from raftkv.daemons.coordinator.broadcasts import StateRequests
+from raftkv.daemons.coordinator.fences import Fences
+from raftkv.daemons.coordinator.leader import Leader
 from raftkv.daemons.coordinator.open_transactions import OpenTransactions
-from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.machines import coordinator
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
@@ -43,17 +44,17 @@ from tests.sim.ablations import Ablation, scenario
 
 
 def acknowledged_before_the_decision_is_logged(patch: pytest.MonkeyPatch) -> None:
-    log_end = TwoPhaseCommit._log_end
+    log_decision = Leader.log_decision
 
-    async def answered_first(self: TwoPhaseCommit, command: int, txid: bytes, commit: bool) -> TxnState:
-        txn = self._logged.by_txid.get(txid)
+    async def answered_first(self: Leader, command: int, txid: bytes, commit: bool) -> TxnState:
+        txn = self.logged.by_txid.get(txid)
         if txn is not None and command == coordinator.DECIDE:
             for waiter in txn.waiters:
                 open_transactions.answer(waiter, TxnState.COMMITTED if commit else TxnState.ABORTED, None)
             txn.waiters = []
-        return await log_end(self, command, txid, commit)
+        return await log_decision(self, command, txid, commit)
 
-    patch.setattr(TwoPhaseCommit, "_log_end", answered_first)
+    patch.setattr(Leader, "log_decision", answered_first)
 
 
 def reads_not_rechecked(patch: pytest.MonkeyPatch) -> None:
@@ -68,14 +69,14 @@ def reads_not_rechecked(patch: pytest.MonkeyPatch) -> None:
 def abort_answered_without_logging_it(patch: pytest.MonkeyPatch) -> None:
     """Groups that ask about a transaction which isn't decided are told that it is aborted."""
 
-    async def guessed(self: TwoPhaseCommit, txids: Any) -> dict[bytes, State]:
-        records = {txid: self._machine.record(self._store.engine, txid) for txid in txids}
+    async def guessed(self: Fences, txids: Any) -> dict[bytes, State]:
+        records = {txid: self._leader.machine.record(self._leader.store.engine, txid) for txid in txids}
         return {
             txid: State.COMMITTED if record is not None and record.state == TxnState.COMMITTED else State.ABORTED
             for txid, record in records.items()
         }
 
-    patch.setattr(TwoPhaseCommit, "_states", guessed)
+    patch.setattr(Fences, "states_of_prepared", guessed)
 
 
 def expired_taken_as_unknown(patch: pytest.MonkeyPatch) -> None:

@@ -1,8 +1,13 @@
 """The coordinator role: commits transactions that span several groups.
 
     role               dispatches requests by verb, and polls the controllers for the shard map
-    two_phase_commit   chooses the commit protocol; runs fences, and commits with a logged decision
+    two_phase_commit   validates the leader's requests, and chooses the commit protocol
     voting             commits that the votes alone decide, and their recovery
+    logged_commits     commits whose decision is in the coordinators' log
+    fences             makes the outcome of a transaction without a record final
+    takeover           a new leader's recovery of unfinished transactions
+    lost_coordinators  resolves the transactions of coordinators that have lost their disks
+    leader             the state and the steps that these share during one term
     open_transactions  transactions in progress, and the requests that wait for them
     broadcasts         sends a command to shards until each has responded
     safe_point         tells the groups which outcomes they may discard

@@ -17,8 +17,9 @@ from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.group.participants import FORGOTTEN, NOT_HERE, VOTED
+from raftkv.machines.header import NUMBER
 from raftkv.machines.shard_map import NO_GROUP
-from raftkv.machines.txn_commands import TXN_DECIDE, txid_ms
+from raftkv.machines.txn_commands import PART_SHARD, TXN_DECIDE, txid_ms
 from raftkv.protocol.errors import (
     Aborted,
     BadRequest,
@@ -175,7 +176,7 @@ class VoteRequests(Broadcast):
         self, groups: Groups, head: list[Any], parts: list[Any], on_vote: Callable[[int | RaftKVError], None]
     ) -> None:
         super().__init__(groups, head, "coordinator got a vote", BACKOFF_S_MAX / 4)
-        self.unvoted: dict[int, Any] = {part[0]: part for part in parts}
+        self.unvoted: dict[int, Any] = {part[PART_SHARD]: part for part in parts}
         self._on_vote = on_vote
 
     def timed_out(self, timeout_s: float) -> Aborted:
@@ -241,7 +242,7 @@ class StateRequests(Broadcast):
             state = states.get(shard, NOT_HERE)
             if state == NOT_HERE:
                 locations.not_here(shard, gid)
-            elif state != VOTED or self._head[0] != TXN_DECIDE:  # a fence has to wait until the votes have decided
+            elif state != VOTED or self._head[NUMBER] != TXN_DECIDE:  # a fence has to wait until the votes have decided
                 heard[shard] = state
         if heard and self._txid:
             self._groups.failpoints.pass_by(self._failpoint, self._note, heard)

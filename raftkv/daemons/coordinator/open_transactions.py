@@ -46,12 +46,13 @@ class OpenTransaction:
         if digest and self.digest not in (b"", digest):
             raise BadRequest("this transaction ID was already used to commit different reads or writes")
         if self.unknown is not None:
-            waiter[0].refuse(waiter[1], self.unknown)
+            client, request_id, _ = waiter
+            client.refuse(request_id, self.unknown)
             return
         if self.state in (TxnState.COMMITTED, TxnState.ABORTED):
             answer(waiter, self.state, None)
             return
-        self.waiters = [known for known in self.waiters if not known[0].closed]
+        self.waiters = [(other, its_id, is_commit) for other, its_id, is_commit in self.waiters if not other.closed]
         if len(self.waiters) >= WAITERS_MAX:
             raise Busy("too many requests are waiting for this transaction")
         self.waiters.append(waiter)
@@ -93,6 +94,11 @@ class OpenTransactions:
         if self.by_txid.get(txn.txid) is txn:
             del self.by_txid[txn.txid]
             self.size_bytes -= txn.size_bytes
+
+    def fail(self, txn: OpenTransaction, error: RaftKVError) -> None:
+        """Close an undecided transaction, and refuse the requests that wait for it."""
+        self.close(txn)
+        txn.refuse(error)
 
     def abandon(self) -> None:
         """Answer all waiting requests with OutcomeUnknown, because this replica doesn't lead any more."""

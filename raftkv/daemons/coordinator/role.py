@@ -15,6 +15,7 @@ from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.coordinator.broadcasts import Groups
+from raftkv.daemons.coordinator.leader import Leader
 from raftkv.daemons.coordinator.locations import ShardLocations
 from raftkv.daemons.coordinator.open_transactions import wire_state
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
@@ -74,7 +75,8 @@ class CoordinatorFollower(ControllerPolls):
         locations.moved = reply.locations
         transactions.map_changed()
         for num in locations.missing():
-            locations.take((await self._query(channel, num, -1, 0))[0])
+            earlier, _ = await self._query(channel, num, -1, 0)
+            locations.take(earlier)
             transactions.map_changed()
         if reply.level.number >= VOTES_LEVEL:
             transactions.safe_point.start()
@@ -185,7 +187,7 @@ class CoordinatorRole:
             options = self._options
             calls = GroupCalls(named_client(options, self._store), ssl=options.client_ssl)
             groups = Groups(calls, self._locations, self._tasks, self._rng, self._failpoints)
-            self._transactions = TwoPhaseCommit(options, self._ready(), self.machine, groups, term, self.ended)
+            self._transactions = TwoPhaseCommit(Leader(options, self._ready(), self.machine, groups, term, self.ended))
             self._follower.transactions = self._transactions
             self._following = self._tasks.start(self._follower.follow(), "map-follower")
 

@@ -62,8 +62,7 @@ class Ballot:
             self.probe()
         else:  # the txid is in use for different contents, which this leader must not decide
             self._stop_requests()
-            self._txns.close(self._txn)
-            self._txn.refuse(vote)
+            self._txns.fail(self._txn, vote)
 
     def _timed_out(self) -> None:
         requests = self._requests

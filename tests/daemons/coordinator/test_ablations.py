@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
+from raftkv.daemons.coordinator.leader import Leader
+from raftkv.daemons.coordinator.logged_commits import LoggedCommits, Votes
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction
-from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit, Votes
+from raftkv.daemons.coordinator.takeover import Takeover
 from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.machines.coordinator import TxnState
 from raftkv.machines.group.participants import COMMITTED, NO
@@ -27,49 +30,56 @@ WRONG_OUTCOME = "half a transaction|not what its client was told|EndOnlyAfterAll
 
 
 def answer_before_the_decision_is_logged(patch: pytest.MonkeyPatch) -> None:
-    async def log_end(self: TwoPhaseCommit, command: int, txid: bytes, commit: bool) -> TxnState:
+    commits_of: dict[Leader, LoggedCommits] = {}
+    init = LoggedCommits.__init__
+
+    def register(self: LoggedCommits, leader: Leader, *others: Any) -> None:
+        init(self, leader, *others)
+        commits_of[leader] = self
+
+    async def log_later(self: Leader, number: int, txid: bytes, commit: bool) -> TxnState:
         async def later() -> None:
             await asyncio.sleep(LATER_S)
-            await self._propose_surely([command, txid, commit])
-            self._ended.append(txid)  # an end that was logged before the decision had no effect
-            self._has_ended.set()
+            await self.propose_until_applied([number, txid, commit])
+            commits_of[self]._ended.append(txid)  # an end that was logged before the decision had no effect
+            commits_of[self]._has_ended.set()
 
-        self._groups.start(later(), "decision")
+        self.groups.start(later(), "decision")
         return TxnState.COMMITTED if commit else TxnState.ABORTED
 
-    patch.setattr(TwoPhaseCommit, "_log_end", log_end)
+    patch.setattr(LoggedCommits, "__init__", register)
+    patch.setattr(Leader, "log_decision", log_later)
 
 
 def one_vote_is_enough(patch: pytest.MonkeyPatch) -> None:
-    ask_all = TwoPhaseCommit._ask_for_votes
+    request_all = LoggedCommits._request_votes
 
-    def ask_one(self: TwoPhaseCommit, txn: OpenTransaction) -> Votes:
+    def request_one(self: LoggedCommits, txn: OpenTransaction) -> Votes:
         parts, txn.parts = txn.parts, txn.parts[:1]
-        votes = ask_all(self, txn)
+        votes = request_all(self, txn)
         txn.parts = parts
         return votes
 
-    patch.setattr(TwoPhaseCommit, "_ask_for_votes", ask_one)
+    patch.setattr(LoggedCommits, "_request_votes", request_one)
 
 
 def nothing_is_taken_over(patch: pytest.MonkeyPatch) -> None:
-    async def take_over(self: TwoPhaseCommit) -> None:
-        self._has_taken_over = True
-        await self._log_ends()
+    async def skip(self: Takeover) -> None:
+        self.has_resumed = True
 
-    patch.setattr(TwoPhaseCommit, "_take_over", take_over)
+    patch.setattr(Takeover, "run", skip)
 
 
 def a_fence_is_settled_by_the_first_that_answers(patch: pytest.MonkeyPatch) -> None:
-    tell = TwoPhaseCommit._tell
+    send_decision = Leader.send_decision
 
-    async def tell_one(self: TwoPhaseCommit, txn: OpenTransaction, commit: bool) -> dict[int, int]:
+    async def assume_aborted(self: Leader, txn: OpenTransaction, commit: bool) -> dict[int, int]:
         if txn.state != TxnState.BEGUN or txn.digest:
-            return await tell(self, txn, commit)
+            return await send_decision(self, txn, commit)
         await asyncio.sleep(0)
         return dict.fromkeys(txn.shards, NO)
 
-    patch.setattr(TwoPhaseCommit, "_tell", tell_one)
+    patch.setattr(Leader, "send_decision", assume_aborted)
 
 
 def the_first_yes_commits(patch: pytest.MonkeyPatch) -> None:

@@ -776,7 +776,7 @@ def test_nothing_is_left_of_a_thousand_transactions(level: int) -> None:
         leader = rig.leader(rig.coordinators)
         assert leader.daemon is not None
         driver = rig.driver(leader)
-        assert driver is not None and not driver.in_progress and not driver._ended
+        assert driver is not None and not driver.in_progress and not driver._commits._ended
         assert driver._logged.size_bytes == driver._voted.size_bytes == 0
         lasting = ["take-over"] if level == LOGGED_LEVEL else ["safe point", "take-over"]
         assert sorted(task.get_name() for task in driver._groups._running) == lasting

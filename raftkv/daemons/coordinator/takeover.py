@@ -1,0 +1,101 @@
+"""A new coordinator leader's recovery of the transactions that earlier leaders left unfinished.
+
+It resumes those that have a record in the coordinators' log. Then it asks each group for those that are prepared there,
+because the others have no record: either their votes decide them, or their leader crashed before it had logged BEGIN.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+from raftkv.daemons.coordinator.broadcasts import BACKOFF_S_MAX, BACKOFF_S_MIN
+from raftkv.daemons.coordinator.fences import Fences
+from raftkv.daemons.coordinator.leader import Leader, log
+from raftkv.daemons.coordinator.logged_commits import LoggedCommits
+from raftkv.daemons.coordinator.open_transactions import OpenTransaction
+from raftkv.machines import coordinator as op
+from raftkv.machines.txn_commands import TXN_RESOLVE
+from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.frames import encode_body
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.txn_messages import State, decode_resolve_reply
+
+DEPARTED_BACKOFF_S_MAX = 10.0
+"""The longest pause between requests to a group that has left the cluster, and may be gone permanently."""
+
+
+class Takeover:
+    """The recovery of one leader. `recover_votes` is `TwoPhaseCommit.recover`."""
+
+    def __init__(
+        self,
+        leader: Leader,
+        commits: LoggedCommits,
+        fences: Fences,
+        recover_votes: Callable[[Mapping[bytes, list[int]]], None],
+    ) -> None:
+        self.has_resumed = False
+        """Whether the transactions in the log have been resumed. Until then the leader refuses requests."""
+        self._leader = leader
+        self._commits = commits
+        self._fences = fences
+        self._recover_votes = recover_votes
+        self._started_gids: set[int] = set()
+        """The groups for which `_resolve_group` has been started."""
+
+    async def run(self) -> None:
+        """Log the takeover, which aborts the undecided transactions. Then resume all that haven't ended."""
+        leader = self._leader
+        await leader.propose_until_applied([op.TAKE_OVER])
+        await leader.failpoints.reach("coordinator took over")
+        unfinished = sorted(leader.machine.open.items())
+        if unfinished:
+            log.info("%s: taking over %d transactions", leader.name, len(unfinished))
+        for txid, record in unfinished:
+            txn = leader.logged.by_txid[txid] = OpenTransaction(txid, record.digest, record.shards, [], 0)
+            leader.groups.start(self._commits.drive(txn, record.state), "take-over of a transaction")
+        self.has_resumed = True
+        self.resolve_groups()
+
+    def resolve_groups(self) -> None:
+        """Start `_resolve_group` for each group in the known shard maps, once per term."""
+        if not self.has_resumed:
+            return
+        for gid in self._leader.locations.groups():
+            if gid not in self._started_gids:
+                self._started_gids.add(gid)
+                self._leader.groups.start(self._resolve_group(gid), f"resolve group {gid}")
+
+    async def _resolve_group(self, gid: int) -> None:
+        """Make a group reject prepares from earlier leaders, and decide the transactions that it prepared for them."""
+        leader = self._leader
+        backoff_s = BACKOFF_S_MIN
+        while True:
+            try:
+                command = encode_body([TXN_RESOLVE, leader.gid, leader.group_term])
+                prepared, voters = decode_resolve_reply(await leader.groups.request(gid, Verb.TXN, [command]))
+                self._recover_votes(voters)
+                break
+            except (RaftKVError, OSError):
+                longest_s = BACKOFF_S_MAX / 4 if leader.locations.is_member(gid) else DEPARTED_BACKOFF_S_MAX
+                backoff_s = await leader.back_off(backoff_s, longest_s)
+        await leader.failpoints.reach("coordinator resolved a group")
+        if not prepared:
+            return
+        for txid, state in (await self._states_with_retries(list(prepared))).items():
+            txn = leader.logged.by_txid.get(txid)
+            if state != State.BEGUN and (txn is None or not set(prepared[txid]) <= set(txn.shards)):
+                stray = OpenTransaction(txid, b"", prepared[txid], [], 0)
+                leader.groups.start(self._decide_stray(stray, state == State.COMMITTED), "stray transaction")
+
+    async def _states_with_retries(self, txids: Sequence[bytes]) -> dict[bytes, State]:
+        backoff_s = BACKOFF_S_MIN
+        while True:
+            try:
+                return await self._fences.states_of_prepared(txids)
+            except RaftKVError:
+                backoff_s = await self._leader.back_off(backoff_s, BACKOFF_S_MAX)
+
+    async def _decide_stray(self, txn: OpenTransaction, commit: bool) -> None:
+        """Send the decision to shards that have prepared a transaction, but that its record doesn't list."""
+        await self._leader.send_decision(txn, commit)
