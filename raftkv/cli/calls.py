@@ -1,6 +1,6 @@
 """Executes a parsed command. One-shot commands, scripts and the shell share this code.
 
-`with_values` reads values from files or standard input. `carry_out` checks that the command is allowed in the current
+`with_values` reads values from files or standard input. `run_call` checks that the command is allowed in the current
 transaction state, and runs its handler.
 """
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
 
-async def carry_out(session: Session, call: Call) -> Result:
+async def run_call(session: Session, call: Call) -> Result:
     """Run the handler of a command. Raises its errors, and UsageError if the command isn't allowed here.
 
     The command table allows some commands only inside a transaction, and others only outside.

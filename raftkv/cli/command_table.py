@@ -88,7 +88,7 @@ class Option:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A command as somebody called it: with its arguments (`words`), and the values of its options by key."""
+    """A command as the user called it: with its arguments (`words`), and the values of its options by key."""
 
     command: Command
     words: tuple[bytes, ...]
@@ -124,11 +124,11 @@ Handler = Callable[["Session", Call], Awaitable["Result"]]
 class InTransaction(Enum):
     """Whether a command may be used inside a transaction, and whether it then belongs to the transaction.
 
-    `calls.carry_out` refuses a command where it isn't allowed.
+    `calls.run_call` refuses a command where it isn't allowed.
     """
 
-    REFUSED = "refused"  # it can't be part of a transaction, and nobody would expect it to run beside one
-    PART = "part"  # it belongs to the open transaction; without one it is carried out at once
+    REFUSED = "refused"  # it can't be part of a transaction, and must not silently run outside the open one
+    PART = "part"  # it belongs to the open transaction; without one it runs immediately
     NEEDED = "needed"  # it works only while a transaction is open
     BESIDE = "beside"  # it has nothing to do with the transaction, and works as always
 
@@ -180,7 +180,7 @@ _OPTIONS_ELSEWHERE = {
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One command: its names and help, its arguments and options, and the function that carries it out (`run`)."""
+    """One command: its names and help, its arguments and options, and the function that executes it (`run`)."""
 
     name: str
     summary: str  # short enough for one row of `help` at 80 columns
@@ -304,7 +304,7 @@ class Parsed:
     program: tuple[bytes, ...] = ()
 
     def call(self) -> Call:
-        """Return the command with its arguments and options as a `Call`, which can be carried out.
+        """Return the command with its arguments and options as a `Call`, which can be executed.
 
         `command` must not be None. Raises UsageError if there are too few or too many arguments.
         """

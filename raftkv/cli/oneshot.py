@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv.cli.calls import carry_out
+from raftkv.cli.calls import run_call
 from raftkv.cli.command_table import Call
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, ProgramFailed, describe, exit_code_of
 from raftkv.cli.output.printers import OutputClosed, OutputFailed, Printer, note
@@ -20,12 +20,12 @@ class LeaveShell(Exception):
 
 
 class Unreported(LocalFailure):
-    """A write is done, but its result can't be printed. Nobody should repeat it without a look at the data."""
+    """A write is done, but its result can't be printed. The user should check the data before repeating it."""
 
 
 async def execute(session: Session, printer: Printer, call: Call) -> ExitCode:
     """Run one call and show its result. Raises what the SDK raises, UsageError and LeaveShell."""
-    return await show(session, printer, call, await carry_out(session, call))
+    return await show(session, printer, call, await run_call(session, call))
 
 
 async def show(session: Session, printer: Printer, call: Call, result: Result) -> ExitCode:
@@ -58,16 +58,16 @@ async def run_one(session: Session, printer: Printer, call: Call) -> int:
         note(f"{program}: {interrupted(session, call)}")
         raise
     except Exception as error:
-        note(f"{program}: {complaint(session, call, error)}")
+        note(f"{program}: {error_message(session, call, error)}")
         return exit_code_of(error)
     finally:
         await session.close()
 
 
-def complaint(session: Session, call: Call | None, error: Exception) -> str:
-    """Return the line that tells people of an error: which command failed, why, and what to do next.
+def error_message(session: Session, call: Call | None, error: Exception) -> str:
+    """Return the one-line message for an error: which command failed, why, and what to do next.
 
-    `call` is None if the error is about a line that is no command.
+    `call` is None if the error is about a line that is not a command.
     """
     from raftkv.cli.denials import for_command
 
@@ -78,7 +78,7 @@ def complaint(session: Session, call: Call | None, error: Exception) -> str:
 
 
 def interrupted(session: Session, call: Call) -> str:
-    """Return what people are told when Ctrl-C has ended a command.
+    """Return the message for a command that Ctrl-C has interrupted.
 
     It says whether the command may still have an effect, and how to continue.
     """

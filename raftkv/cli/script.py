@@ -15,13 +15,13 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from raftkv.cli.calls import carry_out, with_values
+from raftkv.cli.calls import run_call, with_values
 from raftkv.cli.command_table import Call, CommandTable, parse
 from raftkv.cli.commands.data.transaction import may_begin
 from raftkv.cli.confirmation import require_yes
 from raftkv.cli.exit_codes import ExitCode, UsageError, exit_code_of
 from raftkv.cli.lines import LineReader, LineTooLong
-from raftkv.cli.oneshot import LeaveShell, Unreported, complaint, interrupted, show
+from raftkv.cli.oneshot import LeaveShell, Unreported, error_message, interrupted, show
 from raftkv.cli.open_quote import OpenQuote
 from raftkv.cli.output.printers import OutputClosed, Printer, note
 from raftkv.cli.output.results import Result, count
@@ -214,7 +214,7 @@ class Script:
                 raise _Stopped  # the failed command stops the script when its error is printed
         if self._stopping:
             raise _Stopped
-        return await carry_out(self._session, call)
+        return await run_call(self._session, call)
 
     def _fail(self, error: UsageError, *, begins: bool = False) -> None:
         """Have the error of a line that is no command printed in its turn, after the output of earlier lines."""
@@ -241,7 +241,7 @@ class Script:
             return
         except Exception as error:
             code = exit_code_of(error)
-            self._note(entry.line_number, complaint(self._session, entry.call, error))
+            self._note(entry.line_number, error_message(self._session, entry.call, error))
             self._break_transaction(entry)
             self._stopping = isinstance(error, Unreported)
         else:
@@ -264,7 +264,7 @@ class Script:
         Otherwise `--keep-going` would run the remaining lines outside of a transaction.
         """
         if entry.begins or self._session.in_transaction:
-            self._session.broken = self._session.broken or f"line {entry.line_number} failed"
+            self._session.transaction_failure = self._session.transaction_failure or f"line {entry.line_number} failed"
 
     async def _end_transaction(self) -> None:
         """If a transaction is still open at the end of the script, abort it and report that as an error."""

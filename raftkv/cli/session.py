@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from raftkv.cli.exit_codes import UsageError
 from raftkv.client.settings import TIMEOUT_S_DEFAULT as TIMEOUT_S_DEFAULT
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from raftkv.client.values import Value
     from raftkv.protocol.pem_files import PemSource
 
-T = TypeVar("T")
-
 OUTCOMES_KEPT = 1_000
 """A session remembers the outcomes of this many of its own transactions, for `Txn status`."""
 
@@ -38,7 +36,7 @@ NO_CONTROLLERS = (
 
 
 class Connector(Protocol):
-    """Makes the clients with which a session talks to the servers. Tests use one of their own."""
+    """Creates a session's clients. Tests substitute a fake."""
 
     def kv(self, controllers: Sequence[str], timeout_s: float) -> RaftKV: ...
     def collections(self, kv: Any) -> Collections: ...
@@ -48,7 +46,7 @@ class Connector(Protocol):
 
 
 class SdkConnector:
-    """Makes the clients of the SDK, which is imported only when the first is needed."""
+    """Creates the SDK's clients. The SDK is imported only when the first one is needed."""
 
     def __init__(self, ssl: ssl.SSLContext | None = None, **credentials: Any) -> None:
         """`credentials` are the clients' arguments `user` and `password`, or `cluster_key`."""
@@ -79,7 +77,7 @@ class SdkConnector:
         return BackupClient(controllers, timeout_s=timeout_s, **self._arguments)
 
     def replace_secret(self, user: str, secret: str) -> bool:
-        """If the clients log in as `user`, give those made from now on this secret. Return whether they do."""
+        """If the clients log in as `user`, use this secret for new clients. Return whether they do."""
         if self._arguments.get("user") != user:
             return False
         self._arguments["password"] = secret
@@ -99,7 +97,7 @@ class Settings:
 
 
 class Session:
-    """What the commands of one program share: the settings, the open transaction, and the clients made so far.
+    """What the commands of one program share: the settings, the open transaction, and the clients created so far.
 
     There is one client for each timeout that was asked for.
     """
@@ -112,20 +110,20 @@ class Session:
         self.one_shot = False
         """Whether the program runs only one command, so that no transaction can be begun."""
         self.transaction: Transaction | None = None
-        self.broken: str | None = None
-        """Why the commands of a transaction are refused until its end, such as `line 3 failed`; None if they aren't."""
+        self.transaction_failure: str | None = None
+        """Why the open transaction has failed, such as `line 3 failed`. Its commands are then refused."""
         self._outcomes: dict[bytes, str] = {}
         self.unsettled_at_interrupt: list[str] = []
-        """The writes that had been sent and not been answered when Ctrl-C came."""
+        """The writes that were in flight at Ctrl-C."""
         self.forecast: Forecast | None = None
         """What a Leave --lost would lose, as the user was told before the last question."""
         self.config_made: int | None = None
-        """The number of the configuration that a Join, Leave or Move has made, while it waits for the moved shards.
+        """The number of the configuration that a Join, Leave or Move has created, while it waits for the migrations.
 
         After Ctrl-C the number stays, for the message.
         """
         self.interrupt_advice: str | None = None
-        """How the user can continue an Import, Upgrade or Replace, say, for the message after Ctrl-C."""
+        """The end of the message after Ctrl-C: how to continue, for example, an Import, Upgrade or Replace."""
         self.secret_changes = 0
         """How often the user has replaced its own secret. A client from `own_controllers` keeps the one it had."""
 
@@ -163,7 +161,7 @@ class Session:
         return self._controllers[timeout_s]
 
     def own_controllers(self, timeout_s: float) -> Controllers:
-        """Return a client of the controllers for the caller alone, who has to close it.
+        """Return a new client of the controllers, which the caller must close.
 
         Raises UsageError if no controllers are known.
         """
@@ -195,32 +193,32 @@ class Session:
     @property
     def in_transaction(self) -> bool:
         """Whether a Begin has been read, and no Commit or Abort since. The transaction itself may have failed."""
-        return self.transaction is not None or self.broken is not None
+        return self.transaction is not None or self.transaction_failure is not None
 
     def open_transaction(self, options: Mapping[str, Any]) -> Transaction | None:
         """Return the transaction that the next command belongs to; None if none is open.
 
-        The transaction takes over the timeout in the command's `options`. Raises Aborted if an earlier line of the
+        The transaction adopts the timeout in the command's `options`. Raises Aborted if an earlier line of the
         transaction has failed.
         """
-        if self.broken is not None:
+        if self.transaction_failure is not None:
             from raftkv.protocol.errors import Aborted
 
-            raise Aborted(self.broken)
+            raise Aborted(self.transaction_failure)
         if self.transaction is not None:
             self.transaction.timeout_s = self.timeout_s(options)
         return self.transaction
 
     async def fail_transaction(self, reason: str) -> None:
         """Abort the open transaction, which releases its locks, and refuse its commands until Commit or Abort."""
-        if self.transaction is not None and self.broken is None:
-            self.broken = reason
+        if self.transaction is not None and self.transaction_failure is None:
+            self.transaction_failure = reason
             self.note_outcome(self.transaction.txid, "aborted")
             await self.transaction.abort()
 
     async def end_transaction(self) -> None:
         """Abort the open transaction, if there is one. Nothing of it is written."""
-        txn, self.transaction, self.broken = self.transaction, None, None
+        txn, self.transaction, self.transaction_failure = self.transaction, None, None
         if txn is not None:
             self.note_outcome(txn.txid, "aborted")
             await txn.abort()
@@ -228,7 +226,7 @@ class Session:
     def note_outcome(self, txid: bytes, outcome: str) -> None:
         """Remember for `Txn status` how a transaction of this session ended.
 
-        Servers don't know of those that wrote nothing.
+        The servers have no record of transactions that wrote nothing.
         """
         self._outcomes[txid] = outcome
         if len(self._outcomes) > OUTCOMES_KEPT:
@@ -244,7 +242,7 @@ class Session:
     def interrupt(self, task: asyncio.Task[Any]) -> None:
         """Handle Ctrl-C: remember which writes may have applied, then cancel the task that waits for them."""
         if task.cancelling():
-            return  # it ends already, and its writes have been remembered
+            return  # it is already being cancelled, and its writes have been recorded
         clients: list[RaftKV | Controllers] = [*self._kv.values(), *self._controllers.values()]
         self.unsettled_at_interrupt = [name for client in clients for name in client.unsettled_writes()]
         task.cancel()

@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 
 import pytest
 
-from raftkv.cli.calls import carry_out
+from raftkv.cli.calls import run_call
 from raftkv.cli.command_table import parse
-from raftkv.cli.oneshot import complaint
+from raftkv.cli.oneshot import error_message
 from raftkv.cli.programs import command_table
 from raftkv.cli.session import Session, Settings
 from raftkv.cli.words import split_words
@@ -80,12 +80,12 @@ async def said(controllers: Sequence[str], line: str, program: str = "raftkv-kv"
             words = split_words(command.encode())
             call = parse(command_table(program), words, environment={}, on_a_line=True).call()
             try:
-                result = await carry_out(session, call)
+                result = await run_call(session, call)
                 if hasattr(result, "pairs"):
                     async for _ in result.pairs:
                         pass
             except Exception as error:
-                lines.append(complaint(session, call, error))
+                lines.append(error_message(session, call, error))
     finally:
         await session.close()
     return lines

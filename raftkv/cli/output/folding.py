@@ -8,30 +8,30 @@ import textwrap
 from typing import IO, Any
 
 _BEFORE_TEXT = re.compile(r" *(?:\S+ )*\S+  +(?=\S)| *")
-"""Matches what stands before the text of a line of help: the first of two columns, or the indentation."""
+"""Matches what precedes the text of a line of help: the first of two columns, or the indentation."""
 TEXT_COLUMNS_MIN = 30
 
 
 def folded(text: str, stream: IO[Any]) -> str:
-    """Break the lines of `text` that are wider than the terminal `stream`, between words.
+    """Word-wrap the lines of `text` that are wider than the terminal `stream`.
 
-    What doesn't fit into a second column goes on below it. If `stream` is no terminal, the text stays as it is.
+    Text in a second column wraps within that column. If `stream` is not a terminal, the text is unchanged.
     """
     try:
         columns = os.get_terminal_size(stream.fileno()).columns
     except (OSError, ValueError):
         columns = 0
     if not columns:
-        return text  # no terminal, or one that doesn't know: lines are as long as they are
+        return text  # not a terminal, or its width is unknown
     return "\n".join(fold(line, columns) for line in text.splitlines())
 
 
 def fold(line: str, columns: int) -> str:
-    """Break one line, as `folded` does."""
+    """Wrap one line, as `folded` does."""
     columns = max(columns, 2 * TEXT_COLUMNS_MIN)
     if len(line) <= columns:
         return line
     before = _BEFORE_TEXT.match(line)
     assert before is not None
-    below = before.end() if before.end() <= columns - TEXT_COLUMNS_MIN else 6
-    return textwrap.fill(line, columns, subsequent_indent=" " * below, break_on_hyphens=False)
+    indent = before.end() if before.end() <= columns - TEXT_COLUMNS_MIN else 6
+    return textwrap.fill(line, columns, subsequent_indent=" " * indent, break_on_hyphens=False)

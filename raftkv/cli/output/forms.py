@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any, Final, Self
 from unicodedata import category, east_asian_width
 
 from raftkv.cli.exit_codes import one_line
@@ -35,33 +35,33 @@ from raftkv.cli.words import escape_bytes, escape_exactly, quote_word
 
 LINE_END = "\N{DOWNWARDS ARROW WITH CORNER LEFTWARDS}"
 CELL_CHARS_MAX = 200
-"""Keys and values that are longer than this are cut in tables for people."""
+"""The table format truncates keys and values that are longer than this."""
 
 KEY_COLUMNS = 24
-"""Where keys and their values arrive one by one, the keys have a column of this width."""
+"""The width of the key column when pairs are streamed."""
 
-Shown = Iterable[str | bytes]
+OutputLines = Iterable[str | bytes]
 """Lines of output without their line ends. Bytes are written unchanged, whatever they hold."""
 
 
 @dataclass(frozen=True, slots=True)
 class Forms:
-    """How the result of a command is shown in each output form.
+    """How the result of a command is shown in each output format.
 
     A result that arrives in parts, such as the pairs of Scan, is shown part by part: the functions then take one part.
     """
 
-    plain: Callable[[Any], Shown]
+    plain: Callable[[Any], OutputLines]
     json: Callable[[Any], Mapping[str, Any]] | None  # None: as plain
-    table: Callable[[Any], Shown] | None = None  # None: as plain
+    table: Callable[[Any], OutputLines] | None = None  # None: as plain
     coloured: Callable[[str], str] | None = None  # a line of the table on a terminal with colours
-    terminal: Callable[[Any], Shown] | None = None  # the table, if it is shown on a terminal; None: as table
+    terminal: Callable[[Any], OutputLines] | None = None  # the table, if it is shown on a terminal; None: as table
     terminator: bytes = b"\n"
 
     def lines(self, result: Any, form: str, *, colours: bool = False, columns: int | None = None) -> Iterable[bytes]:
-        """Yield the lines of `result` in the output form `form`: plain, json or table.
+        """Yield the lines of `result` in the output format `form`: plain, json or table.
 
-        A table fits into a window with so many `columns`; None if the output is not a terminal.
+        A table is fitted to a window of `columns` columns; that is None if the output is not a terminal.
         """
         if form == "json" and self.json is not None:
             yield _json(self.json(result))
@@ -94,7 +94,7 @@ def json_bytes(data: bytes) -> str | dict[str, str]:
 
 
 def printable(data: bytes) -> str:
-    """Return bytes as text for a terminal: UTF-8 as it is, with anything escaped that could steer the terminal."""
+    """Return bytes as text for a terminal: UTF-8 is kept, and control characters are escaped."""
     text = data.decode("utf-8", "backslashreplace")
     return text if text.isprintable() else "".join(map(_printable_char, text))
 
@@ -114,7 +114,7 @@ def as_typed(data: bytes) -> str:
 
 
 def _cell(data: bytes, line_end: str = "\\n") -> str:
-    """Return bytes as a cell of a table for people, cut when long. The other output forms show all of them."""
+    """Return bytes as a table cell, truncated if they are long. The other output formats never truncate."""
     text = line_end.join(map(printable, data[:CELL_CHARS_MAX].split(b"\n")))
     if len(data) <= CELL_CHARS_MAX and len(text) <= CELL_CHARS_MAX:
         return text
@@ -137,7 +137,7 @@ def _padded(text: str, width: int) -> str:
 
 
 class Row(str):
-    """A line of a table, in which each cell begins where the one above does, two spaces after the longest before it."""
+    """A line of a table. Each cell is padded to the width of its column, and two spaces separate the columns."""
 
     _cells: Sequence[str]
     _widths: Sequence[int]
@@ -154,11 +154,11 @@ class Row(str):
         widest = self._widths.index(max(self._widths))
         others = [position for position in range(len(self._cells)) if position != widest]
         first = Row([self._cells[position] for position in others], [self._widths[position] for position in others])
-        return [str(first), *(f"    {line}" for line in broken(self._cells[widest], columns - 4))]
+        return [str(first), *(f"    {line}" for line in _word_wrapped(self._cells[widest], columns - 4))]
 
 
-def broken(text: str, columns: int) -> list[str]:
-    """Break a text between words into lines of at most so many columns. A longer word has a line of its own."""
+def _word_wrapped(text: str, columns: int) -> list[str]:
+    """Wrap a text into lines of at most `columns` columns. A longer word has a line of its own."""
     lines = [""]
     for word in text.split(" "):
         if lines[-1] and width_of(lines[-1]) + 1 + width_of(word) > columns:
@@ -169,10 +169,10 @@ def broken(text: str, columns: int) -> list[str]:
 
 
 class PairRow(Row):
-    """A key and its value in a table that grows while it is shown, so that nobody knows the longest key."""
+    """A key and its value in a streamed table, whose longest key is not known in advance."""
 
     def in_window(self, columns: int) -> list[str]:
-        """Return the lines that show the pair. A long key has one for itself, and a long value is cut."""
+        """Return the lines that show the pair. A long key gets its own line, and a long value is truncated."""
         key, value = self._cells
         room = max(columns - KEY_COLUMNS - 2, columns // 2)
         if width_of(value) > room:
@@ -199,7 +199,7 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> list[Row]:
 
 
 def ranges(numbers: Sequence[int]) -> str:
-    """Return numbers as a text in which neighbours are a range: `[0, 1, 2, 5]` becomes `0-2,5`."""
+    """Format numbers, with consecutive ones as ranges: `[0, 1, 2, 5]` becomes `0-2,5`."""
     parts: list[str] = []
     ordered = sorted(numbers)
     start = 0
@@ -218,10 +218,10 @@ def shards_text(numbers: Sequence[int]) -> str:
 
 
 def one_line_of(template: str) -> Forms:
-    """Return the output forms of a command that prints one line once it has succeeded.
+    """Return the output formats of a command that prints one line once it has succeeded.
 
-    `{name}` in `template` stands for a field of its result (`Done`), as in `OK {txid}`. In the form json all fields are
-    shown.
+    `{name}` in `template` stands for a field of its result (`Done`), as in `OK {txid}`.
+    The json format shows all fields.
     """
     return Forms(
         plain=lambda done: [template.format_map(done.fields)],
@@ -232,10 +232,10 @@ def one_line_of(template: str) -> Forms:
 OK = one_line_of("OK")
 
 TEXT = Forms(plain=lambda result: [result.text], json=None)
-"""How help and other texts for people are printed: the same in all output forms."""
+"""How help and other human-readable text is printed: the same in all output formats."""
 
 LINES = Forms(plain=lambda line: [line], json=None)
-"""How a line of an Export is printed: as it is, in all output forms."""
+"""How a line of an Export is printed: as it is, in all output formats."""
 
 
 # ---- keys and values
@@ -257,27 +257,37 @@ VALUE = Forms(
     json=_value_object,
     table=lambda result: [] if isinstance(result, Missing) else _value_lines(result.value),
 )
-"""How Get prints the value of a key. For a missing key it prints nothing, or in the form json null."""
+"""How Get prints the value of a key. For a missing key it prints nothing, or null in the json format."""
 
-PAIRS = Forms(
-    plain=lambda pair: [escape_bytes(pair[0]) + b"\t" + escape_bytes(pair[1])],
-    json=lambda pair: {"key": json_bytes(pair[0]), "value": json_bytes(pair[1])},
-    table=lambda pair: [_pair_row(*pair)],
-)
+
+def _pair_line(pair: tuple[bytes, bytes]) -> list[bytes]:
+    key, value = pair
+    return [escape_bytes(key) + b"\t" + escape_bytes(value)]
+
+
+def _pair_object(pair: tuple[bytes, bytes]) -> Mapping[str, Any]:
+    key, value = pair
+    return {"key": json_bytes(key), "value": json_bytes(value)}
+
+
+_KEY: Final = 0
+"""The position of the key in a pair."""
+
+PAIRS = Forms(plain=_pair_line, json=_pair_object, table=lambda pair: [_pair_row(*pair)])
 """How Scan prints one key and its value."""
 
 KEYS = Forms(
-    plain=lambda pair: [escape_bytes(pair[0])],
-    json=lambda pair: {"key": json_bytes(pair[0])},
-    table=lambda pair: [printable(pair[0])],
+    plain=lambda pair: [escape_bytes(pair[_KEY])],
+    json=lambda pair: {"key": json_bytes(pair[_KEY])},
+    table=lambda pair: [printable(pair[_KEY])],
 )
 """How `Scan --keys` prints one key."""
 
-NUL_TERMINATED_KEYS = Forms(plain=lambda pair: [pair[0]], json=None, terminator=b"\0")
-"""How `Scan --null` prints one key: unescaped, in all output forms."""
+NUL_TERMINATED_KEYS = Forms(plain=lambda pair: [pair[_KEY]], json=None, terminator=b"\0")
+"""How `Scan --null` prints one key: unescaped, in all output formats."""
 
 VALUES = Forms(
-    plain=lambda one: [] if isinstance(one, Missing) else PAIRS.plain((one.key, one.value)),
+    plain=lambda one: [] if isinstance(one, Missing) else _pair_line((one.key, one.value)),
     json=_value_object,
     table=lambda one: [_pair_row(one.key, None if isinstance(one, Missing) else one.value)],
 )
@@ -302,7 +312,7 @@ EXISTENCE = Forms(plain=lambda result: [str(result.found)], json=_existence_obje
 
 
 def _lifetime_line(result: Lifetime | Missing) -> list[str]:
-    """Return the seconds that a key still lives, rounded up: so what lives never has 0."""
+    """Return a key's remaining TTL in seconds. It is rounded up, so an existing key never shows 0."""
     if isinstance(result, Missing):
         return []
     return ["-" if result.ttl_s is None else str(math.ceil(result.ttl_s))]
@@ -315,7 +325,7 @@ def _lifetime_object(result: Lifetime | Missing) -> Mapping[str, Any]:
 
 
 LIFETIME = Forms(plain=_lifetime_line, json=_lifetime_object)
-"""How Ttl prints how long a key still lives. For a missing key it prints nothing."""
+"""How Ttl prints a key's remaining TTL. For a missing key it prints nothing."""
 
 
 def _ok_object(result: Done | Missing) -> Mapping[str, Any]:
@@ -325,7 +335,7 @@ def _ok_object(result: Done | Missing) -> Mapping[str, Any]:
 
 
 OK_OR_MISSING = Forms(plain=lambda result: [] if isinstance(result, Missing) else ["OK"], json=_ok_object)
-"""How Expire and Persist print that it is done. For a missing key they print nothing."""
+"""How Expire and Persist report success. For a missing key they print nothing."""
 
 
 def json_score(score: float) -> float | str:
@@ -360,7 +370,7 @@ def _columns(element: Element) -> list[bytes]:
     return columns
 
 
-def _contents_line(part: Summary | Element | Missing) -> Shown:
+def _contents_line(part: Summary | Element | Missing) -> OutputLines:
     if isinstance(part, Missing):
         return []
     if isinstance(part, Summary):
@@ -368,7 +378,7 @@ def _contents_line(part: Summary | Element | Missing) -> Shown:
     return [b"\t".join(map(escape_exactly, _columns(part)))]
 
 
-def _contents_rows(part: Summary | Element | Missing) -> Shown:
+def _contents_rows(part: Summary | Element | Missing) -> OutputLines:
     if isinstance(part, Missing):
         return []
     if isinstance(part, Summary):
@@ -433,7 +443,7 @@ def _configuration_object(result: Configuration) -> Mapping[str, Any]:
 
 
 def _configuration_table(result: Configuration) -> list[str]:
-    """Return a configuration of the shard map as lines for people, with a row for each group."""
+    """Return a configuration of the shard map as a table, with a row for each group."""
     shown = result.shard_map
     rows = [
         [str(gid), ranges(shown.shards_of(gid)) or "-", " ".join(shown.groups[gid])] for gid in sorted(shown.groups)
@@ -460,7 +470,7 @@ MOVES = Forms(
 
 
 def _health_lines(health: ClusterHealth) -> list[str]:
-    """Return the cluster's health as lines, for the forms plain and table.
+    """Return the cluster's health as lines, for the plain and table formats.
 
     Fields have two or more spaces between them.
     """
@@ -504,7 +514,7 @@ _COLOURS = {
     "healthy": 32,
     "leader": 1,
 }
-"""The colours of Status, as codes of the terminal (SGR): a word colours the line in which it stands.
+"""The colours of Status, as SGR codes: each of these words colours the line that contains it.
 
 If a line has several of them, the first counts.
 """
@@ -522,8 +532,8 @@ def _replica_row(replica: ReplicaHealth) -> list[str]:
     if replica.has_left:
         name += " (left)"
     numbers = [replica.replica, replica.term, replica.commit_index, replica.applied_index, replica.lag]
-    shown = ["-" if number is None else str(number) for number in numbers]
-    return [name, shown[0], replica.address, replica.state, *shown[1:]]
+    replica_id, *progress = ["-" if number is None else str(number) for number in numbers]
+    return [name, replica_id, replica.address, replica.state, *progress]
 
 
 def _move_row(move: MoveHealth) -> list[str]:
@@ -599,7 +609,7 @@ def _releases_object(result: ClusterReleases) -> Mapping[str, Any]:
 
 
 def _release_lines(result: ClusterReleases) -> list[str]:
-    """Return the release of each daemon as lines, for the forms plain and table."""
+    """Return the release of each daemon as lines, for the plain and table formats."""
     rows = [
         [daemon.place, daemon.address, daemon.release, str(daemon.level), str(len(daemon.levels) - 1)]
         if daemon.release
@@ -650,7 +660,7 @@ def _keys_cell(lock: HeldLocks) -> str:
 
 
 def _transaction_lines(result: Transactions) -> list[str]:
-    """Return the open transactions and locks as lines, for the forms plain and table.
+    """Return the open transactions and locks as lines, for the plain and table formats.
 
     Keys come last in a line, because they may hold spaces.
     """

@@ -20,20 +20,20 @@ from raftkv.cli.output.results import DoneSoFar, Feed, Lines, Missing, Nothing, 
 from raftkv.client.access import SECRET_PREFIX
 from raftkv.client.settings import OUTPUTS
 
-NARROWEST = 60
-"""Shorter lines needn't be broken: no window is that narrow."""
+WINDOW_COLUMNS_MIN = 60
+"""Shorter lines never need wrapping: no window is that narrow."""
 
 
 class OutputClosed(Exception):
-    """Nobody reads standard output any more."""
+    """The reader of standard output has closed it."""
 
 
 class OutputFailed(LocalFailure):
-    """Standard output can't be written to: its disk is full, say."""
+    """A write to standard output failed, for example because the disk is full."""
 
 
 class Printer:
-    """Prints the results of commands to one stream, in one of the output forms: plain, json or table."""
+    """Prints the results of commands to one stream, in one of the output formats: plain, json or table."""
 
     def __init__(self, output: str, stream: BinaryIO, *, nil: bool = False) -> None:
         assert output in OUTPUTS
@@ -45,8 +45,8 @@ class Printer:
     async def show(self, result: Result, forms: Forms, output: str | None = None) -> ExitCode:
         """Print and flush one result, and return its exit code. Raises OutputClosed, LocalFailure.
 
-        `forms` has the functions that make lines of the command's results. `output` is the form to use in place of the
-        printer's own, such as json.
+        `forms` has the functions that format the command's results. `output`, such as json, overrides the printer's
+        own format.
         """
         form = output or self.output
         columns = shutil.get_terminal_size().columns if form == "table" and self._stream.isatty() else None
@@ -67,7 +67,7 @@ class Printer:
             elif not isinstance(result, Nothing):
                 lines = forms.lines(result, form, colours=self._colours, columns=columns)
                 self._write(_folded(lines, columns) if isinstance(result, Text) and columns else lines)
-        finally:  # also after an error, which may say how to go on behind what was shown
+        finally:  # also after an error, whose message may say how to resume after the printed output
             self._flush()
         if isinstance(result, DoneSoFar):
             await result.rest()
@@ -83,7 +83,7 @@ class Printer:
         try:
             self._stream.flush()
         except OSError as error:
-            raise _cannot_write(error) from None
+            raise _write_error(error) from None
 
     def _write(self, lines: Iterable[bytes], terminator: bytes = b"\n") -> None:
         data = b"".join([line + terminator for line in lines])
@@ -92,7 +92,7 @@ class Printer:
         try:
             self._stream.write(data)
         except OSError as error:
-            raise _cannot_write(error) from None
+            raise _write_error(error) from None
 
     @property
     def stream(self) -> BinaryIO:
@@ -100,12 +100,12 @@ class Printer:
         return self._stream
 
     def onto(self, stream: BinaryIO, output: str) -> Printer:
-        """Return a printer that writes to `stream` in the form `output`, and is otherwise like this one."""
+        """Return a printer that writes to `stream` in the format `output`, and is otherwise like this one."""
         return Printer(output, stream, nil=self.nil)
 
 
 def _folded(lines: Iterable[bytes], columns: int) -> Iterator[bytes]:
-    """Break lines of text between words where they are wider than the window."""
+    """Word-wrap the lines that are wider than the window."""
     from raftkv.cli.output.folding import fold
 
     for text in lines:
@@ -123,10 +123,10 @@ def _has_lost_reader(stream: BinaryIO) -> bool:
     return any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0))
 
 
-def _cannot_write(error: OSError) -> Exception:
+def _write_error(error: OSError) -> Exception:
     """Return the exception to raise after a failed write to standard output.
 
-    It tells a reader who has gone (OutputClosed) from a failure such as a full disk (OutputFailed).
+    It distinguishes a closed pipe (OutputClosed) from a failure such as a full disk (OutputFailed).
     """
     if isinstance(error, BrokenPipeError):
         return OutputClosed()
@@ -134,12 +134,12 @@ def _cannot_write(error: OSError) -> Exception:
 
 
 def note(text: str) -> None:
-    """Write one line to standard error. If nobody reads it, that is no error."""
+    """Write one line to standard error. Write errors are ignored."""
     if sys.stderr is None:
-        return  # print would take standard output instead
+        return  # print would use standard output instead
     try:
         line = one_line(_without_secrets(text))
-        if len(line) > NARROWEST and sys.stderr.isatty():
+        if len(line) > WINDOW_COLUMNS_MIN and sys.stderr.isatty():
             from raftkv.cli.output.folding import folded
 
             line = folded(line, sys.stderr)

@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 
 
 class Outcome:
-    """What all results have in common: an exit code."""
+    """The base class of results, which provides the exit code."""
 
     __slots__ = ()
 
     @property
     def exit_code(self) -> ExitCode:
-        """What the command exits with once the result has been printed."""
+        """The command's exit code, once the result has been printed."""
         return ExitCode.DONE
 
 
@@ -43,7 +43,7 @@ class DoneSoFar(Done):
 
 
 class Nothing(Outcome):
-    """The command is over, and prints nothing in any form."""
+    """The command has finished, and prints nothing in any format."""
 
     __slots__ = ()
 
@@ -72,7 +72,7 @@ class Missing(Outcome):
 class Values(Outcome):
     """What Get returns for several keys, in their order, as the answers arrive.
 
-    The printer ends with the exit code of a missing key if there is one.
+    The printer returns the exit code of a missing key if there is one.
     """
 
     values: AsyncIterator[Found | Missing]
@@ -92,7 +92,7 @@ class Existence(Outcome):
 
 @dataclass(frozen=True, slots=True)
 class Lifetime(Outcome):
-    """What Ttl returns for a key that exists: how long it still lives. `ttl_s` is None if it stays."""
+    """What Ttl returns for a key that exists: its remaining TTL. `ttl_s` is None if it never expires."""
 
     key: bytes
     ttl_s: float | None
@@ -133,7 +133,7 @@ Emit = Callable[[Sequence[Any]], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class Feed(Outcome):
-    """What Watch returns: output without an end, which is never buffered or paged. `run` produces it."""
+    """What Watch returns: an endless stream of output, which is never buffered or paged. `run` produces it."""
 
     run: Callable[[Emit], Awaitable[None]]
 
@@ -163,27 +163,27 @@ class Configuration(Outcome):
 
 @dataclass(frozen=True, slots=True)
 class ReplicaHealth:
-    """One replica as `Status` saw it. What the replica didn't say is None."""
+    """One replica as `Status` saw it. Fields that the replica didn't report are None."""
 
     role: str
     gid: int | None
     replica: int | None
     address: str
-    state: str  # as the replica says (leader, follower, …, unformed), or down, or refuses
+    state: str  # as reported (leader, follower, …, unformed), or down, or refuses
     term: int | None = None
     commit_index: int | None = None
     applied_index: int | None = None
     lag: int | None = None  # entries that the leader has committed and this replica has not applied
-    has_left: bool = False  # its group is in no configuration any more, and still holds shards
+    has_left: bool = False  # its group has left the configuration, but still holds shards
     change: str | None = None  # joins or leaves, while its group's members are being changed
-    code: str | None = None  # compiled or interpreted; None: an earlier release doesn't say
+    code: str | None = None  # compiled or interpreted; None: an earlier release doesn't report it
 
 
 @dataclass(frozen=True, slots=True)
 class ShardHealth:
     """One shard as `Status` saw it: the gid of its owner (0 if it has none), and its state there.
 
-    The state is what that group's leader says, such as serving.
+    That group's leader reports the state, such as serving.
     """
 
     shard: int
@@ -193,10 +193,10 @@ class ShardHealth:
 
 @dataclass(frozen=True, slots=True)
 class MoveHealth:
-    """The move of a shard from group `source` to group `target`, as the leader of the target reports it.
+    """The migration of a shard from group `source` to group `target`, as the leader of the target reports it.
 
-    If the target hasn't begun the move, it is inferred from the group that still holds the shard. The source is -1 if
-    nobody has the shard any more, because its group was given up as lost.
+    If the target hasn't begun the migration, it is inferred from the group that still holds the shard. The source is -1
+    if no group holds the shard, because its group was declared lost.
     """
 
     shard: int
@@ -205,9 +205,9 @@ class MoveHealth:
     config_number: int
     phase: str  # waiting, search, copy, changes, handover; release: it has arrived, and is still kept at its source
     size_bytes: int  # copied so far
-    age_s: float | None  # None: nobody knows
-    waits_for: str | None  # one line on why it doesn't go on; None: it does
-    slowed_by: str | None = None  # one line on what slows it down on purpose, such as a limit
+    age_s: float | None  # None: unknown
+    waits_for: str | None  # why it is stalled, in one line; None: it is making progress
+    slowed_by: str | None = None  # what throttles it, such as a rate limit, in one line
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,7 +223,7 @@ class Moves(Outcome):
 
 @dataclass(frozen=True, slots=True)
 class ClusterHealth(Outcome):
-    """What Status returns: the health of the whole cluster. It is well if `problems` is empty."""
+    """What Status returns: the health of the whole cluster. It is healthy if `problems` is empty."""
 
     config_number: int | None
     replicas: Sequence[ReplicaHealth]
@@ -231,7 +231,7 @@ class ClusterHealth(Outcome):
     moves: Sequence[MoveHealth]
     problems: Sequence[str]
     notices: Sequence[str] = ()
-    """Lines for the user that are worth knowing, but are no problem: a higher level is possible, say."""
+    """Informational lines that are not problems, for example that a higher cluster version is available."""
     auth: str = "off"
 
     @property
@@ -272,7 +272,7 @@ class ClusterReleases(Outcome):
 
 @dataclass(frozen=True, slots=True)
 class OpenTransaction:
-    """A transaction over several groups that isn't finished, as the leader of its coordinators says.
+    """An unfinished cross-group transaction, as the coordinators' leader reports it.
 
     Its outcome may be decided already: see `state`.
     """
@@ -286,7 +286,7 @@ class OpenTransaction:
 
 @dataclass(frozen=True, slots=True)
 class HeldLocks:
-    """The locks that a transaction holds in one shard, as the leader of the group says."""
+    """The locks that a transaction holds in one shard, as the group's leader reports them."""
 
     txid: str
     gid: int
@@ -344,16 +344,16 @@ class UserList(Outcome):
 
 @dataclass(frozen=True, slots=True)
 class Text(Outcome):
-    """Text for people, such as help. It is the same in all output forms."""
+    """Human-readable text, such as help. It is the same in all output formats."""
 
     text: str
 
 
-Seen = ClusterHealth | ClusterReleases | Transactions | Verification
-"""What the commands return that ask all daemons: Status, `Upgrade --dry-run`, Txns and Verify."""
-OfKeys = Found | Missing | Values | Existence | Lifetime | Pairs
-"""What the commands return that read keys."""
-Result = Done | Nothing | OfKeys | Lines | Feed | Configuration | Moves | Seen | UserList | Text
+ClusterReport = ClusterHealth | ClusterReleases | Transactions | Verification
+"""The results of the commands that query all daemons: Status, `Upgrade --dry-run`, Txns and Verify."""
+ReadResult = Found | Missing | Values | Existence | Lifetime | Pairs
+"""The results of the commands that read keys."""
+Result = Done | Nothing | ReadResult | Lines | Feed | Configuration | Moves | ClusterReport | UserList | Text
 
 
 def count(number: int, noun: str) -> str:

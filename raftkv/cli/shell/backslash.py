@@ -16,7 +16,7 @@ from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTr
 from raftkv.cli.commands.data.expiry import expiry_of
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.help import help_text, overview
-from raftkv.cli.oneshot import complaint
+from raftkv.cli.oneshot import error_message
 from raftkv.cli.output.folding import folded
 from raftkv.cli.output.forms import TEXT
 from raftkv.cli.output.printers import note
@@ -205,7 +205,7 @@ async def watch(state: ShellState, interpreter: Interpreter, session: Session, c
         except Exception as error:
             if session.in_transaction:
                 raise
-            note(complaint(session, repeated, error))
+            note(error_message(session, repeated, error))
         if state.foreground_was_interrupted:
             break  # Ctrl-C came while the shell command had the terminal
         state.running = None  # Ctrl-C during the pause interrupts no command

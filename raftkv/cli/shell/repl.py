@@ -30,12 +30,12 @@ from prompt_toolkit.input.typeahead import get_typeahead
 from prompt_toolkit.output import ColorDepth, Output, create_output
 from prompt_toolkit.utils import is_dumb_terminal
 
-from raftkv.cli.calls import carry_out, with_values
+from raftkv.cli.calls import run_call, with_values
 from raftkv.cli.command_table import Call, CommandTable, InTransaction, parse
 from raftkv.cli.commands.data.transaction import may_begin
 from raftkv.cli.confirmation import after_preview, is_yes, preview_of, question_about, require_yes
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
-from raftkv.cli.oneshot import LeaveShell, complaint, interrupted
+from raftkv.cli.oneshot import LeaveShell, error_message, interrupted
 from raftkv.cli.output.printers import OutputClosed, Printer, note
 from raftkv.cli.output.results import Configuration, Done, DoneSoFar, Feed, Found, Result, UserList
 from raftkv.cli.session import Session
@@ -268,7 +268,7 @@ class Shell:
         except (LeaveShell, OutputClosed):
             raise
         except Exception as error:
-            note(complaint(self.session, self.state.running, error))
+            note(error_message(self.session, self.state.running, error))
         return False
 
     def parse_line(self, line: str, *, confirmed: bool = False) -> tuple[Call | None, str | None]:
@@ -342,7 +342,7 @@ class Shell:
         self.state.running = call
         before = self.session.transaction
         began_s = time.perf_counter()
-        result = await carry_out(self.session, call)
+        result = await run_call(self.session, call)
         self._known.note_call(call)
         self._note_result(call, before, result)
         sink = await self._sink(shell_command, paged and not isinstance(result, DoneSoFar | Feed))

@@ -11,7 +11,7 @@ import termios
 from raftkv.cli.output.folding import folded
 
 
-def test_words_stay_whole_in_their_column() -> None:
+def test_text_wraps_between_words_within_its_column() -> None:
     text = "Options:\n  --controllers HOST:PORT  where " + "the controllers are " * 10
     master, slave = pty.openpty()
     fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
@@ -26,13 +26,13 @@ def test_words_stay_whole_in_their_column() -> None:
     assert all(line[column] != " " and line[column - 1] == " " for line in options if line.startswith(" " * 10))
 
 
-def test_without_a_terminal_lines_stay_as_they_are() -> None:
+def test_lines_are_not_wrapped_without_a_terminal() -> None:
     with open(os.devnull, "w") as nothing:
         assert folded("word " * 100, nothing) == "word " * 100
 
 
-def test_a_terminal_of_unknown_size_is_not_a_narrow_one() -> None:
-    master, slave = pty.openpty()  # it says 0 × 0
+def test_lines_are_not_wrapped_on_a_terminal_of_unknown_size() -> None:
+    master, slave = pty.openpty()  # it reports 0 × 0
     with os.fdopen(slave, "w") as terminal:
         assert folded("word " * 100, terminal) == "word " * 100
     os.close(master)

@@ -1,11 +1,11 @@
-"""What every command prints, in each form, way of running it and place: the screenshots are testdata/output-*.txt.
+"""The output of every command in each format and mode, compared with the golden files testdata/output-*.txt.
 
-Scripts rely on each byte of standard output, and on the exit codes. A command stands there once for each of:
+Scripts rely on each byte of standard output, and on the exit codes. Each command is run:
 
-* a one-shot command, a line of a script, a line of the shell, and one of the shell whose output goes to a program;
+* as a one-shot command, in a script, in the shell, and in the shell with its output piped to a program;
 * outside of a transaction, and between Begin and Commit.
 
-Ways with the same output stand together. `|` marks a line of standard output, `!` one of standard error.
+Modes with the same output are listed together. `|` marks a line of standard output, `!` one of standard error.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def make(program: str, form: str) -> Shell:
 
 
 def prepare(shell: Shell | Rig) -> None:
-    """Some keys, and a cluster of which one daemon is an old one."""
+    """Store some keys, and set up a cluster whose cluster version can be raised."""
     kv = shell.fakes.kv_client
     kv.data = {b"binary": FakeValue(b"\x00\xff\\\n", 2), b"greeting": FakeValue(b"hello", 3)}
     kv.revision = 3
@@ -86,7 +86,7 @@ def one_shot(shell: Shell, line: str) -> str:
 
 
 def script(tmp_path: Path, before: str = "", after: str = "") -> Callable[[Shell, str], str]:
-    """One line, with others before and after it."""
+    """Return a function that runs a line as a script, between `before` and `after`."""
 
     def run(shell: Shell, line: str) -> str:
         code, _ = run_script(shell, f"{before}{line}\n{after}".encode(), tmp_path, keep_going=True)
@@ -95,12 +95,12 @@ def script(tmp_path: Path, before: str = "", after: str = "") -> Callable[[Shell
     return run
 
 
-def told(program: str, form: str, line: str, way: Callable[[Shell, str], str]) -> list[str]:
-    """What a command writes to standard output, then what to standard error, and its exit code."""
+def transcript(program: str, form: str, line: str, mode: Callable[[Shell, str], str]) -> list[str]:
+    """Return a command's standard output, standard error and exit code."""
     shell = make(program, form)
     errors = io.StringIO()
     with redirect_stderr(errors):
-        end = way(shell, line)
+        end = mode(shell, line)
     return marked(shell.out.getvalue(), errors.getvalue(), end)
 
 
@@ -112,13 +112,13 @@ def marked(out: bytes, errors: str, end: str) -> list[str]:
 
 
 def page(lines: list[tuple[str, list[tuple[str, list[str]]]]]) -> str:
-    """The lines with what each way printed; equal ones are put together."""
+    """Format each line with its output in each mode. Modes with equal output are grouped."""
     parts: list[str] = []
-    for line, ways in lines:
+    for line, modes in lines:
         parts.append(f"\n> {line}")
         together: dict[tuple[str, ...], list[str]] = {}
-        for way, shown in ways:
-            together.setdefault(tuple(shown), []).append(way)
+        for mode, shown in modes:
+            together.setdefault(tuple(shown), []).append(mode)
         for shown_by_all, names in together.items():
             parts += [f"  {', '.join(names)}:", *(f"    {text}" for text in shown_by_all)]
     return "\n".join(parts).lstrip("\n") + "\n"
@@ -134,21 +134,21 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("form", OUTPUTS)
 @pytest.mark.parametrize("program", ["raftkv-kv", "raftkv-ctl"])
-def test_one_shot_and_script(program: str, form: str, tmp_path: Path) -> None:
-    ways: list[tuple[str, Callable[[Shell, str], str]]] = [("one-shot", one_shot), ("script", script(tmp_path))]
+def test_one_shot_and_script_output_matches_the_golden_file(program: str, form: str, tmp_path: Path) -> None:
+    modes: list[tuple[str, Callable[[Shell, str], str]]] = [("one-shot", one_shot), ("script", script(tmp_path))]
     if program == "raftkv-kv":
-        ways.append(("in a transaction", script(tmp_path, "begin\n", "abort\n")))
+        modes.append(("in a transaction", script(tmp_path, "begin\n", "abort\n")))
         if form == "plain":
-            ways.append(("after a failed line of a transaction", script(tmp_path, "begin\nfrobnicate\n", "abort\n")))
+            modes.append(("after a failed line of a transaction", script(tmp_path, "begin\nfrobnicate\n", "abort\n")))
     lines = KV_LINES if program == "raftkv-kv" else CTL_LINES
-    shown = page([(line, [(name, told(program, form, line, way)) for name, way in ways]) for line in lines])
+    shown = page([(line, [(name, transcript(program, form, line, mode)) for name, mode in modes]) for line in lines])
     agrees(f"output-{program}-{form}.txt", shown)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("form", OUTPUTS)
 @pytest.mark.parametrize("program", ["raftkv-kv", "raftkv-ctl"])
-def test_shell(program: str, form: str, tmp_path: Path) -> None:
+def test_shell_output_matches_the_golden_file(program: str, form: str, tmp_path: Path) -> None:
     editor = tmp_path / "editor"
     editor.write_text('#!/bin/sh\ngrep -q hello "$1" && printf bye > "$1"\nexit 0\n', encoding="utf-8")
     editor.chmod(0o700)
@@ -161,31 +161,31 @@ def test_shell(program: str, form: str, tmp_path: Path) -> None:
             for line in lines:
                 if line == "exit":
                     continue
-                ways = [("shell", await typed(rig, line))]
+                modes = [("shell", await shell_transcript(rig, line))]
                 if not line.startswith("\\"):
-                    ways.append(("piped", await typed(rig, f"{line} | cat > piped")))
+                    modes.append(("piped", await shell_transcript(rig, f"{line} | cat > piped")))
                 if program == "raftkv-kv":
                     prepare(rig)
                     await rig.shell.run_line("begin")
-                    ways.append(("in a transaction", await typed(rig, line)))
+                    modes.append(("in a transaction", await shell_transcript(rig, line)))
                     if rig.session.in_transaction:
                         await rig.shell.run_line("abort")
-                found.append((line, ways))
+                found.append((line, modes))
         return page(found)
 
     agrees(f"output-shell-{program}-{form}.txt", asyncio.run(all_lines()))
 
 
-async def typed(rig: Rig, line: str) -> list[str]:
-    """As `told`, of a line of the shell."""
+async def shell_transcript(rig: Rig, line: str) -> list[str]:
+    """Like `transcript`, for a line of the shell."""
     prepare(rig)
     Path("piped").unlink(missing_ok=True)
     before = len(rig.out.getvalue())
     rig.fakes.kv_client.committed.clear()
     rig.fakes.kv_client.aborted.clear()
     with redirect_stderr(io.StringIO()) as errors:
-        went_well = await rig.shell.run_line(line)
+        succeeded = await rig.shell.run_line(line)
     out = rig.out.getvalue()[before:]
     if Path("piped").exists():
         out += Path("piped").read_bytes()
-    return marked(out, errors.getvalue(), "= done" if went_well else "= failed")
+    return marked(out, errors.getvalue(), "= done" if succeeded else "= failed")

@@ -1,4 +1,4 @@
-"""The exact forms of results, and the exit code each stands for."""
+"""The exact output and the exit code of each result type."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def show(result: Result, output: str, *, nil: bool = False) -> tuple[bytes, Exit
         (Text("a\nb"), b"a\nb\n"),
     ],
 )
-def test_plain_forms_are_exact(result: Result, plain: bytes) -> None:
+def test_plain_output_is_exact(result: Result, plain: bytes) -> None:
     code = ExitCode.NOT_FOUND if isinstance(result, Missing) else ExitCode.DONE
     assert show(result, "plain") == (plain, code)
 
@@ -102,18 +102,18 @@ def test_plain_forms_are_exact(result: Result, plain: bytes) -> None:
         (Configuration(MAP), {"num": 1, "shards": [1] * 10, "groups": {"1": ["h:1", "h:2", "h:3"]}}),
     ],
 )
-def test_json_is_one_object_a_line(result: Result, expected: dict[str, Any]) -> None:
+def test_json_is_one_object_per_line(result: Result, expected: dict[str, Any]) -> None:
     out, _ = show(result, "json")
     assert out.count(b"\n") == 1
     assert json.loads(out) == expected
 
 
-def test_a_shell_shows_nil() -> None:
+def test_the_shell_shows_a_missing_key_as_nil() -> None:
     assert show(Missing(b"k"), "plain", nil=True) == (b"(nil)\n", ExitCode.NOT_FOUND)
     assert show(Missing(b"k"), "table", nil=True) == (b"(nil)\n", ExitCode.NOT_FOUND)
 
 
-def test_pairs_in_all_forms() -> None:
+def test_pairs_are_escaped_in_every_format() -> None:
     pair = (b"a\tb", b"\xff\\")
     assert show(Pairs(pairs_of(pair, (b"c", b""))), "plain")[0] == b"a\\x09b\t\\xff\\\nc\t\n"
     assert [json.loads(line) for line in show(Pairs(pairs_of(pair)), "json")[0].splitlines()] == [
@@ -123,7 +123,7 @@ def test_pairs_in_all_forms() -> None:
     assert show(Pairs(pairs_of()), "plain") == (b"", ExitCode.DONE)
 
 
-def test_a_table_cuts_long_values_and_the_other_forms_do_not() -> None:
+def test_only_the_table_format_truncates_long_values() -> None:
     long = b"x" * 5000
     assert show(Pairs(pairs_of((b"k", long))), "table")[0].endswith("x… (5000 bytes)\n".encode())
     assert len(show(Pairs(pairs_of((b"k", long))), "table")[0]) < 300
@@ -141,7 +141,7 @@ def test_json_bytes_are_reversible(data: bytes) -> None:
 
 
 @given(st.binary(max_size=50))
-def test_nothing_printable_steers_a_terminal(data: bytes) -> None:
+def test_printable_escapes_all_control_characters(data: bytes) -> None:
     assert printable(data).isprintable()
 
 
@@ -157,7 +157,7 @@ HEALTHY = ClusterHealth(
 )
 
 
-def test_health() -> None:
+def test_status_of_a_healthy_cluster_lists_replicas_and_shards() -> None:
     out, code = show(HEALTHY, "plain")
     assert code is ExitCode.DONE
     assert out.decode().splitlines() == [
@@ -174,13 +174,13 @@ def test_health() -> None:
 
 
 class Terminal(BytesIO):
-    """A stream that says it is one."""
+    """A stream that claims to be a terminal."""
 
     def isatty(self) -> bool:
         return True
 
 
-def test_what_is_unhealthy_has_a_colour_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_is_coloured_only_on_a_colour_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     down = ReplicaHealth("shardkv", 1, 2, "g:2", "down")
     sick = ClusterHealth(1, (*HEALTHY.replicas, down), HEALTHY.shards, (), ("group 1: the replica at g:2 is down",))
 
@@ -201,7 +201,7 @@ def test_what_is_unhealthy_has_a_colour_on_a_terminal(monkeypatch: pytest.Monkey
     assert plain == shown("table", no_color="1") == shown("table", term="dumb") == shown("table", stream=BytesIO())
 
 
-def test_unhealthy_is_exit_5_and_says_why() -> None:
+def test_unhealthy_status_exits_with_5_and_lists_the_problems() -> None:
     down = ReplicaHealth("shardkv", 1, None, "g:2", "down")
     sick = ClusterHealth(None, (down,), (), (), ("group 1: no leader",))
     for output in ("plain", "table"):
@@ -238,7 +238,7 @@ def test_unhealthy_is_exit_5_and_says_why() -> None:
     }
 
 
-def test_shards_on_their_way() -> None:
+def test_status_lists_migrations() -> None:
     moving = dataclasses.replace(HEALTHY, moves=(MoveHealth(3, 2, 1, 7, "copy", 4096, 2.5, "group 2 has no leader"),))
     lines = show(moving, "plain")[0].decode().splitlines()
     at = lines.index("SHARD  FROM  TO  PHASE  BYTES  SECONDS  WAITS FOR")
@@ -261,7 +261,7 @@ def test_shards_on_their_way() -> None:
     assert json.loads(show(slowed, "json")[0])["migrations"][0]["slowed_by"] == "throttled"
 
 
-def test_a_shard_that_waits_at_a_group_that_has_left() -> None:
+def test_status_shows_a_departed_group_that_still_holds_a_shard() -> None:
     left = ReplicaHealth("shardkv", 1, 0, "g:1", "leader", 3, 20, 20, 0, has_left=True)
     move = MoveHealth(0, 1, 3, 7, "waiting", 0, None, "group 3 does not answer")
     shown = dataclasses.replace(HEALTHY, replicas=(left,), moves=(move,))
@@ -274,7 +274,7 @@ def test_a_shard_that_waits_at_a_group_that_has_left() -> None:
     assert (whole["migrations"][0]["phase"], whole["migrations"][0]["age_s"]) == ("waiting", None)
 
 
-def test_small_helpers() -> None:
+def test_ranges_are_merged_and_table_columns_are_aligned() -> None:
     assert [ranges(numbers) for numbers in ([], [3], [1, 0], [0, 1, 2, 5, 7, 8])] == ["", "3", "0-1", "0-2,5,7-8"]
     assert table(["A", "B"], [["long", "x"]]) == ["A     B", "long  x"]
 

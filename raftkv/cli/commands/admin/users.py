@@ -55,7 +55,7 @@ NOT_ENFORCED = {
 async def users(session: Session, call: Call) -> Result:
     """Return all users, or one."""
     name = _name(call) if call.words else None
-    await _note_level(session, call)
+    await _mode_and_user_support(session, call)
     found = await session.controllers(call.options).users()
     rows = [
         UserRow(user.name, user.secrets, user.certificate, [_row(grant) for grant in user.grants])
@@ -74,16 +74,16 @@ async def secret(session: Session, call: Call) -> Result:
     if drop_old and (keep_old or certificate):
         raise UsageError("Secret: --drop-old can't be combined with --keep-old or --certificate")
     if drop_old:
-        with _changing(session, call, MAY_BE_DROPPED):
+        with _advising(session, call, MAY_BE_DROPPED):
             change = await client.drop_old_secret(name)
         if not change.changed:
             _note(session, call, "nothing was changed: the user has only one credential")
         return _done(session, call, change, user=name)
     if certificate:
         _protect_local_admin(session, call, name)
-        with _changing(session, call, MAY_BE_COMMITTED):
+        with _advising(session, call, MAY_BE_COMMITTED):
             return _done(session, call, await client.use_certificate(name, keep_old=keep_old), user=name)
-    with _changing(session, call, SECRET_IS_ADDED if keep_old else SECRET_IS_LOST):
+    with _advising(session, call, SECRET_IS_ADDED if keep_old else SECRET_IS_LOST):
         committed = await commit_secret(client, name, keep_old=keep_old)
     change = committed.change
     if path := local_admin.secret_file(session.settings.controllers, name):
@@ -94,7 +94,7 @@ async def secret(session: Session, call: Call) -> Result:
             _note(session, call, f"can't update {path}: {error.strerror}; write the new secret into it yourself")
 
     async def wait() -> None:
-        with _changing(session, call, SECRET_IS_VALID):
+        with _advising(session, call, SECRET_IS_VALID):
             await session.replace_secret(name, change.secret, by=client)
             _note_lagging(session, call, await committed.wait())
 
@@ -106,7 +106,7 @@ async def allow(session: Session, call: Call) -> Result:
     name, client = _name(call), session.controllers(call.options)
     bits, prefix = _grant(call)
     mode = await _mode(client)
-    with _changing(session, call, MAY_BE_COMMITTED):
+    with _advising(session, call, MAY_BE_COMMITTED):
         change = await client.allow(name, names_of(bits), prefix)
     if prefix and bits & CLUSTER_WIDE:
         _note(session, call, f"{_names(bits & CLUSTER_WIDE)} is granted cluster-wide; the prefix doesn't limit it")
@@ -129,10 +129,10 @@ async def deny(session: Session, call: Call) -> Result:
         _protect_local_admin(session, call, name)
     mode = await _mode(client)
     if call.options.get("all"):
-        with _changing(session, call, MAY_BE_REMOVED):
+        with _advising(session, call, MAY_BE_REMOVED):
             change = await client.remove_user(name)
     else:
-        with _changing(session, call, MAY_BE_COMMITTED):
+        with _advising(session, call, MAY_BE_COMMITTED):
             change = await client.deny(name, names_of(bits), prefix)
     if not change.changed:
         where = f" under {as_typed(prefix)}" if prefix else ""
@@ -148,7 +148,7 @@ async def auth(session: Session, call: Call) -> Result:
     """Set the authentication mode, or return it."""
     client, waits = session.controllers(call.options), call.options.get("wait")
     if not call.words:
-        mode, has_users = await _note_level(session, call)
+        mode, has_users = await _mode_and_user_support(session, call)
         fields = {"table": (await client.confirm_users()).table} if waits and has_users else {}
         return Done({"mode": mode.name.lower(), **fields})
     (argument,) = call.command.arguments
@@ -156,7 +156,7 @@ async def auth(session: Session, call: Call) -> Result:
         wanted = parse_choice(call.words[0].decode("utf-8", "replace"), argument.choices)
     except ValueError as error:
         raise UsageError(f"Auth: {error}") from None
-    with _changing(session, call, MAY_BE_COMMITTED):
+    with _advising(session, call, MAY_BE_COMMITTED):
         change = await client.set_auth(cast(Literal["off", "trial", "on"], wanted))
         if waits and change.lagging:
             await client.confirm_users()
@@ -227,7 +227,7 @@ async def _mode(client: Controllers) -> Mode:
 
 
 @contextmanager
-def _changing(session: Session, call: Call, advice: str) -> Iterator[None]:
+def _advising(session: Session, call: Call, advice: str) -> Iterator[None]:
     """End the message with `advice` if the block is interrupted by Ctrl-C, or its outcome is unknown."""
     session.interrupt_advice = advice
     try:
@@ -237,7 +237,7 @@ def _changing(session: Session, call: Call, advice: str) -> Iterator[None]:
         if not isinstance(error, OutcomeUnknown):
             raise
         raise LocalFailure(f"{call}: outcome unknown: {error.request}; {advice}", ExitCode.OUTCOME_UNKNOWN) from None
-    session.interrupt_advice = None  # not after Ctrl-C (CancelledError), whose message has it
+    session.interrupt_advice = None  # not reached after Ctrl-C (CancelledError), whose message needs it
 
 
 def _done(session: Session, call: Call, change: UserChange, **fields: str) -> Done:
@@ -245,8 +245,8 @@ def _done(session: Session, call: Call, change: UserChange, **fields: str) -> Do
     return Done({**fields, "table": change.table, "changed": change.changed, "lagging": list(change.lagging)})
 
 
-async def _note_level(session: Session, call: Call) -> tuple[Mode, bool]:
-    """Return the mode, and whether the cluster version has users; say so if it doesn't."""
+async def _mode_and_user_support(session: Session, call: Call) -> tuple[Mode, bool]:
+    """Return the mode, and whether the cluster version supports users. Print a note if it doesn't."""
     reply = await standing(session.controllers(call.options))
     try:
         check_level(reply.level.number)

@@ -42,7 +42,7 @@ def _rows(result: UserList) -> Iterator[tuple[str, str, str, str]]:
 
 
 def _user_table(result: UserList) -> list[str]:
-    rows = [(*row[:3], '"" (cluster-wide)' if row[3] == '""' else row[3]) for row in _rows(result)]
+    rows = [(*cells, '"" (cluster-wide)' if prefix == '""' else prefix) for *cells, prefix in _rows(result)]
     lines = [*table(["USER", "CREDENTIALS", "PERMISSIONS", "PREFIX"], rows), ""] if rows else []
     return [*lines, f"{count(len(result.users), 'user')}; authentication: {result.mode}"]
 
@@ -64,7 +64,7 @@ def _users_object(result: UserList) -> Mapping[str, Any]:
 
 
 def _field_or_ok(name: str, unless: str = "") -> Forms:
-    """Return the forms that print only the field `name`; OK if the result lacks it, or has the field `unless`."""
+    """Return the formats that print only the field `name`; OK if the result lacks it, or has the field `unless`."""
     return Forms(
         plain=lambda done: ["OK" if unless in done.fields else done.fields.get(name, "OK")],
         json=lambda done: {"ok": True, **done.fields},

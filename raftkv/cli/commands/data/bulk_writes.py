@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from raftkv.client.kv import RaftKV
     from raftkv.client.transactions import Transaction
 
-COLLECTIONS_AT_ONCE = 32
+COLLECTIONS_IN_FLIGHT = 32
 
 
 class BulkWrites(BatchWriter[Record]):
-    """Stores records. So far there were `new` keys, and `replaced` values. The first `lines` lines are skipped."""
+    """Stores records, and counts `new` keys and `replaced` values. The first `lines` lines were skipped."""
 
     def __init__(self, client: RaftKV, collections: Collections, shards: int, lines: int) -> None:
         super().__init__(self._store_batch, shards)
@@ -32,7 +32,7 @@ class BulkWrites(BatchWriter[Record]):
         self._client = client
         self._skipped = lines
         self._refused: dict[int, int] = {}
-        """For the first line of a batch that has failed, the line of the record that was refused."""
+        """Maps the first line of a failed batch to the line of the record that was refused."""
 
     @property
     def lines(self) -> int:
@@ -47,14 +47,14 @@ class BulkWrites(BatchWriter[Record]):
     async def _store_batch(self, records: list[Record]) -> None:
         try:
             await self._store_records(records)
-        except Denied as error:  # of a request with many keys, of which it names one
+        except Denied as error:  # the request had many keys, and the error names one of them
             named = (record.line for record in records if f" on {show(record.key)}" in error.reason)
             self._refused.setdefault(records[0].line, next(named, records[0].line))
             raise
 
     async def _store_records(self, records: list[Record]) -> None:
-        begun = [record.key for record in records if not record.is_continuation]
-        there = await self._client.existing(begun)
+        keys = [record.key for record in records if not record.is_continuation]
+        existing = await self._client.existing(keys)
         strings = [record for record in records if record.part is None]
         parts: dict[bytes, list[Record]] = {}
         for record in records:
@@ -72,8 +72,8 @@ class BulkWrites(BatchWriter[Record]):
                     self._refused[records[0].line] = record.line
                     raise
 
-        async def build(of_one_key: list[Record]) -> None:
-            for record in of_one_key:
+        async def build(key_records: list[Record]) -> None:
+            for record in key_records:
                 assert record.part is not None
                 try:
                     await self._store_part(record, record.part)
@@ -83,10 +83,10 @@ class BulkWrites(BatchWriter[Record]):
 
         if strings:
             await self._client.run_transaction(put_all)
-        await gather_ordered((build(of_one_key) for of_one_key in parts.values()), COLLECTIONS_AT_ONCE)
-        new = len(set(begun) - there)
+        await gather_ordered((build(key_records) for key_records in parts.values()), COLLECTIONS_IN_FLIGHT)
+        new = len(set(keys) - existing)
         self.new += new
-        self.replaced += len(begun) - new
+        self.replaced += len(keys) - new
 
     async def _store_part(self, record: Record, part: Part) -> None:
         """Add the elements. The first part atomically replaces the key, so a repeated import duplicates nothing."""

@@ -21,27 +21,27 @@ if TYPE_CHECKING:
 
 
 def expiry_of(found: Value | None) -> dict[str, Any]:
-    """Return the arguments with which `put` lets a new value expire when the one that was `found` would have."""
+    """Return the arguments of `put` that preserve the expiry of the value that was `found`."""
     if found is None:
         return {}
     return {"ttl_s": found.ttl_s} if found.expires_ms is None else {"expires_ms": found.expires_ms}
 
 
 async def in_one_transaction(session: Session, call: Call, body: Callable[[Transaction], Awaitable[Result]]) -> Result:
-    """Run `body` in the transaction that is open, or else in one of its own, which is tried until it commits."""
+    """Run `body` in the open transaction, or else in a new one that is retried on conflict."""
     txn = session.open_transaction(call.options)
     return await (session.kv(call.options).run_transaction(body) if txn is None else body(txn))
 
 
 async def ttl(session: Session, call: Call) -> Result:
-    """Return how long a key still lives."""
+    """Return a key's remaining TTL."""
     (key,) = call.words
     found = await session.look_up(call.options, key)
     return Missing(key) if found is None else Lifetime(key, found.ttl_s)
 
 
 async def expire(session: Session, call: Call) -> Result:
-    """Let a key expire some time from now."""
+    """Set a key's TTL."""
     key, text = call.words
     try:
         ttl_s = parse_lifetime(text.decode("utf-8", "replace"))
@@ -51,7 +51,7 @@ async def expire(session: Session, call: Call) -> Result:
 
 
 async def persist(session: Session, call: Call) -> Result:
-    """Let a key stay until it is deleted."""
+    """Remove a key's TTL."""
     return await _expire(session, call, call.words[0], None)
 
 
@@ -65,9 +65,9 @@ async def _expire(session: Session, call: Call, key: bytes, ttl_s: float | None)
         except VersionMismatch:
             return Missing(key)
         except BadRequest:
-            pass  # a group below level 1 doesn't have this command: there the value is written again
+            pass  # a group below cluster version 1 lacks this command, so the value is rewritten instead
 
-    async def write_again(txn: Any) -> Result:
+    async def rewrite(txn: Any) -> Result:
         found = await session.look_up(call.options, key, txn)
         if found is None:
             return Missing(key)
@@ -77,7 +77,7 @@ async def _expire(session: Session, call: Call, key: bytes, ttl_s: float | None)
             await txn.put(key, found.value, ttl_s=ttl_s)
         return Done()
 
-    return await in_one_transaction(session, call, write_again)
+    return await in_one_transaction(session, call, rewrite)
 
 
 _KEY = Argument("KEY", completes="keys")

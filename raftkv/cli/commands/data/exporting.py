@@ -31,11 +31,11 @@ if TYPE_CHECKING:
     from raftkv.client.collections import Collections
 
 ENCODERS = {"tsv": encode_tsv, "text": encode_text, "jsonl": encode_jsonl}
-_FORM_OF_OUTPUT = {"plain": "tsv", "json": "jsonl", "table": "tsv"}
-"""The format of exported lines for each output form. An Export without --format uses it."""
-SHOWN_EVERY = 64
-KEYS_AT_ONCE = 16
-"""The collections among so many consecutive keys are read concurrently."""
+_DEFAULT_FORMATS = {"plain": "tsv", "json": "jsonl", "table": "tsv"}
+"""The format of exported lines for each output format. An Export without --format uses it."""
+PROGRESS_EVERY = 64
+KEYS_IN_FLIGHT = 16
+"""The collections among this many consecutive keys are read concurrently."""
 ATTEMPTS_MAX = 5
 PAUSE_S = 0.1
 SPOOLED_BYTES_MAX = 1 << 20
@@ -45,7 +45,7 @@ async def export(session: Session, call: Call) -> Result:
     """Return the pairs whose keys begin with PREFIX, as lines that Import reads."""
     prefix = call.words[0] if call.words else b""
     output = call.options.get("output", session.settings.output)
-    form = call.options.get("format") or _FORM_OF_OUTPUT[output]
+    form = call.options.get("format") or _DEFAULT_FORMATS[output]
     return Lines(_exported(session, call, prefix, form))
 
 
@@ -76,23 +76,23 @@ async def _exported(session: Session, call: Call, prefix: bytes, form: str) -> A
                         "output is incomplete; use --format jsonl, or --skip-collections to export only strings"
                     )
                 last, number = key, number + 1
-                if number % SHOWN_EVERY == 0:
+                if number % PROGRESS_EVERY == 0:
                     show(size_bytes, f"{count(number, 'pair')}, {size_bytes / 1e6:.1f} MB")
         except asyncio.CancelledError:
-            session.interrupt_advice = _go_on_after(last)
+            session.interrupt_advice = _resume_advice(last)
             raise
         except Conflict as error:
             raise LocalFailure(
                 f"{call}: key {show_word(error.keys[0])} is too large for one read, and changed during each of "
-                f"{ATTEMPTS_MAX} attempts; pause its writers, or use `raftkv-ctl Backup`; {_go_on_after(last)}",
+                f"{ATTEMPTS_MAX} attempts; pause its writers, or use `raftkv-ctl Backup`; {_resume_advice(last)}",
                 ExitCode.CONFLICT,
             ) from None
         except RaftKVError as error:
             text = describe(error, controllers=session.settings.controllers)
-            raise LocalFailure(f"{call}: {text}; {_go_on_after(last)}", exit_code_of(error)) from None
+            raise LocalFailure(f"{call}: {text}; {_resume_advice(last)}", exit_code_of(error)) from None
         except OSError as error:
             problem = f"can't buffer a collection: {error.strerror}; set TMPDIR"
-            raise LocalFailure(f"{call}: {problem}; {_go_on_after(last)}") from None
+            raise LocalFailure(f"{call}: {problem}; {_resume_advice(last)}") from None
     if skipped:
         note(f"{session.settings.program}: {call}: skipped {count(skipped, 'collection')}")
     if expiring and form == "tsv":
@@ -110,13 +110,13 @@ async def _read(
 
     async with aclosing(client.scan(prefix, after=after)) as batches:
         async for batch in batches:
-            for at in range(0, len(batch), KEYS_AT_ONCE):
-                pairs = dict(batch[at : at + KEYS_AT_ONCE])
+            for at in range(0, len(batch), KEYS_IN_FLIGHT):
+                pairs = dict(batch[at : at + KEYS_IN_FLIGHT])
                 wanted = [key for key in pairs if form == "jsonl" and not skips and type(pairs[key]) is Collection]
                 with ExitStack() as stack:
                     spools = {key: stack.enter_context(SpooledTemporaryFile(SPOOLED_BYTES_MAX)) for key in wanted}
                     reads = (_spool(client, key, pairs[key], spools[key]) for key in wanted)
-                    failures = dict(zip(wanted, await gather_ordered(reads, KEYS_AT_ONCE), strict=True))
+                    failures = dict(zip(wanted, await gather_ordered(reads, KEYS_IN_FLIGHT), strict=True))
                     for key, found in pairs.items():
                         if failures.get(key):
                             raise Conflict([key])
@@ -150,14 +150,14 @@ async def _spool(client: Collections, key: bytes, found: Value | None, spool: IO
 
 
 def expiry_in_files(found: Value) -> int | None:
-    """Return when a value expires, as files have it: in Unix time, by this machine's clock."""
+    """Return a value's expiry as export files store it: Unix time in ms, by this machine's clock."""
     return None if found.ttl_s is None else round((getattr(found, "_read_s", time.time()) + found.ttl_s) * 1000)
 
 
 def _is_file(stream: TextIO | None) -> bool:
     """Return whether the output goes to a regular file, so that Export may show a progress bar.
 
-    At the end of a pipe there may be a pager, whose screen the bar would spoil.
+    A pipe may lead to a pager, whose screen the bar would corrupt.
     """
     try:
         return stream is not None and stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
@@ -165,7 +165,7 @@ def _is_file(stream: TextIO | None) -> bool:
         return False
 
 
-def _go_on_after(last: bytes | None) -> str:
+def _resume_advice(last: bytes | None) -> str:
     import shlex
 
     if last is None:

@@ -46,12 +46,12 @@ from raftkv.cli.words import show_word
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
-SHOWN_PAIRS = 10
-"""--dry-run prints so many pairs."""
+DRY_RUN_PAIRS = 10
+"""--dry-run prints this many pairs."""
 STDIN = 0
 PATH_MAX = 4096
 PAUSE_S = 0.01
-"""If nothing more of the file has arrived by then, what has arrived is stored meanwhile."""
+"""If the input stalls for this long, the buffered records are sent without waiting for more."""
 NEEDS_UPGRADE = "collections need cluster version (level) 2: run `raftkv-ctl Upgrade` first"
 
 
@@ -60,7 +60,7 @@ class Unsupported(Unreadable):
 
 
 class Import:
-    """Stores the pairs of one file. `writes` knows what is stored, and `remarks` what is not."""
+    """Stores the pairs of one file. `writes` tracks the stored records, and `remarks` the skipped ones."""
 
     def __init__(
         self, file: PairFile, writes: BulkWrites, remarks: Remarks, from_line: int, show: Show, prefix: bytes = b""
@@ -76,11 +76,11 @@ class Import:
     async def run(self) -> None:
         """Store the pairs of the file, which is open.
 
-        Raises Unreadable for a line that is no pair, the SDK's error for the first line that can't be written, OSError
+        Raises Unreadable for a malformed line, the SDK's error for the first line that can't be written, OSError
         if the file can't be read, UsageError if the file ends before the line of --from-line, and Unsupported.
         """
         try:
-            while (records := await self._more()) is not None:
+            while (records := await self._next_records()) is not None:
                 for record in _to_store(records, self.remarks, self._prefix):
                     if record.part is not None and not await self.writes.collections.are_supported():
                         raise Unsupported(NEEDS_UPGRADE, record.line)
@@ -93,7 +93,7 @@ class Import:
             if self._file.line < self._from_line - 1:
                 raise UsageError(f"--from-line {self._from_line}: the file has only {count(self._file.line, 'line')}")
         except Unreadable:
-            await self.writes.finish()  # those before it; an error of theirs is the first one
+            await self.writes.finish()  # the earlier lines; their error, if any, takes precedence
             raise
         finally:
             await self.writes.cancel()
@@ -103,7 +103,7 @@ class Import:
         """How many pairs this run has stored."""
         return self.writes.new + self.writes.replaced
 
-    async def _more(self) -> Iterator[Record] | None:
+    async def _next_records(self) -> Iterator[Record] | None:
         """Wait until more of the file can be read, and return its records; None at the end.
 
         Also raises the error of a write that fails meanwhile.
@@ -141,7 +141,7 @@ async def import_file(session: Session, call: Call) -> Result:
             try:
                 await run.run()
             except asyncio.CancelledError:
-                session.interrupt_advice = _go_on(run)
+                session.interrupt_advice = _resume_advice(run)
                 raise
             except UsageError:
                 raise
@@ -152,7 +152,7 @@ async def import_file(session: Session, call: Call) -> Result:
 
 
 async def _first_pairs(session: Session, call: Call) -> AsyncIterator[tuple[bytes, bytes]]:
-    """Yield the first pairs of the file, and read all others. Then say how many there are."""
+    """Yield the first pairs of the file, and read all others. Then report their number."""
     number = 0
     async with _opened(session, call) as (file, remarks):
         try:
@@ -160,7 +160,7 @@ async def _first_pairs(session: Session, call: Call) -> AsyncIterator[tuple[byte
                 for record in _to_store(records, remarks, call.options.get("prefix", b"")):
                     assert record.value is not None
                     number += not record.is_continuation
-                    if number <= SHOWN_PAIRS and not record.is_continuation:
+                    if number <= DRY_RUN_PAIRS and not record.is_continuation:
                         yield record.key, record.value if record.part is None else summary_of(record.part).encode()
         except (Unreadable, OSError) as error:
             raise _unreadable(call, error, f"there are {count(number, 'pair')} before it") from None
@@ -191,7 +191,7 @@ async def _opened(session: Session, call: Call) -> AsyncIterator[tuple[PairFile,
 
 
 def _stated(call: Call) -> Stated:
-    """Return what the options say about the file."""
+    """Return the file's format as far as the options specify it."""
     options = call.options
     if options.get("header") and options.get("no_header"):
         raise UsageError("Import takes --header or --no-header, not both")
@@ -245,9 +245,9 @@ def _failure(session: Session, call: Call, run: Import, error: Exception) -> Loc
             call, error, "earlier lines were stored as tsv and may be wrong: check them, and start again"
         )
     if isinstance(error, Unreadable | OSError):
-        return _unreadable(call, error, _go_on(run))
+        return _unreadable(call, error, _resume_advice(run))
     text = describe(for_command(call, error), controllers=session.settings.controllers)
-    return LocalFailure(f"{call}: line {run.writes.failed_line}: {text}; {_go_on(run)}", exit_code_of(error))
+    return LocalFailure(f"{call}: line {run.writes.failed_line}: {text}; {_resume_advice(run)}", exit_code_of(error))
 
 
 def _unreadable(call: Call, error: Unreadable | OSError, rest: str) -> LocalFailure:
@@ -257,7 +257,7 @@ def _unreadable(call: Call, error: Unreadable | OSError, rest: str) -> LocalFail
     return LocalFailure(f"{where}: {error}; {rest}", ExitCode.REFUSED if type(error) is Unsupported else ExitCode.USAGE)
 
 
-def _go_on(run: Import) -> str:
+def _resume_advice(run: Import) -> str:
     """Return the advice on how to continue the import: the same command with another --from-line.
 
     It doesn't repeat the command's other options, since their texts may hold anything.
@@ -274,7 +274,7 @@ def _go_on(run: Import) -> str:
 
 
 def _summary(run: Import) -> str:
-    """Return what an import has done with the pairs of its file."""
+    """Summarise how many pairs an import has stored and skipped."""
     parts = [f"{count(run.pairs, 'pair')} stored: {run.writes.new} new, {run.writes.replaced} replaced"]
     if run.remarks.absent:
         parts.append(f"{run.remarks.absent} skipped (no value)")

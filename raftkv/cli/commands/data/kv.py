@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from raftkv.cli.session import Session
     from raftkv.client.transactions import Transaction
 
-KEYS_AT_ONCE = 64
-"""How many keys of one command are asked for at the same time, and how many values are held."""
+KEYS_IN_FLIGHT = 64
+"""The maximum number of concurrent requests of one command, and of values that it buffers."""
 
 
 async def put(session: Session, call: Call) -> Result:
@@ -49,7 +49,7 @@ async def put(session: Session, call: Call) -> Result:
         await txn.put(key, value, ttl_s=ttl_s)
         return Done()
     client = session.kv(call.options)
-    if keeps_ttl:  # what is found counts only if it has the expected version, and that the server checks
+    if keeps_ttl:  # the expiry that is read applies only at the expected version, which the server checks
         expiry = expiry_of(await session.look_up(call.options, key))
         return Done({"version": await client.put(key, value, if_version=if_version, **expiry)})
     return Done({"version": await client.put(key, value, if_version=if_version, ttl_s=ttl_s)})
@@ -63,7 +63,7 @@ def _check_if_version(call: Call, txn: Transaction | None) -> None:
         )
 
 
-def _noting_absence(session: Session, key: bytes, existed: bool) -> bool:
+def _hint_if_absent(session: Session, key: bytes, existed: bool) -> bool:
     if not existed:
         hint_at_absent_key(session.settings.program, key)
     return existed
@@ -90,24 +90,26 @@ async def _value(session: Session, call: Call, key: bytes) -> Found | Missing:
 async def _values(session: Session, call: Call) -> AsyncIterator[Found | Missing]:
     from raftkv.client.tasks import gather_ordered
 
-    for keys in _parts(call.words):
-        for value in await gather_ordered((_value(session, call, key) for key in keys), KEYS_AT_ONCE):
-            _noting_absence(session, value.key, isinstance(value, Found))
+    for keys in _batches(call.words):
+        for value in await gather_ordered((_value(session, call, key) for key in keys), KEYS_IN_FLIGHT):
+            _hint_if_absent(session, value.key, isinstance(value, Found))
             yield value
 
 
-def _parts(keys: Sequence[bytes]) -> list[Sequence[bytes]]:
-    return [keys[at : at + KEYS_AT_ONCE] for at in range(0, len(keys), KEYS_AT_ONCE)]
+def _batches(keys: Sequence[bytes]) -> list[Sequence[bytes]]:
+    return [keys[at : at + KEYS_IN_FLIGHT] for at in range(0, len(keys), KEYS_IN_FLIGHT)]
 
 
 async def exists(session: Session, call: Call) -> Result:
     """Return how many of the keys exist."""
     from raftkv.client.tasks import gather_ordered
 
-    async def is_there(key: bytes) -> bool:
-        return _noting_absence(session, key, await session.look_up(call.options, key) is not None)
+    async def key_exists(key: bytes) -> bool:
+        return _hint_if_absent(session, key, await session.look_up(call.options, key) is not None)
 
-    return Existence(sum(await gather_ordered((is_there(key) for key in call.words), KEYS_AT_ONCE)), len(call.words))
+    return Existence(
+        sum(await gather_ordered((key_exists(key) for key in call.words), KEYS_IN_FLIGHT)), len(call.words)
+    )
 
 
 async def append(session: Session, call: Call) -> Result:
@@ -138,7 +140,7 @@ async def delete(session: Session, call: Call) -> Result:
     client = session.kv(call.options)
 
     async def delete_one(key: bytes) -> bool:
-        return _noting_absence(session, key, await client.delete(key, if_version=if_version))
+        return _hint_if_absent(session, key, await client.delete(key, if_version=if_version))
 
     if len(call.words) == 1:
         return Done({"existed": await delete_one(call.words[0])})
@@ -146,7 +148,7 @@ async def delete(session: Session, call: Call) -> Result:
     from raftkv.client.values import as_keys
 
     keys = as_keys(call.words)  # a key that is too large must be refused before any other is deleted
-    return Done({"deleted": sum(await gather_ordered((delete_one(key) for key in keys), KEYS_AT_ONCE))})
+    return Done({"deleted": sum(await gather_ordered((delete_one(key) for key in keys), KEYS_IN_FLIGHT))})
 
 
 async def cas(session: Session, call: Call) -> Result:
@@ -169,7 +171,7 @@ async def cas(session: Session, call: Call) -> Result:
 
 
 async def incr(session: Session, call: Call) -> Result:
-    """Add to a number, which keeps its expiry. A missing key counts as 0."""
+    """Increment a counter, which keeps its expiry. A missing key counts as 0."""
     key, *rest = call.words
     try:
         step = parse_count(rest[0].decode("utf-8", "replace"), COUNTER_MIN, COUNTER_MAX) if rest else 1

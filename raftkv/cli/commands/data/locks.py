@@ -56,7 +56,7 @@ async def _hold(session: Session, call: Call, held: KeptKey, wrapper: Wrapper) -
         if task is not None and not task.cancelling():
             session.interrupt_advice = None
             if signals.ending and not session.one_shot:
-                await _pass_on(session, signals.ending)
+                await _reraise_signal(session, signals.ending)
 
 
 async def _run_job(session: Session, held: KeptKey, wrapper: Wrapper) -> int:
@@ -72,8 +72,8 @@ async def _idle(held: KeptKey, signals: Signals) -> int:
     return -signals.ending
 
 
-async def _pass_on(session: Session, number: int) -> None:
-    """Let the script or the shell handle a signal that was held back. SIGINT cancels this task; others are fatal."""
+async def _reraise_signal(session: Session, number: int) -> None:
+    """Let the script or the shell handle a deferred signal. SIGINT cancels this task; others are fatal."""
     session.interrupt_advice = "the key is no longer held"
     signal.raise_signal(number)
     await asyncio.sleep(TICK_S_MAX)

@@ -1,4 +1,4 @@
-"""The command table entries of Lock, Elect and Keep. `holding` implements them, and is imported on first use."""
+"""The command table entries of Lock, Elect and Keep. `locks.py` implements them, and is imported on first use."""
 
 from __future__ import annotations
 
@@ -13,6 +13,10 @@ from raftkv.cli.words import escape_bytes
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
+    from raftkv.client.recipes.observers import Leader
+
+    LeaderChange = tuple[bytes, Leader | None]
+    """The name of an election, and its new leader."""
 
 TTL_S_DEFAULT = 10.0
 KILL_MODES = ("group", "mixed")
@@ -97,7 +101,17 @@ def _parse_kill_mode(text: str) -> str:
     return text
 
 
-def _leader_object(change: tuple[bytes, Any]) -> dict[str, Any]:
+def _leader_line(change: LeaderChange) -> list[bytes]:
+    _, leader = change
+    return [b"" if leader is None else escape_bytes(leader.value)]
+
+
+def _leader_row(change: LeaderChange) -> list[str]:
+    _, leader = change
+    return ["(no leader)" if leader is None else printable(leader.value)]
+
+
+def _leader_object(change: LeaderChange) -> dict[str, Any]:
     name, leader = change
     return {
         "name": json_bytes(name),
@@ -106,11 +120,7 @@ def _leader_object(change: tuple[bytes, Any]) -> dict[str, Any]:
     }
 
 
-_LEADERS = Forms(
-    plain=lambda change: [b"" if change[1] is None else escape_bytes(change[1].value)],
-    json=_leader_object,
-    table=lambda change: ["(no leader)" if change[1] is None else printable(change[1].value)],
-)
+_LEADERS = Forms(plain=_leader_line, json=_leader_object, table=_leader_row)
 _TTL = Option(
     ("--ttl",),
     "how long the key survives without a renewal",

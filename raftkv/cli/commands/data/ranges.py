@@ -49,7 +49,7 @@ async def scan(session: Session, call: Call) -> Result:
         nonlocal skipped
         skipped += 1
 
-    async def noting(pairs: AsyncIterator[Pair]) -> AsyncIterator[Pair]:
+    async def with_notes(pairs: AsyncIterator[Pair]) -> AsyncIterator[Pair]:
         is_empty = True
         async for pair in pairs:
             is_empty = False
@@ -59,14 +59,16 @@ async def scan(session: Session, call: Call) -> Result:
             note(f"{session.settings.program}: {call}: skipped {count(skipped, 'collection')}; {advice}")
         elif is_empty and prefix == b"-0":
             note(f"{session.settings.program}: -0 was taken as the prefix; for `xargs -0`, use --null")
-        elif is_empty and "from" not in call.options and "to" not in call.options:  # either may be why
+        elif (
+            is_empty and "from" not in call.options and "to" not in call.options
+        ):  # a bound may explain the empty result
             hint_at_glob(session, prefix)
 
     if option("keys") or option("null"):
         batches = session.collections(call.options).scan(prefix, keys_only=True, **bounds)
-        pairs = noting(pair async for batch in batches for pair in batch)
+        pairs = with_notes(pair async for batch in batches for pair in batch)
     else:
-        pairs = noting(session.kv(call.options).scan(prefix, skipped=skip, **bounds))
+        pairs = with_notes(session.kv(call.options).scan(prefix, skipped=skip, **bounds))
     if call.options.get("format"):
         return Lines(_as_text(pairs, only_keys=call.options.get("keys", False)))
     return Pairs((key, found.value) async for key, found in (_without_nul(pairs) if option("null") else pairs))
@@ -123,7 +125,7 @@ async def _count(session: Session, call: Call, prefix: bytes) -> int:
         return await session.kv(call.options).count(prefix, progress=lambda number: show(number, ""))
 
 
-async def show_prefix(session: Session, call: Call) -> Result:
+async def preview_prefix_deletion(session: Session, call: Call) -> Result:
     """Tell the user how many keys `Delete --prefix` would delete, before it is confirmed.
 
     If there are none, return the final result. The deletion must not run then: it would find keys created since.
@@ -144,13 +146,13 @@ async def show_prefix(session: Session, call: Call) -> Result:
 
 
 async def delete_prefix(session: Session, call: Call) -> Result:
-    """Delete all keys that begin with --prefix, some at a time. Return how many there were."""
+    """Delete all keys that begin with --prefix, in batches. Return how many there were."""
     from raftkv.protocol.errors import CommitUnknown, Denied, NotAuthenticated, RaftKVError
 
     _check_prefix(session, call)
     client, deleted = session.kv(call.options), 0
 
-    def how_to_go_on() -> str:
+    def resume_advice() -> str:
         return f"at least {count(deleted, 'key')} deleted; run the same command again to delete the rest"
 
     with progress(str(call), None) as show:
@@ -163,16 +165,16 @@ async def delete_prefix(session: Session, call: Call) -> Result:
         try:
             deleted = await client.delete_prefix(call.options["prefix"], progress=note_deleted)
         except asyncio.CancelledError:
-            session.interrupt_advice = how_to_go_on()
+            session.interrupt_advice = resume_advice()
             raise
         except RaftKVError as failure:
-            error = failure.__cause__ or failure  # the exit code says why it stopped, the text that a part is done
+            error = failure.__cause__ or failure  # the exit code is the cause's; the text reports the partial deletion
             text = describe(for_command(call, error), controllers=session.settings.controllers)
-            if isinstance(error, CommitUnknown):  # its advice is not to repeat the transaction, which is safe here
+            if isinstance(error, CommitUnknown):  # its advice warns against a retry, which is safe here
                 text = error.problem
             is_refused = isinstance(error, Denied | NotAuthenticated) and not deleted
             raise LocalFailure(
-                f"{call}: {text}" + ("" if is_refused else f"; {how_to_go_on()}"), exit_code_of(error)
+                f"{call}: {text}" + ("" if is_refused else f"; {resume_advice()}"), exit_code_of(error)
             ) from None
     if deleted == 0:
         hint_at_glob(session, call.options["prefix"], suggest=False)
@@ -180,7 +182,7 @@ async def delete_prefix(session: Session, call: Call) -> Result:
 
 
 def _check_prefix(session: Session, call: Call) -> None:
-    """Raise UsageError if a Delete with --prefix names keys, too, or stands in a transaction."""
+    """Raise UsageError if a Delete with --prefix also names keys, or is inside a transaction."""
     if call.words:
         raise UsageError("Delete takes keys or --prefix, not both")
     if "if_version" in call.options:
@@ -199,7 +201,7 @@ PREFIX_OPTIONS = (
         "P",
         variable=False,
         danger="these keys will be permanently deleted",
-        preview=show_prefix,
+        preview=preview_prefix_deletion,
     ),
     Option(("--yes",), "skip the confirmation prompt of --prefix", variable=False),
 )

@@ -39,7 +39,7 @@ async def show(session: Session, call: Call) -> Result:
     try:
         contents = await client.contents(key, found, AT_ONCE_ELEMENTS if limit is None else max(1, limit))
     except Conflict:
-        raise _changed(call) from None
+        raise _concurrent_change_error(call) from None
     return Missing(key) if contents is None else Lines(_collection(session, call, contents, limit))
 
 
@@ -58,17 +58,17 @@ async def _collection(
     try:
         while shown < wanted:
             for element in list(elements_in(found.kind, await anext(contents.chunks)))[: wanted - shown]:
-                yield _named(found.kind, shown, element)
+                yield _as_element(found.kind, shown, element)
                 shown += 1
     except Conflict:
-        raise _changed(call) from None
+        raise _concurrent_change_error(call) from None
     finally:
         await contents.chunks.aclose()
     if 0 < shown < length:
         note(f"{session.settings.program}: {call}: showing {shown} of {length} elements; use --limit N or --all")
 
 
-def _named(kind: int, index: int, element: Any) -> Element:
+def _as_element(kind: int, index: int, element: Any) -> Element:
     if kind in (LIST, SET):
         return {"index": index, "value": element} if kind == LIST else {"member": element}
     first, second = element
@@ -77,7 +77,7 @@ def _named(kind: int, index: int, element: Any) -> Element:
     return {"id": id_text(first), "fields": [second[at : at + 2] for at in range(0, len(second), 2)]}
 
 
-def _changed(call: Call) -> LocalFailure:
+def _concurrent_change_error(call: Call) -> LocalFailure:
     text = "another client changed the key while it was read, so the output is incomplete; retry, or lower --limit"
     return LocalFailure(f"{call}: {text}", ExitCode.CONFLICT)
 

@@ -1,4 +1,4 @@
-"""The `raftkv-kv` commands for transactions: Begin, Commit, Abort, Txn. Lock is in `locks`.
+"""The `raftkv-kv` commands for transactions: Begin, Commit, Abort, Txn. Lock is in `locks_table.py`.
 
 Every command between Begin and Commit belongs to the session's transaction, even if the transaction has already been
 aborted: such a command must never run outside it. Only Commit and Abort end the transaction.
@@ -52,13 +52,13 @@ async def commit(session: Session, call: Call) -> Result:
         session.note_outcome(txn.txid, "committed")
     except BaseException:
         if session.transaction is not None:
-            if session.broken is not None:
+            if session.transaction_failure is not None:
                 await session.transaction.abort()
             if session.transaction.phase.value == "aborted":
                 session.note_outcome(session.transaction.txid, "aborted")
         raise
     finally:
-        session.transaction = session.broken = None
+        session.transaction = session.transaction_failure = None
     return Done({"txid": txn.txid.hex()})
 
 
@@ -69,7 +69,7 @@ async def abort(session: Session, call: Call) -> Result:
 
 
 async def txn(session: Session, call: Call) -> Result:
-    """Return the outcome of a transaction (`Txn status`), or settle the outcome for good (`Txn resolve`)."""
+    """Return the outcome of a transaction (`Txn status`), or make the outcome final (`Txn resolve`)."""
     word, text = call.words
     question = word.decode("utf-8", "replace").lower()
     if question not in ("status", "resolve"):

@@ -57,10 +57,10 @@ class Delivery:
                     while True:
                         await self._deliver(await _next_event(watch, emit), emit)
             except asyncio.CancelledError:
-                self._session.interrupt_advice = self._how_to_resume()
+                self._session.interrupt_advice = self._resume_advice()
                 raise
             except (RaftKVError, LocalFailure) as error:
-                advice = self._how_to_resume()
+                advice = self._resume_advice()
                 if advice is None:
                     raise
                 text = describe(error, controllers=self._session.settings.controllers, command="Watch")
@@ -119,14 +119,14 @@ class Delivery:
         else:
             await emit(events)
 
-    def _how_to_resume(self) -> str | None:
+    def _resume_advice(self) -> str | None:
         if self._delivered is None:
             return None
         again = "again" if self._state is not None else f"with --after {self._delivered()}"
         return f"to resume, run the same command {again}"
 
     def _terminated(self, number: int) -> None:
-        advice = self._how_to_resume()
+        advice = self._resume_advice()
         note(f"{self._session.settings.program}: {self._call}: terminated" + (f"; {advice}" if advice else ""))
         if number == signal.SIGTERM:
             os._exit(TERMINATED)  # the documented exit code, instead of death by the signal

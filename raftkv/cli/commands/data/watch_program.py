@@ -15,10 +15,10 @@ from raftkv.cli.words import show_word
 
 
 async def run_program(wrapper: Wrapper, event: WatchEvent, on_success: Callable[[], None]) -> None:
-    """Run the command to its end, or stop it if this task is cancelled. Raise LocalFailure unless it succeeds."""
+    """Run the command to completion, or stop it if this task is cancelled. Raise LocalFailure unless it succeeds."""
     variables = {
         b"RAFTKV_EVENT": event.kind.encode(),
-        b"RAFTKV_KEY": as_typed(b" " + (event.key or b""))[2:-1].encode(),  # what would stand between double quotes
+        b"RAFTKV_KEY": as_typed(b" " + (event.key or b""))[2:-1].encode(),  # escaped as if between double quotes
         b"RAFTKV_REVISION": b"" if event.revision is None else b"%d" % event.revision,
         b"RAFTKV_TYPE": (event.type or "").encode(),
         b"RAFTKV_OPERATIONS": ",".join(event.operations).encode(),

@@ -59,7 +59,7 @@ def cluster(open_cluster: Simulated) -> Simulated:
     return open_cluster
 
 
-def test_from_an_open_cluster_to_authentication(open_cluster: Simulated) -> None:
+def test_authentication_can_be_enabled_on_an_open_cluster(open_cluster: Simulated) -> None:
     cluster = open_cluster
     assert cluster.ok("auth", {}) == "off\n"
     assert "authentication" not in cluster.ok("status", {})
@@ -78,7 +78,7 @@ def test_from_an_open_cluster_to_authentication(open_cluster: Simulated) -> None
     assert json.loads(cluster.ok("status -o json", root))["auth"] == "on"
 
 
-def test_users_in_each_format(cluster: Simulated) -> None:
+def test_users_lists_grants_in_each_format(cluster: Simulated) -> None:
     cluster.user("Иван", "write --db 3", 'read "a b\\xe2\\x80\\xae\\x1b[31m"', "channel [red]")
     cluster.ok("secret Иван --certificate --keep-old")
     cluster.user("idle")
@@ -105,7 +105,7 @@ def test_users_in_each_format(cluster: Simulated) -> None:
     "data",
     [b"", b"a", b"a b", b'"', b"\\", b"#", b"\xff\xd0", "é é".encode(), "日本".encode(), "\u202e\x85\n".encode()],
 )
-def test_what_is_shown_can_be_typed(data: bytes) -> None:
+def test_displayed_names_parse_back_to_the_same_bytes(data: bytes) -> None:
     assert as_typed(data).isprintable()
     assert [word.data for word in split_words(as_typed(data).encode())] == [data]
 
@@ -136,7 +136,7 @@ def test_bad_arguments_are_refused_without_a_cluster(line: str, text: str) -> No
     assert text in ran.err and "rkv_" not in ran.err
 
 
-def test_notes(cluster: Simulated) -> None:
+def test_surprising_changes_print_a_note(cluster: Simulated) -> None:
     cluster.user("app")
     for line, text in {
         "allow app read a:": "",
@@ -152,7 +152,7 @@ def test_notes(cluster: Simulated) -> None:
         assert text in ran.err
 
 
-def test_rotation_and_removal(cluster: Simulated) -> None:
+def test_a_secret_works_until_it_is_dropped_or_its_user_is_removed(cluster: Simulated) -> None:
     old = cluster.user("app", "write a:")
     new = {**old, "password": json.loads(cluster.ok("secret app --keep-old -o json"))["secret"]}
     assert [cluster.kv("put a:1 x", login).code for login in (old, new)] == [0, 0]
@@ -163,7 +163,7 @@ def test_rotation_and_removal(cluster: Simulated) -> None:
 
 
 @pytest.mark.parametrize("fault", ["kill", "pause", "isolate"])
-def test_a_replica_that_does_not_confirm(cluster: Simulated, fault: str) -> None:
+def test_a_replica_that_does_not_confirm_a_change_is_named(cluster: Simulated, fault: str) -> None:
     cluster.user("app")
     host = cluster.follower()
     cluster.isolate(host) if fault == "isolate" else getattr(cluster.daemons[host], fault)()
@@ -197,7 +197,7 @@ def test_the_secret_is_flushed_before_the_wait() -> None:
     assert seen == [b"s\n"]
 
 
-def test_a_secret_with_an_unknown_outcome(cluster: Simulated) -> None:
+def test_secret_with_an_unknown_outcome_exits_with_6_and_prints_no_secret(cluster: Simulated) -> None:
     controller = cluster.daemons["c0"]
     table = controller.daemon.logins.table  # type: ignore[union-attr]
     controller.after_turn = lambda _: "app" in table.users and cluster.world.network.cut("c0", "client")
@@ -206,7 +206,7 @@ def test_a_secret_with_an_unknown_outcome(cluster: Simulated) -> None:
 
 
 @pytest.mark.parametrize("line", ["secret me", "deny me admin", "deny me --all"])
-def test_callers_revoke_themselves(cluster: Simulated, line: str) -> None:
+def test_admins_can_revoke_their_own_access(cluster: Simulated, line: str) -> None:
     ran = cluster.ctl(line, me := cluster.user("me", "admin"))
     assert (ran.code, ran.err) == (0, "")
     assert cluster.ctl("users", me).code == 1
@@ -239,7 +239,7 @@ def test_a_retired_group_is_not_awaited_during_other_migrations(cluster: Simulat
     cluster.ok("deny app read --timeout 2")
 
 
-def test_a_replica_that_lost_its_disk(cluster: Simulated) -> None:
+def test_a_replica_that_lost_its_disk_does_not_block_revocations(cluster: Simulated) -> None:
     me, host = cluster.user("me", "admin"), cluster.follower()
     cluster.user("app", "read")
     cluster.daemons[host].lose_disk()
@@ -251,7 +251,7 @@ def test_a_replica_that_lost_its_disk(cluster: Simulated) -> None:
     assert cluster.daemons[host].daemon.logins.table.users.keys() == {"me", "root"}  # type: ignore[union-attr]
 
 
-def test_a_cluster_version_without_users() -> None:
+def test_user_commands_name_the_required_cluster_version() -> None:
     cluster = Simulated(level=1)
     for line, code, out in (("auth", 0, "off\n"), ("users", 0, ""), ("secret app", 1, ""), ("auth on", 1, "")):
         ran = cluster.ctl(line)
@@ -281,7 +281,7 @@ NEED_MONITOR = ("status", "txns", "wait", "upgrade --dry-run")
 NEED_ADMIN = ("users", "move 0 2", "lead 1/1", "remove 1/2", "leave 2", "join 2:g2r0:7000")
 
 
-def test_a_refused_client_is_told_so_at_once(cluster: Simulated) -> None:
+def test_a_refused_client_fails_immediately(cluster: Simulated) -> None:
     app = cluster.user("app", "read a:")
     logins = [({}, "not authenticated"), ({**app, "password": "x"}, "not authenticated"), (app, "permission denied")]
     for login, text in logins:
@@ -318,7 +318,7 @@ def test_commands_need_only_their_permission(cluster: Simulated, tmp_path: Path)
     assert cluster.refusals == 0
 
 
-def test_status_with_a_replica_that_does_not_know_the_user(cluster: Simulated) -> None:
+def test_status_reports_a_replica_with_an_old_user_table(cluster: Simulated) -> None:
     host = cluster.follower()
     cluster.isolate(host)
     new = cluster.user("new", "monitor")
@@ -343,7 +343,7 @@ def test_status_with_a_replica_that_does_not_know_the_user(cluster: Simulated) -
         ((["a"], ["b"]), ["authentication: off; the daemons have no cluster key in common"]),
     ],
 )
-def test_status_during_the_rollout_of_a_key(keys: tuple[list[str], ...], lines: list[str]) -> None:
+def test_status_reports_an_incomplete_cluster_key_rollout(keys: tuple[list[str], ...], lines: list[str]) -> None:
     auth = [{"mode": "off", "table": 0, "ready": True, "keys": each} for each in keys]
     answers = {f"h:{number}": {"state": "follower", "auth": each} for number, each in enumerate(auth)}
     assert authentication_of(answers) == ("off", lines)
@@ -425,7 +425,7 @@ def test_all_clients_of_a_session_use_its_new_secret(cluster: Simulated) -> None
     cluster.run(main)
 
 
-def test_completion() -> None:
+def test_user_names_permissions_and_modes_are_completed() -> None:
     table, known = command_table("raftkv-ctl"), Known()
     known.note_users(["app", "Анна К"])
     assert [each.text for each in candidates(table, known, "deny ")] == ["app", '"Анна К"']

@@ -1,4 +1,4 @@
-"""Many records on their way to the servers: how much at once, and what is known to be stored."""
+"""Import's bulk writes: the limits on records in flight, and the counts of stored lines and keys."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def add(writes: BulkWrites, one: Record) -> None:
 
 
 @pytest.mark.parametrize(("name", "size_bytes"), [("IN_FLIGHT", 1), ("IN_FLIGHT_BYTES", 100)])
-def test_it_waits_while_too_much_is_under_way(name: str, size_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_add_blocks_while_too_much_is_in_flight(name: str, size_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, name, 20 * size_bytes)
 
     async def run() -> None:
@@ -49,7 +49,7 @@ def test_it_waits_while_too_much_is_under_way(name: str, size_bytes: int, monkey
     asyncio.run(run())
 
 
-def test_new_keys_and_replaced_values() -> None:
+def test_new_keys_and_replaced_values_are_counted() -> None:
     async def run() -> None:
         client = FakeKv()
         await client.put(b"k1", b"old")

@@ -68,7 +68,7 @@ def test_string_commands_point_to_show(cli, small, raftkv_cluster):
         assert (ran.code, ran.out, "`Show KEY`" in ran.err) == (1, b"", True)
 
 
-def test_commands_for_any_type(cli, small, other, raftkv_cluster):
+def test_generic_key_commands_work_on_collections(cli, small, other, raftkv_cluster):
     assert cli("exists list text nope")[:2] == (4, "2\n")
     assert cli("ttl list")[:2] == (0, "-\n")
     assert cli("expire list 1h")[0] == cli("put list x --keep-ttl")[0] == 0
@@ -82,14 +82,14 @@ def test_commands_for_any_type(cli, small, other, raftkv_cluster):
     assert cli("delete --prefix s --yes -o json")[1] == '{"ok": true, "deleted": 2}\n'
 
 
-def test_scan(cli, small):
+def test_scan_skips_collections_unless_it_lists_only_keys(cli, small):
     code, out, error = cli("scan")
     assert (code, out, "skipped 5 collections" in error) == (0, "text\thello\n", True)
     assert "skipped 4 collections" in cli("scan --limit 1")[2]
     assert cli("scan --keys --limit 3") == (0, "hash\nlist\nset\n", "")
 
 
-def test_show(cli, small):
+def test_show_prints_every_type(cli, small):
     shown = {
         "list": "list\t3\t-\n0\ta\\tb\n1\t\\xff\n2\t\\x1b[31m\n",
         "list -o table": "list, 3 elements, no TTL\n   0  a\\tb\n   1  \\xff\n   2  \\x1b[31m\n",
@@ -110,14 +110,14 @@ def test_show(cli, small):
 
 
 @pytest.mark.parametrize("form", ["tsv", "text"])
-def test_other_formats_fail_unless_told_to_skip(cli, small, form):
+def test_tsv_and_text_exports_fail_on_collections_unless_they_are_skipped(cli, small, form):
     code, _, error = cli(f"export --format {form}")
     assert (code, f"key hash holds a hash, which {form} can't store" in error) == (1, True)
     code, out, error = cli(f"export --format {form} --skip-collections")
     assert (code, out.endswith("text\thello\n"), error) == (0, True, "raftkv-kv: Export: skipped 5 collections\n")
 
 
-def test_export_and_import_give_everything_back(cli, small, other):
+def test_export_and_import_round_trip_every_type(cli, small, other):
     names = [b"%d\xff" % number for number in range(1_100)]
     other.rpush("big list", *names)
     other.sadd("big set", *names)
@@ -163,7 +163,7 @@ def test_the_later_line_of_a_key_wins(cli, other):
     assert (other.get("a"), other.lrange("b", 0, -1)) == (b"text", [b"a"])
 
 
-def test_a_line_that_is_too_much_for_one_write_is_split(cli, other, monkeypatch):
+def test_a_line_too_large_for_one_write_is_split(cli, other, monkeypatch):
     operate = Collections.operate
 
     async def at_most_two(self, key, operations):
@@ -192,7 +192,7 @@ def test_a_truncated_import_is_resumed_without_duplicates(cli, other, monkeypatc
     assert other.lrange("jobs", 0, -1) == [b"%d" % number for number in range(2_500)]
 
 
-def test_a_collection_that_keeps_changing(cli, other, monkeypatch):
+def test_a_changing_collection_is_read_atomically_or_fails_with_a_conflict(cli, other, monkeypatch):
     query = Collections.query
 
     async def disturbed(self, key, operations):
@@ -224,7 +224,7 @@ def test_an_oversized_key_is_refused_before_any_request(cli, small, other):
 
 
 def test_a_slow_consumer_does_not_extend_exported_ttls(raftkv_cluster, other, monkeypatch):
-    for number in range(exporting.KEYS_AT_ONCE):
+    for number in range(exporting.KEYS_IN_FLIGHT):
         other.set(number, "v", ex=1_000)
     other.pipeline().rpush("list", "v").expire("list", 1_000).execute()
     lines, began_s = [], time.time()
@@ -239,5 +239,5 @@ def test_a_slow_consumer_does_not_extend_exported_ttls(raftkv_cluster, other, mo
         await session.close()
 
     asyncio.run(export())
-    assert len(lines) == exporting.KEYS_AT_ONCE + 1
+    assert len(lines) == exporting.KEYS_IN_FLIGHT + 1
     assert max(line[EXPIRES] / 1000 for line in lines) < began_s + 1_001

@@ -1,4 +1,4 @@
-"""Export on a client in memory: its formats, what ends it, how it goes on, and that Import gives everything back."""
+"""Export with an in-memory client: formats, errors, resuming, and round trips through Import."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 )
 @ONE_FILE
 @given(pairs=STORES)
-def test_whatever_is_stored_comes_back_and_goes_out_the_same(words: tuple[str, ...], pairs: dict[bytes, bytes]) -> None:
+def test_export_and_import_round_trip_any_bytes(words: tuple[str, ...], pairs: dict[bytes, bytes]) -> None:
     source, target = filled(pairs), Shell()
     run(source, *words)
     written = source.out.getvalue()
@@ -56,7 +56,7 @@ def test_whatever_is_stored_comes_back_and_goes_out_the_same(words: tuple[str, .
 @pytest.mark.long
 @ONE_FILE
 @given(pairs=STORES)
-def test_what_get_prints_as_json_comes_back(pairs: dict[bytes, bytes]) -> None:
+def test_json_output_of_get_can_be_imported(pairs: dict[bytes, bytes]) -> None:
     source, target = filled(pairs, "json"), Shell()
     for key in pairs:
         run(source, "get", "--", key.decode("utf-8", "surrogateescape").replace("\0", "") or "x")
@@ -89,7 +89,7 @@ def test_text_is_readable() -> None:
 
 
 @pytest.mark.parametrize("form", ["text", "jsonl"])
-def test_keys_that_expire_are_stored_for_the_rest_of_their_time(form: str) -> None:
+def test_imported_keys_keep_their_remaining_ttl(form: str) -> None:
     source, target = Shell(), Shell()
     source.fakes.kv_client.data = {b"a": FakeValue(b"1", 1), b"b": FakeValue(b"2", 2, 1000.0, 7)}
     run(source, "export", "--format", form)
@@ -100,7 +100,7 @@ def test_keys_that_expire_are_stored_for_the_rest_of_their_time(form: str) -> No
     assert 1000 - HANG_S < (found[b"b"].ttl_s or 0) <= 1000
 
 
-def test_a_tsv_says_that_it_leaves_expiries_out(capsys: pytest.CaptureFixture[str]) -> None:
+def test_tsv_export_warns_that_it_omits_ttls(capsys: pytest.CaptureFixture[str]) -> None:
     shell = Shell()
     shell.fakes.kv_client.data = {b"b": FakeValue(b"2", 2, 1000.0, 7)}
     run(shell, "export")
@@ -111,14 +111,14 @@ def test_a_tsv_says_that_it_leaves_expiries_out(capsys: pytest.CaptureFixture[st
     )
 
 
-def test_exports_in_json_are_jsonl_and_those_of_a_table_tsv() -> None:
+def test_export_defaults_to_jsonl_for_json_output_and_otherwise_to_tsv() -> None:
     for output, out in (("json", b'{"key": "a", "value": "1"}\n'), ("table", b"a\t1\n"), ("plain", b"a\t1\n")):
         shell = filled({b"a": b"1"}, output)
         assert run(shell, "export") is ExitCode.DONE
         assert shell.out.getvalue() == out
 
 
-def test_an_export_ends_at_an_error_and_goes_on_after_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_failed_export_can_be_resumed(capsys: pytest.CaptureFixture[str]) -> None:
     pairs = {b"it's %02d\n" % n: b"%d" % n for n in range(20)}
     whole = filled(pairs)
     run(whole, "export")
@@ -136,7 +136,7 @@ def test_an_export_ends_at_an_error_and_goes_on_after_it(capsys: pytest.CaptureF
     assert "no key was read: start again" in capsys.readouterr().err
 
 
-def test_an_interrupted_export_says_how_it_goes_on(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_interrupted_export_says_how_to_resume(capsys: pytest.CaptureFixture[str]) -> None:
     shell = filled({b"k%d" % n: b"v" for n in range(5)})
 
     async def interrupted() -> None:

@@ -1,4 +1,4 @@
-"""50,000 pairs through the real programs: in and out again byte for byte, ended by Ctrl-C and gone on, with its bar."""
+"""Import and Export as real processes: a round trip of 50,000 pairs, resuming after Ctrl-C, and the progress bar."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ PAIRS = 50_000
 
 
 def pairs(rng: random.Random) -> Iterator[tuple[bytes, bytes]]:
-    """In key order, as an export has them; every tenth value is any bytes."""
+    """Yield pairs in key order, as an export does. Every tenth value is random bytes."""
     for number in range(PAIRS):
         value = rng.randbytes(40) if number % 10 == 0 else b"the value of pair %d" % number
         yield b"pair:%06d" % number, value
 
 
 @pytest.mark.long
-def test_pairs_go_in_and_out_and_an_interrupted_import_goes_on(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_an_interrupted_import_resumes_and_loses_no_pair(shared_cluster: Cluster, tmp_path: Path) -> None:
     source = tmp_path / "pairs.tsv"
     source.write_bytes(b"".join(encode_tsv(*pair) + b"\n" for pair in pairs(random.Random(1))))
 
@@ -77,12 +77,12 @@ def test_an_export_to_a_file_has_a_bar_and_one_to_a_pipe_has_none(shared_cluster
     assert (tmp_path / "piped.tsv").read_bytes() == whole
 
 
-def test_the_last_pair_of_an_export_goes_on_after_it(shared_cluster: Cluster) -> None:
+def test_export_after_starts_at_the_next_key(shared_cluster: Cluster) -> None:
     assert shared_cluster.kv(stdin=b"put z:1 a\nput z:2 b\nput z:3 c\n").code == 0
     assert shared_cluster.kv("export", "z:", "--after", "z:1").out == b"z:2\tb\nz:3\tc\n"
 
 
-def test_a_reader_that_has_enough_ends_an_export(shared_cluster: Cluster) -> None:
+def test_a_closed_pipe_ends_an_export_silently(shared_cluster: Cluster) -> None:
     assert shared_cluster.kv(stdin=b"".join(b"put long:%d %s\n" % (n, b"x" * 5000) for n in range(100))).code == 0
     with subprocess.Popen(
         [str(BIN / "raftkv-kv"), "export", "long:"],

@@ -125,7 +125,7 @@ def test_xargs_deletes_what_a_read_loop_misses(shared_cluster) -> None:
 
 
 @pytest.mark.cluster
-def test_ping_and_latest_configuration(shared_cluster) -> None:
+def test_ping_answers_and_query_minus_one_is_the_latest_configuration(shared_cluster) -> None:
     pong, latest, minus_one = bash(
         r"raftkv ping; printf 'Query\nQuery -1\n' | raftkv-ctl", shared_cluster.addresses
     ).splitlines()

@@ -1,4 +1,4 @@
-"""Import on a client in memory: order, what ends them, and how they go on."""
+"""Import with an in-memory client: write order, errors, and resuming."""
 
 from __future__ import annotations
 
@@ -70,19 +70,21 @@ def filled(pairs: dict[bytes, bytes], output: str = "plain") -> Shell:
         (b'{"key": "a", "value": "1"}\n\n{"key": "b", "value": "2"}', {b"a": b"1", b"b": b"2"}),
     ],
 )
-def test_files_as_others_write_them(data: bytes, pairs: dict[bytes, bytes], tmp_path: Path) -> None:
+def test_blank_lines_crlf_and_byte_order_marks_are_accepted(
+    data: bytes, pairs: dict[bytes, bytes], tmp_path: Path
+) -> None:
     shell = Shell()
     assert run(shell, "import", file_of(tmp_path, data)) is ExitCode.DONE
     assert stored(shell) == pairs
 
 
-def test_json_says_how_many(tmp_path: Path) -> None:
+def test_json_output_has_the_counts(tmp_path: Path) -> None:
     shell = Shell(output="json")
     assert run(shell, "import", file_of(tmp_path, b"a\t1\n\nb\t2\n")) is ExitCode.DONE
     assert json.loads(shell.out.getvalue()) == {"ok": True, "pairs": 2, "lines": 3, "new": 2, "replaced": 0}
 
 
-def test_many_go_together_and_those_of_one_key_in_order(tmp_path: Path) -> None:
+def test_writes_are_batched_and_stay_in_order_per_key(tmp_path: Path) -> None:
     shell = Shell()
     client = shell.fakes.kv_client
     client.delays_s = {b"slow": 0.001}
@@ -103,8 +105,10 @@ def test_many_go_together_and_those_of_one_key_in_order(tmp_path: Path) -> None:
         (b"k\t" + b"x" * (LINE_BYTES_MAX + 100_000), f"a line is longer than {LINE_BYTES_MAX} bytes"),
     ],
 )
-def test_a_line_that_is_no_pair(bad: bytes, why: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """In the first part it is found before anything is stored, and later it ends the import after those before it."""
+def test_a_malformed_line_stops_the_import(
+    bad: bytes, why: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """In the file's first part it is found before anything is stored. Later, the lines before it are stored."""
     shell = Shell()
     rest = b"\nk4\t4\n"
     assert run(shell, "import", file_of(tmp_path, b"k0\t0\nk1\t1\n\n" + bad + rest)) is ExitCode.USAGE
@@ -132,7 +136,7 @@ def test_a_line_that_is_no_pair(bad: bytes, why: str, tmp_path: Path, capsys: py
         (b'{"key": "a"', "invalid JSON: Expecting ',' delimiter"),
     ],
 )
-def test_the_form_is_that_of_the_first_line(
+def test_the_first_line_determines_the_format(
     first: bytes, why: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = file_of(tmp_path, first + b"\n")
@@ -140,7 +144,7 @@ def test_the_form_is_that_of_the_first_line(
     assert capsys.readouterr().err == f"raftkv-kv: Import pairs: line 1: {why}; nothing was stored\n"
 
 
-def test_it_says_how_it_reads_and_what_it_has_done(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_import_reports_the_format_and_a_summary(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     shell = filled({b"2": b"old", b"3": b"old"})
     text = '{"id": 1, "mail": "a"}\n{"id": 2, "mail": "b"}\n{"id": 3, "mail": "c"}\n{"id": 4, "mail": null}\n'
     path = file_of(tmp_path, gzip.compress(text.encode()))
@@ -165,7 +169,7 @@ def test_a_dry_run_shows_the_first_pairs_and_counts_all(tmp_path: Path, capsys: 
     assert "line 2001: there is no tab" in capsys.readouterr().err
 
 
-def test_the_form_that_is_given_wins(tmp_path: Path) -> None:
+def test_an_explicit_format_overrides_detection(tmp_path: Path) -> None:
     shell = Shell()
     path = file_of(tmp_path, b'{"key":\t"a", "value": "1"}\n')
     assert run(shell, "import", path, "--format", "jsonl") is ExitCode.DONE
@@ -181,7 +185,7 @@ def test_the_form_that_is_given_wins(tmp_path: Path) -> None:
         (Busy("queue"), ExitCode.REFUSED),
     ],
 )
-def test_a_write_that_fails_ends_it_and_it_goes_on_there(
+def test_an_import_can_be_resumed_after_a_failed_write(
     error: Timeout | OutcomeUnknown | Busy, code: ExitCode, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shell = Shell()
@@ -213,7 +217,7 @@ def test_a_write_after_a_failed_one_of_the_same_key_is_not_sent(tmp_path: Path) 
     assert shell.fakes.kv_client.order.count(("txn put", b"k0")) == 1
 
 
-def test_ctrl_c_says_where_it_goes_on(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_ctrl_c_names_the_line_to_resume_from(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     shell = Shell()
     client = shell.fakes.kv_client
     path = file_of(tmp_path, b"".join(b"k%d\t%d\n" % (n, n) for n in range(5000)))
@@ -237,7 +241,7 @@ def test_ctrl_c_says_where_it_goes_on(tmp_path: Path, capsys: pytest.CaptureFixt
     assert stored(shell) == {b"k%d" % n: b"%d" % n for n in range(5000)}
 
 
-def test_ctrl_c_is_heard_while_lines_are_skipped(tmp_path: Path) -> None:
+def test_ctrl_c_works_while_lines_are_skipped(tmp_path: Path) -> None:
     shell = Shell()
     path = file_of(tmp_path, b"k\t1\n" * 2_000_000)
 
@@ -253,7 +257,7 @@ def test_ctrl_c_is_heard_while_lines_are_skipped(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_it_goes_on_after_a_line_that_is_too_long(tmp_path: Path) -> None:
+def test_from_line_can_skip_a_line_that_is_too_long(tmp_path: Path) -> None:
     shell = Shell()
     path = file_of(tmp_path, b"a\t1\nb\t" + b"x" * (LINE_BYTES_MAX + 100_000) + b"\nc\t3\n")
     assert run(shell, "import", path) is ExitCode.USAGE
@@ -271,12 +275,14 @@ def test_from_line_may_be_one_after_the_last_but_not_more(tmp_path: Path, capsys
     assert stored(shell) == {}
 
 
-def test_standard_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_only_a_one_shot_command_imports_standard_input(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     shell = Shell()
     with file_of(tmp_path, b"a\t1\nb\t2").open("rb") as file:
         monkeypatch.setattr(importing, "STDIN", file.fileno())
         assert run(shell, "import", "-") is ExitCode.DONE
-        os.fstat(file.fileno())  # not closed: it isn't its own
+        os.fstat(file.fileno())  # Import must not close standard input
     assert stored(shell) == {b"a": b"1", b"b": b"2"}
     assert run_script(Shell(), b"import -\n", tmp_path)[0] is ExitCode.USAGE
     assert (
@@ -288,7 +294,7 @@ def test_standard_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys:
     assert capsys.readouterr().err == "raftkv-kv: Import: standard input is closed: specify a file\n"
 
 
-def test_a_pipe_is_read_as_it_comes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pipe_is_imported_as_data_arrives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shell = Shell()
     read_end, write_end = os.pipe()
     monkeypatch.setattr(importing, "STDIN", read_end)
@@ -307,7 +313,7 @@ def test_a_pipe_is_read_as_it_comes(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert stored(shell) == {b"a": b"1", b"b": b"2", b"c": b"3"}
 
 
-def test_a_slow_and_steady_pipe_is_stored_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_from_a_slow_pipe_are_stored_before_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     shell = Shell()
     read_end, write_end = os.pipe()
     monkeypatch.setattr(importing, "STDIN", read_end)
@@ -327,7 +333,7 @@ def test_a_slow_and_steady_pipe_is_stored_meanwhile(monkeypatch: pytest.MonkeyPa
     os.close(read_end)
 
 
-def test_a_write_that_fails_ends_it_though_the_pipe_is_silent(
+def test_a_failed_write_stops_the_import_while_the_pipe_is_idle(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shell = Shell()
@@ -342,7 +348,7 @@ def test_a_write_that_fails_ends_it_though_the_pipe_is_silent(
     os.close(read_end)
 
 
-def test_files_that_can_not_be_read(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unreadable_file_is_a_usage_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(Shell(), "import", tmp_path) is ExitCode.USAGE
     assert "is a directory: specify a file, or - for standard input" in capsys.readouterr().err
     assert run(Shell(), "import", Path("n" * 80)) is ExitCode.USAGE
@@ -350,7 +356,7 @@ def test_files_that_can_not_be_read(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert capsys.readouterr().err == expected
 
 
-def test_not_inside_a_transaction(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_import_and_export_are_refused_inside_a_transaction(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file_of(tmp_path, b"a\t1\n")
     for line in (b"import pairs", b"export"):
         code, _ = run_script(Shell(), b"begin\n" + line + b"\n", tmp_path)
@@ -384,7 +390,7 @@ def test_nothing_of_a_damaged_gzip_file_is_stored(
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", COMPRESS)
-def test_memory_does_not_grow_with_what_a_file_expands_to(kind: str, tmp_path: Path) -> None:
+def test_memory_does_not_grow_with_the_decompressed_size(kind: str, tmp_path: Path) -> None:
     path = file_of(tmp_path, COMPRESS[kind](b"k\t" + b"x" * 1_000_000 + b"\n") * 60)
     tracemalloc.start()
     try:
@@ -394,7 +400,7 @@ def test_memory_does_not_grow_with_what_a_file_expands_to(kind: str, tmp_path: P
         tracemalloc.stop()
 
 
-def test_the_end_of_a_long_file_may_show_its_format(
+def test_format_detection_uses_the_end_of_a_long_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shell, path = Shell(), file_of(tmp_path, b"dir\\temp\t1\n" + LONG + b"z\t\\x0a\n")

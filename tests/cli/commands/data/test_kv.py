@@ -1,4 +1,4 @@
-"""Commands on several keys, on ranges of keys, on numbers, and on how long keys live."""
+"""Commands on several keys, key ranges, counters and TTLs."""
 
 from __future__ import annotations
 
@@ -65,12 +65,12 @@ def run(shell: Shell, line: str) -> tuple[int, str]:
         ("incr fresh 7", 0, "7\n"),
     ],
 )
-def test_what_is_printed(line: str, code: int, printed: str) -> None:
+def test_commands_print_the_expected_output_and_exit_code(line: str, code: int, printed: str) -> None:
     assert run(stored(), line) == (code, printed)
 
 
 @pytest.mark.parametrize("level", [0, 1])
-def test_keys_live_as_long_as_they_are_told(level: int) -> None:
+def test_commands_set_keep_or_remove_the_ttl(level: int) -> None:
     shell = stored()
     shell.fakes.kv_client.level = level
     for line, ttl in (
@@ -92,7 +92,7 @@ def test_keys_live_as_long_as_they_are_told(level: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "code", "complaint"),
+    ("line", "code", "message"),
     [
         ("incr a", 1, "Incr a: the value 'of a' is not an integer; nothing was written"),
         (
@@ -107,13 +107,13 @@ def test_keys_live_as_long_as_they_are_told(level: int) -> None:
         ("delete a --prefix user: --yes", 2, "Delete takes keys or --prefix, not both"),
     ],
 )
-def test_what_is_refused_changes_nothing(
-    line: str, code: int, complaint: str, capsys: pytest.CaptureFixture[str]
+def test_a_refused_command_changes_nothing(
+    line: str, code: int, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shell = stored()
     before = dict(shell.fakes.kv_client.data)
     assert run(shell, line) == (code, "")
-    assert capsys.readouterr().err.startswith(f"raftkv-kv: {complaint}")
+    assert capsys.readouterr().err.startswith(f"raftkv-kv: {message}")
     assert shell.fakes.kv_client.data == before
 
 
@@ -124,7 +124,7 @@ def test_delete_takes_several_keys_or_all_with_a_prefix() -> None:
     assert shell.fakes.kv_client.data.keys() == {b"n"}
 
 
-def test_a_delete_that_ends_early_says_how_it_goes_on(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_failed_prefix_deletion_says_how_to_resume(capsys: pytest.CaptureFixture[str]) -> None:
     shell = stored()
     shell.fakes.kv_client.errors[b"user:2"] = Busy("queue")
     assert run(shell, "delete --prefix user: --yes")[0] == ExitCode.REFUSED
@@ -132,7 +132,7 @@ def test_a_delete_that_ends_early_says_how_it_goes_on(capsys: pytest.CaptureFixt
 
 
 @pytest.mark.parametrize("prefix", ["user:", '""'])
-def test_no_prefix_is_deleted_unasked_not_even_an_empty_one(prefix: str) -> None:
+def test_deleting_any_prefix_requires_confirmation(prefix: str) -> None:
     call = parse(stored().table, split_words(f"delete --prefix {prefix}".encode()), environment={}).call()
     assert question_about(call) is not None and preview_of(call) is not None
     with pytest.raises(UsageError):

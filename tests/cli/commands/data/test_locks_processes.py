@@ -87,7 +87,7 @@ def test_a_script_is_not_consumed_and_stops_at_a_failure(start, kv):
     assert err == "raftkv-kv: line 2: Lock s: the command was terminated by signal 9\n"
 
 
-def test_a_held_lock_and_commands_that_cannot_run(shared_cluster, kv, tmp_path):
+def test_a_held_lock_and_commands_that_cannot_run_are_reported(shared_cluster, kv, tmp_path):
     (tmp_path / "job").write_text("echo no interpreter line")
     (tmp_path / "job").chmod(0o700)
     script = f"lock busy --wait 0 -- true\nlock busy -- nonexistent\nlock free --ttl 1h -- {tmp_path}/job\n"
@@ -111,14 +111,14 @@ def test_a_signal_is_forwarded_and_the_lock_outlasts_the_command(start, kv):
     assert (holder.returncode, kv.get("signal")) == (5, None)
 
 
-def test_the_group_dies_with_a_killed_wrapper(start):
+def test_the_process_group_dies_with_a_killed_wrapper(start):
     holder = start("lock", "killed", *LONG, "--", "sh", "-c", STUBBORN)
     grandchild = int(holder.stdout.readline())
     os.killpg(holder.pid, signal.SIGKILL)
     wait_until(lambda: not is_running(grandchild))
 
 
-def test_a_deleted_lock_kills_the_group(start, kv):
+def test_deleting_the_lock_kills_the_process_group(start, kv):
     holder, grandchild = start_stubborn(start, "deleted")
     kv.delete("deleted")
     assert holder.wait(HANG_S) == 8
@@ -142,7 +142,7 @@ def test_observers_see_each_leader(start):
 
 
 @pytest.mark.release
-def test_the_group_of_a_paused_wrapper_dies(start):
+def test_the_process_group_of_a_paused_wrapper_dies(start):
     holder, grandchild = start_stubborn(start, "paused")
     holder.send_signal(signal.SIGSTOP)
     wait_until(lambda: not is_running(grandchild))
@@ -151,7 +151,7 @@ def test_the_group_of_a_paused_wrapper_dies(start):
 
 
 @pytest.mark.release
-def test_the_group_dies_without_a_server(start, shared_cluster):
+def test_the_process_group_dies_during_a_cluster_outage(start, shared_cluster):
     holder, grandchild = start_stubborn(start, "outage")
     with paused(*shared_cluster.processes):
         assert holder.wait(HANG_S) == 8
@@ -187,7 +187,7 @@ def test_keep_without_a_command_reports_a_lost_key(start, kv):
 
 @pytest.mark.release
 @pytest.mark.parametrize("pipe", ["", " | cat"])
-def test_job_control(environment, kv, pipe):
+def test_the_command_can_be_suspended_resumed_and_interrupted(environment, kv, pipe):
     program = "import sys; [print(line.upper(), flush=True) for line in sys.stdin]"
     settings = {**environment, "PS1": "prompt> ", "TERM": "dumb", "HISTFILE": os.devnull}
     with pexpect.spawn("bash", ["--norc", "-o", "pipefail"], env=settings, timeout=HANG_S) as bash:

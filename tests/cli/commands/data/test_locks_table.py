@@ -66,7 +66,7 @@ def test_in_a_transaction_the_dashes_only_end_the_options(tmp_path, monkeypatch)
         ("elect a --observe --wait 0", "--wait is not allowed with --observe"),
     ],
 )
-def test_usage_errors(script, message, tmp_path, capsys):
+def test_invalid_arguments_are_usage_errors(script, message, tmp_path, capsys):
     assert run_script(Shell("raftkv-kv", "plain"), script.encode(), tmp_path)[0] == 2
     assert message in capsys.readouterr().err
 
@@ -74,7 +74,7 @@ def test_usage_errors(script, message, tmp_path, capsys):
 @pytest.mark.parametrize(
     ("name", "code"), [("", 127), ("missing", 127), ("./missing", 127), ("text", 126), ("./text", 126), ("./", 126)]
 )
-def test_a_program_that_cannot_run(name, code, tmp_path, monkeypatch):
+def test_a_program_that_cannot_run_exits_with_126_or_127(name, code, tmp_path, monkeypatch):
     (tmp_path / "text").touch()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path))

@@ -1,4 +1,4 @@
-"""Transactions on the command line: Begin to Commit in a script, what stops one, and what each end says."""
+"""Transactions on the command line: Begin to Commit in a script, failures, and the message for each outcome."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.calls import carry_out
+from raftkv.cli.calls import run_call
 from raftkv.cli.command_table import Call, parse
 from raftkv.cli.exit_codes import ExitCode, UsageError
-from raftkv.cli.oneshot import complaint, interrupted, run_one
+from raftkv.cli.oneshot import error_message, interrupted, run_one
 from raftkv.cli.session import Session
 from raftkv.cli.shell.prompt import prompt_pieces
 from raftkv.cli.words import split_words
@@ -32,11 +32,11 @@ def prompt_text(session: Session, operations: int = 0, *, connected: bool = True
     return "".join(piece[1] for piece in prompt_pieces(session, "local", operations, connected))
 
 
-async def say(shell: Shell, line: str) -> bytes:
-    """Run a line as the shell does; what it prints."""
+async def run_line(shell: Shell, line: str) -> bytes:
+    """Run a line as the shell does, and return its output."""
     before = len(shell.out.getvalue())
     call = call_of(shell, line)
-    await shell.printer.show(await carry_out(shell.session, call), call.forms)
+    await shell.printer.show(await run_call(shell.session, call), call.forms)
     return shell.out.getvalue()[before:]
 
 
@@ -51,11 +51,11 @@ def test_a_transaction_spans_lines(tmp_path: Path, window: int) -> None:
         [b"OK", b"OK", b"OK " + TXID.encode(), b"1", b"OK", b"OK", b"xy", b"OK", b"OK", b"OK", b"xy", b"a\txy"],
     )
     verbs = [verb for verb, _ in shell.fakes.kv_client.order]
-    assert verbs.index("txn commit") == len(verbs) - 3  # after all that it commits
+    assert verbs.index("txn commit") == len(verbs) - 3  # after all its operations
     assert shell.fakes.kv_client.aborted == []
 
 
-def test_abort_forgets_it(tmp_path: Path) -> None:
+def test_abort_discards_the_writes(tmp_path: Path) -> None:
     shell = Shell(output="json")
     code, out = run(shell, b"begin\nput a 1\nget a\nabort\nget a\n", tmp_path)
     assert code is ExitCode.NOT_FOUND
@@ -68,7 +68,7 @@ def test_abort_forgets_it(tmp_path: Path) -> None:
     ]
 
 
-def test_one_that_is_open_at_the_end_is_aborted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_transaction_left_open_by_a_script_is_aborted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for end in (b"", b"exit\nput b 1\n"):
         shell = Shell()
         code, _ = run(shell, b"begin\nput a 1\n" + end, tmp_path)
@@ -92,7 +92,7 @@ def test_one_that_is_open_at_the_end_is_aborted(tmp_path: Path, capsys: pytest.C
         ),
     ],
 )
-def test_ctrl_c_between_lines_says_where(lines: bytes, said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_ctrl_c_between_lines_names_the_last_line(lines: bytes, said: str, capsys: pytest.CaptureFixture[str]) -> None:
     shell = Shell()
 
     async def interrupt() -> None:
@@ -112,7 +112,9 @@ def test_ctrl_c_between_lines_says_where(lines: bytes, said: str, capsys: pytest
     assert shell.session.transaction is None
 
 
-def test_what_stops_a_script_aborts_it_and_keeps_its_code(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_script_error_aborts_the_transaction_and_keeps_its_exit_code(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     shell = Shell()
     code, _ = run(shell, b"begin\nput a 1\nget nope\ncommit\n", tmp_path)
     assert code is ExitCode.NOT_FOUND
@@ -124,7 +126,7 @@ def test_what_stops_a_script_aborts_it_and_keeps_its_code(tmp_path: Path, capsys
 
 
 @pytest.mark.parametrize(
-    ("error", "code", "complaint"),
+    ("error", "code", "message"),
     [
         (Conflict([b"a", b"b c"]), ExitCode.CONFLICT,
          "Commit: conflict: keys 'a', 'b c' were changed or locked by another client; nothing was written; "
@@ -138,19 +140,19 @@ def test_what_stops_a_script_aborts_it_and_keeps_its_code(tmp_path: Path, capsys
          "Commit: no leader (controllers c:1); check `raftkv-ctl Status`, or increase --timeout"),
     ],
 )  # fmt: skip
-def test_each_end_of_a_commit(
-    tmp_path: Path, error: Exception, code: ExitCode, complaint: str, capsys: pytest.CaptureFixture[str]
+def test_each_commit_failure_has_its_exit_code_and_message(
+    tmp_path: Path, error: Exception, code: ExitCode, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shell = Shell()
     shell.fakes.kv_client.errors = {b"commit": error}  # type: ignore[dict-item]
     assert run(shell, b"begin\nput a 1\ncommit\nput b 1\n", tmp_path)[0] is code
-    assert capsys.readouterr().err == f"raftkv-kv: line 3: {complaint}\n"
+    assert capsys.readouterr().err == f"raftkv-kv: line 3: {message}\n"
     assert shell.session.transaction is None
     assert shell.fakes.kv_client.data == {}
 
 
 @pytest.mark.parametrize(
-    ("lines", "complaint"),
+    ("lines", "message"),
     [
         (b"commit", "line 1: Commit: no transaction is open; Begin opens one"),
         (b"abort", "line 1: Abort: no transaction is open; Begin opens one"),
@@ -174,13 +176,17 @@ def test_each_end_of_a_commit(
         ),
     ],
 )
-def test_what_makes_no_sense(tmp_path: Path, lines: bytes, complaint: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_misused_transaction_commands_are_usage_errors(
+    tmp_path: Path, lines: bytes, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(Shell(), lines, tmp_path)[0] is ExitCode.USAGE
-    assert capsys.readouterr().err == f"raftkv-kv: {complaint}\n"
+    assert capsys.readouterr().err == f"raftkv-kv: {message}\n"
 
 
 @pytest.mark.parametrize("line", [b"begin", b"scan", b"cas a 1 2", b"put a 1 --if-version 3"])
-def test_what_is_not_allowed_inside(tmp_path: Path, line: bytes, capsys: pytest.CaptureFixture[str]) -> None:
+def test_non_transactional_commands_are_refused_inside_a_transaction(
+    tmp_path: Path, line: bytes, capsys: pytest.CaptureFixture[str]
+) -> None:
     shell = Shell()
     assert run(shell, b"begin\nput a 1\n" + line + b"\ncommit\n", tmp_path)[0] is ExitCode.USAGE
     assert "is not allowed inside a transaction" in capsys.readouterr().err.splitlines()[0]
@@ -193,7 +199,7 @@ def test_what_is_not_allowed_inside(tmp_path: Path, line: bytes, capsys: pytest.
     [b"put bad 1", b"frobnicate", b'put "a"b', b"scan", b"lock bad"],
     ids=["put", "unknown", "quote", "scan", "lock"],
 )
-def test_keep_going_never_carries_out_half_a_transaction(
+def test_keep_going_never_executes_half_a_transaction(
     tmp_path: Path, window: int, bad: bytes, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shell = Shell()
@@ -207,13 +213,13 @@ def test_keep_going_never_carries_out_half_a_transaction(
     assert out.splitlines()[-1] == b"OK"
 
 
-def test_a_quote_that_never_ends_takes_the_rest_of_a_transaction_with_it(tmp_path: Path) -> None:
+def test_an_unterminated_quote_consumes_the_rest_of_the_script(tmp_path: Path) -> None:
     shell = Shell()
     code, _ = run(shell, b'put a 1\nbegin\nput b 1\nput "\nput c 1\ncommit\nput d 1\n', tmp_path, keep_going=True)
     assert (code, set(shell.fakes.kv_client.data)) == (ExitCode.USAGE, {b"a"})
 
 
-def test_keep_going_skips_what_belongs_to_a_begin_that_failed(tmp_path: Path) -> None:
+def test_keep_going_skips_the_transaction_of_a_failed_begin(tmp_path: Path) -> None:
     shell = Shell()
     shell.fakes.kv_client.errors = {b"begin": Timeout("no leader")}
     code, _ = run(shell, b"begin\nput a 1\ncommit\nput b 1\nbegin\nabort\nput c 1\n", tmp_path, keep_going=True)
@@ -223,7 +229,7 @@ def test_keep_going_skips_what_belongs_to_a_begin_that_failed(tmp_path: Path) ->
 
 @pytest.mark.parametrize("window", [1, 16])
 @pytest.mark.parametrize("begin", [b"begin x", b"BEGIN --bogus", b"--timeout 0 begin", b'begin "a"b', b"begni"])
-def test_keep_going_skips_what_belongs_to_a_begin_that_is_mistyped(tmp_path: Path, begin: bytes, window: int) -> None:
+def test_keep_going_skips_the_transaction_of_a_mistyped_begin(tmp_path: Path, begin: bytes, window: int) -> None:
     shell = Shell()
     text = b"put a 1\n" + begin + b"\nput b 1\nappend c 1\nabort\nput begin\nput d 1\n"
     code, _ = run(shell, text, tmp_path, keep_going=True, window=window)
@@ -231,7 +237,7 @@ def test_keep_going_skips_what_belongs_to_a_begin_that_is_mistyped(tmp_path: Pat
     assert set(shell.fakes.kv_client.data) == {b"a", b"d"}
 
 
-def test_a_missing_key_is_no_failure_for_keep_going(tmp_path: Path) -> None:
+def test_with_keep_going_a_missing_key_does_not_abort_the_transaction(tmp_path: Path) -> None:
     shell = Shell()
     code, _ = run(shell, b"begin\nget nope\nput a 1\ncommit\n", tmp_path, keep_going=True)
     assert code is ExitCode.NOT_FOUND
@@ -247,38 +253,38 @@ def test_one_shot_commands_have_no_transaction(line: str, capsys: pytest.Capture
     assert shell.fakes.kv_client.order == []
 
 
-def test_the_status_of_one(capsys: pytest.CaptureFixture[str]) -> None:
+def test_txn_status_and_resolve_report_the_outcome(capsys: pytest.CaptureFixture[str]) -> None:
     async def dialogue() -> None:
         shell = Shell()
-        assert await say(shell, f"txn STATUS {TXID}") == b"unknown\n"
-        await say(shell, "begin")
-        await say(shell, "commit")
-        assert await say(shell, f"txn status {TXID}") == b"committed\n"
-        assert await say(shell, f"Txn Resolve {TXID}") == b"committed\n"
-        assert await say(shell, f"txn status {'0' * 32}") == b"unknown\n"
-        assert await say(shell, f"txn resolve {'0' * 32}") == b"aborted\n"
+        assert await run_line(shell, f"txn STATUS {TXID}") == b"unknown\n"
+        await run_line(shell, "begin")
+        await run_line(shell, "commit")
+        assert await run_line(shell, f"txn status {TXID}") == b"committed\n"
+        assert await run_line(shell, f"Txn Resolve {TXID}") == b"committed\n"
+        assert await run_line(shell, f"txn status {'0' * 32}") == b"unknown\n"
+        assert await run_line(shell, f"txn resolve {'0' * 32}") == b"aborted\n"
 
     asyncio.run(dialogue())
 
 
-def test_the_session_knows_how_its_own_ended_though_no_server_has_heard_of_them() -> None:
+def test_the_session_remembers_outcomes_that_no_server_recorded() -> None:
     async def dialogue() -> None:
         shell = Shell()
         client = shell.fakes.kv_client
         for end, expected in (("abort", b"aborted\n"), ("commit", b"committed\n")):
-            await say(shell, "begin")
+            await run_line(shell, "begin")
             assert shell.session.transaction is not None
             txid = shell.session.transaction.txid
-            await say(shell, end)
-            client.committed.clear()  # it only read: nobody was told
+            await run_line(shell, end)
+            client.committed.clear()  # it was read-only, so no server has a record
             client.aborted.append(b"")
             for question in ("status", "resolve"):
-                assert await say(shell, f"txn {question} {txid.hex()}") == expected
+                assert await run_line(shell, f"txn {question} {txid.hex()}") == expected
 
     asyncio.run(dialogue())
 
 
-def test_what_the_sdk_calls_a_request_is_not_said_twice() -> None:
+def test_an_error_message_does_not_name_the_request_twice() -> None:
     shell = Shell()
     for line, details, request in (
         ("commit", Details("commit"), f"commit of transaction {TXID}"),
@@ -288,44 +294,46 @@ def test_what_the_sdk_calls_a_request_is_not_said_twice() -> None:
         problem = "no leader answered within 1 s"
         error = Timeout(f"{request}: {problem}", details=details._replace(problem=problem))
         call = call_of(shell, line)
-        assert complaint(shell.session, call, error).startswith(f"{call}: no leader")
+        assert error_message(shell.session, call, error).startswith(f"{call}: no leader")
 
 
-def test_an_interrupted_commit_that_was_not_sent_says_that_the_transaction_is_over() -> None:
+def test_an_interrupted_commit_that_was_not_sent_reports_an_abort() -> None:
     shell = Shell()
     said = interrupted(shell.session, call_of(shell, "commit"))
     assert said == "Commit: interrupted; the transaction was aborted, nothing was written"
 
 
-def test_the_prompt_shows_it_and_a_lost_one_stays_until_it_is_ended() -> None:
+def test_the_prompt_shows_the_transaction_until_it_ends_even_if_aborted() -> None:
     async def dialogue() -> None:
         shell = Shell()
         client = shell.fakes.kv_client
         assert prompt_text(shell.session) == "raftkv-kv local> "
-        await say(shell, "begin")
+        await run_line(shell, "begin")
         assert prompt_text(shell.session, 3) == "raftkv-kv local (txn: 3)> "
         assert prompt_text(shell.session, 3, connected=False) == "raftkv-kv local? (txn: 3)> "
-        await say(shell, "put a 1 --timeout 3")
+        await run_line(shell, "put a 1 --timeout 3")
         assert shell.session.transaction is not None
         assert shell.session.transaction.timeout_s == 3
         shell.session.transaction.phase = TxnPhase.ABORTED  # type: ignore[misc]
         assert prompt_text(shell.session) == "raftkv-kv local (txn aborted)> "
-        for line in ("put a 2", "get a", "commit"):  # the next line must not go through by itself
+        for line in ("put a 2", "get a", "commit"):  # the next line must not run outside the transaction
             with pytest.raises(Aborted):
-                await say(shell, line)
+                await run_line(shell, line)
         assert prompt_text(shell.session) == "raftkv-kv local> "
         assert client.data == {}
         client.data[b"k"] = FakeValue(b"v", 1)
-        assert await say(shell, "get k") == b"v\n"
-        await say(shell, "begin")
+        assert await run_line(shell, "get k") == b"v\n"
+        await run_line(shell, "begin")
         with pytest.raises(UsageError, match="Begin is not allowed inside a transaction"):
-            await say(shell, "begin")
-        assert await say(shell, "abort") == b"OK\n"
+            await run_line(shell, "begin")
+        assert await run_line(shell, "abort") == b"OK\n"
 
     asyncio.run(dialogue())
 
 
-def test_ctrl_c_in_a_script_aborts_it_and_a_commit_is_named(capsys: pytest.CaptureFixture[str]) -> None:
+def test_ctrl_c_in_a_script_aborts_the_transaction_unless_its_commit_was_sent(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     async def interrupted(lines: bytes, gate: bytes) -> Shell:
         shell = Shell()
         shell.fakes.kv_client.gates = {gate: asyncio.Event()}

@@ -1,4 +1,4 @@
-"""The real programs and their transactions on a scripted cluster of real machines: output, exits, the shell."""
+"""Transactions of the real programs, on scripted servers with real state machines: output, exit codes, the shell."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from tests.virtual import NEVER_S
 from tests.waiting import HANG_S
 
 A, C = key_at(0), key_at(1)
-"""At group 1 and at group 2."""
+"""Keys of group 1 and group 2."""
 TIMEOUT = f"{NEVER_S:g}"
 """The clients are other processes, which the fixture `long_timeouts` doesn't reach."""
 
 
 class Store(Served):
-    """The cluster, and programs that find it."""
+    """The cluster, and a way to run programs against it."""
 
     cluster: TxnCluster
 
@@ -58,7 +58,7 @@ def test_a_script_commits_over_two_groups(store: Store) -> None:
 
 
 @pytest.mark.long
-def test_a_conflict_is_exit_7_and_says_on_what(store: Store) -> None:
+def test_a_conflict_exits_with_7_and_names_the_key(store: Store) -> None:
     with subprocess.Popen(
         [str(BIN / "raftkv-kv"), "--controllers", store.controllers],
         stdin=subprocess.PIPE,
@@ -83,7 +83,7 @@ def test_a_conflict_is_exit_7_and_says_on_what(store: Store) -> None:
 
 
 @pytest.mark.long
-def test_an_unknown_outcome_is_exit_6_and_the_status_tells_later(store: Store) -> None:
+def test_an_unknown_outcome_exits_with_6_and_txn_status_reports_it_later(store: Store) -> None:
     store.do(lambda: store.cluster.everywhere(1, on_verb(Verb.TXN, apply_and_drop)))
     store.do(lambda: store.cluster.everywhere(COORDINATORS, drop))
     ran = store.kv(stdin=b"put %s 0\nbegin\nput %s 1\ncommit --timeout 2\n" % (A, A))
@@ -101,13 +101,13 @@ def test_an_unknown_outcome_is_exit_6_and_the_status_tells_later(store: Store) -
 
 @pytest.mark.long
 @pytest.mark.parametrize("arguments", [("begin",), ("commit",), ("get", "k", "--for-update"), ("lock", "k")])
-def test_one_shot_commands_have_none(store: Store, arguments: tuple[str, ...]) -> None:
+def test_one_shot_commands_have_no_transaction(store: Store, arguments: tuple[str, ...]) -> None:
     ran = store.kv(*arguments)
     assert (ran.code, ran.out, ran.err.count("\n")) == (2, b"", 1)
 
 
 @pytest.mark.long
-def test_a_script_that_ends_inside_one(store: Store) -> None:
+def test_a_script_that_ends_inside_a_transaction_aborts_it(store: Store) -> None:
     ran = store.kv(stdin=b"begin\nput %s 1\nlock %s\n" % (A, C))
     assert ran.code == 2
     assert "was still open at the end: aborted, nothing was written" in ran.err
@@ -115,7 +115,7 @@ def test_a_script_that_ends_inside_one(store: Store) -> None:
     assert store.cluster.locks() == 0
 
 
-def test_several_groups_without_coordinators(store: Store) -> None:
+def test_a_cross_group_commit_fails_without_coordinators(store: Store) -> None:
     store.cluster.with_coordinators = False
     ran = store.kv(stdin=b"begin\nput %s 1\nput %s 1\ncommit\n" % (A, C))
     assert ran.code == 3
@@ -123,10 +123,10 @@ def test_several_groups_without_coordinators(store: Store) -> None:
 
 
 @pytest.mark.long
-def test_the_shell(store: Store, tmp_path: Path) -> None:
+def test_the_shell_tracks_the_transaction_and_confirms_before_exiting(store: Store, tmp_path: Path) -> None:
     for leader in store.cluster.leaders.values():
         assert leader is not None
-        leader.state = "leader"  # or the shell says, some time, that no leader answers
+        leader.state = "leader"  # or the shell eventually reports that no leader responds
     shell = Terminal("raftkv-kv", controllers=store.controllers, state_home=tmp_path)
     plain = shell.prompt
 
@@ -141,7 +141,7 @@ def test_the_shell(store: Store, tmp_path: Path) -> None:
         shell.wait_for_prompt()
         lines = shell.lines()
         typed = max(i for i, shown in enumerate(lines) if shown == f"{before} {line}")
-        silent = ": no leader responds"  # the shell's watcher asks for STATUS, which nobody here knows
+        silent = ": no leader responds"  # the shell's watcher asks for STATUS, which these servers lack
         return [shown for shown in lines[typed + 1 : -1] if not shown.endswith(silent)]
 
     key = A.decode()

@@ -122,7 +122,7 @@ def test_a_token_from_a_listing_gives_a_reset(cluster):
     assert events[0]["reason"] == "the token is from an incomplete listing"
 
 
-def test_the_first_progress_event_says_at_once_that_the_watch_has_begun(cluster):
+def test_a_new_watch_reports_progress_immediately(cluster):
     (begun,) = objects(watch(cluster, "--progress -o json", seconds=0.3))
     assert begun["event"] == "progress"
     cluster.kv("put a 1")
@@ -152,7 +152,7 @@ def test_a_missing_permission_is_named(cluster):
     assert "an admin can grant permissions" in ran.err
 
 
-def test_wrong_arguments(cluster):
+def test_wrong_arguments_are_explained(cluster):
     for arguments, code, problem in [
         ("a --key b", 2, "takes PREFIX or --key, not both"),
         ("--after t --state f", 2, "takes --after or --state, not both"),

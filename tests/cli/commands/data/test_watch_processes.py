@@ -69,7 +69,7 @@ def test_an_event_is_repeated_until_its_command_succeeds(kv, tmp_path):
         wait_until(lambda: (tmp_path / "state").read_bytes() != before)
 
 
-def test_in_a_script(kv):
+def test_ctrl_c_ends_a_script_that_watches_and_says_how_to_resume(kv):
     with started() as process:
         print("put a 2\nwatch --key a --initial\nput a never", file=process.stdin, flush=True)
         assert [process.stdout.readline() for _ in range(3)] == ["OK\n", "put\ta\t2\n", "synced\n"]
@@ -79,7 +79,7 @@ def test_in_a_script(kv):
     assert kv.get("a").text == "2"
 
 
-def test_in_the_shell(kv, raftkv_cluster, tmp_path):
+def test_watch_runs_in_the_shell_and_can_be_piped(kv, raftkv_cluster, tmp_path):
     def enter(line, shown):
         screen.wait_for(lambda lines: lines and lines[-1].endswith(">"))
         screen.child.sendline(line)

@@ -82,7 +82,7 @@ def test_a_failure_names_the_event(script, how):
         asyncio.run(running(script, put()))
 
 
-def test_a_file_that_cannot_be_executed(tmp_path):
+def test_a_script_without_an_interpreter_line_is_reported(tmp_path):
     (tmp_path / "script").touch(0o700)
     with pytest.raises(LocalFailure, match=r"can't run .*a script needs a #! line"):
         asyncio.run(run_program([bytes(tmp_path / "script")], put()))

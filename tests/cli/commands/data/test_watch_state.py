@@ -35,7 +35,7 @@ def test_a_missing_file_is_created_and_keeps_its_mode_when_replaced(path):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
 @pytest.mark.parametrize("layout", ["{}", "{}\r\n", "\n {} \r"])
-def test_editors_may_have_saved_it(path, encoding, layout):
+def test_a_file_saved_by_an_editor_is_accepted(path, encoding, layout):
     path.write_bytes(layout.format(OLD).encode(encoding))
     assert save(path) == OLD
 
@@ -58,7 +58,7 @@ def test_other_content_is_left_alone(path, content, problem):
     assert path.read_bytes() == content
 
 
-def test_unusable_places(path, tmp_path):
+def test_unusable_paths_are_reported(path, tmp_path):
     os.mkfifo(path)
     (tmp_path / "loop").symlink_to("loop")
     for name, problem in {
@@ -72,14 +72,14 @@ def test_unusable_places(path, tmp_path):
             save(name)
 
 
-def test_a_symbolic_link_stays(path, tmp_path):
+def test_a_symbolic_link_is_preserved(path, tmp_path):
     path.symlink_to("target")
     assert (save(path, OLD), save(path)) == (None, OLD)
     assert path.is_symlink()
     assert (tmp_path / "target").read_text("ascii") == NEW + "\n"
 
 
-def test_two_watchers_cannot_share_it(path):
+def test_two_watchers_cannot_share_a_file(path):
     with StateFile(str(path)) as first, StateFile(str(path)) as simultaneous:
         first.save(NEW)
         with pytest.raises(LocalFailure, match="was written by another watcher"):
