@@ -46,7 +46,7 @@ async def download(client: BackupClient, instant: Instant, disk: SimDisk) -> Con
 
 
 class BackupUser:
-    """Makes backups one after the other, as long as the users of `workload` work.
+    """Takes backups repeatedly, until `workload` stops.
 
     `on_backup` gets each backup, and the two times in nanoseconds between which its snapshot was taken.
     """
@@ -80,7 +80,7 @@ class BackupUser:
                     await self._back_up(client)
                 except RaftKVError:
                     self._recorder.probes.hit("backup failed")
-                except BackupError:  # the controllers were founded at level 0, since one of them was late
+                except BackupError:  # the controllers bootstrapped at cluster version 0, because one was late
                     with suppress(RaftKVError):
                         await client.raise_level(BACKUP_LEVEL)
 

@@ -103,7 +103,7 @@ class CounterRecorder:
 
 
 class CounterUser:
-    """One sequential user, who increments and reads all counters."""
+    """One sequential user that increments and reads all counters."""
 
     def __init__(self, host: str, kv: RaftKV, counters: CounterRecorder, rng: random.Random) -> None:
         self._host = host

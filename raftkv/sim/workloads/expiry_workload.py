@@ -23,10 +23,10 @@ from raftkv.sim.probes import Probes
 from raftkv.sim.scenario import ExpiryPlan, draw
 
 CLOCK_STEP_S = 0.003
-"""A value may be gone so much too early, because timestamps and remaining times are cut off to whole milliseconds."""
-AFTERMATH_S = 4.0
-"""For so long after a fault, keys may still expire late. Replicated time lags until there is a new leader, which goes
-on from the last timestamp that it knows."""
+"""A value may expire this much too early, because timestamps and TTLs are truncated to whole milliseconds."""
+RECOVERY_S = 4.0
+"""How long after a fault keys may still expire late. Group time lags until there is a new leader, which continues from
+the last timestamp that it knows."""
 
 Span = tuple[float, float]
 
@@ -46,7 +46,7 @@ class Write:
     """One write to a key. `value` is None only in a key's first entry, which stands for its absence before all writes.
 
     The value may expire from `earliest_s` on, and should have expired at `latest_s`. None means never; `latest_s` is
-    also None without an answer. The value's lifetime began at `counts_s`. `returned_s` is None until the write is
+    also None without an answer. The value's TTL began at `ttl_start_s`. `returned_s` is None until the write is
     answered.
     """
 
@@ -55,7 +55,7 @@ class Write:
     returned_s: float | None = None
     earliest_s: float | None = None
     latest_s: float | None = None
-    counts_s: float = 0.0
+    ttl_start_s: float = 0.0
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ class Read:
 
 @dataclass(slots=True)
 class Key:
-    """The writes and reads of one key. Its writes came one after the other."""
+    """The writes and reads of one key. Its writes are sequential."""
 
     name: bytes
     writes: list[Write] = field(default_factory=lambda: [Write(None, 0.0, 0.0)])
@@ -90,22 +90,22 @@ class ExpiryRecorder:
         return self.recorder.now_ns() / 1e9
 
     def new_key(self, user: ExpiryUser) -> None:
-        """Give a user a new key to write: at its beginning, and after each write of unknown outcome."""
+        """Give a user a new key to write: at its start, and after each write with an unknown outcome."""
         self.all.append(Key(b"e%d" % len(self.all)))
         self.keys[user] = self.all[-1]
 
     async def read_all(self, kv: RaftKV) -> list[str]:
-        """Wait until all values with a lifetime must have expired, and read every key. Return the unanswered reads."""
+        """Wait until all values with a TTL must have expired, and read every key. Return the unanswered reads."""
         await asyncio.sleep(self.plan.ttl_s[1] + self.plan.late_s)
         reader = ExpiryUser(kv, self, random.Random(0))
         return [f"get {key.name!r}" for key in self.all if not await reader.read(key)]
 
-    def problem(self, troubled: Iterable[Span]) -> str | None:
-        """Say which read can't be explained, and why; None if all can be.
+    def problem(self, faults: Iterable[Span]) -> str | None:
+        """Describe a read that violates the expiry rules; None if there is none.
 
-        `troubled` has the virtual time from begin to end of each fault.
+        `faults` has the start and end of each fault, in virtual time.
         """
-        spans = sorted((begin, end + AFTERMATH_S) for begin, end in troubled)
+        spans = sorted((begin, end + RECOVERY_S) for begin, end in faults)
         for key in self.all:
             for read in key.reads:
                 found = problem_of(key, read, lambda begin, end: overlap_s(spans, begin, end), self.plan.late_s)
@@ -114,11 +114,11 @@ class ExpiryRecorder:
         return None
 
 
-def problem_of(key: Key, read: Read, troubled_s: Callable[[float, float], float], late_s: float) -> str | None:
-    """Say what is wrong with one read of a key; None if nothing is.
+def problem_of(key: Key, read: Read, faulty_s: Callable[[float, float], float], late_s: float) -> str | None:
+    """Describe what is wrong with one read of a key; None if it is valid.
 
-    A value may be seen for `late_s` after its lifetime, and longer by the time with faults since that began.
-    `troubled_s(begin, end)` says how much of a span of time had faults.
+    A value may be seen for `late_s` after its TTL ends, plus the duration of faults since the TTL began.
+    `faulty_s(begin, end)` says how much of a span of time had faults.
     """
     last = max(number for number, write in enumerate(key.writes) if _is_before(write, read))
     possible = [write for write in key.writes[last:] if write.called_s <= read.returned_s]
@@ -127,7 +127,7 @@ def problem_of(key: Key, read: Read, troubled_s: Callable[[float, float], float]
         if len(ends) == len(possible) and all(end is None or end > read.returned_s + CLOCK_STEP_S for end in ends):
             return f"GoneTooEarly (expires at {min((end for end in ends if end is not None), default=0):.3f})"
         return None
-    # If the value got another expiry, only the last write of it says how long it may be seen.
+    # If the value's expiry was changed, its last write determines how long it may be seen.
     seen = next((write for write in reversed(possible) if write.value == read.value), None)
     if seen is None:
         return f"NotTheLatest ({read.value!r})"
@@ -135,7 +135,7 @@ def problem_of(key: Key, read: Read, troubled_s: Callable[[float, float], float]
         return "CameBack"
     if seen.latest_s is not None:
         late = read.called_s - seen.latest_s
-        if late > late_s + troubled_s(seen.counts_s, read.called_s):
+        if late > late_s + faulty_s(seen.ttl_start_s, read.called_s):
             return f"SeenTooLate (by {late:.3f} s)"
     return None
 
@@ -156,7 +156,7 @@ def overlap_s(spans: list[Span], begin: float, end: float) -> float:
 
 
 class ExpiryUser:
-    """One sequential user, who writes its own key and reads those of all."""
+    """One sequential user that writes its own key and reads all users' keys."""
 
     def __init__(self, kv: RaftKV, recorder: ExpiryRecorder, rng: random.Random) -> None:
         self._kv = kv
@@ -172,7 +172,7 @@ class ExpiryUser:
         elif choice < 0.9:
             await self._put(draw(self._rng, self._recorder.plan.ttl_s))
         elif choice < 0.93:
-            await self._renew()
+            await self._put_keeping_expiry()
         elif choice < 0.96:
             await self._expire(draw(self._rng, self._recorder.plan.ttl_s))
         else:
@@ -194,7 +194,7 @@ class ExpiryUser:
         key = self._recorder.keys[self]
         write = Write(self._recorder.recorder.token(), self._recorder.now_s())
         if ttl_s is not None:
-            write.earliest_s, write.counts_s = write.called_s + ttl_s, write.called_s
+            write.earliest_s, write.ttl_start_s = write.called_s + ttl_s, write.called_s
         key.writes.append(write)
         assert write.value is not None
         try:
@@ -207,12 +207,12 @@ class ExpiryUser:
             write.latest_s = write.returned_s + ttl_s
 
     async def _expire(self, ttl_s: float) -> None:
-        """Give the present value of the user's key another lifetime."""
+        """Set a new TTL on the current value of the user's key."""
         key = self._recorder.keys[self]
         if not await self.read(key) or self._found is None:
             return
         called_s = self._recorder.now_s()
-        write = Write(self._found.value, called_s, earliest_s=called_s + ttl_s, counts_s=called_s)
+        write = Write(self._found.value, called_s, earliest_s=called_s + ttl_s, ttl_start_s=called_s)
         key.writes.append(write)
         try:
             await self._kv.expire(key.name, ttl_s, if_version=self._found.version)
@@ -225,8 +225,8 @@ class ExpiryUser:
             write.latest_s = write.returned_s + ttl_s
             self._recorder.recorder.probes.hit("a value got another expiry")
 
-    async def _renew(self) -> None:
-        """Put another value to the user's key, which expires when the present one would have."""
+    async def _put_keeping_expiry(self) -> None:
+        """Overwrite the user's key, and keep its expiry."""
         key = self._recorder.keys[self]
         if not await self.read(key) or self._found is None or self._found.expires_ms is None:
             return

@@ -13,7 +13,7 @@ from raftkv.sim.probes import Probes
 from raftkv.sim.workloads.redis_user import Gateways
 
 SETTLE_S = 10.0
-"""How long after the faults a subscriber may still be open although he lacks a message."""
+"""How long after the faults a subscriber may stay connected although it has missed a message."""
 
 
 class GatewayUsers:
@@ -48,7 +48,7 @@ class GatewayUsers:
             await asyncio.sleep(rng.random())
 
     async def _listen(self, gateways: Gateways) -> None:
-        """Listen for as long as the connection lasts. All that is published from the confirmation on has to come."""
+        """Listen for as long as the connection lasts. Every message published after the confirmation must arrive."""
         await gateways.ask_same(b"SUBSCRIBE", b"news")
         due_after = dict(self._sent)
         got: dict[int, int] = {}
@@ -73,21 +73,23 @@ class GatewayUsers:
             self._violate(f"NoMessageIsMissed: the last of series {missed} never came, and the subscriber is open")
 
     async def flush(self, gateways: Gateways, rng: random.Random) -> None:
-        """Fill a shard of database 1, and empty it. What was flushed must not come back, wherever the shard goes."""
+        """Fill a shard of database 1, and flush it. Flushed keys must not reappear, even after a migration."""
         flushed: list[bytes] = []
         while not self._is_stopping():
             tag = b"{%d}" % rng.getrandbits(32)
-            words = [
-                word for number in range(rng.choice((3, FEW_KEYS_MAX + 1))) for word in (tag + b"%d" % number, b"")
+            arguments = [
+                argument
+                for number in range(rng.choice((3, FEW_KEYS_MAX + 1)))
+                for argument in (tag + b"%d" % number, b"")
             ]
             with suppress(RaftKVError):
                 await gateways.connect()
                 await gateways.ask_same(b"SELECT", b"1")
-                await gateways.ask_same(b"MSET", *words)
+                await gateways.ask_same(b"MSET", *arguments)
                 await asyncio.sleep(rng.random() * 3)
                 if flushed and await gateways.ask_same(b"EXISTS", *flushed[-3:]):
                     self._violate(f"FlushedKeysStayAway: one of {flushed[-3:]} is back")
                 await gateways.ask_same(b"FLUSHDB")
-                flushed.append(words[0])
+                flushed.append(arguments[0])
                 self._probes.hit("database flushed")
             await asyncio.sleep(rng.random())

@@ -36,7 +36,7 @@ class RedisClient(asyncio.Protocol):
 
     def __init__(self) -> None:
         self.messages: deque[bytes] = deque()
-        """What was published to the channels that it listens to."""
+        """The Pub/Sub messages that it has received."""
         self._reader = hiredis.Reader()
         self._reply: asyncio.Future[Any] | None = None
         self._transport: asyncio.Transport | None = None
@@ -67,12 +67,12 @@ class RedisClient(asyncio.Protocol):
             else:
                 self._reply.set_result(reply)
 
-    async def ask(self, *words: bytes) -> Any:
-        """Send a command, and return its reply. Raise OutcomeUnknown, or another error if it wasn't done."""
+    async def ask(self, *arguments: bytes) -> Any:
+        """Send a command, and return its reply. Raise OutcomeUnknown, or another error if it wasn't executed."""
         if self._transport is None:
             raise Unavailable("the connection broke")
         self._reply = asyncio.get_running_loop().create_future()
-        self._transport.write(encode_command(words))
+        self._transport.write(encode_command(arguments))
         return await self._reply
 
     def close(self) -> None:
@@ -81,7 +81,7 @@ class RedisClient(asyncio.Protocol):
 
 
 class Gateways:
-    """One user's way to the gateways: a connection to one of the `hosts`, whichever group that serves."""
+    """One user's connection to the gateway of a random one of the `hosts`, of any group."""
 
     def __init__(
         self, hosts: Callable[[], Sequence[str]], rng: random.Random, timeout_s: float, login: Password | None = None
@@ -92,17 +92,17 @@ class Gateways:
         self._timeout_s = timeout_s
         self.client = RedisClient()
 
-    async def ask(self, *words: bytes) -> Any:
-        """Send a command, mostly over the last connection while that works."""
+    async def ask(self, *arguments: bytes) -> Any:
+        """Send a command, usually over the current connection if that is open."""
         if not self.client.is_open or self._rng.random() < 0.05:
             await self.connect()
-        return await self.ask_same(*words)
+        return await self.ask_same(*arguments)
 
-    async def ask_same(self, *words: bytes) -> Any:
-        """Send a command over the last connection. After a timeout the command may still be done."""
+    async def ask_same(self, *arguments: bytes) -> Any:
+        """Send a command over the current connection. After a timeout it may still be executed."""
         try:
             async with asyncio.timeout(self._timeout_s):
-                return await self.client.ask(*words)
+                return await self.client.ask(*arguments)
         except TimeoutError:
             self.client.close()
             raise OutcomeUnknown("no reply in time") from None
@@ -124,7 +124,7 @@ class Gateways:
 
 
 class RedisUser(KeyUser):
-    """A user who reads and writes single keys at the gateways."""
+    """A user that reads and writes single keys at the gateways."""
 
     is_batched = True
 

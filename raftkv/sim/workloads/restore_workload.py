@@ -27,12 +27,12 @@ LEFT_MS = 3_600_000
 BATCH_BYTES = 256 * 1024
 """The restore's rate per second, which also limits the size of its batches."""
 LARGE_EVERY = 8
-"""Every so many pairs one is large enough to end a batch."""
+"""One pair in this many is large enough to end a batch."""
 _RIGHT, _WRONG = b"r" * 16, b"w" * 16
 
 
 class RestoreUser:
-    """Restores a backup of so many `pairs`. `is_done` once a client has read all of them."""
+    """Restores a backup with that number of `pairs`. `is_done` once a client has read all of them."""
 
     def __init__(
         self, controllers: Sequence[str], pairs: int, rng: random.Random, probes: Probes, violate: Callable[[str], None]
@@ -46,7 +46,7 @@ class RestoreUser:
             for n in range(pairs)
         ]
         self._is_closed = False
-        """Whether all groups have been closed for the right backup, so that none may call a key absent any more."""
+        """Whether all groups have been closed for the right backup, after which none may report a key as absent."""
         self._is_filled = False
         self.is_done = False
 
@@ -56,21 +56,21 @@ class RestoreUser:
         async with BackupClient(self._controllers, rng=self._rng) as client:
             await self._upgrade(client)
             if self._rng.random() < 0.5:
-                await self._begin_wrong_one(client)
-            while not await self._try(client, on_closed):
+                await self._restore_wrong_backup(client)
+            while not await self._attempt(client, on_closed):
                 self._probes.hit("restore interrupted")
                 await asyncio.sleep(0.2)
         await watching
         self.is_done = True
 
     async def _upgrade(self, client: BackupClient) -> None:
-        """Raise the level if the controllers were founded at 0, since one of them was late."""
+        """Raise the cluster version, which is 0 if a controller was late for the bootstrap."""
         while True:
             with suppress(RaftKVError):
                 return await client.raise_level(BACKUP_LEVEL)
             await asyncio.sleep(0.2)
 
-    async def _begin_wrong_one(self, client: BackupClient) -> None:
+    async def _restore_wrong_backup(self, client: BackupClient) -> None:
         wrong = [(0, Pair(b"%swrong%d" % (PREFIX, n), b"", n % 2 * LEFT_MS)) for n in range(20)]
         while True:
             with suppress(RaftKVError, BackupError):
@@ -79,13 +79,13 @@ class RestoreUser:
                 return
             await asyncio.sleep(0.2)
 
-    async def _try(self, client: BackupClient, on_closed: Callable[[], None]) -> bool:
-        """Go on with the restore for some time. Return whether it is complete."""
+    async def _attempt(self, client: BackupClient, on_closed: Callable[[], None]) -> bool:
+        """Continue the restore for a random time. Return whether it is complete."""
         with suppress(RaftKVError, BackupError, TimeoutError):
             async with asyncio.timeout(self._rng.expovariate(1 / 3)):
                 restore = (await client.standing()).restore
                 if restore.completed:
-                    if restore.is_on:  # a RESTORE_BEGIN of an earlier try has come late
+                    if restore.is_on:  # a RESTORE_BEGIN of an earlier attempt arrived late
                         await client.end_restore(restore.number, is_complete=False)
                     return True
                 if restore.backup_id == _WRONG:
@@ -113,14 +113,14 @@ class RestoreUser:
         async with RaftKV(self._controllers, timeout_s=2.0, rng=self._rng) as kv:
             while True:
                 with suppress(RaftKVError):
-                    if await self._sees_one(kv):
+                    if await self._sees_a_key(kv):
                         found = [(key, value.value) async for key, value in kv.scan(PREFIX)]
                         if found != [(pair.key, pair.value) for pair in self._pairs]:
                             self._violate(f"RestoreIsWhole: {len(found)} keys are there, of {len(self._pairs)}")
                         return
                 await asyncio.sleep(0.1)
 
-    async def _sees_one(self, kv: RaftKV) -> bool:
+    async def _sees_a_key(self, kv: RaftKV) -> bool:
         pair, was_closed = self._rng.choice(self._pairs), self._is_closed
         found = await kv.get(pair.key)
         if found is None:

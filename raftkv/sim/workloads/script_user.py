@@ -28,7 +28,7 @@ return {}
 
 
 class ScriptUser:
-    """One sequential user. An error that says that nothing was done is taken at its word."""
+    """One sequential user. A definite error is recorded as a failure, so the checker verifies that it had no effect."""
 
     def __init__(self, host: str, gateways: Gateways, recorder: TxnRecorder, rng: random.Random) -> None:
         self._host = host
@@ -55,7 +55,7 @@ class ScriptUser:
         keys = self._rng.sample(self._txns.lists, self._rng.randint(1, 3))
         tokens = {key: self._txns.recorder.token() if self._rng.random() < 0.5 else b"" for key in keys}
         opened.steps = [Step.append(key, token) for key, token in tokens.items() if token]
-        values = await self._eval(LISTS, self._txns.lists, [word for pair in tokens.items() for word in pair])
+        values = await self._eval(LISTS, self._txns.lists, [argument for pair in tokens.items() for argument in pair])
         opened.steps[:0] = [Step.read(key, elements_of(value)) for key, value in zip(keys, values, strict=True)]
 
     async def _transfer(self, opened: Open) -> None:
@@ -63,7 +63,9 @@ class ScriptUser:
         await self._eval(TRANSFER, both, [*both, b"%d" % START_BALANCE, b"%d" % self._rng.randint(1, 30)])
 
     async def _audit(self, opened: Open) -> None:
-        values = await self._eval(LISTS, self._accounts, [word for key in self._accounts for word in (key, b"")])
+        values = await self._eval(
+            LISTS, self._accounts, [argument for key in self._accounts for argument in (key, b"")]
+        )
         self._txns.check_bank([int(value or START_BALANCE) for value in values])
 
     async def _eval(self, script: bytes, keys: Sequence[bytes], args: Sequence[bytes]) -> list[bytes]:

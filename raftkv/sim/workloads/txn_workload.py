@@ -28,12 +28,12 @@ from raftkv.sim.probes import Probes
 from raftkv.sim.scenario import TxnPlan, draw
 
 START_BALANCE = 100
-IMPATIENT_S = (0.001, 0.3)
+ABANDON_AFTER_S = (0.001, 0.3)
 """How long a client waits for a commit that it then abandons."""
-DWELL_S = (0.01, 3.0)
-"""How long, at most, a transaction does nothing after it has taken its explicit locks."""
-ASKED_SHARE = 0.03
-"""After which share of its commits a client asks for the transaction's status."""
+LOCKED_IDLE_S = (0.01, 3.0)
+"""How long, at most, a transaction is idle after it has taken its explicit locks."""
+STATUS_QUERY_SHARE = 0.03
+"""The share of commits after which a client queries the transaction's status."""
 
 
 class Quit(Exception):
@@ -63,8 +63,8 @@ class Recorder(Protocol):
 class Open:
     """A transaction whose client doesn't know yet how it ended.
 
-    `writes` says whether it has written anything. If it only read, it may be on record as committed although the
-    client's commit failed. So such an end isn't compared.
+    `writes` says whether it has written anything. If it only read, it may be recorded as committed although the
+    client's commit failed, so that outcome isn't compared.
     """
 
     client: str
@@ -85,8 +85,8 @@ Body = Callable[[Transaction, Open], Awaitable[None]]
 class TxnRecorder:
     """Records how the transactions of a run have ended.
 
-    `told` has the transactions whose end a client was told, and whether they committed. `outcomes` counts transactions
-    by kind and status. `lists` are the lists in use, and `full` those that have grown too long.
+    `told` has the transactions whose outcome was reported to a client, and whether they committed. `outcomes` counts
+    transactions by kind and status. `lists` are the lists in use, and `full` those that have grown too long.
     """
 
     def __init__(self, recorder: Recorder, plan: TxnPlan, violate: Callable[[str], None]) -> None:
@@ -117,7 +117,7 @@ class TxnRecorder:
             self.tell(opened.txid, status is Status.OK)
 
     def tell(self, txid: bytes, committed: bool) -> None:
-        """Note that a client was told how a transaction ended. It is a violation if it was told otherwise before."""
+        """Record the outcome that was reported to a client. Contradicting an earlier report is a violation."""
         if self.told.setdefault(txid, committed) != committed:
             self.violate(f"DecisionNeverChanges: transaction {txid.hex()} was told committed and aborted")
 
@@ -133,11 +133,11 @@ class TxnRecorder:
         return [opened.operation(None, Status.UNKNOWN) for opened in committing]
 
     def give_up(self, host: str) -> None:
-        """End the open transactions of a process that is gone: nobody will hear what became of them."""
+        """End the open transactions of a process that has died, and so will never learn their outcomes."""
         for key, opened in list(self._open.items()):
             if opened.client.startswith(f"{host}/"):
                 status = Status.UNKNOWN if opened.may_be_committed else Status.FAIL
-                opened.txid = b""  # nobody was told
+                opened.txid = b""  # no outcome was reported
                 self.end(opened, status)
                 assert key not in self._open
 
@@ -145,7 +145,7 @@ class TxnRecorder:
         for host in sorted({opened.client.split("/")[0] for opened in self._open.values()}):
             self.give_up(host)
 
-    # ---- what must hold in every committed read of all
+    # ---- invariants of every committed read of all accounts or pointers
 
     def check_bank(self, balances: list[int]) -> None:
         if sum(balances) != START_BALANCE * len(balances):
@@ -162,7 +162,7 @@ class TxnRecorder:
 
 
 class TxnUser:
-    """One sequential user who runs transactions. `plan` is that of the recorder by default."""
+    """One sequential user that runs transactions. `plan` is that of the recorder by default."""
 
     def __init__(
         self, host: str, kv: RaftKV, recorder: TxnRecorder, rng: random.Random, plan: TxnPlan | None = None
@@ -224,9 +224,9 @@ class TxnUser:
         everything = [*self._txns.full, *self._txns.lists]
         step = len(self._txns.lists)
         parts = [everything[at : at + step] for at in range(0, len(everything), step)]
-        return all([await self._read_at_once(keys) for keys in parts])
+        return all([await self._read_atomically(keys) for keys in parts])
 
-    async def _read_at_once(self, keys: list[bytes]) -> bool:
+    async def _read_atomically(self, keys: list[bytes]) -> bool:
         async def body(txn: Transaction, opened: Open) -> None:
             for key in keys:
                 await self._read(txn, opened, key)
@@ -249,7 +249,7 @@ class TxnUser:
             if locked:
                 await txn.lock(*locked)
                 self._recorder.probes.hit("transaction with explicit locks")
-                await asyncio.sleep(draw(rng, DWELL_S) * rng.random())
+                await asyncio.sleep(draw(rng, LOCKED_IDLE_S) * rng.random())
             for key in keys:
                 await self._read(txn, opened, key, for_update=for_update)
                 for token in tokens.get(key, ()):
@@ -265,7 +265,7 @@ class TxnUser:
         if self._rng.random() < self._plan.retried / 2:
             await self._read_and_quit(self._rng.choice(lists))
         else:
-            await self._read_at_once(self._rng.sample(lists, min(len(lists), self._rng.randint(1, 4))))
+            await self._read_atomically(self._rng.sample(lists, min(len(lists), self._rng.randint(1, 4))))
 
     async def _read_and_quit(self, key: bytes) -> None:
         """Read a list in `run_transaction`, and then raise or abort. What was read counts like a committed read."""
@@ -318,19 +318,18 @@ class TxnUser:
     # ---- bank and ring
 
     async def _transfer(self, txn: Transaction, opened: Open) -> None:
-        giver, taker = self._rng.sample(range(self._plan.accounts), 2)
-        has = await self._number(txn, b"b", giver, START_BALANCE)
-        gets = await self._number(txn, b"b", taker, START_BALANCE)
+        source, target = self._rng.sample(range(self._plan.accounts), 2)
+        has = await self._number(txn, b"b", source, START_BALANCE)
+        gets = await self._number(txn, b"b", target, START_BALANCE)
         amount = self._rng.randint(1, 30)
         if has >= amount:
-            await txn.put(b"b%d" % giver, b"%d" % (has - amount))
-            await txn.put(b"b%d" % taker, b"%d" % (gets + amount))
+            await txn.put(b"b%d" % source, b"%d" % (has - amount))
+            await txn.put(b"b%d" % target, b"%d" % (gets + amount))
 
     async def _swap(self, txn: Transaction, opened: Open) -> None:
-        """Let two neighbours in the ring of pointers change places: a → b → c → d becomes a → c → b → d.
+        """Swap two neighbours in the ring of pointers: a → b → c → d becomes a → c → b → d.
 
-        The pointers that the transaction reads may be of different moments, and not fit together. Then its commit
-        fails.
+        The pointers that the transaction reads may be inconsistent. Then its commit fails.
         """
         size = self._plan.ring
         a = self._rng.randrange(size)
@@ -349,7 +348,7 @@ class TxnUser:
     # ---- one transaction
 
     async def _run(self, kind: str, body: Body) -> bool:
-        """Run a transaction, and return whether it is committed for certain."""
+        """Run a transaction, and return whether it definitely committed."""
         opened = self._txns.begin(self._name, kind)
         if self._rng.random() < self._plan.retried:
             return await self._run_until_committed(opened, body)
@@ -362,7 +361,7 @@ class TxnUser:
             if self._rng.random() < self._plan.abandoned:
                 self._recorder.probes.hit("transaction abandoned")
                 opened.may_be_committed = True
-                async with asyncio.timeout(draw(self._rng, IMPATIENT_S)):
+                async with asyncio.timeout(draw(self._rng, ABANDON_AFTER_S)):
                     await txn.commit()
             else:
                 opened.may_be_committed = True
@@ -378,7 +377,7 @@ class TxnUser:
 
     async def _run_until_committed(self, opened: Open, body: Body) -> bool:
         async def attempt(txn: Transaction) -> None:
-            opened.steps.clear()  # what the attempt before did is certainly not done
+            opened.steps.clear()  # the previous attempt definitely had no effect
             opened.txid = txn.txid
             await body(txn, opened)
             opened.writes = txn.writes
@@ -395,7 +394,7 @@ class TxnUser:
 
     async def _committed(self, opened: Open) -> None:
         self._end(opened, Status.OK)
-        if opened.writes and self._rng.random() < ASKED_SHARE:
+        if opened.writes and self._rng.random() < STATUS_QUERY_SHARE:
             with suppress(RaftKVError):
                 status = await self._kv.txn_status(opened.txid)
                 if status in (TxnStatus.PENDING, TxnStatus.ABORTED):
@@ -419,5 +418,5 @@ class TxnUser:
 
 
 def elements_of(value: bytes) -> list[bytes]:
-    """Return the tokens of which the value of a list consists."""
+    """Split the value of a list into its tokens."""
     return [token + b"." for token in value.split(b".")[:-1]]

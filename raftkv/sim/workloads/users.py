@@ -18,7 +18,7 @@ from raftkv.sim.scenario import WorkPlan, draw
 
 
 class KeyUser(ABC):
-    """One sequential user, who does operations on single keys. Subclasses say through what."""
+    """One sequential user that operates on single keys. Subclasses provide the client."""
 
     is_batched = False
     """Whether a write may be committed together with those of other users, at one version."""
@@ -134,8 +134,7 @@ class User(KeyUser):
     async def scan(self, prefix: bytes, keys: Sequence[bytes]) -> None:
         """Scan the keys that begin with `prefix`, which are `keys`.
 
-        A scan reads each key at an instant of its own. So it goes into the history as one read of each key, by as many
-        readers at the same time.
+        A scan is not atomic, so the history records it as concurrent reads, one for each key.
         """
         recorder = self._recorder
         reads = [recorder.begin(recorder.name(self._host), Kind.GET, key, None) for key in keys]
@@ -151,7 +150,7 @@ class User(KeyUser):
             output = Output.read(None) if value_read is None else Output.read(value_read.value, value_read.version)
             recorder.end(read, None if failure is not None else output, failure)
         if failure is None:
-            recorder.completed -= len(reads) - 1  # one operation of the client's
+            recorder.completed -= len(reads) - 1  # the scan counts as one operation
 
     async def _call(
         self, kind: Kind, key: bytes, value: bytes | None, expected: bytes | None, if_version: int | None
@@ -172,7 +171,7 @@ class User(KeyUser):
         return Output.written(version)
 
     async def _append(self, key: bytes, suffix: bytes) -> int:
-        """Append to a key. Now and then try a conditional append first, which writes nothing if it is refused."""
+        """Append to a key. Sometimes try a conditional append first, which writes nothing if it is refused."""
         seen = self._seen.pop(key, None)
         if seen is not None and seen.version % 2:
             try:

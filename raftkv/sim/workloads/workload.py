@@ -89,7 +89,7 @@ class Workload:
 
     @property
     def quiet(self) -> bool:
-        """Whether no client does anything more: in all client processes that run, every user has ended."""
+        """Whether every user has ended in all running client processes."""
         return all(
             not process.running or self.idle.get(number, 0) == process.incarnation
             for number, process in enumerate(self.processes)
@@ -179,7 +179,7 @@ async def read_everything(
 ) -> list[str]:
     """Read every key, and also write those that aren't append-only. Return the operations that got no answer.
 
-    Call this when the cluster is well again after all faults.
+    Call this after the cluster has recovered from all faults.
     """
     user = User(host, kv, recorder, random.Random(0), plan)
     refused = []
@@ -194,9 +194,9 @@ async def read_everything(
 
 
 async def read_all_transactions(kv: RaftKV, transactions: TxnRecorder, host: str) -> list[str]:
-    """Read, in transactions, all that transactions have written. Return the reads that got no answer.
+    """Read all lists, accounts and pointers in transactions. Return the reads that got no answer.
 
-    Call this when the cluster is well again after all faults.
+    Call this after the cluster has recovered from all faults.
     """
     user = TxnUser(host, kv, transactions, random.Random(0), replace(transactions.plan, retried=1.0))
     work = {"lists": user.read_all_lists, "bank": user.audit_bank, "ring": user.audit_ring}

@@ -37,7 +37,9 @@ Seen = list[tuple[int, int, int]]
         ([(1, 1, 2)], [(3, 5, 6)], [3], "TooHigh"),
     ],
 )
-def test_the_check(increments: Seen, reads: Seen, unknown_ns: list[int], expected: str | None) -> None:
+def test_the_checker_accepts_only_linearizable_counter_histories(
+    increments: Seen, reads: Seen, unknown_ns: list[int], expected: str | None
+) -> None:
     history = CounterHistory(list(map(Observation._make, increments)), list(map(Observation._make, reads)), unknown_ns)
     problem = history.problem()
     assert (problem and problem.split()[0]) == expected
