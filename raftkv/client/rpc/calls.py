@@ -41,7 +41,7 @@ _resumed: ContextVar[FirstAttempt | None] = ContextVar("first attempt", default=
 
 
 def resume(first: FirstAttempt) -> None:
-    """Have the next request of this context that has the attempt's name and key continue it, instead of starting."""
+    """Make this context's next request with the same name and key continue from `first`, instead of starting anew."""
     _resumed.set(first)
 
 
@@ -53,14 +53,14 @@ class Route(NamedTuple):
 
 
 class Caller:
-    """Carries out the requests of one client. `rng` is for the jitter of back-offs."""
+    """Executes the requests of one client. `rng` provides the backoff jitter."""
 
     def __init__(self, pool: Pool, rng: random.Random) -> None:
         self.pool = pool
         self.retries = 0
-        """How many attempts failed and were followed by another one, over all requests so far."""
+        """The total number of retries over all requests."""
         self._rng = rng
-        self._looking: set[asyncio.Task[None]] = set()
+        self._redials: set[asyncio.Task[None]] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def running_loop(self) -> asyncio.AbstractEventLoop:
@@ -101,7 +101,7 @@ class Caller:
     ) -> T:
         """Send a request until it is answered; return the decoded reply.
 
-        `route_of(call)` says before each attempt whom to ask; with `any_replica` followers may be asked, too. `decode`
+        `route_of(call)` selects the group before each attempt. With `any_replica`, followers may be asked too. `decode`
         raises a RaftKVError for a reply that it can't use, which then counts as the server's answer. Raise what `retry`
         decides: a refusal, OutcomeUnknown or Timeout.
         """
@@ -112,13 +112,13 @@ class Caller:
                 return decode(_outcome_of(first))
             except RaftKVError as error:
                 if first.group is not None:
-                    self._learn(first.group, first.address, error, loop.time(), relayed=False)
+                    self._note_failure(first.group, first.address, error, loop.time(), relayed=False)
                 first.may_have_applied = not error.definite
                 step = call.judge(error, first.address)
                 if isinstance(error, NoAnswer):
-                    call.mute_s = loop.time()
+                    call.dead_connection_s = loop.time()
             if first.group is not None:  # else a one-shot command has paused already, to import this module
-                await self._pause(call, first.group, first.address, step, any_replica)
+                await self._back_off(call, first.group, first.address, step, any_replica)
         while True:
             if self.pool.closed:
                 raise call.judge_final(call.unavailable("the client was closed"))
@@ -126,91 +126,92 @@ class Caller:
             replicas = route.replicas
             now = loop.time()
             if not call.has_time(now):
-                raise call.given_up(replicas.silence, "controllers" if replicas.role == "controller" else "replicas")
+                raise call.deadline_error(
+                    replicas.silence, "controllers" if replicas.role == "controller" else "replicas"
+                )
             address = replicas.pick_any(now) if any_replica else replicas.pick(now)
             relayed = not any_replica and address == replicas.relay
             if relayed:
-                self._look_for_leader(replicas, now)
+                self._redial_leader(replicas, now)
             try:
                 channel = self.pool.ready(address)
-                if channel is not None and channel.opened_s < call.mute_s and not channel.in_flight:
-                    channel.abort(
-                        "the connection may be dead, like the previous one"
-                    )  # dialling tells sooner than waiting
+                if channel is not None and channel.opened_s < call.dead_connection_s and not channel.in_flight:
+                    # A new dial detects that sooner than a timeout.
+                    channel.abort("the connection may be dead, like the previous one")
                     channel = None
                 if channel is None:
-                    patience_s = DIAL_PATIENCE_S if len(replicas.addresses) > 1 else CONNECT_TIMEOUT_S
-                    channel = await self.pool.get(address, timeout_s=min(patience_s, call.deadline - now))
+                    dial_s = DIAL_PATIENCE_S if len(replicas.addresses) > 1 else CONNECT_TIMEOUT_S
+                    channel = await self.pool.get(address, timeout_s=min(dial_s, call.deadline - now))
                     now = loop.time()
                     if call.patience is not None and now >= call.patience.deadline_s:
                         continue  # cancelled while dialling: the caller's permission may have been revoked
                 check_server(channel, replicas.role, replicas.gid)
-                question = body(route) if callable(body) else body
+                request = body(route) if callable(body) else body
                 if relayed:
-                    reply = await self._attempt(call, channel, Verb.RELAY, [verb, *question], now)
+                    reply = await self._attempt(call, channel, Verb.RELAY, [verb, *request], now)
                 else:
-                    reply = await self._attempt(call, channel, verb, question, now)
+                    reply = await self._attempt(call, channel, verb, request, now)
                 decoded = decode(reply)
             except HandshakeRefused as error:
-                self._not_ours(call, replicas, address, error, loop.time())
+                self._note_refusal(call, replicas, address, error, loop.time())
                 step = "redirect"
             except RaftKVError as error:
-                self._learn(replicas, address, error, loop.time(), relayed=relayed)
+                self._note_failure(replicas, address, error, loop.time(), relayed=relayed)
                 step = call.judge(error, address)
                 if call.denial is not None and address in call.unreached:
-                    _end_if_hopeless(call, replicas, call.denial)
+                    _raise_if_all_refuse(call, replicas, call.denial)
             else:
                 call.in_flight = False
                 if not any_replica and not relayed:
                     replicas.answered(address)
                 return decoded
-            await self._pause(call, replicas, address, step, any_replica)
+            await self._back_off(call, replicas, address, step, any_replica)
 
     async def _attempt(self, call: Call, channel: Channel, verb: int, body: list[Any], now: float) -> Any:
-        heard = channel.replies_received
+        replies_before = channel.replies_received
         call.in_flight = True
         try:
             return await channel.request(verb, body, timeout_s=max(call.attempt_s(now), 0.001))
         except NoAnswer:
-            if channel.replies_received == heard:
-                channel.abort("no answer")  # nothing came back at all: the connection is half-open, or the server hangs
-                call.mute_s = asyncio.get_running_loop().time()
+            if channel.replies_received == replies_before:
+                channel.abort("no answer")  # no reply to any request: the connection is half-open, or the server hangs
+                call.dead_connection_s = asyncio.get_running_loop().time()
             raise
 
-    def _look_for_leader(self, replicas: Replicas, now: float) -> None:
-        """Now and then, dial the leader that this client can't reach, while another replica passes requests on to it.
+    def _redial_leader(self, replicas: Replicas, now: float) -> None:
+        """Periodically redial an unreachable leader, while another replica relays requests to it.
 
         Once the leader can be reached, requests go to it directly.
         """
-        address = replicas.to_look_for(now)
+        address = replicas.leader_to_redial(now)
         if address is None:
             return
 
-        async def look() -> None:
+        async def redial() -> None:
             with contextlib.suppress(RaftKVError):
                 await self.pool.get(address, timeout_s=CONNECT_TIMEOUT_S)
-                replicas.found(address)
+                replicas.reachable(address)
 
-        task = asyncio.get_running_loop().create_task(look(), name=f"look for {address}")
-        self._looking.add(task)
-        task.add_done_callback(self._looking.discard)
+        task = asyncio.get_running_loop().create_task(redial(), name=f"look for {address}")
+        self._redials.add(task)
+        task.add_done_callback(self._redials.discard)
 
-    def _learn(self, replicas: Replicas, address: str, error: RaftKVError, now: float, *, relayed: bool) -> None:
+    def _note_failure(self, replicas: Replicas, address: str, error: RaftKVError, now: float, *, relayed: bool) -> None:
         if isinstance(error, NotLeader):
             channel = self.pool.ready(address)
-            passes_on = channel is not None and channel.server_hello.highest >= RELAYING_LEVEL
-            replicas.not_leader(address, error.leader_address, now, passes_on=passes_on)
-        elif isinstance(error, (ConnectFailed, NoAnswer)):  # a lost connection alone says little: the next dial tells
+            can_relay = channel is not None and channel.server_hello.highest >= RELAYING_LEVEL
+            replicas.not_leader(address, error.leader_address, now, can_relay=can_relay)
+        elif isinstance(error, (ConnectFailed, NoAnswer)):  # a lost connection is inconclusive: the next dial decides
             replicas.failed(address, now, silent=isinstance(error, NoAnswer))
         elif error.retry == "redirect":
             replicas.not_leader(address, None, now)
         elif error.final and not relayed:
             replicas.answered(address)
 
-    def _not_ours(self, call: Call, replicas: Replicas, address: str, error: HandshakeRefused, now: float) -> None:
-        """Take note that another node answers at this address, or refuses our TLS or our login.
+    def _note_refusal(self, call: Call, replicas: Replicas, address: str, error: HandshakeRefused, now: float) -> None:
+        """Record that the wrong node answers at this address, or that it refuses the client's TLS or login.
 
-        Other replicas of the group may still take the request: this one may not have the latest user table.
+        Other replicas of the group may still accept the request: this one may not have the latest user table.
         """
         call.in_flight = False
         call.last_error = error
@@ -219,13 +220,12 @@ class Caller:
         replicas.failed(address, now, silent=False)
         if isinstance(error, (TlsRefused, NotAuthenticated)):
             call.denial = error
-        _end_if_hopeless(call, replicas, error)
+        _raise_if_all_refuse(call, replicas, error)
 
-    async def _pause(self, call: Call, replicas: Replicas, address: str, step: Step, any_replica: bool) -> None:
-        """Wait before the next attempt, so that servers aren't flooded.
+    async def _back_off(self, call: Call, replicas: Replicas, address: str, step: Step, any_replica: bool) -> None:
+        """Back off before the next attempt, so that servers aren't flooded.
 
-        A request that is to try another replica goes on at once, as long as there is one that it hasn't asked since the
-        last pause.
+        A redirected request continues immediately if there is a replica that it hasn't tried since the last backoff.
         """
         loop = asyncio.get_running_loop()
         self.retries += 1
@@ -241,17 +241,17 @@ class Caller:
             await asyncio.sleep(pause_s)
 
 
-def _end_if_hopeless(call: Call, replicas: Replicas, error: HandshakeRefused) -> None:
-    """If all replicas refuse, the group may have moved: have its route fetched once more. Then raise `error`.
+def _raise_if_all_refuse(call: Call, replicas: Replicas, error: HandshakeRefused) -> None:
+    """If all replicas refuse, the group may have moved: refetch its route once. After that, raise `error`.
 
-    After a refusal of our TLS or login, unreachable replicas count as refusing, and controllers get no second round.
+    After a refusal of the TLS or login, unreachable replicas count as refusing, and controllers get no second round.
     """
     is_denied = isinstance(error, (TlsRefused, NotAuthenticated))
-    hopeless = call.refused | call.unreached if is_denied else call.refused
-    if hopeless.issuperset(replicas.addresses) and not call.refused.isdisjoint(replicas.addresses):
-        if call.is_lost or (is_denied and replicas.role == "controller"):
+    refusing = call.refused | call.unreached if is_denied else call.refused
+    if refusing.issuperset(replicas.addresses) and not call.refused.isdisjoint(replicas.addresses):
+        if call.all_refused or (is_denied and replicas.role == "controller"):
             raise call.judge_final(error)
-        call.is_lost = True
+        call.all_refused = True
         call.visited.clear()  # the second round needs no backoff
 
 
@@ -263,7 +263,7 @@ def _outcome_of(first: FirstAttempt) -> Any:
         raise ConnectionLost(f"{first.address}: {os_reason(first.failure) if first.failure else 'interrupted'}")
     try:
         _, error, body = decode_reply(decode_body(first.reply))
-    except Malformed as malformed:  # or the server's last word before it closes the connection
+    except Malformed as malformed:  # or a refusal that the server sent before closing
         raise ConnectionLost(f"{first.address}: {malformed}") from None
     if error is not None:
         raise error

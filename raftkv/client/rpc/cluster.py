@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 class ReadAt(Protocol):
-    """A read of one shard. It returns what `decode` makes of the reply. `flags` are added to the client's own."""
+    """A read of one shard. It returns the reply, decoded by `decode`. `flags` are added to the client's own."""
 
     def __call__(
         self, call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0, /
@@ -91,7 +91,7 @@ class Cluster:
     def begin_anew(self) -> None:
         """In the child of a fork, forget the parent's connections and sessions.
 
-        The random generator is replaced, too: one that was given would make the same client id in each child.
+        The random generator is replaced, too: one that was given would produce the same client ID in each child.
         """
         if self.process != os.getpid():
             with forks.resetting():
@@ -109,8 +109,7 @@ class Cluster:
     ) -> Call:
         """Return a new request. In the child of a fork, first make this object a new client: every request begins here.
 
-        `name` is what errors call the request. `command` is the name of the command-line command that makes it, if that
-        is another one.
+        `name` is what errors call the request. `command` is the name of the corresponding CLI command, if that differs.
         """
         if self.process != os.getpid():
             self.begin_anew()
@@ -125,15 +124,15 @@ class Cluster:
         args: Sequence[Any],
         result_type: type[T],
     ) -> T:
-        """Have command `op` logged and applied exactly once; return its result, which must be of `result_type`.
+        """Execute command `op` exactly once, and return its result, which must be of `result_type`.
 
-        All attempts carry the same client id, number (seq) and stamp, by which servers know a repetition. The stamp is
-        the controllers' clock (map time), as far as this client knows it. If the command was certainly refused because
-        its stamp is too old, it is sent again, once, with a new stamp.
+        All attempts carry the same client ID, sequence number and timestamp, by which servers deduplicate them. The
+        timestamp is the latest cluster time that this client knows. If the command was definitely refused because its
+        timestamp is too old, it is resent once with a new timestamp.
         """
         router, session = self.router, self.sessions.of_shard(shard)
         seq, has_failed = None, False
-        if call.first is not None:  # its maker holds the number
+        if call.first is not None:  # the fast path holds the sequence number
             assert call.first.command is not None and call.first.command[KEY:] == list(args)
             command = call.first.command
         else:
@@ -160,7 +159,7 @@ class Cluster:
 
     @contextlib.contextmanager
     def unsettled(self, call: Call) -> Iterator[None]:
-        """Let `unsettled_writes` include `call`, a write, while the block runs."""
+        """Include the write `call` in `unsettled_writes` while the block runs."""
         self._unsettled[call] = asyncio.current_task()
         try:
             yield
@@ -234,8 +233,8 @@ def result_of(result_type: type[T]) -> Callable[[Any], T]:
 
 
 def bad_reply(to: str) -> RaftKVError:
-    """Return the error for a reply that can't be understood, which leaves open what the server did.
+    """Return the error for an invalid reply, after which the outcome is unknown.
 
-    `to` says what was asked, for instance 'a write'.
+    `to` names the request, for instance 'a write'.
     """
     return ServerError(ServerError.code, f"invalid reply to {to}")

@@ -29,7 +29,7 @@ ROTATION_GRACE_S = 3.0
 class Pool:
     """The connections of one client.
 
-    `cluster_id` is learned from the first controller that knows it, and then demanded of every server.
+    `cluster_id` is learned from the first controller that knows it, and then required of every server.
     """
 
     def __init__(self, ssl: ssl.SSLContext | None = None, credentials: Credentials | None = None) -> None:
@@ -49,7 +49,7 @@ class Pool:
 
     @property
     def is_used(self) -> bool:
-        """Whether there are connections, open or being made. They belong to the event loop that made them."""
+        """Whether there are open or pending connections. They belong to the event loop that created them."""
         return bool(self._channels or self._dials)
 
     def ready(self, address: str) -> Channel | None:
@@ -60,7 +60,7 @@ class Pool:
     async def get(self, address: str, *, timeout_s: float) -> Channel:
         """Return the connection to `address`. Dial first if there is none.
 
-        Raise ConnectFailed, or the HandshakeRefused that the server answered.
+        Raise ConnectFailed, or the server's HandshakeRefused.
         """
         channel = self.ready(address)
         if channel is not None:
@@ -84,7 +84,7 @@ class Pool:
             raise ConnectFailed(address, "the client was closed") from None
 
     def keep_only(self, addresses: Collection[str]) -> None:
-        """Close idle connections to other addresses than these: their servers aren't in the cluster any more."""
+        """Close idle connections to all other addresses, whose servers have left the cluster."""
         for address, channel in list(self._channels.items()):
             if address not in addresses and channel.in_flight == 0:
                 del self._channels[address]
@@ -171,8 +171,8 @@ def check_server(channel: Channel, role: str, gid: int) -> None:
     """Raise WrongPeer unless a replica of that role and group is at the other end."""
     hello = channel.server_hello
     if hello.role != role or hello.gid != gid:
-        meant = f"a replica of group {gid}" if role == "shardkv" else f"a {role}"
-        raise WrongPeer(f"{channel.address} is {hello}, not {meant}; check the addresses")
+        expected = f"a replica of group {gid}" if role == "shardkv" else f"a {role}"
+        raise WrongPeer(f"{channel.address} is {hello}, not {expected}; check the addresses")
 
 
 def _shield(task: asyncio.Task[Channel]) -> asyncio.Future[Channel]:
@@ -193,6 +193,6 @@ def _shield(task: asyncio.Task[Channel]) -> asyncio.Future[Channel]:
 
 
 def _retrieve(task: asyncio.Task[Channel]) -> None:
-    """Mark the error of a dial that has ended as seen: asyncio would log it if no request has waited for the dial."""
+    """Mark a finished dial's exception as retrieved. Otherwise asyncio logs it if no request awaited the dial."""
     if not task.cancelled():
         task.exception()

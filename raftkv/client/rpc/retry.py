@@ -32,13 +32,13 @@ from raftkv.protocol.errors import (
 
 BACKOFF_S_MIN = 0.02
 BACKOFF_S_MAX = 0.25
-"""The longest pause between attempts: short enough that a new leader, elected within a second, is found at once."""
+"""The longest backoff. It is short, so that a new leader, which is elected within a second, is found quickly."""
 
 ATTEMPT_S_MIN = 0.02
 """With less time than this left there is no further attempt."""
 
 TRIED_TEXT_MAX = 80
-"""How many characters an error may have for each address that was tried."""
+"""The maximum length of an error's text about each address that was tried."""
 
 T = TypeVar("T")
 
@@ -46,7 +46,7 @@ Step = Literal["raise", "same", "redirect", "refresh"]
 
 
 class Verdict(NamedTuple):
-    """What follows from a failed attempt. `error` is what to raise; only the step 'raise' has one."""
+    """The decision after a failed attempt. `error` is what to raise; only the step 'raise' has one."""
 
     step: Step
     error: RaftKVError | None
@@ -55,7 +55,7 @@ class Verdict(NamedTuple):
 
 
 def judge(error: RaftKVError, *, is_write: bool, unknown: bool, what: str) -> Verdict:
-    """Return what follows from an attempt that ended with `error`.
+    """Decide how to continue after an attempt that failed with `error`.
 
     `unknown` says that an earlier attempt may have applied, and `what` is what errors call the request.
     """
@@ -69,66 +69,66 @@ def judge(error: RaftKVError, *, is_write: bool, unknown: bool, what: str) -> Ve
     return Verdict("raise", error, False)
 
 
-def _unknown_after(last_answer: RaftKVError, what: str) -> OutcomeUnknown:
-    """Return the error for a write of which nobody can say whether an earlier attempt has carried it out.
+def _unknown_after(last_error: RaftKVError, what: str) -> OutcomeUnknown:
+    """Return the error for a write that an earlier attempt may have applied.
 
-    `last_answer` is the error after which no further attempt is made.
+    `last_error` is the error after which no further attempt is made.
     """
-    problem = f"last error: {last_answer}"
+    problem = f"last error: {last_error}"
     return OutcomeUnknown(f"{what} ({problem})", details=Details(problem=problem))
 
 
 class Call:
     """One request of the application, over all its attempts.
 
-    It knows, for people:
+    For error messages:
 
-        name, key    what the request is called in errors
-        command      the command of the command line that makes it
-        tried        how the last attempt at each address ended
+        name, key          what the request is called in errors
+        command            the corresponding CLI command
+        tried              how the last attempt at each address ended
 
-    how the write stands:
+    The state of a write:
 
-        unknown      an earlier attempt may have applied, or may still apply
-        in_flight    an attempt has been sent, and nothing is known of it yet
-        first        an attempt that was made on a blocking socket, and hasn't been judged yet
+        unknown            an earlier attempt may have applied, or may still apply
+        in_flight          an attempt has been sent, and has no outcome yet
+        first              an attempt that was made on a blocking socket, and hasn't been judged yet
 
-    which addresses and connections to leave out:
+    Addresses and connections to avoid:
 
-        visited      they were asked since the last pause
-        refused      they answered that they aren't whom we mean, or with `denial`, a refusal of our TLS or login
-        is_lost      all known addresses of a group have refused so; it may live elsewhere by now
-        unreached    they gave no sign of life when they were asked last
-        mute_s       when a connection was last given up because nothing at all came back on it
+        visited            tried since the last backoff
+        refused            the wrong node answered, or it refused the TLS or login (`denial`)
+        all_refused        all known addresses of a group are in `refused`; the group may have moved
+        unreached          the last attempt could not connect, or timed out
+        dead_connection_s  when a connection was last aborted because no reply arrived on it
 
-    which groups were asked, 0 for none:
+    Groups, 0 for none:
 
-        asked_gid    the one that got the last attempt
-        silent_gid   the one of which no replica could be reached; the error names it, whoever else was asked since
+        asked_gid          the target of the last attempt
+        silent_gid         the group with no reachable replica; the error names it even if others were asked later
 
-    and how long it lasts: until `deadline`, in loop time, or until the `patience` of whoever waits for it ends.
+    The request ends at `deadline`, in loop time, or earlier at its caller's `task_deadline`.
     """
 
     __slots__ = (
         "_rng",
+        "all_refused",
         "asked_gid",
         "backoff_s",
         "command",
+        "dead_connection_s",
         "deadline",
         "denial",
         "first",
         "in_flight",
-        "is_lost",
         "is_write",
         "key",
         "last_error",
-        "mute_s",
         "name",
         "patience",
         "refused",
         "revocation",
-        "silences",
         "silent_gid",
+        "timed_out_attempts",
         "timeout_s",
         "tried",
         "unknown",
@@ -164,12 +164,12 @@ class Call:
         self.denial: HandshakeRefused | None = None
         self.revocation: NotAuthenticated | None = None
         """The refusal to report if the deadline passes while the pool waits for a new secret."""
-        self.is_lost = False
+        self.all_refused = False
         self.unreached: set[str] = set()
-        self.silences = 0
+        self.timed_out_attempts = 0
         self.wait_s = 0.0
         """How long the server may hold an attempt on purpose, as it does with a long poll."""
-        self.mute_s = float("-inf")
+        self.dead_connection_s = float("-inf")
         self.asked_gid = 0
         self.silent_gid = 0
         self.backoff_s = BACKOFF_S_MIN
@@ -187,8 +187,8 @@ class Call:
 
     def attempt_s(self, now: float) -> float:
         """Return how long the next attempt may wait for its answer, in seconds."""
-        patience_s = attempt_timeout_s(self.timeout_s, self.is_write) * (2.0 if self.silences else 1.0)
-        return min(patience_s + self.wait_s, self.deadline - now)
+        timeout_s = attempt_timeout_s(self.timeout_s, self.is_write) * (2.0 if self.timed_out_attempts else 1.0)
+        return min(timeout_s + self.wait_s, self.deadline - now)
 
     def has_time(self, now: float) -> bool:
         """Whether there is time for another attempt.
@@ -204,11 +204,11 @@ class Call:
         return now + needed_s < self.deadline
 
     def judge(self, error: RaftKVError, address: str) -> Step:
-        """Take note of a failed attempt. Return the next step, or raise the error that the application gets."""
+        """Record a failed attempt. Return the next step, or raise the error that the application gets."""
         self.last_error = error
         self.note_tried(address, error)
         if type(error) is NoAnswer:
-            self.silences += 1
+            self.timed_out_attempts += 1
         if not isinstance(error, ConnectFailed):
             self.revocation = None
         elif isinstance(error.__cause__, NotAuthenticated):
@@ -231,7 +231,7 @@ class Call:
         return _unknown_after(error, self.what) if self.unknown else error
 
     def note_tried(self, address: str, error: RaftKVError) -> None:
-        """Keep how the last attempt at `address` ended, for the text of the error that the application may get."""
+        """Record how the last attempt at `address` ended, for the final error message."""
         is_refused = isinstance(error, ConnectFailed) and error.is_refused
         self.tried[address] = Tried(address, brief(error), is_refused)
 
@@ -243,29 +243,29 @@ class Call:
     def next_backoff_s(self) -> float:
         """Return the next pause between attempts, in seconds.
 
-        Pauses double, and up to half of each is taken off at random, so that clients don't move in step.
+        The backoff is exponential. Jitter subtracts up to half of it, so that clients don't retry in lockstep.
         """
         pause_s = self.backoff_s * (0.5 + self._rng.random() / 2)
         self.backoff_s = min(2 * self.backoff_s, BACKOFF_S_MAX)
         return pause_s
 
     async def before_deadline(self, awaited: Awaitable[T], problem: str) -> T:
-        """Return the result of `awaited`; raise `given_up(problem)` if the deadline passes first."""
+        """Return the result of `awaited`; raise `deadline_error(problem)` if the deadline passes first."""
         try:
             async with asyncio.timeout_at(self.deadline):
                 return await awaited
         except TimeoutError:
-            raise self.given_up(problem) from None
+            raise self.deadline_error(problem) from None
 
     def unavailable(self, problem: str) -> Unavailable:
-        """Return the error for a request that nobody can carry out, and that certainly wasn't carried out."""
+        """Return the error for a request that no server can execute, and that definitely was not executed."""
         return Unavailable(f"{self.what}: {problem}", details=self._details(problem))
 
     def timed_out(self, problem: str) -> Timeout:
-        """Return the error for a request that certainly wasn't carried out before the deadline."""
+        """Return the error for a request that definitely was not executed before the deadline."""
         return Timeout(f"{self.what}: {problem}", details=self._details(problem))
 
-    def given_up(self, problem: str, sought: Literal["controllers", "replicas"] = "replicas") -> RaftKVError:
+    def deadline_error(self, problem: str, sought: Literal["controllers", "replicas"] = "replicas") -> RaftKVError:
         """Return the error for a request whose deadline has passed.
 
         `problem` says why there is no result, for instance 'no leader of group 2 answered'. `sought` says who didn't
@@ -294,7 +294,7 @@ class Call:
 
 
 def brief(error: RaftKVError) -> str:
-    """Return how an attempt at one address ended, in a few words."""
+    """Return a short description of how an attempt failed."""
     if isinstance(error, NotLeader):
         return "not the leader"
     if isinstance(error, NoAnswer):

@@ -36,34 +36,33 @@ T = TypeVar("T")
 LATEST = -1
 """Stands for the number of the latest configuration."""
 NO_WAIT = -1
-"""In a CONFIG request: the controller answers at once. With any other number in this place, it first waits for a
+"""In a CONFIG request, makes the controller answer immediately. With any other number, it first waits for a
 configuration above that number."""
 
 OWNERLESS_POLL_MS = 1_000
 """How long a controller may wait for a new configuration before it answers, while the map has no group."""
 
-ANSWER_S = 0.1
-"""A controller that waits for a new configuration has to answer so long before the client's attempt times out, even if
-there is none."""
+REPLY_MARGIN_S = 0.1
+"""A controller must end its wait for a new configuration this long before the client's attempt times out."""
 
 REFRESH_S_MIN = 0.5
-"""The least time between two looks for a newer map, when groups refuse shards that they have by the present map. It
-needn't be the map that is old: such a group may itself be behind it."""
+"""The minimum interval between map refreshes when a group refuses a shard that the cached map assigns to it. The map
+isn't necessarily stale: the group may be lagging."""
 
 EARLIER_MAPS_MAX = 16
-"""How many earlier maps are looked at, and kept, to find out who else may have a shard."""
+"""How many earlier maps are searched and cached, to find other groups that may hold a shard."""
 EARLIER_MAP_WAIT_S = 1.0
-"""How long a search in earlier maps may wait for each of them. By then the group that was silent may be back."""
+"""How long a search in earlier maps may wait for each of them. By then the unresponsive group may have recovered."""
 
 MAP_TIME_OLD_S = 30.0
-"""From this age on a fresh map time (the controllers' clock) is fetched in the background, while writes go on with the
-old one. An old map time only makes a session seem older than it is, and a session lives for an hour of map time."""
+"""At this age the cached cluster time is refreshed in the background, while writes continue with the old value. That
+only makes a session seem older than it is, and a session lives for an hour of cluster time."""
 
 MAP_TIME_STALE_S = 600.0
-"""From this age on a write first waits for a fresh map time, if a controller answers soon."""
+"""At this age a write first waits for the refresh, if a controller answers soon."""
 
 MAP_TIME_WAIT_S = 2.0
-"""How long a write waits for a fresh map time."""
+"""How long a write waits for that refresh."""
 
 
 class Fetched(NamedTuple):
@@ -74,11 +73,11 @@ class Fetched(NamedTuple):
     coordinators: Mapping[int, tuple[str, ...]] = {}
     """The addresses of each group of coordinators, by gid; empty if no group has registered."""
     controllers: tuple[str, ...] = ()
-    """Where the controllers live now; empty if a controller of an earlier release has answered."""
+    """The controllers' current addresses; empty if a controller of an earlier release has answered."""
     locations: Mapping[int, tuple[str, ...]] = {}
-    """Where groups live that have left the map and have moved since they joined, by gid."""
+    """The addresses of groups that have left the map and have moved since they joined, by gid."""
     level: int = 0
-    """The controllers' level, which the groups follow."""
+    """The controllers' cluster version, which the groups follow."""
 
 
 class Router:
@@ -89,8 +88,8 @@ class Router:
         self._rng = rng
         self._given = tuple(controllers)
         self._controllers = Route(LATEST, Replicas("controller", 0, self._given, rng))
-        self._controllers_now: tuple[str, ...] = ()
-        """Where the controllers live, as the one that answered last has said."""
+        self._current_controllers: tuple[str, ...] = ()
+        """The controllers' current addresses, from the latest reply."""
         self.more_controllers: Callable[[], Sequence[str]] = lambda: ()
         """Returns further controller addresses. A daemon sets it, because its client may be idle while they change."""
         self._groups: dict[int, Replicas] = {}
@@ -101,10 +100,10 @@ class Router:
         self._map: ShardMap | None = None
         self._holders: dict[int, Replicas] = {}
         self.level = 0
-        """The highest level that the controllers have reported."""
+        """The highest cluster version that the controllers have reported."""
         self._map_time_ms = 0
         self._fetched_at = 0.0
-        self._looked_at = 0.0
+        self._refreshed_at = 0.0
         self._freshen_due = 0.0
         self._unanswered_until = 0.0
         self._lock = asyncio.Lock()
@@ -115,7 +114,7 @@ class Router:
         return self._map_time_ms
 
     def fresh_map(self, now: float) -> ShardMap | None:
-        """The cached map, if neither it nor the map time has to be fetched before a transaction begins."""
+        """The cached map, if neither it nor the cluster time has to be fetched before a transaction begins."""
         return self._map if now < self._fetched_at + MAP_TIME_OLD_S else None
 
     async def shard_map(self, call: Call) -> ShardMap:
@@ -126,7 +125,8 @@ class Router:
         return self._map
 
     async def cluster_id(self, call: Call) -> bytes:
-        """Return the cluster's ID. Only a handshake tells it, so reconnect if the cluster had none at the last one."""
+        """Return the cluster's ID. Only a handshake carries it, so reconnect if the cluster had none at the last
+        one."""
         pool = self._caller.pool
         while not pool.cluster_id:
             pool.drop_unidentified()
@@ -134,15 +134,15 @@ class Router:
         return pool.cluster_id
 
     async def route(self, call: Call, shard: int) -> Route:
-        """Return where the shard is served, as far as is known. If the map has no group, wait until one joins."""
+        """Return the best known route to the shard. If the map has no group, wait until one joins."""
         while True:
             shard_map = self._map if self._map is not None else await self.shard_map(call)
             refusal = call.last_error
             if type(refusal) is WrongGroup:
-                call.last_error = None  # it is dealt with here
+                call.last_error = None  # handled here
                 await self._after_wrong_group(call, shard_map, shard, refusal)
             elif isinstance(refusal, (ConnectFailed, NoAnswer, HandshakeRefused)):
-                await self._after_silence(call, shard_map, shard)
+                await self._after_unreachable(call, shard_map, shard)
             shard_map = self._map or shard_map  # others may have fetched a newer one, and its groups, meanwhile
             gid = shard_map.owner(shard)
             group = self._holders.get(shard) or (self._groups[gid] if gid != NO_GROUP else None)
@@ -161,9 +161,13 @@ class Router:
         """Return the route to a group, which may have left the map. Raise Unavailable if its addresses are unknown."""
         shard_map = self._map if self._map is not None else await self.shard_map(call)
         group = self._groups.get(gid) or self._departed.get(gid)
-        if group is None or (call.last_error is not None and _all_gone(call, group)):
+        if group is None or (call.last_error is not None and _is_unreachable(call, group)):
             call.unreached.clear()
-            if group is None or call.is_lost or asyncio.get_running_loop().time() - self._looked_at >= REFRESH_S_MIN:
+            if (
+                group is None
+                or call.all_refused
+                or asyncio.get_running_loop().time() - self._refreshed_at >= REFRESH_S_MIN
+            ):
                 await self.look_again(call)
             group = self._groups.get(gid) or self._departed.get(gid) or await self._find(call, gid)
         if group is None:
@@ -183,25 +187,25 @@ class Router:
         """Whether `freshen_map_time` would do nothing. Any thread may call this."""
         return now < self._freshen_due
 
-    def are_apart(self, shards: Sequence[int]) -> bool:
-        """Whether the cached map has these shards at several groups, and none is known to be moving."""
+    def span_groups(self, shards: Sequence[int]) -> bool:
+        """Whether the cached map has these shards at several groups, and none is known to be migrating."""
         return self._map is not None and not self._holders and len({self._map.owners[shard] for shard in shards}) > 1
 
     async def common_route(self, call: Call, shards: Sequence[int]) -> Route | None:
-        """Return where all these shards are served, as far as is known; None if that isn't one group.
+        """Return the best known route to the group that serves all these shards; None if they span several groups.
 
         A WrongGroup doesn't say which of several shards it is about. So after one, this only looks for a newer map, and
-        not for a group that still serves a shard on the move.
+        not for a group that still serves a migrating shard.
         """
         if len(shards) == 1:
             return await self.route(call, shards[0])
         shard_map = await self.shard_map(call)
         refusal = call.last_error
         if type(refusal) is WrongGroup:
-            call.last_error = None  # it is dealt with here
+            call.last_error = None  # handled here
             if refusal.config_num > shard_map.num:
                 await self._refresh(call, beyond=shard_map.num)
-            elif asyncio.get_running_loop().time() - self._looked_at >= REFRESH_S_MIN:
+            elif asyncio.get_running_loop().time() - self._refreshed_at >= REFRESH_S_MIN:
                 await self._fetch(call, NO_WAIT, 0)
         first = await self.route(call, shards[0])  # waits for a map that has groups
         assert self._map is not None
@@ -215,7 +219,7 @@ class Router:
 
     @property
     def coordinator_gids(self) -> list[int]:
-        """The gids of the groups of coordinators that were registered when the map was fetched last, ascending."""
+        """The gids of the coordinator groups that were registered at the last fetch, ascending."""
         return sorted(self._coordinators)
 
     async def find_coordinators(self, call: Call) -> list[int]:
@@ -234,7 +238,7 @@ class Router:
         If none of its replicas can be reached, ask the controllers again: the group may have other addresses by now.
         """
         group = self._coordinators.get(gid)
-        if group is not None and _all_gone(call, group):
+        if group is not None and _is_unreachable(call, group):
             call.unreached.clear()
             await self.look_again(call)
             group = self._coordinators.get(gid)
@@ -250,15 +254,15 @@ class Router:
         if timeout_s > 0:
             subrequest = self._caller.call("the group's addresses", None, is_write=False, timeout_s=timeout_s)
             with contextlib.suppress(RaftKVError):
-                self._take(await self.fetch(subrequest, LATEST), now)
+                self._update(await self.fetch(subrequest, LATEST), now)
 
-    # ---- map time
+    # ---- cluster time
 
     async def freshen_map_time(self, call: Call, stale_s: float | None = None) -> None:
-        """Fetch the controllers' clock (map time) again if it is old, before a write is sent for the first time.
+        """Refresh the cached cluster time if it is old. This precedes a write's first attempt.
 
-        The write doesn't wait for that unless the map time is older than `stale_s` (by default `MAP_TIME_STALE_S`).
-        Even then it waits for `MAP_TIME_WAIT_S` at most, and not at all if no controller answered lately.
+        The write doesn't wait for that unless the cached value is older than `stale_s` (by default `MAP_TIME_STALE_S`).
+        Even then it waits for `MAP_TIME_WAIT_S` at most, and not at all if no controller answered recently.
         """
         loop = asyncio.get_running_loop()
         now = loop.time()
@@ -271,23 +275,23 @@ class Router:
             await asyncio.wait([self._freshening], timeout=min(MAP_TIME_WAIT_S, call.deadline - now))
 
     async def renew_map_time(self, call: Call) -> None:
-        """Fetch the map time now, because a server found ours too old. Raise when `call`'s deadline passes."""
+        """Fetch the cluster time now, because a server rejected it as too old. Raise when `call`'s deadline passes."""
         await self._fetch(call, NO_WAIT, 0)
 
     async def controllers_route(self, call: Call) -> Route:
-        """Return the route to the controllers: at the given addresses, and if all are gone also where they live now.
+        """Return the route to the controllers: the given addresses, plus the current ones if all of those fail.
 
         The given ones may be published ports, and then the others can't be reached from here.
         """
         replicas = self._controllers.replicas
-        if _all_gone(call, replicas):
-            addresses = tuple(dict.fromkeys((*self._given, *self._controllers_now, *self.more_controllers())))
+        if _is_unreachable(call, replicas):
+            addresses = tuple(dict.fromkeys((*self._given, *self._current_controllers, *self.more_controllers())))
             if addresses != replicas.addresses:
                 self._controllers = Route(LATEST, replicas.at(addresses))
         return self._controllers
 
     async def fetch(self, call: Call, num: int) -> Fetched:
-        """Ask a controller for shard map `num`, whatever is cached. Raise NoSuchConfig and what `calls` raises."""
+        """Ask a controller for shard map `num`, bypassing the cache. Raise NoSuchConfig and what `calls` raises."""
         return await self._ask(call, [num, NO_WAIT, 0])
 
     async def fetch_beyond(self, call: Call, num: int) -> Fetched:
@@ -295,7 +299,7 @@ class Router:
 
         The controller answers before the attempt times out, even if there is no new one.
         """
-        wait_ms = int(1000 * (call.attempt_s(asyncio.get_running_loop().time()) - ANSWER_S))
+        wait_ms = int(1000 * (call.attempt_s(asyncio.get_running_loop().time()) - REPLY_MARGIN_S))
         body = [LATEST, num, max(0, wait_ms)]
         return await self._ask(call, body)
 
@@ -304,27 +308,27 @@ class Router:
             self._freshening.cancel()
             await asyncio.gather(self._freshening, return_exceptions=True)
 
-    # ---- inside
+    # ---- internals
 
     async def _ask(self, call: Call, body: list[Any]) -> Fetched:
-        """Send a CONFIG request, and remember where the controllers live by the answer."""
+        """Send a CONFIG request, and save the controllers' addresses from the reply."""
         fetched = await self._caller.ask(call, self.controllers_route, Verb.CONFIG, body, _fetched)
-        self._controllers_now = fetched.controllers
+        self._current_controllers = fetched.controllers
         return fetched
 
     async def _after_wrong_group(self, call: Call, shard_map: ShardMap, shard: int, refusal: WrongGroup) -> None:
-        """Find out whom to ask after a group has answered that it doesn't serve the shard.
+        """Update the shard's route after a WrongGroup.
 
-        There may be a newer map. Besides, while a shard moves, its owner by the map isn't its holder, the group that
-        serves it and gets the requests. The refusal names the holder. That counts even if the refusing group is behind
-        the map: until it has caught up, no other group knows where the shard is.
+        There may be a newer map. Also, during a migration the shard's owner in the map isn't its holder, the group that
+        serves it. The refusal names the holder. That is used even if the refusing group lags behind the map: until it
+        has caught up, no other group knows where the shard is.
 
         When a holder refuses, the owner is asked again. If other requests have learned of a holder meanwhile, that one
         is asked first.
         """
         if refusal.config_num > shard_map.num:
             shard_map = await self._refresh(call, beyond=shard_map.num)
-        elif asyncio.get_running_loop().time() - self._looked_at >= REFRESH_S_MIN:
+        elif asyncio.get_running_loop().time() - self._refreshed_at >= REFRESH_S_MIN:
             shard_map = await self._fetch(call, NO_WAIT, 0)
         holder = self._holders.get(shard)
         if holder is not None:
@@ -335,32 +339,32 @@ class Router:
             if holder is not None and shard_map is self._map:
                 self._holders[shard] = holder
 
-    async def _after_silence(self, call: Call, shard_map: ShardMap, shard: int) -> None:
-        """If no replica of the group that was asked can be found, ask the controllers whether the group has moved.
+    async def _after_unreachable(self, call: Call, shard_map: ShardMap, shard: int) -> None:
+        """If no replica of the target group is reachable, ask the controllers whether the group has moved.
 
-        If it hasn't and is silent, let an earlier owner of the shard be asked. That one still serves the shard if the
-        silent group has never asked for it.
+        If it hasn't, route to an earlier owner of the shard, which still serves it if the unreachable group never
+        requested the handoff.
         """
         holder = self._holders.get(shard)
         group = holder or self._groups.get(shard_map.owner(shard))
-        if group is None or not _all_gone(call, group):
+        if group is None or not _is_unreachable(call, group):
             return
         call.unreached.clear()
-        call.last_error = None  # it is dealt with here
-        if call.is_lost or asyncio.get_running_loop().time() - self._looked_at >= REFRESH_S_MIN:
+        call.last_error = None  # handled here
+        if call.all_refused or asyncio.get_running_loop().time() - self._refreshed_at >= REFRESH_S_MIN:
             await self.look_again(call)
         present = self._holders.get(shard) or self._groups.get((self._map or shard_map).owner(shard))
-        if call.is_lost or present is not group:
+        if call.all_refused or present is not group:
             return
         if holder is None or not call.silent_gid:  # the error names the owner rather than an earlier one
             call.silent_gid = group.gid
         self._holders.pop(shard, None)
-        await self._look_back(call, shard, group.gid)
+        await self._try_earlier_owner(call, shard, group.gid)
 
-    async def _look_back(self, call: Call, shard: int, silent_gid: int) -> None:
-        """Find the latest other owner of the shard in earlier maps, and have requests for the shard go there.
+    async def _try_earlier_owner(self, call: Call, shard: int, silent_gid: int) -> None:
+        """Find the latest other owner of the shard in earlier maps, and route the shard's requests to it.
 
-        That group still serves the shard if the silent one has never asked for it.
+        That group still serves the shard if the unreachable one never requested the handoff.
         """
         assert self._map is not None
         newest = self._map
@@ -415,7 +419,7 @@ class Router:
         await call.before_deadline(self._lock.acquire(), "the shard map did not arrive")
         try:
             if self._map is not None and self._map.num > beyond:
-                return self._map  # somebody fetched it meanwhile
+                return self._map  # another request fetched it meanwhile
             return await self._fetch(call, beyond if wait_ms else NO_WAIT, wait_ms)
         finally:
             self._lock.release()
@@ -423,25 +427,25 @@ class Router:
     async def _fetch(self, call: Call, wait_after: int, wait_ms: int) -> ShardMap:
         loop = asyncio.get_running_loop()
         subrequest = call.subrequest("the shard map")
-        wait_ms = max(0, min(wait_ms, int(1000 * (subrequest.attempt_s(loop.time()) - ANSWER_S))))
+        wait_ms = max(0, min(wait_ms, int(1000 * (subrequest.attempt_s(loop.time()) - REPLY_MARGIN_S))))
         body = [LATEST, wait_after if wait_ms else NO_WAIT, wait_ms]
         asked_at = loop.time()
         try:
             fetched = await self._ask(subrequest, body)
-        except RaftKVError as error:  # it says nothing of what became of `call` itself
+        except RaftKVError as error:  # this says nothing about the outcome of `call`
             call.tried.update(subrequest.tried)
             if isinstance(error, Timeout):
-                hardly_asked = loop.time() - asked_at < call.timeout_s / 4
-                if call.asked_gid and hardly_asked:  # so it was the group that took the time
-                    raise call.given_up(f"group {call.asked_gid} did not serve the shard") from None
-                raise call.given_up("no leader of the controllers answered", "controllers") from None
+                was_brief = loop.time() - asked_at < call.timeout_s / 4
+                if call.asked_gid and was_brief:  # the group used up the timeout
+                    raise call.deadline_error(f"group {call.asked_gid} did not serve the shard") from None
+                raise call.deadline_error("no leader of the controllers answered", "controllers") from None
             raise call.judge_final(error) from None
-        self._take(fetched, asked_at)
+        self._update(fetched, asked_at)
         assert self._map is not None
         return self._map
 
-    def _take(self, fetched: Fetched, asked_at: float) -> None:
-        self._looked_at = asked_at
+    def _update(self, fetched: Fetched, asked_at: float) -> None:
+        self._refreshed_at = asked_at
         self.level = max(self.level, fetched.level)
         if fetched.map_time_ms >= self._map_time_ms:
             self._map_time_ms = fetched.map_time_ms
@@ -450,7 +454,7 @@ class Router:
         shard_map, latest = fetched.shard_map, self._map
         if latest is not None and shard_map.num < latest.num:
             return
-        self._locate("coordinator", self._coordinators, fetched.coordinators)
+        self._update_addresses("coordinator", self._coordinators, fetched.coordinators)
         for gid in self._coordinators.keys() - fetched.coordinators.keys():
             del self._coordinators[gid]
         if latest is None or shard_map.num > latest.num:
@@ -459,8 +463,8 @@ class Router:
             for gid in self._departed:
                 del self._groups[gid]
             self._map = shard_map
-        have_moved = self._locate("shardkv", self._groups, shard_map.groups)
-        have_moved |= self._locate("shardkv", self._departed, fetched.locations)
+        have_moved = self._update_addresses("shardkv", self._groups, shard_map.groups)
+        have_moved |= self._update_addresses("shardkv", self._departed, fetched.locations)
         if latest is self._map and not have_moved:
             return
         self._map = shard_map
@@ -468,10 +472,10 @@ class Router:
             self._holders[shard] = self._groups.get(holder.gid) or self._departed.get(holder.gid) or holder
         known_now = [*self._groups.values(), *self._departed.values(), *self._coordinators.values()]
         addresses_now = {address for group in known_now for address in group.addresses}
-        self._caller.pool.keep_only(addresses_now | {*self._controllers.replicas.addresses, *self._controllers_now})
+        self._caller.pool.keep_only(addresses_now | {*self._controllers.replicas.addresses, *self._current_controllers})
 
-    def _locate(self, role: str, known: dict[int, Replicas], present: Mapping[int, tuple[str, ...]]) -> bool:
-        """Replace the `known` replicas of groups that live elsewhere now. Return whether there are any.
+    def _update_addresses(self, role: str, known: dict[int, Replicas], present: Mapping[int, tuple[str, ...]]) -> bool:
+        """Replace the `known` replicas of groups whose addresses have changed. Return whether there are any.
 
         That may happen although the map is the same.
         """
@@ -482,13 +486,13 @@ class Router:
         return bool(moved)
 
     async def _freshen(self) -> None:
-        with_patience(None)  # the map time is for all requests
+        with_patience(None)  # all requests share this refresh
         loop = asyncio.get_running_loop()
         call = Call("cluster time", None, is_write=False, now=loop.time(), timeout_s=MAP_TIME_WAIT_S, rng=self._rng)
         try:
             await self._fetch(call, NO_WAIT, 0)
         except RaftKVError:
-            self._freshen_due = self._unanswered_until = loop.time() + MAP_TIME_OLD_S  # go on with the old one
+            self._freshen_due = self._unanswered_until = loop.time() + MAP_TIME_OLD_S  # keep the old value
         finally:
             self._freshening = None
 
@@ -501,8 +505,8 @@ def split_by_group(items: Iterable[T], gid_of: Callable[[T], int], most: int) ->
     return [(gid, own[at : at + most]) for gid, own in sorted(by_group.items()) for at in range(0, len(own), most)]
 
 
-def _all_gone(call: Call, group: Replicas) -> bool:
-    """Whether no replica of the group is to be found at its known addresses: each is silent, or somebody else's."""
+def _is_unreachable(call: Call, group: Replicas) -> bool:
+    """Whether every known address of the group is unresponsive or belongs to another node."""
     return (call.unreached | call.refused).issuperset(group.addresses)
 
 
@@ -530,7 +534,7 @@ def _fetched(body: Any) -> Fetched:
 
 
 def _locations(groups: Any) -> dict[int, tuple[str, ...]]:
-    """Return the addresses of groups by gid, without those that have none. Raise ValueError if that can't be."""
+    """Return the addresses of groups by gid, without those that have none. Raise ValueError if malformed."""
     try:
         return {gid: addresses for gid, addresses in decode_locations(groups).items() if addresses}
     except Malformed as error:

@@ -19,21 +19,21 @@ from raftkv.protocol.signal_errors import Suppress
 from raftkv.protocol.unpatched import thread
 
 WINDOW = 64
-"""How far the next write's number may be beyond that of the first write that hasn't ended: a quarter of the replies
-that a server keeps."""
+"""The maximum distance between the next sequence number and the oldest one in flight. It is a quarter of the number of
+replies that a server keeps."""
 
 
 class ShardSession:
-    """The numbers (seqs) that one client gives its writes in one shard; they begin with 1.
+    """The sequence numbers of one client's writes in one shard, starting at 1.
 
-    It is thread-safe: the blocking client's threads take numbers outside the event loop (`shortcut`).
+    It is thread-safe: the blocking client's threads allocate numbers outside the event loop (`shortcut`).
     """
 
-    __slots__ = ("_lock", "_next_seq", "_out", "_process", "_waiters")
+    __slots__ = ("_lock", "_next_seq", "_owners", "_process", "_waiters")
 
     def __init__(self) -> None:
         self._next_seq = 1
-        self._out: dict[int, object] = {}  # the owner of each; ascending, because seqs are handed out in order
+        self._owners: dict[int, object] = {}  # by sequence number in flight, ascending
         self._lock = thread.RLock()
         self._process = os.getpid()
         self._waiters: deque[asyncio.Future[int]] = deque()
@@ -41,22 +41,22 @@ class ShardSession:
     @property
     def first_unacked(self) -> int:
         with self._lock:
-            return next(iter(self._out), self._next_seq)
+            return next(iter(self._owners), self._next_seq)
 
     @property
     def in_flight(self) -> int:
-        return len(self._out)
+        return len(self._owners)
 
     def try_begin(self, owner: object = None) -> int | None:
-        """Take the number for a new write, or return None if the window is full or others wait for theirs.
+        """Allocate a sequence number, or return None if the window is full or other writes are waiting.
 
         `end`, or `end_of(owner)`, must follow when the write has ended.
         """
         with self._lock:
-            return self._take(owner) if not self._waiters and self._make_room() else None
+            return self._allocate(owner) if not self._waiters and self._make_room() else None
 
     async def begin(self) -> int:
-        """Wait until the window has room, and take the number for a new write; first come, first served.
+        """Wait until the window has room, and allocate a sequence number. Waiters are served in FIFO order.
 
         `end` must follow when the write has ended.
         """
@@ -70,18 +70,18 @@ class ShardSession:
             return await waiter
         except asyncio.CancelledError:
             if waiter.done() and not waiter.cancelled():
-                self.end(waiter.result())  # it was our turn already
+                self.end(waiter.result())  # the number was already allocated
             with self._lock:
-                if waiter in self._waiters:  # else `end` has come across it already
+                if waiter in self._waiters:  # otherwise `end` has already removed it
                     self._waiters.remove(waiter)
             raise
 
     def end(self, seq: int) -> None:
-        """Give a write's number back: the reply to the write has arrived, or nobody waits for it any more."""
+        """Release a sequence number, because its write was answered or abandoned."""
         if self._process != os.getpid():  # the child of a fork closes the parent's tasks; the lock may be held forever
             return
         with self._lock:
-            del self._out[seq]
+            del self._owners[seq]
             if self._waiters:
                 self._admit()
 
@@ -90,8 +90,8 @@ class ShardSession:
         while self._lock._is_owned():  # type: ignore[attr-defined]
             self._lock.release()  # Python 3.14 may run a signal handler between `__enter__` and the block
         with self._lock:
-            for seq in [seq for seq, holder in self._out.items() if holder is owner]:
-                del self._out[seq]
+            for seq in [seq for seq, holder in self._owners.items() if holder is owner]:
+                del self._owners[seq]
             if self._waiters:
                 with Suppress(RuntimeError):  # the client is closed
                     self._waiters[0].get_loop().call_soon_threadsafe(self._admit)
@@ -101,21 +101,21 @@ class ShardSession:
             while self._waiters and self._make_room():
                 waiter = self._waiters.popleft()
                 if not waiter.done():
-                    waiter.set_result(self._take(None))
+                    waiter.set_result(self._allocate(None))
 
     def _make_room(self) -> bool:
         """Release the oldest numbers if their owners were interrupted before `end_of`. Return whether there is room."""
-        while self._out:
-            seq, owner = next(iter(self._out.items()))
+        while self._owners:
+            seq, owner = next(iter(self._owners.items()))
             if not getattr(owner, "is_abandoned", False):
                 return self._next_seq - seq < WINDOW
-            del self._out[seq]
+            del self._owners[seq]
         return True
 
-    def _take(self, owner: object) -> int:
+    def _allocate(self, owner: object) -> int:
         seq = self._next_seq
         self._next_seq += 1
-        self._out[seq] = owner
+        self._owners[seq] = owner
         return seq
 
 

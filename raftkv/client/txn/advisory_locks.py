@@ -22,7 +22,7 @@ Found = tuple[Value | None, int]
 
 
 class AdvisoryLocks:
-    """The advisory locks of transaction `txid`. `values` has what the keys held when their locks were granted."""
+    """The advisory locks of transaction `txid`. `values` has the keys' values from when their locks were granted."""
 
     def __init__(self, cluster: Cluster, txid: bytes) -> None:
         self.values: dict[bytes, Found] = {}
@@ -42,16 +42,16 @@ class AdvisoryLocks:
         for key in keys[:ADVISORY_KEYS_MAX]:
             shard = shard_of(key, shard_map.shards)
             by_group.setdefault(shard_map.owner(shard), {})[key] = shard
-        for _, theirs in sorted(by_group.items()):
+        for _, located in sorted(by_group.items()):
             try:
-                while isinstance(found := await self._ask(call, list(theirs), list(theirs.values())), bytes):
+                while isinstance(found := await self._ask(call, list(located), list(located.values())), bytes):
                     call.last_error = Locked(found)
                     if not call.has_time(asyncio.get_running_loop().time()):
                         raise call.last_error
             except BadRequest:  # before release 0.3.0
                 self._asked.pop(call.asked_gid, None)
                 return False
-            self.values.update(zip(theirs, found, strict=False))
+            self.values.update(zip(located, found, strict=False))
         return True
 
     def passed_on(self, shards: Collection[int]) -> None:

@@ -36,13 +36,13 @@ from raftkv.protocol.messages import Verb
 from raftkv.protocol.txn_messages import State
 
 RESOLVE_SHARE = 0.25
-"""The share of a commit's timeout that is reserved for finding out its outcome, in case the answer is lost."""
+"""The share of a commit's timeout that is reserved for resolving its outcome, in case the reply is lost."""
 
 
 class _SeveralGroups(Exception):
     """The commit has to go to the coordinators: its shards are not, or not yet, at one group.
 
-    It is certain that none of them has committed.
+    No earlier attempt has committed.
     """
 
 
@@ -63,7 +63,7 @@ class Commit:
         commit_s = timeout_s * (1 - RESOLVE_SHARE) if cluster.router.coordinator_gids else timeout_s
         name = f"commit of transaction {txid.hex()}"
         self._call = cluster.call(name, None, is_write=True, timeout_s=commit_s, command="commit")
-        self._coordinators: int | None = None  # the gid, once it has gone to them
+        self._coordinators: int | None = None  # the gid, once the commit is sent to them
         self._is_resolved = False
 
     @property
@@ -72,14 +72,14 @@ class Commit:
         return self._call.may_have_applied and not self._is_resolved
 
     async def run(self, was_sent: bool = False) -> None:
-        """Commit the transaction, and wait until that is done. Raise Conflict, Aborted, CommitUnknown, Timeout, …
+        """Commit the transaction, and wait for the outcome. Raise Conflict, Aborted, CommitUnknown, Timeout, …
 
         `was_sent` says that the caller has submitted it to one group's log, with an unknown outcome.
         """
         self._call.unknown = was_sent
         with self._cluster.unsettled(self._call):
             try:
-                if was_sent or not self._cluster.router.are_apart(self._shards):
+                if was_sent or not self._cluster.router.span_groups(self._shards):
                     with suppress(_SeveralGroups):
                         return await self._at_one_group()
                 self._coordinators = await self._find_coordinators()
@@ -94,9 +94,9 @@ class Commit:
     async def _at_one_group(self) -> None:
         encoded = encode_body(group_command(TXN_COMMIT, txid=self._txid, parts=self._parts))
         body = lambda route: [route.config_num, encoded]  # noqa: E731
-        await self._cluster.caller.ask(self._call, self._home, Verb.TXN, body, result_of(list))
+        await self._cluster.caller.ask(self._call, self._single_group_route, Verb.TXN, body, result_of(list))
 
-    async def _home(self, call: Call) -> Route:
+    async def _single_group_route(self, call: Call) -> Route:
         """Return the route to the group that has all of the transaction's shards. Raise _SeveralGroups if none has."""
         refused_by = call.asked_gid if type(call.last_error) is WrongGroup else None
         route = await self._cluster.router.common_route(call, self._shards)
@@ -104,9 +104,9 @@ class Commit:
             if call.unknown:
                 raise call.judge_final(Unavailable("the transaction's shards are no longer in one group"))
             raise _SeveralGroups
-        on_its_way = refused_by == route.replicas.gid and len(self._shards) > 1
-        if on_its_way and not call.unknown and self._cluster.router.coordinator_gids:
-            raise _SeveralGroups  # the coordinators follow each shard by itself
+        is_migrating = refused_by == route.replicas.gid and len(self._shards) > 1
+        if is_migrating and not call.unknown and self._cluster.router.coordinator_gids:
+            raise _SeveralGroups  # the coordinators locate each shard separately
         return route
 
     # ---- the coordinators
@@ -125,19 +125,19 @@ class Commit:
         assert self._coordinators is not None
         await commit_at(self._cluster, self._call, self._coordinators, self._txid, self._parts)
 
-    # ---- an answer was lost
+    # ---- a reply was lost
 
     async def _resolve(self, lost: Details) -> None:
-        """Have the coordinators find out how the transaction ended, and make that final.
+        """Ask the coordinators to resolve the transaction's outcome, which makes it final.
 
-        Return if it is committed; else raise Aborted or CommitUnknown. `lost` says why the commit was given up. Nothing
-        is sent any more that could commit the transaction.
+        Return if it is committed; else raise Aborted or CommitUnknown. `lost` says why the commit's outcome is unknown.
+        No further request can commit the transaction.
         """
         left_s = self._deadline - asyncio.get_running_loop().time()
         call = self._cluster.call(
             f"outcome of transaction {self._txid.hex()}",
             None,
-            is_write=True,  # so that an attempt lasts as long as a write's: the question goes to every shard
+            is_write=True,  # for a write's longer attempt timeout: the coordinators ask every shard
             timeout_s=max(left_s, self._timeout_s * RESOLVE_SHARE),
         )
         try:
@@ -153,7 +153,7 @@ class Commit:
         except RaftKVError as error:
             why = error.details.problem if isinstance(error, OutcomeUnknown) else str(error)
             problem = f"{lost.problem}; the coordinators could not resolve the outcome either: {why}"
-            if len(error.details.tried) > 1:  # not only the group is silent: there is no one advice
+            if len(error.details.tried) > 1:  # the coordinators are unreachable too, so no single advice fits
                 lost = lost._replace(sought="")
             raise CommitUnknown(self._txid, problem, details=lost) from None
         self._is_resolved = True

@@ -19,12 +19,12 @@ T = TypeVar("T")
 
 
 def coordinators_of(txid: bytes, gids: Sequence[int]) -> int:
-    """Return the group of coordinators that a transaction belongs to. `gids` are all groups that have registered."""
+    """Return the transaction's coordinator group. `gids` are all registered groups."""
     return gids[txid[-1] % len(gids)]
 
 
 async def commit_at(cluster: Cluster, call: Call, gid: int, txid: bytes, parts: list[list[Any]]) -> None:
-    """Have the coordinators commit the transaction, and return when that is done.
+    """Commit the transaction through the coordinators.
 
     Raise Conflict, Aborted and what `calls` raises.
     """
@@ -32,15 +32,16 @@ async def commit_at(cluster: Cluster, call: Call, gid: int, txid: bytes, parts: 
 
 
 async def resolve_at(cluster: Cluster, call: Call, gid: int, txid: bytes, shards: Sequence[int]) -> State:
-    """Have the coordinators find out how the transaction ended, and return COMMITTED or ABORTED, which is final.
+    """Ask the coordinators to resolve the outcome. Return COMMITTED or ABORTED, which is final.
 
-    They abort a transaction that isn't committed yet. Raise Expired if it is so old that nobody knows how it ended.
+    They abort a transaction that isn't committed yet. Raise Expired if it is so old that its outcome is no longer
+    recorded.
     """
     return await _ask(cluster, call, gid, [CoordinateOp.RESOLVE, txid, list(shards)], _resolved)
 
 
 async def status_at(cluster: Cluster, call: Call, gid: int, txid: bytes) -> State:
-    """Return how the transaction stands as far as one replica of the coordinators knows. This changes nothing."""
+    """Return the transaction's state according to one coordinator replica. This changes nothing."""
     return await _ask(cluster, call, gid, [CoordinateOp.STATUS, txid], _status, any_replica=True)
 
 
@@ -78,8 +79,8 @@ def _status(body: Any) -> State:
     return _state(body, "a transaction status request")
 
 
-def _state(body: Any, question: str) -> State:
+def _state(body: Any, request: str) -> State:
     try:
         return decode_state_reply(body)
     except Malformed:
-        raise bad_reply(question) from None
+        raise bad_reply(request) from None

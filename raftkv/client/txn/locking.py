@@ -21,12 +21,12 @@ from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import Verb
 
 BEAT_S = 2.0
-"""The pause between two heartbeats: a third of the time that a group waits for the next one."""
+"""The heartbeat interval: a third of a group's heartbeat timeout."""
 WAITING_BEAT_S = 0.5
-"""The pause between two heartbeats while the transaction waits for a lock.
+"""The heartbeat interval while the transaction waits for a lock.
 
-Meanwhile an older transaction may take away a lock that this one holds. The next heartbeat finds that out, and ends the
-waiting.
+Meanwhile an older transaction may preempt a lock that this one holds. The next heartbeat detects that, and ends the
+wait.
 """
 RELEASE_S = 1.0
 """How long the end of a transaction waits for the release of its locks."""
@@ -48,20 +48,20 @@ class Locks:
         self._txid = txid
         self._owner = weakref.ref(owner)  # or the transaction and its locks would keep each other in memory
         self._held: dict[int, None] = {}
-        self._maybe: dict[int, None] = {}
+        self._requested: dict[int, None] = {}
         self._waiting: dict[asyncio.Task[list[int]], None] = {}
         self._lost: RaftKVError | None = None
-        self._beating: asyncio.Task[None] | None = None
+        self._heartbeat: asyncio.Task[None] | None = None
 
     @property
     def shards(self) -> list[int]:
-        """The shards in which the transaction holds locks, or may hold them because an answer was lost."""
-        return sorted(self._maybe)
+        """The shards in which the transaction holds locks, or may hold them because a reply was lost."""
+        return sorted(self._requested)
 
     @property
     def heartbeat(self) -> asyncio.Task[None] | None:
         """The task that sends heartbeats, from the first lock to the end of the transaction."""
-        return self._beating
+        return self._heartbeat
 
     async def take(self, shard: int, keys: Sequence[bytes], age: bytes, timeout_s: float) -> list[int]:
         """Lock keys of one shard, and return the versions of these keys.
@@ -70,7 +70,7 @@ class Locks:
         any shard to an older one, and Expired or Timeout.
         """
         call = self._cluster.call("lock", keys[0], timeout_s=timeout_s)
-        self._maybe[shard] = None
+        self._requested[shard] = None
         command = group_command(TXN_LOCK, txid=self._txid, age=age, shard=shard, keys=list(keys))
         asking = self._ask(call, shard, command, lambda body: _versions(body, len(keys)))
         task: asyncio.Task[list[int]] = asyncio.get_running_loop().create_task(asking, name="lock")
@@ -86,20 +86,22 @@ class Locks:
             del self._waiting[task]
             task.cancel()
         self._held[shard] = None
-        if self._beating is None:
+        if self._heartbeat is None:
             self._cluster.on_close[self.stop] = None
-            self._beating = asyncio.get_running_loop().create_task(self._beat(), name="heartbeat of a transaction")
+            self._heartbeat = asyncio.get_running_loop().create_task(
+                self._send_heartbeats(), name="heartbeat of a transaction"
+            )
         return versions
 
     async def release(self) -> None:
         """Release all locks, because the transaction ends without a commit.
 
-        A group that can't be reached releases them by itself.
+        A group that can't be reached releases them automatically.
         """
         self.stop()
         shards = self.shards
         self._held.clear()
-        self._maybe.clear()
+        self._requested.clear()
         await gather_ordered([self._release(shard) for shard in shards], SHARDS_AT_ONCE)
 
     def stop(self) -> None:
@@ -109,20 +111,20 @@ class Locks:
         succeeded.
         """
         self._cluster.on_close.pop(self.stop, None)
-        task, self._beating = self._beating, None
+        task, self._heartbeat = self._heartbeat, None
         if task is not None:
             task.cancel()
 
     async def _release(self, shard: int) -> None:
-        with_patience(None)  # even if nobody waits for this transaction any more, others wait for its locks
+        with_patience(None)  # even if the caller has gone, other transactions wait for the locks
         call = self._cluster.call("release of locks", None, timeout_s=RELEASE_S)
         try:
             end = group_command(TXN_DECIDE, txid=self._txid, commit=False, shards=[shard])
-            await self._ask(call, shard, end, _heard)
+            await self._ask(call, shard, end, _check_released)
         except RaftKVError:
-            pass  # the group releases them by itself
+            pass  # the group releases them automatically
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         loop = asyncio.get_running_loop()
         beat_s = loop.time()
         while True:
@@ -130,7 +132,7 @@ class Locks:
             if not self._waiting and loop.time() < beat_s + BEAT_S:
                 continue
             beat_s = loop.time()
-            lost = await gather_ordered([self._beat_at(shard) for shard in sorted(self._held)], SHARDS_AT_ONCE)
+            lost = await gather_ordered([self._send_heartbeat(shard) for shard in sorted(self._held)], SHARDS_AT_ONCE)
             self._lost = next((error for error in lost if error is not None), None)
             if self._lost is not None:
                 if (owner := self._owner()) is not None:
@@ -139,7 +141,7 @@ class Locks:
                     task.cancel()
                 return
 
-    async def _beat_at(self, shard: int) -> RaftKVError | None:
+    async def _send_heartbeat(self, shard: int) -> RaftKVError | None:
         """Send a heartbeat to one shard. Return the error if the transaction has lost its locks there, or will."""
         call = self._cluster.call("heartbeat of a transaction", None, timeout_s=BEAT_S)
         try:
@@ -148,7 +150,7 @@ class Locks:
         except (Aborted, NotAuthenticated) as error:
             return error
         except RaftKVError:
-            pass  # if the group stays silent, the commit fails
+            pass  # if the group stays unreachable, the commit fails
         return None
 
     async def _ask(self, call: Call, shard: int, command: list[Any], decode: Callable[[Any], Any]) -> Any:
@@ -170,7 +172,7 @@ def _versions(body: Any, count: int) -> list[int]:
     return versions
 
 
-def _heard(body: Any) -> None:
+def _check_released(body: Any) -> None:
     rows: list[Any] = result_of(list)(body)
     if not all(type(row) is list and len(row) > 1 for row in rows):
         raise bad_reply("the end of a transaction")

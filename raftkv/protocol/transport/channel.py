@@ -52,27 +52,27 @@ async def dial(
     address: str,
     factory: Callable[[], Connection],
     hello: Callable[[], Hello],
-    greeting: asyncio.Future[Hello],
+    hello_reply: asyncio.Future[Hello],
     *,
     ssl: ssl.SSLContext | None,
     timeout_s: float,
 ) -> Connection:
-    """Connect, send the hello that `hello` returns then, authenticate, and wait for the other end's hello.
+    """Connect, send the result of `hello()`, authenticate, and wait for the other end's hello.
 
-    When that arrives, the connection's owner must set it as the result of `greeting`. Raise ConnectFailed,
+    When that arrives, the connection's owner must set it as the result of `hello_reply`. Raise ConnectFailed,
     HandshakeRefused, or the error with which the other end has refused. After an error the connection is closed.
     """
     host, port = parse_address(address)
     connection: Connection | None = None
-    opening = _Opening(address, factory, hello)
+    handshake = _Handshake(address, factory, hello)
     try:
         async with asyncio.timeout(timeout_s):
             if ssl is None:
-                connection = await _connect(opening.connection, host, port, timeout_s)
+                connection = await _connect(handshake.connection, host, port, timeout_s)
             else:
-                connection = await _connect_with_tls(opening.connection(), host, port, ssl, timeout_s)
-            opening.send_hello(connection)
-            await greeting
+                connection = await _connect_with_tls(handshake.connection(), host, port, ssl, timeout_s)
+            handshake.send_hello(connection)
+            await hello_reply
     except TimeoutError:
         step = "no connection" if connection is None else "no handshake reply"
         raise ConnectFailed(address, f"{step} within {timeout_s:g} s") from None
@@ -84,15 +84,15 @@ async def dial(
     except ConnectionLost as error:
         raise ConnectFailed(address, error.reason) from None
     finally:
-        good = greeting.done() and not greeting.cancelled() and greeting.exception() is None
+        good = hello_reply.done() and not hello_reply.cancelled() and hello_reply.exception() is None
         if not good:
-            greeting.cancel()  # whatever may still come, nobody waits for it
+            hello_reply.cancel()  # a late hello has no receiver
         if connection is not None and not good:
             connection.abort()
     return connection
 
 
-class _Opening:
+class _Handshake:
     """The dialler's side of the proof of the cluster key. The connection's owner gets no frame before it."""
 
     def __init__(self, address: str, factory: Callable[[], Connection], hello: Callable[[], Hello]) -> None:
@@ -116,19 +116,19 @@ class _Opening:
         if isinstance(key, ClusterKey) and self._sent and frame[KIND] == KIND_CHALLENGE:
             connection.send(answer_challenge(key, self._sent, frame))
             key.proved(connection)
-        elif isinstance(key, ClusterKey) and key.demands_proof and not _is_harmless(frame):
+        elif isinstance(key, ClusterKey) and key.demands_proof and not _is_retryable_refusal(frame):
             raise NotAuthenticated(f"{self._address} did not prove the cluster key; start it with --cluster-key")
         else:
             on_frame(connection, frame)
 
 
-def _is_harmless(frame: list[Any]) -> bool:
+def _is_retryable_refusal(frame: list[Any]) -> bool:
     """Whether this is a refusal that a server sends before the proof, and that only makes the dialler try again."""
     return frame[KIND] == KIND_REFUSED and isinstance(decode_refused(frame), (Busy, TlsRefused))
 
 
 async def _connect(factory: Callable[[], P], host: str, port: int, timeout_s: float) -> P:
-    """Connect to that address of the host that answers first."""
+    """Connect to whichever of the host's addresses answers first."""
     loop = asyncio.get_running_loop()
     addresses = await look_up(host)
     if len(addresses) == 1:
@@ -146,7 +146,7 @@ async def _connect(factory: Callable[[], P], host: str, port: int, timeout_s: fl
 async def _connect_with_tls(
     connection: Connection, host: str, port: int, context: ssl.SSLContext, timeout_s: float
 ) -> Connection:
-    """Connect by TCP, and let the TLS handshake go on by itself. Data that is sent meanwhile leaves right after it."""
+    """Connect by TCP, and start the TLS handshake without waiting for it. Data is buffered until it completes."""
     from raftkv.protocol.transport.tls_layer import TlsLayer
 
     await _connect(lambda: TlsLayer(connection, context, host), host, port, timeout_s)
@@ -162,9 +162,9 @@ def os_reason(error: Exception) -> str:
 
 
 class Channel:
-    """One connection to one server. Make it with `open`. Once it is `closed`, a new one is needed.
+    """One connection to one server. Create it with `open`. Once it is `closed`, a new one is needed.
 
-    `server_hello` is the server's hello, which came at `opened_s` in the loop's time. `replies_received` also counts
+    `server_hello` is the server's hello, received at `opened_s`, in loop time. `replies_received` also counts
     the replies that came too late. `on_closed(channel)` is called when the connection has ended.
     """
 
@@ -174,16 +174,16 @@ class Channel:
         self.opened_s = 0.0
         self.replies_received = 0
         self._loop = asyncio.get_running_loop()
-        self._greeting: asyncio.Future[Hello] | None = self._loop.create_future()
+        self._hello_reply: asyncio.Future[Hello] | None = self._loop.create_future()
         self._connection: Connection | None = None
         self._pending: dict[int, tuple[Callable[[Any], None], float, float]] = {}
-        """The requests in flight, by id: who gets the answer, the deadline, and the timeout."""
+        """The requests in flight, by ID: the reply callback, the deadline, and the timeout."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = math.inf
-        """When the one timer of all requests fires. It isn't moved when a reply comes, because that costs more."""
+        """When the timer that all requests share fires. Rescheduling it after each reply would cost more."""
         self._next_id = 0
         self._lost: RaftKVError | None = None
-        self._gone: asyncio.Future[None] = self._loop.create_future()
+        self._ended: asyncio.Future[None] = self._loop.create_future()
         self.on_closed: Callable[[Channel], None] | None = None
 
     @classmethod
@@ -201,17 +201,17 @@ class Channel:
         refuses, raise its error.
         """
         channel = cls(address)
-        greeting = channel._greeting
-        assert greeting is not None
+        hello_reply = channel._hello_reply
+        assert hello_reply is not None
         channel._connection = await dial(
             address,
             channel._make_connection,
             lambda: hello,
-            greeting,
+            hello_reply,
             ssl=ssl,
             timeout_s=timeout_s,
         )
-        channel.server_hello = greeting.result()
+        channel.server_hello = hello_reply.result()
         channel.opened_s = channel._loop.time()
         return channel
 
@@ -241,7 +241,7 @@ class Channel:
     async def request(self, verb: int, body: list[Any], *, timeout_s: float) -> Any:
         """Send a request, and return the body of the reply.
 
-        Raise the error that the server has answered; ConnectFailed if nothing was sent, because the channel is closed
+        Raise the server's error; ConnectFailed if nothing was sent, because the channel is closed
         or the server doesn't read; NoAnswer after `timeout_s`, when the request may still arrive; or ConnectionLost if
         the connection broke meanwhile.
         """
@@ -282,17 +282,17 @@ class Channel:
 
     async def wait_closed(self) -> None:
         """Wait until the connection has ended after `close` or `abort`. This takes CLOSE_TIMEOUT_S at most."""
-        if not self._gone.done():
-            await asyncio.shield(self._gone)
+        if not self._ended.done():
+            await asyncio.shield(self._ended)
 
     def abort(self, reason: str = "closed") -> None:
-        """Cut the connection. Requests in flight end with ConnectionLost."""
+        """Abort the connection. Requests in flight end with ConnectionLost."""
         if self._lost is None:
             self._lost = ConnectionLost(reason)
         if self._connection is not None:
             self._connection.abort()
 
-    # ---- inside
+    # ---- internals
 
     def _set_timer(self, when_s: float) -> None:
         if self._timer is not None:
@@ -316,18 +316,18 @@ class Channel:
             self._lost = decode_refused(frame)
             connection.close()
             return
-        if self._greeting is not None:
+        if self._hello_reply is not None:
             if frame[KIND] != KIND_HELLO_REPLY:
                 raise Malformed("expected a handshake reply")
             hello = decode_hello(frame)
-            if not self._greeting.done():
-                self._greeting.set_result(hello)
-            self._greeting = None
+            if not self._hello_reply.done():
+                self._hello_reply.set_result(hello)
+            self._hello_reply = None
             return
         request_id, error, body = decode_reply(frame)
         self.replies_received += 1
         request = self._pending.pop(request_id, None)
-        if request is not None:  # else it was given up meanwhile
+        if request is not None:  # otherwise it has timed out or was cancelled
             deliver, _, _ = request
             deliver(body if error is None else error)
 
@@ -336,15 +336,15 @@ class Channel:
             self._lost = error
         elif self._lost is None:
             self._lost = ConnectionLost(os_reason(error) if error is not None else "the connection was closed")
-        if self._greeting is not None and not self._greeting.done():
-            self._greeting.set_exception(_as_refusal(self.address, self._lost))
-        self._greeting = None
+        if self._hello_reply is not None and not self._hello_reply.done():
+            self._hello_reply.set_exception(_as_refusal(self.address, self._lost))
+        self._hello_reply = None
         self._set_timer(math.inf)
         pending, self._pending = self._pending, {}
         for deliver, _, _ in pending.values():
             deliver(ConnectionLost(f"{self.address}: {self._lost}"))
-        if not self._gone.done():
-            self._gone.set_result(None)
+        if not self._ended.done():
+            self._ended.set_result(None)
         if self.on_closed is not None:
             self.on_closed(self)
 
@@ -360,7 +360,7 @@ def settle(reply: asyncio.Future[Any], answer: Any) -> None:
 
 
 def _as_refusal(address: str, error: RaftKVError) -> RaftKVError:
-    """Return the error with which `dial` is to fail, when `error` ended the connection before the server's hello came.
+    """Return the error for `dial` to raise if `error` ended the connection before the server's hello.
 
     Bytes that aren't our protocol mean that another program listens at the address. That is a refusal, and not a lost
     connection.

@@ -45,9 +45,8 @@ OnMade = Callable[["Connection"], None]
 KEEPALIVE_IDLE_S = 240
 KEEPALIVE_PROBES = 3
 KEEPALIVE_PROBE_S = 20
-"""After KEEPALIVE_IDLE_S of silence TCP asks the other end for a sign of life, KEEPALIVE_PROBES times, each
-KEEPALIVE_PROBE_S after the last. So a connection whose other end has vanished without a word is lost after five
-minutes."""
+"""After KEEPALIVE_IDLE_S without traffic, TCP sends KEEPALIVE_PROBES probes, KEEPALIVE_PROBE_S apart. So a peer that
+has silently vanished is detected after five minutes."""
 
 
 def keep_alive(sock: Any) -> None:
@@ -89,15 +88,15 @@ class Connection(asyncio.Protocol):
     """One end of a connection.
 
     `on_made` is called when the connection is open, and `on_frame` for each frame, in order. `on_lost` is called
-    exactly once when an open connection ends: with None if it ended in order, or with the error, such as Malformed if
+    exactly once when an open connection ends: with None after a clean close, or with the error, such as Malformed if
     the other end has sent bytes that aren't our protocol.
 
     If `on_frame` raises a RaftKVError, that is sent to the other end (Refused), and the connection is closed. The same
     happens with a malformed frame.
 
-    A connection is congested while too many sent bytes wait to leave. Until they have left it isn't read, either,
-    except with `reads_when_congested`. An end that waits for replies needs that, because the other end may read again
-    only when its replies have left.
+    A connection is congested while its write buffer is above the high-water mark. Reading is then paused, except with
+    `reads_when_congested`. An end that waits for replies needs that, because the other end may resume reading only
+    after it has sent them.
     """
 
     def __init__(
@@ -131,9 +130,8 @@ class Connection(asyncio.Protocol):
         self.is_stranger: Callable[[], bool] | None = None
         """While this returns true, the other end hasn't logged in, and an incomplete frame must stay small."""
         self.holdings: Holdings | None = None
-        """Where the bytes that this connection holds are counted, together with those of other clients; None if they
-        aren't counted."""
-        self._is_noted = False
+        """Accounts for this connection's buffers, together with those of other clients; None if they aren't counted."""
+        self._is_counted = False
         self._high_bytes, self._low_bytes = WRITE_HIGH_WATER_BYTES, WRITE_LOW_WATER_BYTES
         self._failure: RaftKVError | None = None
         self._abort_timer: asyncio.TimerHandle | None = None
@@ -141,7 +139,7 @@ class Connection(asyncio.Protocol):
     def __repr__(self) -> str:
         return f"<Connection {self.label} {self.peername}>"
 
-    # ---- what the owner uses
+    # ---- called by the owner
 
     @property
     def usable(self) -> bool:
@@ -149,7 +147,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def out_bytes(self) -> int:
-        """The number of bytes that were given to `send`, but that the system hasn't taken yet."""
+        """The number of bytes that were passed to `send`, but not yet to the kernel."""
         written = self._transport.get_write_buffer_size() if self._transport is not None else 0
         return self._queued_bytes + written
 
@@ -161,7 +159,7 @@ class Connection(asyncio.Protocol):
         return self.is_stranger is not None and self.is_stranger()
 
     def send(self, frame: bytes) -> None:
-        """Queue a frame, to leave in one write with all others of this turn of the loop.
+        """Queue a frame. All frames of one event-loop iteration are sent in one write.
 
         If the connection is closing, drop the frame.
         """
@@ -173,19 +171,19 @@ class Connection(asyncio.Protocol):
         self._queued_bytes += len(frame)
 
     def send_now(self, frame: bytes) -> None:
-        """Send the queued frames and this one at once, without waiting for further frames of this turn of the loop."""
+        """Send the queued frames and this one immediately, without waiting for the end of the iteration."""
         if not self.closing and self._transport is not None:
             self._out.append(frame)
             self._flush()
 
     def hold(self) -> None:
-        """Stop reading until `release`, because requests of this connection wait until earlier answers have left."""
+        """Stop reading until `release`, because requests of this connection wait until earlier replies are sent."""
         self._held = True
-        self._steer_reading()
+        self._update_reading()
 
     def release(self) -> None:
         self._held = False
-        self._steer_reading()
+        self._update_reading()
 
     async def drained(self) -> None:
         """Wait until the connection has room for more frames. It also returns if the connection is lost."""
@@ -216,7 +214,7 @@ class Connection(asyncio.Protocol):
             self._abort_timer = self._loop.call_later(CLOSE_TIMEOUT_S, self._transport.abort)
 
     def abort(self) -> None:
-        """Close the connection at once. Queued frames are lost."""
+        """Close the connection immediately. Queued frames are lost."""
         self.closing = True
         self._out.clear()
         self._queued_bytes = 0
@@ -224,8 +222,8 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def cut_off(self, error: Busy) -> None:
-        """Close the connection of a client that holds too many bytes, and free them at once."""
-        self._is_noted, self.holdings = False, None
+        """Close the connection of a client that buffers too many bytes, and free them immediately."""
+        self._is_counted, self.holdings = False, None
         self._parser = FrameParser()
         if self._paused_by_transport:
             self._failure = error
@@ -234,9 +232,9 @@ class Connection(asyncio.Protocol):
             self.refuse(error)
 
     def trust(self) -> None:
-        """Don't count the bytes that this connection holds as a client's any more.
+        """Stop counting this connection's buffers towards the clients' limit.
 
-        It is lost, or it is that of a Raft peer, which has other bounds.
+        It has ended, or it belongs to a Raft peer, which has its own limits.
         """
         if self.holdings is not None:
             self.holdings.note(self, 0)
@@ -253,9 +251,9 @@ class Connection(asyncio.Protocol):
         return name
 
     def set_user_timeout(self, timeout_ms: int) -> None:
-        """Have TCP end the connection when the other end doesn't acknowledge data for so long.
+        """Set TCP_USER_TIMEOUT, which ends the connection if sent data stays unacknowledged for that long.
 
-        Do nothing on a system that can't do that.
+        Do nothing on a system without this option.
         """
         sock = self._transport.get_extra_info("socket") if self._transport is not None else None
         option = getattr(socket, "TCP_USER_TIMEOUT", None)
@@ -266,7 +264,7 @@ class Connection(asyncio.Protocol):
         """Return why there are too few file descriptors to keep this new connection, or None if there are enough."""
         return shortage(self._transport, is_client=is_client)
 
-    # ---- what the loop calls
+    # ---- called by the event loop
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -286,8 +284,8 @@ class Connection(asyncio.Protocol):
             return
         frames = self._parser.feed(data)
         self.frames_received += len(frames)
-        if self._is_noted or self._parser.held_bytes > NOTED_BYTES_MIN:
-            self._note()
+        if self._is_counted or self._parser.held_bytes > NOTED_BYTES_MIN:
+            self._count_buffers()
             if self.closing:
                 return
         try:
@@ -312,13 +310,13 @@ class Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._paused_by_transport = True
-        self._note()
-        self._steer_reading()
+        self._count_buffers()
+        self._update_reading()
 
     def resume_writing(self) -> None:
         self._paused_by_transport = False
-        self._note()
-        self._steer_reading()
+        self._count_buffers()
+        self._update_reading()
         self._wake()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -333,7 +331,7 @@ class Connection(asyncio.Protocol):
         self._wake()
         self.on_lost(self, self._failure if self._failure is not None else error)
 
-    # ---- inside
+    # ---- internals
 
     def _flush(self) -> None:
         if not self._out or self._transport is None or self.closing:
@@ -344,14 +342,14 @@ class Connection(asyncio.Protocol):
         self._transport.write(joined)
         if not self.congested:
             self._wake()
-        elif self._is_noted:
-            self._note()
+        elif self._is_counted:
+            self._count_buffers()
 
-    def _note(self) -> None:
+    def _count_buffers(self) -> None:
         if self.holdings is not None:
             held_bytes = self._parser.held_bytes + (self.out_bytes if self._paused_by_transport else 0)
-            self._is_noted = held_bytes > NOTED_BYTES_MIN
-            self.holdings.note(self, held_bytes if self._is_noted else 0)
+            self._is_counted = held_bytes > NOTED_BYTES_MIN
+            self.holdings.note(self, held_bytes if self._is_counted else 0)
 
     def _wake(self) -> None:
         for waiter in self._drained:
@@ -360,7 +358,7 @@ class Connection(asyncio.Protocol):
         if self.on_drained is not None and self.usable:
             self.on_drained()
 
-    def _steer_reading(self) -> None:
+    def _update_reading(self) -> None:
         if self._transport is None or self.closing:
             return
         if self._held or (self._paused_by_transport and not self._reads_when_congested):
@@ -470,4 +468,4 @@ def _unexpected_frame(connection: Connection, frame: list[Any]) -> None:
 
 
 def _ignore_loss(connection: Connection, error: Exception | None) -> None:
-    """The `on_lost` of a connection that was refused before it had an owner: nobody has to hear of its end."""
+    """The `on_lost` of a connection that was refused before it had an owner: there is no callback to notify."""

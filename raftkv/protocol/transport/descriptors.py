@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 WANTED = 32_768
-"""The limit of open files that a daemon sets for itself, if it may: enough for all connections that it takes from
+"""The limit of open files that a daemon sets for itself, if permitted: enough for all connections that it accepts from
 native and from Redis clients, and for the reserve."""
 RESERVE_SHARE = 4
 """The reserve is the limit of open files, divided by this. Half of the reserve is for new connections of peers and
@@ -18,7 +18,7 @@ BACKLOG_MAX = 1024
 
 
 def raise_limit() -> None:
-    """Raise this process's limit of open files as far as it may by itself, up to WANTED."""
+    """Raise this process's soft limit of open files to WANTED, or to the hard limit if that is lower."""
     try:
         import resource
     except ImportError:
@@ -29,7 +29,7 @@ def raise_limit() -> None:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
         except (OSError, ValueError):
-            pass  # macOS may allow less than it says
+            pass  # macOS may allow less than it reports
 
 
 def limit() -> int | None:
@@ -43,17 +43,17 @@ def limit() -> int | None:
 
 
 def backlog() -> int:
-    """Return how many new connections the system may let wait at a listening socket, until the loop accepts them.
+    """Return the backlog for a listening socket.
 
-    The loop may accept all of them in one turn, before any can be refused. So they must fit into the reserve of file
-    descriptors.
+    The loop may accept the whole backlog in one iteration, before any connection can be refused. So it must fit into
+    the reserve of file descriptors.
     """
     most = limit()
     return BACKLOG_MAX if most is None else max(1, min(BACKLOG_MAX, most // RESERVE_SHARE // 4))
 
 
 def shortage(transport: asyncio.BaseTransport | None, *, is_client: bool) -> str | None:
-    """Return why a connection that was just accepted can't stay, in words for people, or None if it can.
+    """Return the reason to refuse a newly accepted connection, or None if there are enough descriptors.
 
     The system gives a new connection the lowest free descriptor. So its number tells how many are in use.
     """

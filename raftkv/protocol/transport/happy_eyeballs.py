@@ -15,7 +15,7 @@ from typing import Any
 from raftkv.protocol.unpatched import green_library
 
 PAUSE_S = 0.1
-"""The pause between two attempts: longer than an answer takes, but much shorter than the time limit for connecting."""
+"""The delay between attempts: longer than a round trip, but much shorter than the connect timeout."""
 
 
 async def connect_to_any(addresses: Sequence[str], port: int, timeout_s: float) -> socket.socket:

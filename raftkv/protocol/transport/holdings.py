@@ -24,9 +24,9 @@ class Holder(Protocol):
 
 
 class Holdings:
-    """Counts the bytes that clients' connections hold, and cuts off those that hold the most when it is too much.
+    """Counts the bytes that client connections buffer, and disconnects the largest consumers above `bytes_max`.
 
-    The attribute `cut_off` is the number of connections that were cut off.
+    The attribute `cut_off` is the number of these disconnections.
     """
 
     def __init__(self, bytes_max: int = CLIENTS_HELD_BYTES_MAX) -> None:
@@ -36,15 +36,15 @@ class Holdings:
         self._held: dict[Holder, int] = {}
 
     def note(self, holder: Holder, held_bytes: int) -> None:
-        """Take note that `holder` now holds `held_bytes` in all.
+        """Record that `holder` now buffers a total of `held_bytes`.
 
-        If the total is too large, cut off the connections that hold the most. `holder` may be one of them.
+        If the limit is exceeded, disconnect the largest consumers. `holder` may be one of them.
         """
         self.total_bytes += held_bytes - self._held.pop(holder, 0)
         if held_bytes:
             self._held[holder] = held_bytes
         while self.total_bytes > self.bytes_max:
-            most = max(reversed(self._held), key=self._held.__getitem__)
-            self.total_bytes -= self._held.pop(most)
+            largest = max(reversed(self._held), key=self._held.__getitem__)
+            self.total_bytes -= self._held.pop(largest)
             self.cut_off += 1
-            most.cut_off(Busy("client buffer limit exceeded; closing this connection, the largest consumer"))
+            largest.cut_off(Busy("client buffer limit exceeded; closing this connection, the largest consumer"))

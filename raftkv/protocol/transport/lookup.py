@@ -25,7 +25,7 @@ from raftkv.protocol.addresses import is_ip_address
 from raftkv.protocol.native_thread import NativeThread
 
 KEPT_S = 1.0
-"""How long an answer is kept for callers that gave up shortly before it came, and ask again."""
+"""How long a result is cached, for callers that timed out shortly before it arrived and then retry."""
 
 _latest: dict[tuple[int, str], _Lookup] = {}
 """The latest lookup, by process and host. A forked child must not wait for the threads of its parent."""
@@ -34,7 +34,7 @@ _latest: dict[tuple[int, str], _Lookup] = {}
 async def look_up(host: str) -> list[str]:
     """Return the host's addresses as text, at least one, in the order in which to try them.
 
-    Raise OSError if there is none, and UnicodeError if this can't be the name of a host.
+    Raise OSError if there is none, and UnicodeError if the host name is invalid.
     """
     simulated = getattr(asyncio.get_running_loop(), "look_up", None)
     if simulated is not None:

@@ -40,8 +40,9 @@ class PeerLink:
 
     `hello()` returns the hello for each new connection. `on_up(reply)` is called when the peer has answered it, and
     `on_down()` when the connection breaks after that. `on_refused(error)` is called when the peer refuses the hello or
-    the connection. The link then goes on trying, but slowly. If `on_up` raises a RaftKVError, the connection is cut and
-    `on_refused` gets the error. `on_message(frame)` gets the Raft messages that the peer sends back on the link.
+    the connection. The link then keeps retrying with the maximum backoff. If `on_up` raises a RaftKVError, the
+    connection is aborted and `on_refused` gets the error. `on_message(frame)` gets the Raft messages that the peer
+    sends back on the link.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class PeerLink:
         self._queue_bytes_max = queue_bytes_max
         self._connection: Connection | None = None
         self._task: asyncio.Task[None] | None = None
-        self._greeting: asyncio.Future[Hello] | None = None
+        self._hello_reply: asyncio.Future[Hello] | None = None
         self._lost: asyncio.Future[None] | None = None
         self._refusal: RaftKVError | None = None
         self._pause: asyncio.Future[None] | None = None
@@ -98,11 +99,11 @@ class PeerLink:
         if connection is None or connection.out_bytes + len(frame) > self._queue_bytes_max:
             self.dropped += 1
             return False
-        connection.send_now(frame)  # a turn seldom has two frames for one peer, and each is waited for
+        connection.send_now(frame)  # an iteration rarely has two frames for one peer, and latency matters
         return True
 
     def moved(self, addresses: Sequence[str]) -> None:
-        """Replace the peer's addresses. If the link isn't at the first of them already, dial that one at once."""
+        """Replace the peer's addresses. Dial the first one immediately, unless the link already uses it."""
         self.addresses = addresses
         if self.address != addresses[0]:
             self._failures = 0
@@ -110,12 +111,12 @@ class PeerLink:
             self.hurry()
 
     def hurry(self) -> None:
-        """If the link waits before its next attempt, dial at once, because the peer has given a sign of life."""
+        """End the current backoff, if any, because the peer is known to be up."""
         if self._pause is not None and not self._pause.done():
             self._pause.set_result(None)
 
     def reconnect(self) -> None:
-        """Close the connection after the queued frames have left, and dial again, with a new hello."""
+        """Close the connection after the queued frames are sent, and dial again, with a new hello."""
         self._generation += 1
         if self._connection is not None:
             self._connection.close()
@@ -128,13 +129,13 @@ class PeerLink:
             self._connection.close()
             self._connection = None
 
-    # ---- inside
+    # ---- internals
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         backoff_s = BACKOFF_S_MIN
         while True:
-            self._greeting = loop.create_future()
+            self._hello_reply = loop.create_future()
             self._lost = loop.create_future()
             self._refusal = None
             generation = self._generation
@@ -144,19 +145,19 @@ class PeerLink:
                     self.address,
                     self._make_connection,
                     self._hello,
-                    self._greeting,
+                    self._hello_reply,
                     ssl=self._ssl,
                     timeout_s=CONNECT_TIMEOUT_S,
                 )
                 if generation != self._generation:
                     connection.abort()  # `reconnect` was called meanwhile: our hello is outdated
                 elif connection.closing:
-                    await self._lost  # it said hello and something else; why it broke is known then
+                    await self._lost  # the peer's hello was followed by an error, which this waits for
                 else:
-                    await self._use(connection, self._greeting.result(), self._lost)
+                    await self._use(connection, self._hello_reply.result(), self._lost)
                     backoff_s = BACKOFF_S_MIN
             except ConnectFailed:
-                self._failures += 1  # nobody there (yet): try again
+                self._failures += 1  # the peer isn't listening: retry
             except RaftKVError as error:
                 self._failures += 1
                 self._refusal = error
@@ -181,7 +182,7 @@ class PeerLink:
             connection.abort()
             raise
         finally:
-            # After `close` it isn't, and nobody is told. Compiled code would take `_connection` for still being set.
+            # False after `close`, which calls no callback. Compiled code would assume that `_connection` is still set.
             was_up = self.up
             self._connection = None
         if was_up:
@@ -199,16 +200,16 @@ class PeerLink:
         elif frame[KIND] == KIND_REFUSED:
             self._refusal = decode_refused(frame)
             connection.close()
-        elif frame[KIND] == KIND_HELLO_REPLY and self._greeting is not None and not self._greeting.done():
-            self._greeting.set_result(decode_hello(frame))
+        elif frame[KIND] == KIND_HELLO_REPLY and self._hello_reply is not None and not self._hello_reply.done():
+            self._hello_reply.set_result(decode_hello(frame))
         else:
             raise Malformed("a Raft peer may send only the handshake and Raft messages on this link")
 
     def _connection_lost(self, connection: Connection, error: Exception | None) -> None:
         if self._refusal is None and isinstance(error, RaftKVError):
-            self._refusal = error  # we refuse: what came isn't what a peer says
-        if self._greeting is not None and not self._greeting.done():
+            self._refusal = error  # this end refuses: the peer sent an invalid message
+        if self._hello_reply is not None and not self._hello_reply.done():
             reason = self._refusal or ConnectionLost(str(error or "the connection was closed"))
-            self._greeting.set_exception(reason)
+            self._hello_reply.set_exception(reason)
         if self._lost is not None and not self._lost.done():
             self._lost.set_result(None)

@@ -5,8 +5,8 @@ Anyone who reaches a port can open these, so a daemon limits what they use toget
 - CPU: their input is processed in small reads, in slices of BUDGET_S with equal pauses in between.
 - Connections and memory: at the limit a stranger is evicted. Refusing the new one would lock out peers and users.
 
-Both are shared fairly between source hosts. Hosts take turns, and the host that uses the most loses its oldest
-connection. After its login a connection is attached directly to its transport, and this module costs it nothing.
+Both are shared fairly between source hosts. Hosts are served round-robin, and the host that uses the most loses its
+oldest connection. After its login a connection is attached directly to its transport, and this module costs it nothing.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Strangers:
         self._clock = clock
         self._loop = asyncio.get_running_loop()
         self._hosts: dict[str, _Host] = {}
-        self._turns: OrderedDict[_Host, None] = OrderedDict()
+        self._ready_hosts: OrderedDict[_Host, None] = OrderedDict()
         """The hosts with waiting input, in the order in which they are served."""
         self._slice_began_s = self._spent_s = 0.0
         self._is_scheduled = False
@@ -98,7 +98,7 @@ class Strangers:
         self.count -= 1
         host.waiting.pop(gate, None)
         if not host.waiting:
-            self._turns.pop(host, None)
+            self._ready_hosts.pop(host, None)
         if not host.gates:
             del self._hosts[host.address]
 
@@ -132,10 +132,10 @@ class Strangers:
         """Deliver the input of a stranger if the budget allows, and return True. Otherwise deliver it later."""
         host = gate.host
         assert host is not None
-        if not self._turns and self._spent_s < BUDGET_S:
+        if not self._ready_hosts and self._spent_s < BUDGET_S:
             self._serve(gate)
             return True
-        host.waiting[gate] = self._turns[host] = None
+        host.waiting[gate] = self._ready_hosts[host] = None
         host.waiting.move_to_end(gate, last=is_urgent)
         return False
 
@@ -158,13 +158,13 @@ class Strangers:
 
     def _begin_slice(self) -> None:
         self._is_scheduled, self._spent_s = False, 0.0
-        if self._turns:
+        if self._ready_hosts:
             self.backlog_s += self._loop.time() - self._slice_began_s
-        while self._turns and self._spent_s < BUDGET_S:
-            host, _ = self._turns.popitem(last=False)
+        while self._ready_hosts and self._spent_s < BUDGET_S:
+            host, _ = self._ready_hosts.popitem(last=False)
             gate, _ = host.waiting.popitem()
             if host.waiting:
-                self._turns[host] = None
+                self._ready_hosts[host] = None
             self._serve(gate)
 
 
@@ -228,7 +228,7 @@ class Gate(asyncio.BufferedProtocol):
         self._protocol.connection_lost(error)
 
     def deliver(self) -> None:
-        """Pass the waiting input to the protocol, and step aside if the connection has logged in."""
+        """Pass the waiting input to the protocol, and detach from the transport if the connection has logged in."""
         data, self._input = self._input, b""
         if self._transport.is_closing():
             return

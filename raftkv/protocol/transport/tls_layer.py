@@ -22,7 +22,7 @@ from raftkv.protocol.messages import encode_refused
 from raftkv.protocol.tls import CAME_WITHOUT_TLS, SPEAKS_NO_TLS, SPEAKS_TLS, client_options, refusal
 
 HANDSHAKE_RECORDS = (0x15, 0x16)
-"""The first byte of an alert and of a hello of TLS (RFC 8446, 5.1). By it TLS is told from plain text: a frame of ours
+"""The first byte of an alert and of a hello of TLS (RFC 8446, 5.1). It distinguishes TLS from plaintext: a RaftKV frame
 begins with 0 or 1."""
 REDIS_REFUSAL = b"-ERR this port requires TLS\r\n"
 READ_BYTES = 64 * 1024
@@ -37,8 +37,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     """The TLS of one connection.
 
     `host` is the host that this end has dialled, and the other end's certificate must be for that host. It is None at
-    the end that was dialled. `connection` may write as soon as TCP is connected. Its data leaves when the handshake has
-    ended. With `accepts_plain`, a connection whose first byte is not TLS is passed through unencrypted.
+    the end that was dialled. `connection` may write as soon as TCP is connected. Its data is buffered until the
+    handshake completes. With `accepts_plain`, a connection whose first byte is not TLS is passed through unencrypted.
     """
 
     def __init__(
@@ -59,49 +59,49 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._accepts_plain = accepts_plain
         self._is_plain = False
         self._raw: asyncio.Transport | None = None
-        self._heard = False
+        self._has_received = False
         self._has_only_hello = False
-        self._up = False
+        self._is_established = False
         self._closing = False
-        self._early: list[bytes] = []
+        self._buffered: list[bytes] = []
         self._refusal: TlsRefused | None = None
 
     @property
     def is_handshaking(self) -> bool:
-        return not self._up and not self._is_plain
+        return not self._is_established and not self._is_plain
 
     def held_bytes(self) -> int:
         """Return an upper bound of OpenSSL's memory for an accepted connection, apart from copies of its input."""
-        if not self._heard or self._is_plain:
+        if not self._has_received or self._is_plain:
             return 0
-        return STATE_BYTES if self._up or self._has_only_hello else STATE_BYTES + ANNOUNCED_BYTES_MAX
+        return STATE_BYTES if self._is_established or self._has_only_hello else STATE_BYTES + ANNOUNCED_BYTES_MAX
 
-    # ---- what the loop calls
+    # ---- called by the event loop
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._raw = cast(asyncio.Transport, transport)
         self._connection.connection_made(self)
         if self._host is not None and not self._closing:
-            self._shake_hands()
+            self._continue_handshake()
 
     def data_received(self, data: bytes) -> None:
         if self._closing:
             return
-        self._has_only_hello = not self._heard and _is_one_handshake_message(data)
-        if not self._heard:
-            self._heard = True
+        self._has_only_hello = not self._has_received and _is_one_handshake_message(data)
+        if not self._has_received:
+            self._has_received = True
             if data[0] not in HANDSHAKE_RECORDS:
                 if not self._accepts_plain:
                     self._refuse_plain_text(is_frame=data[0] <= 1)
                     return
                 self._is_plain = True
-                self._transport.write(b"".join(self._early))
-                self._early.clear()
+                self._transport.write(b"".join(self._buffered))
+                self._buffered.clear()
         if self._is_plain:
             self._connection.data_received(data)
             return
         self._incoming.write(data)
-        if not self._up and not self._shake_hands():
+        if not self._is_established and not self._continue_handshake():
             return
         pieces, ended = self._decrypt()
         self._send()
@@ -125,7 +125,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._closing = True
         self._connection.connection_lost(self._refusal or error)
 
-    # ---- what the connection calls
+    # ---- called by the connection
 
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if self._closing:
@@ -133,13 +133,13 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         if self._is_plain:
             self._transport.write(data)
             return
-        if not self._up:
-            self._early.append(bytes(data))
+        if not self._is_established:
+            self._buffered.append(bytes(data))
             return
         try:
             self._encrypt(data)
         except ssl.SSLError as error:
-            self._break_off(error)
+            self._abort_with_alert(error)
         else:
             self._send()
 
@@ -150,9 +150,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         if self._closing:
             return
         self._closing = True
-        if self._up:
+        if self._is_established:
             with contextlib.suppress(ssl.SSLError):
-                self._tls.unwrap()  # our farewell; the other's isn't waited for
+                self._tls.unwrap()  # sends close_notify, without waiting for the peer's
         self._send()
         self._transport.close()
 
@@ -173,19 +173,19 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._transport.set_write_buffer_limits(high, low)
 
     def get_write_buffer_size(self) -> int:
-        return self._transport.get_write_buffer_size() + sum(map(len, self._early))
+        return self._transport.get_write_buffer_size() + sum(map(len, self._buffered))
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Also answer "common_name": that of the other end's verified certificate, or "" unless it has exactly one."""
         if name != "common_name":
             return self._transport.get_extra_info(name, default)
-        certificate: Any = self._tls.getpeercert() if self._up else None
+        certificate: Any = self._tls.getpeercert() if self._is_established else None
         if not certificate:
             return default
         names = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
         return names[0] if len(names) == 1 else ""
 
-    # ---- inside
+    # ---- internals
 
     @property
     def _transport(self) -> asyncio.Transport:
@@ -198,8 +198,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         host = self._host
         return self._context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
 
-    def _shake_hands(self) -> bool:
-        """Go on with the handshake. Return whether it has succeeded by now."""
+    def _continue_handshake(self) -> bool:
+        """Continue the handshake. Return whether it is complete."""
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -208,13 +208,13 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLError as error:
             self._refusal = refusal(error, self._host)
             self._closing = True
-            self._send()  # the alert: so the other end knows too
+            self._send()  # the alert, which tells the peer why
             self._transport.close()
             return False
-        self._up = True
-        for data in self._early:
+        self._is_established = True
+        for data in self._buffered:
             self._encrypt(data)
-        self._early.clear()
+        self._buffered.clear()
         self._send()
         return True
 
@@ -232,8 +232,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def _decrypt(self) -> tuple[list[bytes], bool]:
         """Decrypt the bytes that have arrived. Return them, and whether the stream ends after them.
 
-        It ends if the other end has announced that. It also ends, and the connection is aborted, if the bytes aren't
-        TLS of this session.
+        It ends with the peer's close_notify. It also ends, and the connection is aborted, if the bytes aren't valid
+        records of this session.
         """
         pieces: list[bytes] = []
         try:
@@ -244,13 +244,13 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLZeroReturnError:
             pass
         except ssl.SSLError as error:
-            self._break_off(error)
+            self._abort_with_alert(error)
         return pieces, True
 
-    def _break_off(self, error: ssl.SSLError) -> None:
+    def _abort_with_alert(self, error: ssl.SSLError) -> None:
         self._refusal = refusal(error, self._host)
         self._closing = True
-        self._send()  # the alert, if it goes at once
+        self._send()  # the alert, if it can be sent immediately
         self._transport.abort()
 
     def _encrypt(self, data: bytes | bytearray | memoryview[Any]) -> None:

@@ -1,4 +1,4 @@
-"""Requests for somebody who goes away, or has waited enough: no attempt is made for nobody."""
+"""Per-task deadlines: no attempt is sent after the caller has cancelled or timed out."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.client.test_kv import client, key_of
 @pytest.mark.parametrize(
     ("rule", "raised"), [(refusing(errors.NotLeader(None)), Timeout), (drop, OutcomeUnknown)], ids=["refused", "silent"]
 )
-def test_no_write_is_sent_again_when_nobody_waits_any_more(rule: Rule, raised: type[RaftKVError]) -> None:
+def test_a_write_is_not_retried_after_cancellation(rule: Rule, raised: type[RaftKVError]) -> None:
     async def run(cluster: FakeCluster) -> None:
         patience = Patience(float("inf"))
         cluster.everywhere(1, on_verb(Verb.WRITE, rule))
@@ -36,8 +36,8 @@ def test_no_write_is_sent_again_when_nobody_waits_any_more(rule: Rule, raised: t
             count = len(cluster.asked(Verb.WRITE))
             with pytest.raises(raised):
                 await task
-            assert len(cluster.asked(Verb.WRITE)) <= count + 1, "the one that was on its way"
-            await kv.put(key_of(2), b"v")  # others aren't concerned
+            assert len(cluster.asked(Verb.WRITE)) <= count + 1, "the attempt that was in flight"
+            await kv.put(key_of(2), b"v")  # other tasks are unaffected
 
     with_cluster(run)
 
@@ -55,7 +55,7 @@ def test_a_command_of_several_requests_has_one_deadline() -> None:
     with_cluster(run)
 
 
-def test_several_wait_as_long_as_one_of_them_does() -> None:
+def test_a_joint_deadline_is_the_latest_of_its_members() -> None:
     members = [Patience(3.0), Patience(5.0)]
     joint = JointPatience(members)
     assert joint.deadline_s == 5.0
@@ -65,7 +65,7 @@ def test_several_wait_as_long_as_one_of_them_does() -> None:
     assert joint.deadline_s < 0
 
 
-def test_nothing_is_sent_if_patience_ends_during_the_dial(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_is_sent_after_cancellation_during_the_dial(monkeypatch: pytest.MonkeyPatch) -> None:
     patience, get = Patience(float("inf")), Pool.get
 
     async def dial(pool: Pool, address: str, *, timeout_s: float) -> Channel:

@@ -1,4 +1,4 @@
-"""Whom to ask next: the leader, a hint, the others in turn, suspects last."""
+"""Replica selection: the leader, then a hint, then round-robin, with recently failed replicas last."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_a_hint_is_followed_even_to_an_address_outside_the_map() -> None:
     assert replicas.pick(0.0) in (A, B, C)
 
 
-def test_without_a_hint_it_is_the_next_ones_turn() -> None:
+def test_without_a_hint_replicas_are_tried_round_robin() -> None:
     replicas = group()
     order = []
     for _ in range(4):
@@ -46,7 +46,7 @@ def test_without_a_hint_it_is_the_next_ones_turn() -> None:
     assert order == [A, B, C, A]
 
 
-def test_many_requests_that_fail_at_once_move_on_once() -> None:
+def test_concurrent_failures_advance_to_the_next_replica_only_once() -> None:
     replicas = group()
     replicas.answered(A)
     for _ in range(64):
@@ -54,7 +54,7 @@ def test_many_requests_that_fail_at_once_move_on_once() -> None:
     assert replicas.pick(0.0) == B
 
 
-def test_late_news_of_an_old_leader_does_not_unseat_the_new_one() -> None:
+def test_late_errors_from_other_replicas_do_not_reset_the_leader() -> None:
     replicas = group()
     replicas.answered(B)
     replicas.failed(A, 0.0, silent=False)
@@ -62,7 +62,7 @@ def test_late_news_of_an_old_leader_does_not_unseat_the_new_one() -> None:
     assert replicas.pick(0.0) == B
 
 
-def test_a_suspect_is_not_asked_for_a_while_nor_by_a_hint() -> None:
+def test_a_failed_replica_is_skipped_for_a_while_even_if_hinted() -> None:
     replicas = group()
     replicas.answered(A)
     replicas.failed(A, 0.0, silent=False)
@@ -74,15 +74,15 @@ def test_a_suspect_is_not_asked_for_a_while_nor_by_a_hint() -> None:
     assert replicas.pick(SUSPECT_S + 0.01) == A
 
 
-def test_when_all_are_suspect_the_oldest_suspicion_is_tried() -> None:
+def test_if_all_replicas_failed_the_one_whose_penalty_ends_first_is_tried() -> None:
     replicas = group()
     for now, address in enumerate((B, A, C)):
         replicas.failed(address, 0.01 * now, silent=address == B)
-    assert replicas.pick(0.05) == A  # B was silent: it is left alone for longer
+    assert replicas.pick(0.05) == A  # B timed out, so it is skipped for longer
     assert SILENT_S > SUSPECT_S
 
 
-def test_reads_of_followers_go_round() -> None:
+def test_follower_reads_are_round_robin() -> None:
     replicas = group()
     assert sorted(replicas.pick_any(0.0) for _ in range(3)) == [A, B, C]
     replicas.failed(B, 0.0, silent=False)

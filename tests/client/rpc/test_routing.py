@@ -1,4 +1,4 @@
-"""The shard map: fetched once, refreshed when a server knows better; map time; who has lost its way."""
+"""Routing: caching and refreshing the shard map and the cluster time, and handling wrong or dead addresses."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def keys_of_shard(shard: int, shards: int = 4) -> list[bytes]:
     return [key for key in (b"key%d" % n for n in range(100)) if shard_of(key, shards) == shard]
 
 
-def test_the_map_is_fetched_once_for_all() -> None:
+def test_concurrent_requests_share_one_fetch_of_the_map() -> None:
     async def run(cluster: FakeCluster) -> None:
         async with client(cluster) as kv:
             await asyncio.gather(*(kv.put(b"k%d" % n, b"") for n in range(100)))
@@ -66,7 +66,7 @@ def test_a_newer_map_is_fetched_when_a_group_knows_of_one() -> None:
     with_cluster(run)
 
 
-def test_a_group_behind_the_map_is_waited_for() -> None:
+def test_a_group_that_lags_behind_the_map_is_retried() -> None:
     async def run(cluster: FakeCluster) -> None:
         cluster.everywhere(1, on_verb(Verb.WRITE, first(3, refusing(WrongGroup(0)))))
         async with client(cluster) as kv:
@@ -76,7 +76,7 @@ def test_a_group_behind_the_map_is_waited_for() -> None:
     with_cluster(run)
 
 
-def test_the_holder_is_asked_while_a_shard_is_on_its_way() -> None:
+def test_requests_go_to_the_holder_during_a_migration() -> None:
     """The new owner says who holds the shard; later requests go there at once, until the holder refuses."""
 
     async def run(cluster: FakeCluster) -> None:
@@ -106,7 +106,7 @@ def test_the_holder_is_asked_while_a_shard_is_on_its_way() -> None:
             at_2 = len(cluster.groups[2][0].asked(Verb.WRITE))
             assert await kv.put(key, b"2") == 77
             assert len(cluster.groups[2][0].asked(Verb.WRITE)) == at_2
-            frozen = True  # the last of it has moved
+            frozen = True  # the migration is complete
             assert await kv.put(key, b"3") == 1
             assert cluster.applied[-1][7] == b"3"
 
@@ -114,7 +114,7 @@ def test_the_holder_is_asked_while_a_shard_is_on_its_way() -> None:
 
 
 def test_an_owner_behind_the_map_names_the_holder() -> None:
-    """The owner has the configuration before, in which the shard was its own already, and had not arrived."""
+    """The owner is at the previous configuration, in which it already owned the shard but had not received it."""
 
     async def run(cluster: FakeCluster) -> None:
         key = keys_of_shard(0)[0]
@@ -139,8 +139,8 @@ def test_an_owner_behind_the_map_names_the_holder() -> None:
     with_cluster(run)
 
 
-def test_many_refused_by_the_owner_at_once_all_go_to_the_holder() -> None:
-    """The second refusal of the owner is not taken for one of the holder."""
+def test_concurrent_requests_refused_by_the_owner_all_go_to_the_holder() -> None:
+    """The owner's second refusal is not mistaken for a refusal by the holder."""
 
     async def run(cluster: FakeCluster) -> None:
         keys = keys_of_shard(0)[:8]
@@ -168,7 +168,7 @@ def test_many_refused_by_the_owner_at_once_all_go_to_the_holder() -> None:
 
 
 def test_a_group_that_has_left_is_asked_while_it_holds_a_shard() -> None:
-    """A client that never saw a map with it looks for it in earlier ones, once."""
+    """A client that has never seen the group searches earlier maps for it, once."""
 
     async def run(cluster: FakeCluster) -> None:
         key = keys_of_shard(0)[0]
@@ -200,7 +200,7 @@ def test_a_group_that_has_left_is_asked_while_it_holds_a_shard() -> None:
     with_cluster(run)
 
 
-def test_a_holder_that_no_map_has_is_looked_for_once() -> None:
+def test_an_unknown_holder_is_searched_for_only_once() -> None:
     async def run(cluster: FakeCluster) -> None:
         cluster.everywhere(2, on_verb(Verb.WRITE, first(3, refusing(WrongGroup(2, 9)))))
         cluster.shard_map = cluster.make_map(2, (2, 2, 2, 2))
@@ -212,7 +212,7 @@ def test_a_holder_that_no_map_has_is_looked_for_once() -> None:
     with_cluster(run)
 
 
-def test_without_groups_it_waits_for_a_join() -> None:
+def test_a_request_waits_for_the_first_group_to_join() -> None:
     async def run(cluster: FakeCluster) -> None:
         full = cluster.shard_map
         cluster.shard_map = ShardMap.initial(4)
@@ -229,7 +229,7 @@ def test_without_groups_it_waits_for_a_join() -> None:
     with_cluster(run)
 
 
-def test_controllers_that_are_not_formed_yet_are_waited_for() -> None:
+def test_a_request_waits_for_the_controllers_to_bootstrap() -> None:
     async def run(cluster: FakeCluster) -> None:
         cluster.everywhere(0, first(2, refusing(errors.Unavailable("the cluster is not formed yet"))))
         async with client(cluster) as kv:
@@ -243,7 +243,7 @@ def test_controllers_that_are_not_formed_yet_are_waited_for() -> None:
 
 
 @pytest.mark.parametrize("body", [None, [], [b"junk", 5], ["m", 5], [ShardMap.initial(4).encode(), "5"]])
-def test_a_map_that_is_none(body: Any) -> None:
+def test_an_invalid_config_reply_is_a_server_error(body: Any) -> None:
     async def run(cluster: FakeCluster) -> None:
         def answer(asked: Asked) -> bool:
             asked.reply(body)
@@ -257,7 +257,7 @@ def test_a_map_that_is_none(body: Any) -> None:
     with_cluster(run)
 
 
-def test_a_write_of_unknown_fate_stays_unknown_when_the_controllers_fail_then() -> None:
+def test_an_unknown_outcome_stays_unknown_if_the_map_refresh_fails() -> None:
     async def run(cluster: FakeCluster) -> None:
         key = keys_of_shard(0)[0]
         async with client(cluster, timeout_s=1.2) as kv:
@@ -276,14 +276,14 @@ def test_a_write_of_unknown_fate_stays_unknown_when_the_controllers_fail_then() 
     with_cluster(run)
 
 
-# Map time ---------------------------------------------------------------------------------------------------
+# Cluster time -----------------------------------------------------------------------------------------------
 
 
-def stamps(cluster: FakeCluster) -> list[int]:
+def timestamps(cluster: FakeCluster) -> list[int]:
     return [command[5] for command in cluster.applied]
 
 
-def test_an_old_map_time_is_refreshed_beside_the_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_old_cluster_time_is_refreshed_in_the_background(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routing, "MAP_TIME_OLD_S", 0.05)
 
     async def run(cluster: FakeCluster) -> None:
@@ -294,13 +294,13 @@ def test_an_old_map_time_is_refreshed_beside_the_writes(monkeypatch: pytest.Monk
             await kv.put(b"k", b"2")
             await asyncio.sleep(0.02)
             await kv.put(b"k", b"3")
-            assert stamps(cluster)[0] == 1_000
-            assert stamps(cluster)[-1] == 2_000
+            assert timestamps(cluster)[0] == 1_000
+            assert timestamps(cluster)[-1] == 2_000
 
     with_cluster(run)
 
 
-def test_a_stale_map_time_is_refreshed_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stale_cluster_time_is_refreshed_before_the_write(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routing, "MAP_TIME_OLD_S", 0.02)
     monkeypatch.setattr(routing, "MAP_TIME_STALE_S", 0.05)
 
@@ -310,17 +310,17 @@ def test_a_stale_map_time_is_refreshed_first(monkeypatch: pytest.MonkeyPatch) ->
             cluster.map_time_ms = 2_000
             await asyncio.sleep(0.06)
             await asyncio.gather(*(kv.put(b"k", b"%d" % n) for n in range(10)))
-            assert set(stamps(cluster)[1:]) == {2_000}
+            assert set(timestamps(cluster)[1:]) == {2_000}
             assert len(cluster.asked(Verb.CONFIG)) <= 4
-            cluster.map_time_ms = 500  # of a controller that is behind: time never goes back
+            cluster.map_time_ms = 500  # from a lagging controller: time never goes back
             await asyncio.sleep(0.06)
             await kv.put(b"k", b"3")
-            assert stamps(cluster)[-1] == 2_000
+            assert timestamps(cluster)[-1] == 2_000
 
     with_cluster(run)
 
 
-def test_writes_go_on_without_controllers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_continue_without_controllers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routing, "MAP_TIME_OLD_S", 0.02)
     monkeypatch.setattr(routing, "MAP_TIME_STALE_S", 0.05)
     monkeypatch.setattr(routing, "MAP_TIME_WAIT_S", 0.1)
@@ -339,10 +339,10 @@ def test_writes_go_on_without_controllers(monkeypatch: pytest.MonkeyPatch) -> No
     with_cluster(run)
 
 
-# Who lives at an address --------------------------------------------------------------------------------------
+# Wrong and dead addresses -------------------------------------------------------------------------------------
 
 
-def test_the_cluster_id_is_learned_and_demanded() -> None:
+def test_the_cluster_id_is_learned_and_sent_to_every_group() -> None:
     async def run(cluster: FakeCluster) -> None:
         async with client(cluster) as kv:
             await kv.put(b"k", b"v")
@@ -352,7 +352,7 @@ def test_the_cluster_id_is_learned_and_demanded() -> None:
     with_cluster(run)
 
 
-def test_a_group_where_controllers_should_be_is_said_at_once() -> None:
+def test_group_addresses_given_as_controllers_fail_immediately() -> None:
     async def run(cluster: FakeCluster) -> None:
         addresses = [server.address for server in cluster.groups[2]]
         async with RaftKV(addresses, timeout_s=10) as kv:
@@ -374,7 +374,7 @@ def test_one_wrong_address_among_right_ones_does_no_harm() -> None:
     with_cluster(run)
 
 
-def test_another_group_at_a_replicas_address() -> None:
+def test_a_replica_of_another_group_is_skipped() -> None:
     async def run(cluster: FakeCluster) -> None:
         cluster.groups[1][0].hello = Hello(role="shardkv", gid=9, replica=0)
         cluster.leaders[1] = cluster.groups[1][1]
@@ -386,8 +386,8 @@ def test_another_group_at_a_replicas_address() -> None:
     with_cluster(run)
 
 
-def test_an_earlier_owner_is_asked_when_the_owner_is_not_there() -> None:
-    """A new owner that never came up has never asked for the shard: who had it before serves it still."""
+def test_an_earlier_owner_is_asked_when_the_owner_is_unreachable() -> None:
+    """A new owner that never started has not requested the handoff, so the previous owner still serves the shard."""
 
     async def run(cluster: FakeCluster) -> None:
         key = keys_of_shard(0)[0]
@@ -419,8 +419,8 @@ def test_an_earlier_owner_is_asked_when_the_owner_is_not_there() -> None:
     with_cluster(run)
 
 
-def test_a_map_that_comes_while_an_earlier_one_is_looked_at() -> None:
-    """The request that looked goes by the newer one then, in which the owner that is gone isn't any more."""
+def test_a_newer_map_overrides_a_search_in_earlier_maps() -> None:
+    """The searching request then uses the newer map, which no longer has the dead owner."""
 
     async def run(cluster: FakeCluster) -> None:
         key = keys_of_shard(0)[0]
@@ -454,8 +454,8 @@ def test_a_map_that_comes_while_an_earlier_one_is_looked_at() -> None:
 
 
 @pytest.mark.parametrize("timeout_s", [0.2, 0.35, 0.5, 0.7])
-def test_a_dead_holder_is_named_whatever_is_asked_last(timeout_s: float) -> None:
-    """Its shards are another group's by the map: that one answers, and so do the controllers."""
+def test_the_error_names_a_dead_holder_whichever_group_was_asked_last(timeout_s: float) -> None:
+    """The map assigns its shards to another group, which answers, as do the controllers."""
 
     async def run(cluster: FakeCluster) -> None:
         first_map, latest = cluster.make_map(1, (2, 2, 2, 2)), cluster.make_map(2, (1, 1, 1, 1))
@@ -478,7 +478,7 @@ def test_a_dead_holder_is_named_whatever_is_asked_last(timeout_s: float) -> None
     with_cluster(run)
 
 
-def test_controllers_that_are_asked_at_the_last_moment_are_not_to_blame(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_does_not_blame_controllers_asked_just_before_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routing, "REFRESH_S_MIN", 0.0)
 
     async def run(cluster: FakeCluster) -> None:
@@ -493,8 +493,8 @@ def test_controllers_that_are_asked_at_the_last_moment_are_not_to_blame(monkeypa
     with_cluster(run)
 
 
-def test_the_owner_is_named_not_a_group_that_had_the_shard_in_between() -> None:
-    """That one may never have been there: a mistyped Join, taken back by Leave."""
+def test_the_error_names_the_owner_rather_than_an_intermediate_owner() -> None:
+    """The intermediate owner may never have existed: a mistyped Join, undone by Leave."""
 
     async def run(cluster: FakeCluster) -> None:
         first_map, latest = cluster.make_map(1, (1, 1, 1, 1)), cluster.make_map(3, (2, 2, 2, 2))

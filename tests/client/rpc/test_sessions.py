@@ -1,4 +1,4 @@
-"""Seqs: each shard's own, a bounded window, first come first served, nothing lost by cancellation."""
+"""Sequence numbers: per shard, within a bounded window, allocated in FIFO order, and not leaked by cancellation."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_seqs_are_counted_per_shard() -> None:
 
 
 @given(st.lists(st.one_of(st.none(), st.integers(0, WINDOW))))
-def test_the_first_unacked_is_the_lowest_out(steps: list[int | None]) -> None:
+def test_first_unacked_is_the_lowest_number_in_flight(steps: list[int | None]) -> None:
     """None begins a write; a number ends one of those in flight."""
     session = ShardSession()
     out: list[int] = []
@@ -63,7 +63,7 @@ def test_the_window_counts_from_the_oldest_not_the_number_in_flight() -> None:
     assert take(session) == WINDOW + 1
 
 
-def test_waiters_are_served_in_order_and_cancelled_ones_pass_it_on() -> None:
+def test_waiters_are_served_in_order_and_cancelled_ones_are_skipped() -> None:
     async def run() -> None:
         session = ShardSession()
         seqs = [take(session) for _ in range(WINDOW)]
@@ -91,7 +91,7 @@ def test_waiters_are_served_in_order_and_cancelled_ones_pass_it_on() -> None:
     run_virtual(run())
 
 
-def test_nobody_overtakes_a_waiter() -> None:
+def test_a_new_write_does_not_overtake_a_waiter() -> None:
     async def run() -> None:
         session = ShardSession()
         seqs = [take(session) for _ in range(WINDOW)]
@@ -104,7 +104,7 @@ def test_nobody_overtakes_a_waiter() -> None:
     run_virtual(run())
 
 
-def test_one_cancelled_in_the_turn_in_which_its_turn_comes_is_only_cancelled() -> None:
+def test_a_waiter_cancelled_just_before_its_admission_gets_no_number() -> None:
     async def run() -> None:
         session = ShardSession()
         seqs = [take(session) for _ in range(WINDOW)]

@@ -46,7 +46,7 @@ def logged(monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
 
 
 @pytest.mark.parametrize("groups", [1, 2])
-def test_contended_increments_take_turns_and_are_logged_about_once(
+def test_contended_increments_are_queued_fairly_and_logged_about_once(
     rig: ContentionRig, logged: set[bytes], groups: int
 ) -> None:
     keys, clients, each = [rig.a, rig.b][:groups], 5, 6
@@ -145,7 +145,7 @@ def test_a_cancelled_waiter_leaves_the_queue(rig: ContentionRig) -> None:
 
 def test_a_slow_holder_loses_its_lock_and_is_retried(rig: ContentionRig) -> None:
     async def body(txn: Transaction) -> int:
-        return await increment(txn, rig.a)  # at first on the value of its grant
+        return await increment(txn, rig.a)  # the first attempt uses the value from its grant
 
     holder = rig.hold([rig.a], body, 1.5 * HOLD_S_MAX)
     waiter = rig.enqueue(rig.a)
@@ -212,7 +212,7 @@ def test_other_clients_bypass_the_queue(rig: ContentionRig) -> None:
     assert rig.finish(holder, 1) == 13
 
 
-def test_a_grant_has_the_values_of_its_own_keys_after_their_shards_have_met(rig: ContentionRig) -> None:
+def test_a_grant_has_the_values_of_its_own_keys_after_their_shards_move_to_one_group(rig: ContentionRig) -> None:
     """With its old map the client asks twice, and both requests reach one group. The keys have equal versions."""
     clerk = rig.clerk()
     gid = rig.group_of_shard(shard_of(rig.a, rig.shards)).gid

@@ -1,7 +1,7 @@
-"""A commit that is cancelled, at each point where it waits: whatever the transaction says of itself then is true.
+"""Cancels a commit at each of its await points, and checks that the transaction's phase matches the real outcome.
 
-Found by chaos: a commit whose caller gave up while its heartbeat was being stopped, after the answer that it is
-committed, ended with a time out although it was committed.
+The chaos tests found this bug: if the caller cancelled after the commit's reply, while the heartbeat was being stopped,
+a committed transaction was reported as timed out.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ STEPS_MAX = 200
 
 
 class CancelledAt:
-    """Awaits `inner`, and cancels it the `at`-th time that it waits: at once, or, if `late`, when it would go on.
+    """Awaits `inner`, and cancels it at its `at`-th wait: immediately or, if `late`, when it would resume.
 
-    `reached`: whether it waited so often.
+    `reached` says whether it waited that many times.
     """
 
     def __init__(self, inner: Awaitable[None], at: int, *, late: bool) -> None:
@@ -63,15 +63,15 @@ class CancelledAt:
                 error = thrown
 
 
-def lost_answer(cluster: TxnCluster) -> None:
-    """The first answer to a commit is lost, so that it has to be found out."""
+def drop_first_reply(cluster: TxnCluster) -> None:
+    """Drop the first reply to a commit, so that the client must determine the outcome."""
     for verb, gids in ((Verb.TXN, cluster.gids), (Verb.COORDINATE, (COORDINATORS,))):
         for gid in gids:
             cluster.everywhere(gid, first(1, on_verb(verb, apply_and_reset)))
 
 
 async def cancelled(cluster: TxnCluster, at: int, keys: list[bytes], locks: bool, late: bool, lossy: bool) -> bool:
-    """Whether the commit waited so often."""
+    """Cancel a commit at its `at`-th wait, and check it. Return whether it waited that many times."""
     async with RaftKV(cluster.addresses, timeout_s=4.0, rng=random.Random(at)) as kv:
         txn: Transaction = await kv.transaction().begin()
         if locks:
@@ -79,7 +79,7 @@ async def cancelled(cluster: TxnCluster, at: int, keys: list[bytes], locks: bool
         for key in keys:
             await txn.put(key, b"%d" % at)
         if lossy:
-            lost_answer(cluster)
+            drop_first_reply(cluster)
         committing = CancelledAt(txn.commit(), at, late=late)
         try:
             await committing
@@ -89,7 +89,7 @@ async def cancelled(cluster: TxnCluster, at: int, keys: list[bytes], locks: bool
             assert txn.phase in (TxnPhase.ABORTED, TxnPhase.UNKNOWN)
         for server in cluster.servers:
             server.rules.clear()
-        cluster.tick(2 * LOCK_MS)  # locks of one that nobody ends
+        cluster.tick(2 * LOCK_MS)  # lets abandoned locks expire
         if txn.phase is not TxnPhase.UNKNOWN:
             committed = await kv.txn_status(txn.txid) is TxnStatus.COMMITTED
             assert committed == (txn.phase is TxnPhase.COMMITTED)
@@ -98,11 +98,13 @@ async def cancelled(cluster: TxnCluster, at: int, keys: list[bytes], locks: bool
         return committing.reached
 
 
-@pytest.mark.parametrize("lossy", [False, True], ids=["", "an answer is lost"])
-@pytest.mark.parametrize("late", [False, True], ids=["at once", "when it would go on"])
+@pytest.mark.parametrize("lossy", [False, True], ids=["", "a reply is lost"])
+@pytest.mark.parametrize("late", [False, True], ids=["immediately", "when it would resume"])
 @pytest.mark.parametrize("locks", [False, True], ids=["", "with locks"])
 @pytest.mark.parametrize("keys", [[A, B], [A, C]], ids=["one group", "two groups"])
-def test_whatever_it_says_of_itself_is_true(keys: list[bytes], locks: bool, late: bool, lossy: bool) -> None:
+def test_the_phase_of_a_cancelled_commit_matches_its_outcome(
+    keys: list[bytes], locks: bool, late: bool, lossy: bool
+) -> None:
     async def run(cluster: TxnCluster) -> None:
         at = 1
         while await cancelled(cluster, at, keys, locks, late, lossy):

@@ -1,4 +1,4 @@
-"""Commits against groups and coordinators that are real machines: which way they go, and what a lost answer does."""
+"""Commits against the real state machines of groups and coordinators: the choice of path, and lost replies."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ A, B, C = key_at(0), key_at(2), key_at(1)
 
 
 @pytest.fixture(autouse=True)
-def short_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of silence: so that a test needn't wait until a silent server is asked again."""
+def short_penalty(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Retry a server soon after a timeout, so that tests needn't wait."""
     monkeypatch.setattr(replicas, "SILENT_S", 0.05)
 
 
@@ -64,7 +64,7 @@ def only(op: CoordinateOp, rule: Rule) -> Rule:
 
 
 def dying(asked: Asked) -> bool:
-    """The coordinators' leader dies in the middle of it, if it is told to; another one takes over."""
+    """Crash the coordinators' leader during the request, at `dies_at`. Another replica takes over."""
     cluster = asked.server.cluster
     assert isinstance(cluster, TxnCluster)
     try:
@@ -78,7 +78,7 @@ def dying(asked: Asked) -> bool:
     return False
 
 
-# Which way ----------------------------------------------------------------------------------------------
+# Commit path --------------------------------------------------------------------------------------------
 
 
 def test_one_group_needs_no_coordinator() -> None:
@@ -121,9 +121,9 @@ def test_several_groups_without_a_coordinator_are_refused() -> None:
                     await txn.put(C, b"2")
             assert txn.phase is TxnPhase.ABORTED
             assert (cluster.value(A), cluster.value(C)) == (None, None)
-            async with kv.transaction() as txn:  # one group does without
+            async with kv.transaction() as txn:  # one group needs none
                 await txn.put(A, b"1")
-            cluster.with_coordinators = True  # and they are found when they have come
+            cluster.with_coordinators = True  # they are found once they have registered
             async with kv.transaction() as txn:
                 await txn.put(A, b"2")
                 await txn.put(C, b"2")
@@ -132,8 +132,8 @@ def test_several_groups_without_a_coordinator_are_refused() -> None:
     with_txn_cluster(run, with_coordinators=False)
 
 
-def test_a_certain_refusal_may_change_the_way() -> None:
-    """The map in hand says one group; the shard has moved since."""
+def test_a_definite_refusal_may_switch_the_commit_to_the_coordinators() -> None:
+    """The cached map has the shards in one group, but one of them has moved."""
 
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv:
@@ -147,7 +147,7 @@ def test_a_certain_refusal_may_change_the_way() -> None:
     with_txn_cluster(run)
 
 
-def test_all_shards_at_another_group_are_still_one_group() -> None:
+def test_shards_that_moved_together_need_no_coordinator() -> None:
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv:
             async with kv.transaction() as txn:
@@ -161,8 +161,8 @@ def test_all_shards_at_another_group_are_still_one_group() -> None:
     with_txn_cluster(run, with_coordinators=False)
 
 
-def test_a_shard_on_its_way_sends_it_to_the_coordinators() -> None:
-    """The controllers' map says one group, the group that it isn't there any more."""
+def test_a_migrating_shard_sends_the_commit_to_the_coordinators() -> None:
+    """The controllers' map has the shards in one group, but that group no longer serves one of them."""
 
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv:
@@ -176,8 +176,8 @@ def test_a_shard_on_its_way_sends_it_to_the_coordinators() -> None:
     with_txn_cluster(run)
 
 
-def test_the_way_never_changes_while_an_attempt_may_have_applied() -> None:
-    """The first answer is lost, then the shards part: the coordinators resolve it, and no commit goes to them."""
+def test_the_commit_path_never_changes_while_an_attempt_may_have_applied() -> None:
+    """The first reply is lost, then the shards separate. The coordinators get a RESOLVE, but no COMMIT."""
 
     for applied in (True, False):
 
@@ -205,33 +205,33 @@ def test_the_way_never_changes_while_an_attempt_may_have_applied() -> None:
         with_txn_cluster(run)
 
 
-async def swap(kv: RaftKV, *, far: bool = False) -> Transaction:
+async def swap(kv: RaftKV, *, spans_groups: bool = False) -> Transaction:
     txn = kv.transaction()
     async with txn:
         await txn.put(A, b"1")
-        await txn.put(C if far else B, b"2")
+        await txn.put(C if spans_groups else B, b"2")
     return txn
 
 
-# Lost answers ---------------------------------------------------------------------------------------------
+# Lost replies ---------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("rule", [drop, apply_and_drop, apply_and_reset, reset, refusing(errors.Busy("full"))])
-@pytest.mark.parametrize("far", [False, True])
+@pytest.mark.parametrize("spans_groups", [False, True])
 @pytest.mark.parametrize("times", [1, 2])
-def test_a_commit_is_repeated_until_it_is_answered(rule: Rule, far: bool, times: int) -> None:
+def test_a_commit_is_retried_until_it_is_answered(rule: Rule, spans_groups: bool, times: int) -> None:
     async def run(cluster: TxnCluster) -> None:
-        if far:
+        if spans_groups:
             cluster.everywhere(COORDINATORS, only(CoordinateOp.COMMIT, first(times, rule)))
         else:
             cluster.everywhere(1, on_verb(Verb.TXN, first(times, rule)))
         async with client(cluster) as kv:
             await kv.get(A)
-            kv._cluster.timeout_s = 2.4  # an attempt is waited for a quarter of it
-            await swap(kv, far=far)
-            assert (cluster.value(A), cluster.value(C if far else B)) == (b"1", b"2")
+            kv._cluster.timeout_s = 2.4  # an attempt times out after a quarter of this
+            await swap(kv, spans_groups=spans_groups)
+            assert (cluster.value(A), cluster.value(C if spans_groups else B)) == (b"1", b"2")
             assert coordinated(cluster, CoordinateOp.RESOLVE) == []
-            assert commits(cluster)[not far] == 0
+            assert commits(cluster)[not spans_groups] == 0
             txids = {asked.command[1] for asked in cluster.asked(Verb.TXN)}
             assert len(txids | {asked.body[1] for asked in coordinated(cluster, CoordinateOp.COMMIT)}) == 1
 
@@ -239,16 +239,16 @@ def test_a_commit_is_repeated_until_it_is_answered(rule: Rule, far: bool, times:
 
 
 @pytest.mark.parametrize("where", ["begun", "prepared", "decided"])
-def test_the_coordinators_leader_dies_at_every_step(where: str) -> None:
+def test_a_commit_is_atomic_if_the_coordinator_crashes_at_any_step(where: str) -> None:
     async def run(cluster: TxnCluster) -> None:
         cluster.dies_at = where
         cluster.everywhere(COORDINATORS, only(CoordinateOp.COMMIT, first(1, dying)))
         async with client(cluster) as kv:
             if where == "decided":
-                await swap(kv, far=True)
+                await swap(kv, spans_groups=True)
             else:
                 with pytest.raises(Aborted):
-                    await swap(kv, far=True)
+                    await swap(kv, spans_groups=True)
             expected = [b"1", b"2"] if where == "decided" else [None, None]
             assert [cluster.value(A), cluster.value(C)] == expected
             assert cluster.locks() == 0
@@ -257,10 +257,10 @@ def test_the_coordinators_leader_dies_at_every_step(where: str) -> None:
 
 
 @pytest.mark.parametrize("rule", [drop, apply_and_drop])
-@pytest.mark.parametrize("far", [False, True])
-def test_a_commit_that_is_never_answered_is_resolved(rule: Rule, far: bool) -> None:
+@pytest.mark.parametrize("spans_groups", [False, True])
+def test_a_commit_that_is_never_answered_is_resolved(rule: Rule, spans_groups: bool) -> None:
     async def run(cluster: TxnCluster) -> None:
-        if far:
+        if spans_groups:
             cluster.everywhere(COORDINATORS, only(CoordinateOp.COMMIT, rule))
         else:
             cluster.everywhere(1, on_verb(Verb.TXN, rule))
@@ -268,21 +268,21 @@ def test_a_commit_that_is_never_answered_is_resolved(rule: Rule, far: bool) -> N
             await kv.get(A)
             kv._cluster.timeout_s = 1.0
             if rule is apply_and_drop:
-                txn = await swap(kv, far=far)
+                txn = await swap(kv, spans_groups=spans_groups)
                 assert txn.phase is TxnPhase.COMMITTED
             else:
                 with pytest.raises(Aborted):
-                    await swap(kv, far=far)
+                    await swap(kv, spans_groups=spans_groups)
                 assert cluster.value(A) is None
             (resolved,) = coordinated(cluster, CoordinateOp.RESOLVE)
-            assert resolved.body[2] == ([0, 1] if far else [0, 2])
-            assert commits(cluster)[not far] == 0
+            assert resolved.body[2] == ([0, 1] if spans_groups else [0, 2])
+            assert commits(cluster)[not spans_groups] == 0
 
     with_txn_cluster(run)
 
 
 @pytest.mark.parametrize("with_coordinators", [False, True])
-def test_when_nobody_can_resolve_it_the_error_names_it(with_coordinators: bool) -> None:
+def test_an_unresolvable_commit_raises_commit_unknown_with_its_txid(with_coordinators: bool) -> None:
     async def run(cluster: TxnCluster) -> None:
         cluster.everywhere(1, on_verb(Verb.TXN, apply_and_drop))
         cluster.everywhere(COORDINATORS, drop)
@@ -319,7 +319,7 @@ def test_a_timeout_means_that_nothing_was_sent() -> None:
     with_txn_cluster(run, with_coordinators=False)
 
 
-def test_a_reply_that_is_none_leaves_it_unknown() -> None:
+def test_a_commit_with_an_invalid_reply_is_resolved() -> None:
     def nonsense(asked: Asked) -> bool:
         asked.server._body(asked)
         asked.reply(["?"])
@@ -330,13 +330,13 @@ def test_a_reply_that_is_none_leaves_it_unknown() -> None:
         cluster.everywhere(COORDINATORS, only(CoordinateOp.COMMIT, first(1, nonsense)))
         async with client(cluster) as kv:
             await swap(kv)  # resolved: it is committed
-            await swap(kv, far=True)
+            await swap(kv, spans_groups=True)
             assert len(coordinated(cluster, CoordinateOp.RESOLVE)) == 2
 
     with_txn_cluster(run)
 
 
-def test_cancelled_in_the_middle_of_a_commit_it_says_what_is_unsettled() -> None:
+def test_a_commit_in_flight_is_listed_as_unsettled_and_is_unknown_if_cancelled() -> None:
     async def run(cluster: TxnCluster) -> None:
         cluster.everywhere(1, on_verb(Verb.TXN, apply_and_drop))
         async with client(cluster) as kv:
@@ -357,8 +357,8 @@ def test_cancelled_in_the_middle_of_a_commit_it_says_what_is_unsettled() -> None
     with_txn_cluster(run)
 
 
-def test_a_bug_after_the_sending_aborts_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever ends a commit that may be under way: its locks must not be let go of as if it were aborted."""
+def test_an_unexpected_exception_after_sending_does_not_abort(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whatever interrupts a commit in flight, its locks must not be released as if it had aborted."""
 
     def broken(body: Any) -> None:
         raise RuntimeError("a bug")
@@ -378,7 +378,7 @@ def test_a_bug_after_the_sending_aborts_nothing(monkeypatch: pytest.MonkeyPatch)
     with_txn_cluster(run)
 
 
-def test_locks_are_let_go_of_once_it_is_resolved_as_aborted() -> None:
+def test_locks_are_released_once_the_commit_is_resolved_as_aborted() -> None:
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv:
             txn = await kv.transaction().begin()
@@ -396,11 +396,11 @@ def test_locks_are_let_go_of_once_it_is_resolved_as_aborted() -> None:
 # Conflicts -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("far", [False, True])
-def test_a_conflict_names_the_keys_and_nothing_is_written(far: bool) -> None:
+@pytest.mark.parametrize("spans_groups", [False, True])
+def test_a_conflict_names_the_keys_and_nothing_is_written(spans_groups: bool) -> None:
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv:
-            other = C if far else B
+            other = C if spans_groups else B
             await put_all(kv, {A: b"1", other: b"2"})
             txn = kv.transaction()
             with pytest.raises(Conflict) as caught:
@@ -412,14 +412,14 @@ def test_a_conflict_names_the_keys_and_nothing_is_written(far: bool) -> None:
             assert caught.value.keys == [other]
             assert (cluster.value(A), cluster.value(other)) == (b"1", b"3")
             assert cluster.locks() == 0
-            with pytest.raises(Conflict):  # whoever goes on with it hears the same
+            with pytest.raises(Conflict):  # later operations raise the same error
                 await txn.get(A)
             await txn.abort()
 
     with_txn_cluster(run)
 
 
-def test_a_lost_conflict_stays_no() -> None:
+def test_a_conflict_whose_reply_is_lost_still_aborts() -> None:
     async def run(cluster: TxnCluster) -> None:
         def lost(asked: Asked) -> bool:
             with pytest.raises(Conflict):
@@ -441,7 +441,7 @@ def test_a_lost_conflict_stays_no() -> None:
     with_txn_cluster(run)
 
 
-def test_a_txid_behind_the_horizon_is_aborted_and_the_map_time_was_never_trusted() -> None:
+def test_a_transaction_older_than_the_horizon_is_aborted() -> None:
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv:
             txn = kv.transaction()
@@ -455,7 +455,7 @@ def test_a_txid_behind_the_horizon_is_aborted_and_the_map_time_was_never_trusted
 
 
 @pytest.mark.parametrize("end", [asyncio.CancelledError, KeyError])
-def test_an_exception_aborts_it(end: Callable[[], BaseException]) -> None:
+def test_an_exception_aborts_the_transaction(end: Callable[[], BaseException]) -> None:
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv:
             txn = kv.transaction()
@@ -464,7 +464,7 @@ def test_an_exception_aborts_it(end: Callable[[], BaseException]) -> None:
                     await txn.put(A, b"x")
                     raise end()
             assert txn.phase is TxnPhase.ABORTED
-            assert cluster.asked(Verb.TXN) == []  # nobody has heard of it
+            assert cluster.asked(Verb.TXN) == []  # nothing was sent
             with pytest.raises(BadRequest, match="the transaction is aborted; it accepts no further operations"):
                 await txn.commit()
 

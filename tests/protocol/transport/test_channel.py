@@ -1,4 +1,4 @@
-"""The client's end: handshake, requests told apart by ids, time-outs, and what is known when it breaks."""
+"""The client side of a connection: handshake, multiplexing, timeouts, and outcomes when it breaks."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ OnRequest = Callable[[Connection, int, int, list[Any]], None]
 
 
 class Daemon:
-    """Says hello, then hands requests to `on_request`."""
+    """Answers the handshake, then passes requests to `on_request`."""
 
     def __init__(self, on_request: OnRequest, on_hello: Callable[[Connection], None] | None = None) -> None:
         self.on_request = on_request
@@ -89,7 +89,7 @@ async def refusal_of(address: str, timeout_s: float = NEVER_S) -> RaftKVError:
 
 
 @both_loops
-def test_requests_in_flight_are_told_apart(loop: str) -> None:
+def test_replies_are_matched_to_requests_by_id(loop: str) -> None:
     async def main() -> None:
         held: list[tuple[Connection, int, list[Any]]] = []
 
@@ -114,7 +114,7 @@ def test_requests_in_flight_are_told_apart(loop: str) -> None:
 
 
 @both_loops
-def test_typed_errors(loop: str) -> None:
+def test_an_error_reply_is_raised_and_keeps_the_channel_open(loop: str) -> None:
     async def main() -> None:
         def refuse(connection: Connection, request_id: int, verb: int, body: list[Any]) -> None:
             connection.send(encode_error_reply(request_id, *NotLeader("h:1").to_wire()))
@@ -132,7 +132,7 @@ def test_typed_errors(loop: str) -> None:
 
 
 @both_loops
-def test_time_out_and_the_late_reply(loop: str) -> None:
+def test_a_reply_after_the_timeout_is_ignored(loop: str) -> None:
     async def main() -> None:
         held: list[tuple[Connection, int]] = []
         daemon = Daemon(lambda connection, request_id, verb, body: held.append((connection, request_id)))
@@ -215,7 +215,7 @@ def test_send_delivers_exactly_one_answer_or_error() -> None:
 
 
 @both_loops
-def test_a_cancelled_request_leaves_nothing(loop: str) -> None:
+def test_a_cancelled_request_is_no_longer_in_flight(loop: str) -> None:
     async def main() -> None:
         daemon = Daemon(silent)
         channel = await Channel.open(await daemon.start(), Hello.of_client())
@@ -269,7 +269,7 @@ def test_a_broken_connection_ends_every_request_as_unknown(loop: str, how: str) 
 
 
 @both_loops
-def test_nobody_there(loop: str) -> None:
+def test_a_closed_port_or_an_invalid_host_raises_connect_failed(loop: str) -> None:
     async def main() -> None:
         daemon = Daemon(echo)
         address = await daemon.start()
@@ -284,7 +284,7 @@ def test_nobody_there(loop: str) -> None:
     run(loop, main)
 
 
-def test_somebody_who_never_says_hello() -> None:
+def test_an_unanswered_handshake_times_out() -> None:
     async def main() -> None:
         daemon = Daemon(echo, on_hello=lambda connection: None)
         started = now()
@@ -298,7 +298,7 @@ def test_somebody_who_never_says_hello() -> None:
 
 
 @both_loops
-def test_refused_hellos(loop: str) -> None:
+def test_a_refused_or_invalid_handshake_raises_handshake_refused(loop: str) -> None:
     async def main() -> None:
         answers: dict[type[RaftKVError], bytes] = {
             WrongCluster: encode_refused(WrongCluster(b"a" * 16, b"b" * 16)),
@@ -320,7 +320,7 @@ def test_refused_hellos(loop: str) -> None:
 
 
 @both_loops
-def test_closing_before_hello(loop: str) -> None:
+def test_a_close_during_the_handshake_raises_connect_failed(loop: str) -> None:
     async def main() -> None:
         daemon = Daemon(echo, on_hello=lambda connection: connection.close())
         error = await refusal_of(await daemon.start())
@@ -331,8 +331,8 @@ def test_closing_before_hello(loop: str) -> None:
 
 
 @both_loops
-def test_a_server_that_stops_reading_pushes_back(loop: str) -> None:
-    """A request waits until the connection isn't congested, and is definite when it was never sent."""
+def test_a_server_that_stops_reading_causes_backpressure(loop: str) -> None:
+    """A request waits until the connection isn't congested, and fails definitely if it was never sent."""
 
     async def main() -> None:
         daemon = Daemon(silent)
@@ -365,8 +365,8 @@ def test_a_server_that_stops_reading_pushes_back(loop: str) -> None:
     run(loop, main)
 
 
-def test_an_opening_given_up_at_any_moment_leaves_no_exception_behind() -> None:
-    """It used to print "Future exception was never retrieved" when the time was over before the connection stood."""
+def test_a_connect_timeout_at_any_moment_leaves_no_unretrieved_exception() -> None:
+    """It used to print "Future exception was never retrieved" if the timeout came before the connection."""
 
     async def scenario() -> list[str]:
         complaints: list[str] = []

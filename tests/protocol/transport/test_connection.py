@@ -1,4 +1,4 @@
-"""Connections under asyncio and uvloop: joined writes, bad input, back-pressure, closing."""
+"""Connections under asyncio and uvloop: coalesced writes, bad input, backpressure, closing."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.protocol.loops import both_loops, run, until
 
 
 class Accepting:
-    """A server that keeps what arrives; `answer` is called for each frame."""
+    """A server that records the frames it receives; `answer` is called for each frame."""
 
     def __init__(self, answer: Callable[[Connection, list[Any]], None] | None = None) -> None:
         self.answer = answer
@@ -42,7 +42,7 @@ class Accepting:
 
 
 class Dialled:
-    """The other end."""
+    """The client's end."""
 
     def __init__(self) -> None:
         self.frames: list[list[Any]] = []
@@ -78,7 +78,7 @@ def test_a_vanished_peer_is_noticed_after_five_minutes() -> None:
 
 
 def noticed_after_s(sock: socket.socket) -> int:
-    """How long a connection lasts whose other end has vanished; 0: for ever."""
+    """How long a connection lasts whose other end has vanished; 0 if it never times out."""
     idle_s, probe_s, probes = (
         sock.getsockopt(socket.IPPROTO_TCP, option)
         for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
@@ -104,7 +104,7 @@ def refusal(data: bytes) -> RaftKVError:
 
 
 @both_loops
-def test_frames_both_ways(loop: str) -> None:
+def test_frames_arrive_in_order_in_both_directions(loop: str) -> None:
     async def main() -> None:
         accepting = Accepting(lambda connection, frame: connection.send(encode_frame([*frame, "seen"])))
         server = await accepting.start()
@@ -126,7 +126,7 @@ def test_frames_both_ways(loop: str) -> None:
 
 
 @both_loops
-def test_what_is_sent_in_one_turn_leaves_in_one_write(loop: str) -> None:
+def test_frames_of_one_iteration_are_sent_in_one_write(loop: str) -> None:
     async def main() -> None:
         accepting = Accepting()
         server = await accepting.start()
@@ -175,7 +175,7 @@ def test_what_is_sent_in_one_turn_leaves_in_one_write(loop: str) -> None:
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",  # a TLS hello
     ],
 )
-def test_bad_bytes_are_refused_and_the_server_lives(loop: str, data: bytes) -> None:
+def test_bad_bytes_are_refused_and_other_connections_survive(loop: str, data: bytes) -> None:
     async def main() -> None:
         accepting = Accepting(lambda connection, frame: connection.send(encode_frame(frame)))
         server = await accepting.start()
@@ -207,7 +207,7 @@ def test_good_frames_before_a_bad_one_are_handled(loop: str) -> None:
 
 
 @both_loops
-def test_a_handler_may_refuse(loop: str) -> None:
+def test_a_handlers_error_is_sent_and_closes_the_connection(loop: str) -> None:
     async def main() -> None:
         def refuse(connection: Connection, frame: list[Any]) -> None:
             raise WrongPeer("not you")
@@ -224,7 +224,7 @@ def test_a_handler_may_refuse(loop: str) -> None:
 
 
 @both_loops
-def test_a_handler_that_recurses_into_hostile_nesting(loop: str) -> None:
+def test_nesting_that_overflows_a_handlers_stack_is_refused(loop: str) -> None:
     def depth(value: object) -> int:
         return 1 + depth(value[0]) if isinstance(value, list | tuple) else 0
 
@@ -240,7 +240,7 @@ def test_a_handler_that_recurses_into_hostile_nesting(loop: str) -> None:
 
 
 @both_loops
-def test_a_slow_reader_stops_being_read_and_hurts_nobody_else(loop: str) -> None:
+def test_a_slow_reader_is_paused_without_affecting_other_clients(loop: str) -> None:
     """Replies larger than the requests: a client that doesn't read must not make the server hold them."""
 
     reply = encode_frame([b"x" * 20_000])
@@ -316,7 +316,7 @@ def test_drained_waits_for_the_other_end(loop: str) -> None:
 
 
 @both_loops
-def test_close_cuts_a_peer_that_does_not_read(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_aborts_if_the_peer_does_not_read(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.protocol.transport.connection.CLOSE_TIMEOUT_S", 0.1)
 
     async def main() -> None:
@@ -340,7 +340,7 @@ def test_close_cuts_a_peer_that_does_not_read(loop: str, monkeypatch: pytest.Mon
 
 
 @both_loops
-def test_too_many_connections(loop: str) -> None:
+def test_connections_above_the_limit_are_refused(loop: str) -> None:
     async def main() -> None:
         accepting = Accepting()
         server = await accepting.start(connections_max=2)
@@ -371,7 +371,7 @@ def test_an_address_in_use_is_an_os_error(loop: str) -> None:
 
 
 @both_loops
-def test_four_hundred_connections(loop: str) -> None:
+def test_four_hundred_connections_are_served_concurrently(loop: str) -> None:
     async def main() -> None:
         accepting = Accepting(lambda connection, frame: connection.send(encode_frame(frame)))
         server = await accepting.start()

@@ -1,4 +1,4 @@
-"""Who gets the last file descriptors."""
+"""The file descriptor limit and its reserve."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftkv.protocol.transport.descriptors import WANTED, backlog, raise_limit, 
 
 @pytest.fixture(autouse=True)
 def hard() -> Iterator[int]:
-    """The hard limit; the soft one is 400 for now."""
+    """The hard limit; the soft limit is 400 during the test."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (400, before[1]))
     yield before[1]
@@ -34,10 +34,10 @@ def test_clients_are_refused_first_and_files_get_the_last_ones() -> None:
         for number in (299, 300, 349, 350)
     ]
     assert free == [(True, True), (False, True), (False, True), (False, False)]
-    assert 3 * backlog() < 400 - 300, "three listeners accept so many in one turn"
+    assert 3 * backlog() < 400 - 300, "three listeners accept this many in one iteration"
 
 
-def test_the_limit_is_raised_as_far_as_it_may(hard: int) -> None:
+def test_the_soft_limit_is_raised_within_the_hard_limit(hard: int) -> None:
     raise_limit()
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     assert soft == (WANTED if hard == resource.RLIM_INFINITY else min(hard, WANTED))

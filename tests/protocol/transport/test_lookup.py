@@ -1,4 +1,4 @@
-"""Names with several addresses, of which some are silent, and name servers that are slow or don't answer at all."""
+"""Hosts with several addresses, some of them unresponsive, and name servers that are slow or never answer."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ socket.getaddrinfo = slow
 
 @contextlib.contextmanager
 def silent(host: str, port: int) -> Iterator[None]:
-    """Whoever connects there hears nothing: the queue of those who wait to be accepted is full."""
+    """Make connection attempts to the address hang, by filling a listener's backlog."""
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(socket.socket())
         listener.bind((host, port))
@@ -50,14 +50,14 @@ def silent(host: str, port: int) -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def _nothing_is_known() -> None:
+def _clear_cache() -> None:
     lookup._latest.clear()
 
 
 def name_servers(
     monkeypatch: pytest.MonkeyPatch, hosts: dict[str, list[str]], gate: threading.Event | None = None
 ) -> list[str]:
-    """What they are asked from now on. With a `gate`, they answer only once it is set."""
+    """Fake the resolver, and return the list of its queries. With a `gate`, it answers only once that is set."""
     asked: list[str] = []
 
     def getaddrinfo(host: str, port: object, *_: object, **options: object) -> list[tuple[Any, ...]]:
@@ -70,7 +70,7 @@ def name_servers(
 
 
 @both_loops
-def test_the_first_address_that_answers_is_taken(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_first_address_that_answers_is_used(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         daemon = Daemon(echo)
         port = (await daemon.start()).rpartition(":")[2]
@@ -88,7 +88,7 @@ def test_the_first_address_that_answers_is_taken(loop: str, monkeypatch: pytest.
 
 
 @both_loops
-def test_no_address_answers(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connecting_fails_if_every_address_refuses(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         daemon = Daemon(echo)
         port = (await daemon.start()).rpartition(":")[2]
@@ -101,7 +101,7 @@ def test_no_address_answers(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @both_loops
-def test_a_slow_lookup_serves_whoever_asks_again(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retries_share_a_slow_lookup(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         daemon = Daemon(echo)
         port = (await daemon.start()).rpartition(":")[2]
@@ -121,7 +121,7 @@ def test_a_slow_lookup_serves_whoever_asks_again(loop: str, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
-def test_an_address_is_no_name(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_ip_address_is_not_looked_up(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     asked = name_servers(monkeypatch, {})
     assert asyncio.run(look_up(address)) == [address]
     assert asked == []

@@ -1,4 +1,4 @@
-"""Links between Raft peers: dialling until it works, up and down, refusals, dropping rather than growing."""
+"""Links between Raft peers: reconnection, up and down events, refusals, and the bounded send queue."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Peer:
 
 
 class Owner:
-    """Has the link; keeps what it reports."""
+    """Owns the link, and records its callbacks."""
 
     def __init__(self, port: int, **options: Any) -> None:
         self.events: list[str] = []
@@ -122,7 +122,7 @@ def test_messages_arrive_in_order(loop: str) -> None:
 
 
 @both_loops
-def test_it_comes_up_when_the_peer_does_and_again_after_a_crash(loop: str) -> None:
+def test_the_link_connects_when_the_peer_starts_and_reconnects_after_a_crash(loop: str) -> None:
     async def main() -> None:
         peer = Peer()
         await peer.start()
@@ -145,7 +145,7 @@ def test_it_comes_up_when_the_peer_does_and_again_after_a_crash(loop: str) -> No
 
 
 @both_loops
-def test_it_dials_at_once_when_the_peer_gives_a_sign_of_life(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_skip_backoff_dials_immediately(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_link, "BACKOFF_S_MIN", NEVER_S)
 
     async def main() -> None:
@@ -153,7 +153,7 @@ def test_it_dials_at_once_when_the_peer_gives_a_sign_of_life(loop: str, monkeypa
         await peer.start()
         await peer.stop()
         owner = Owner(peer.port)
-        owner.link.hurry()  # nothing to hurry yet
+        owner.link.hurry()  # no backoff yet
         owner.link.start()
         await until(lambda: owner.link._pause is not None)
         await peer.start()
@@ -170,7 +170,7 @@ def test_it_dials_at_once_when_the_peer_gives_a_sign_of_life(loop: str, monkeypa
 
 
 @both_loops
-def test_reconnect_says_hello_anew(loop: str) -> None:
+def test_reconnect_sends_a_new_hello(loop: str) -> None:
     async def main() -> None:
         peer = Peer()
         await peer.start()
@@ -182,7 +182,7 @@ def test_reconnect_says_hello_anew(loop: str) -> None:
         owner.replica = 3
         owner.link.reconnect()
         await until(lambda: peer.hellos[-1].replica == 3 and owner.link.up)
-        assert peer.messages == [TimeoutNow(1, 2)]  # what was queued has left
+        assert peer.messages == [TimeoutNow(1, 2)]  # the queued frame was sent
         assert owner.events == ["up", "down", "up"]
         await owner.close()
         await peer.stop()
@@ -190,7 +190,7 @@ def test_reconnect_says_hello_anew(loop: str) -> None:
     run(loop, main)
 
 
-def test_refusals() -> None:
+def test_refusals_are_reported_and_the_link_retries() -> None:
     async def main() -> None:
         peer = Peer()
         peer.refusal = WrongPeer("not you")
@@ -212,7 +212,7 @@ def test_refusals() -> None:
     run("virtual", main)
 
 
-def test_another_version_and_chatter_are_refused() -> None:
+def test_another_version_and_unexpected_messages_are_refused() -> None:
     async def main() -> None:
         peer = Peer()
         peer.reply = encode_frame([2, 99])
@@ -230,7 +230,7 @@ def test_another_version_and_chatter_are_refused() -> None:
     run("virtual", main)
 
 
-def test_the_owner_may_object() -> None:
+def test_an_error_from_on_up_refuses_the_peer() -> None:
     async def main() -> None:
         peer = Peer()
         await peer.start()
@@ -247,7 +247,7 @@ def test_the_owner_may_object() -> None:
 
 
 @both_loops
-def test_it_drops_rather_than_grow(loop: str) -> None:
+def test_frames_above_the_queue_limit_are_dropped(loop: str) -> None:
     async def main() -> None:
         peer = Peer()
         await peer.start()
@@ -268,14 +268,14 @@ def test_it_drops_rather_than_grow(loop: str) -> None:
 
 
 @both_loops
-def test_close_at_any_moment_leaves_nothing(loop: str) -> None:
+def test_close_at_any_moment_leaves_no_task_and_calls_no_callback(loop: str) -> None:
     async def main() -> None:
         peer = Peer()
         await peer.start()
-        for turns in range(12):
+        for iterations in range(12):
             owner = Owner(peer.port)
             owner.link.start()
-            for _ in range(turns):
+            for _ in range(iterations):
                 await asyncio.sleep(0)
             await owner.close()
             assert "down" not in owner.events

@@ -74,7 +74,7 @@ def test_a_burst_is_spread_over_iterations_with_pauses_between() -> None:
     run("virtual", main)
 
 
-def test_hosts_take_turns_and_within_a_host_the_newest_login_goes_first() -> None:
+def test_hosts_are_served_round_robin_and_within_a_host_the_newest_login_goes_first() -> None:
     async def main() -> None:
         world = World()
         talker = Client(world)
