@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from raftkv.client.rpc.cluster import Cluster
-from raftkv.client.rpc.patience import present_patience
+from raftkv.client.rpc.deadlines import task_deadline
 from raftkv.client.transactions import ReadAt, Transaction, TxnPhase
 from raftkv.protocol.errors import Aborted, Conflict, Denied, TooOld
 from raftkv.protocol.messages import TELL_CONTENDED, UNCONFIRMED
@@ -97,9 +97,9 @@ class Attempts:
             self._renewed = True
             await self._cluster.router.renew_map_time(self._cluster.call("cluster time"))
             return
-        patience = present_patience()
+        scope = task_deadline()
         if self._failures >= ATTEMPTS_MAX or (
-            patience is not None and asyncio.get_running_loop().time() >= patience.deadline_s
+            scope is not None and asyncio.get_running_loop().time() >= scope.deadline_s
         ):
             raise error
         if not (isinstance(error, Conflict) and self._will_queue(txn)):

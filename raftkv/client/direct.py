@@ -18,7 +18,7 @@ from msgpack import Packer, unpackb
 
 from raftkv import __version__
 from raftkv.protocol.addresses import is_ip_address, split_address
-from raftkv.protocol.limits import DIAL_PATIENCE_S, FRAME_BYTES_MAX, LOCK_WAIT_S_MAX, PROTOCOL_VERSION
+from raftkv.protocol.limits import DIAL_TIMEOUT_S, FRAME_BYTES_MAX, LOCK_WAIT_S_MAX, PROTOCOL_VERSION
 from raftkv.protocol.native_thread import NativeThread
 from raftkv.protocol.signal_errors import is_from_signal_handler
 
@@ -81,7 +81,7 @@ class Link:
         host, port = split_address(address)
         self.address = address
         self.is_refused = False
-        self._timeout_s = min(DIAL_PATIENCE_S, timeout_s / 8)
+        self._timeout_s = min(DIAL_TIMEOUT_S, timeout_s / 8)
         self.sock: Any = _connect(host, port, self._timeout_s)
         try:
             self.sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NODELAY, 1)

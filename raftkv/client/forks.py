@@ -21,7 +21,7 @@ from raftkv.protocol.unpatched import thread
 class Forked(Protocol):
     """An object that belongs to the process in which it was made, for instance because it has connections."""
 
-    def begin_anew(self) -> None:
+    def reset_after_fork(self) -> None:
         """Forget what was copied from the parent process. Do nothing in the process in which the object was made."""
 
 
@@ -30,7 +30,7 @@ _locks: dict[int, AbstractContextManager[object]] = {}
 
 
 def watch(made: Forked) -> None:
-    """Have `made.begin_anew()` called in the child of each fork."""
+    """Have `made.reset_after_fork()` called in the child of each fork."""
     _watched.add(made)
 
 
@@ -51,7 +51,7 @@ def let_go(descriptor: int) -> None:
 
 def _after_fork() -> None:
     for made in list(_watched):
-        made.begin_anew()
+        made.reset_after_fork()
 
 
 if hasattr(os, "register_at_fork"):

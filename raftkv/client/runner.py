@@ -121,7 +121,7 @@ class Runner:
         """The request whose caller runs the loop, because no thread could be started."""
         self._process = os.getpid()
 
-    def begin_anew(self) -> None:
+    def reset_after_fork(self) -> None:
         """In a forked child, replace the parent's loop."""
         if self._process != os.getpid():
             with forks.resetting():
@@ -147,7 +147,7 @@ class Runner:
         that. KeyboardInterrupt becomes Interrupted if a write may have been applied. With `is_entered` the caller has
         added itself to `inside`, and will remove itself.
         """
-        self.begin_anew()
+        self.reset_after_fork()
         caller, request = caller_id(), _Request(coroutine)
         if not is_entered and self.is_inside(caller):
             coroutine.close()
@@ -200,7 +200,7 @@ class Runner:
 
     def close(self) -> None:
         """Close the client. Requests of other threads fail, and are over when this returns."""
-        self.begin_anew()
+        self.reset_after_fork()
         if not self.closed:
             with Suppress(Unavailable):  # another thread has closed it
                 self.run(self._close())

@@ -58,14 +58,14 @@ class Shortcut:
         self._map: object = None
         forks.watch(self)
 
-    def begin_anew(self) -> None:
+    def reset_after_fork(self) -> None:
         """In the child of a fork, close its copies of the parent's connections. The servers don't notice that."""
         if self._process == os.getpid():
             return
         with forks.resetting():
             if self._process != os.getpid():
-                self._cluster.begin_anew()
-                self._runner.begin_anew()
+                self._cluster.reset_after_fork()
+                self._runner.reset_after_fork()
                 busy, self._busy, self._dialing = self._busy, {}, set()
                 for link in busy.values():
                     link.sock.close()
@@ -142,7 +142,7 @@ class Shortcut:
 
     def close(self) -> None:
         """Close the connections, after the runner. Requests of other threads fail."""
-        self.begin_anew()
+        self.reset_after_fork()
         if not self._runner.closed:  # it has refused: the caller is a signal handler
             return
         self._abort_busy()
@@ -153,7 +153,7 @@ class Shortcut:
     def _check_caller(self) -> int:
         """Return the calling thread's id. Raise RuntimeError if it is in a call already, where it may hold a lock."""
         if self._process != os.getpid():
-            self.begin_anew()
+            self.reset_after_fork()
         thread = caller_id()
         if self._runner.is_inside(thread):
             raise RuntimeError(REENTERED)

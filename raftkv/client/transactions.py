@@ -179,7 +179,7 @@ class Transaction:
         """Begin the transaction if that needs no request."""
         if self._phase is not TxnPhase.NEW:
             raise BadRequest("the transaction has already begun")
-        self._cluster.begin_anew()
+        self._cluster.reset_after_fork()
         if (shard_map := self._cluster.router.fresh_map(now)) is not None:
             self._open(shard_map.shards)
         return shard_map is not None
@@ -397,7 +397,7 @@ class Transaction:
                 ending = Commit(self._cluster, self._txid, parts, self.timeout_s)
                 await self._run(ending)
                 if self._advisory is not None:
-                    self._advisory.passed_on({shard for shard, _, _ in parts})
+                    self._advisory.note_commit({shard for shard, _, _ in parts})
             elif self._needs_validation():
                 await self._check_reads()
         except CommitUnknown:

@@ -124,10 +124,10 @@ STRANGER_FRAMES_MAX = 16
 event loop."""
 
 CONNECT_TIMEOUT_S = 1.0
-DIAL_PATIENCE_S = 0.25
-"""How long a request waits for a connection to one replica if there are others to ask. After that the attempt to
-connect goes on by itself. This is for addresses where nothing answers, not even with a refusal, such as that of a
-container that was just stopped."""
+DIAL_TIMEOUT_S = 0.25
+"""How long a request waits for a connection to one replica if there are others to ask. After that the dial continues in
+the background. This is for addresses where nothing answers, not even with a refusal, such as that of a container that
+was just stopped."""
 HELLO_TIMEOUT_S = 3.0
 """A new connection is cut off if its hello doesn't come in this time."""
 

@@ -55,7 +55,7 @@ TABLE = programs.command_table("raftkv-kv")
 
 PATIENT = f"""
 from raftkv.client import direct
-direct.DIAL_PATIENCE_S = direct.READ_ATTEMPT_S = direct.WRITE_ATTEMPT_S = {HANG_S}
+direct.DIAL_TIMEOUT_S = direct.READ_ATTEMPT_S = direct.WRITE_ATTEMPT_S = {HANG_S}
 """
 ENTRY_POINT = "from raftkv.cli.main import raftkv_kv\nraftkv_kv()\n"
 NO_FALLBACK = "sys.modules['raftkv.cli.programs'] = None\n"

@@ -24,8 +24,8 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
         "direct.READ_ATTEMPT_S",
         "direct.WRITE_ATTEMPT_S",
-        "direct.DIAL_PATIENCE_S",
-        "rpc.calls.DIAL_PATIENCE_S",
+        "direct.DIAL_TIMEOUT_S",
+        "rpc.calls.DIAL_TIMEOUT_S",
         "rpc.calls.CONNECT_TIMEOUT_S",
         "rpc.pool.CONNECT_TIMEOUT_S",
         "controllers.CONNECT_TIMEOUT_S",

@@ -15,7 +15,7 @@ from raftkv.client.rpc.sessions import WINDOW
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, Timeout, Unavailable
-from raftkv.protocol.limits import DIAL_PATIENCE_S, KEY_BYTES_MAX, VALUE_BYTES_MAX
+from raftkv.protocol.limits import DIAL_TIMEOUT_S, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.messages import FOLLOWER_OK, ReadOp, Verb
 from tests.client.fakes import (
     Asked,
@@ -247,7 +247,7 @@ def test_a_retried_write_is_the_same_request_and_applies_once(fault: Rule) -> No
     with_cluster(run)
 
 
-def test_a_lost_reply_costs_the_patience_for_one_attempt_only() -> None:
+def test_a_lost_reply_costs_only_one_attempt_timeout() -> None:
     async def run(cluster: FakeCluster) -> None:
         cluster.groups[1][0].rules.append(on_verb(Verb.WRITE, apply_and_drop))
         async with client(cluster, timeout_s=2) as kv:
@@ -489,7 +489,7 @@ def test_dialling_goes_on_while_others_are_asked() -> None:
         async def greet_late() -> None:
             while not slow.hellos:
                 await asyncio.sleep(0.01)
-            await asyncio.sleep(1.5 * DIAL_PATIENCE_S)
+            await asyncio.sleep(1.5 * DIAL_TIMEOUT_S)
             slow.greet()
 
         async with client(cluster, timeout_s=4) as kv:

@@ -41,5 +41,5 @@ def test_its_leader_dials_it_at_once() -> None:
 
 def test_its_leader_would_dial_it_later(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without what it hears from it."""
-    monkeypatch.setattr(PeerLink, "hurry", lambda link: None)
+    monkeypatch.setattr(PeerLink, "skip_backoff", lambda link: None)
     assert max(rejoined_after_s(seed) for seed in range(SEEDS)) > BACKOFF_S_MAX / 4

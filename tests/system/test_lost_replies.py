@@ -27,7 +27,7 @@ from msgpack import unpackb
 from raftkv.client import direct
 
 kind, command, key, is_ablated, timeout_s = json.loads(sys.argv[1])
-direct.DIAL_PATIENCE_S = direct.READ_ATTEMPT_S = direct.WRITE_ATTEMPT_S = timeout_s  # a slow machine changes nothing
+direct.DIAL_TIMEOUT_S = direct.READ_ATTEMPT_S = direct.WRITE_ATTEMPT_S = timeout_s  # a slow machine changes nothing
 send = direct.FirstAttempt.send
 
 def send_and_lose_reply(first, link, *args):

@@ -15,7 +15,7 @@ from typing import Final, Protocol, Self
 
 from raftkv.client.recipes.observers import KeyState
 from raftkv.client.rpc.cluster import Cluster
-from raftkv.client.rpc.patience import with_patience
+from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.values import Value, as_key, as_value
 from raftkv.client.watch.stream import Watch
 from raftkv.protocol.errors import (
@@ -275,7 +275,7 @@ class KeptKey:
         self._timer = asyncio.get_running_loop().call_at(deadline_s, self._lose, self._overdue)
 
     async def _keep_renewing(self) -> None:
-        with_patience(None)
+        set_task_deadline(None)
         loop = asyncio.get_running_loop()
         while not self._reason:
             await asyncio.sleep(self._valid_from_s + self.ttl_s * RENEW_AT - loop.time())
@@ -291,7 +291,7 @@ class KeptKey:
 
     async def _keep_watching(self) -> None:
         """Notice a deletion, a new holder or a revocation sooner than the next renewal would."""
-        with_patience(None)
+        set_task_deadline(None)
         try:
             while not self._reason:
                 with contextlib.suppress(*TRANSIENT):

@@ -41,7 +41,7 @@ class Lock(KeptKey):
     ) -> None:
         if wait_s is not None and not wait_s >= 0:
             raise BadRequest(f"wait_s must be 0 or more, or None, not {wait_s!r}")
-        store._cluster.begin_anew()
+        store._cluster.reset_after_fork()
         holder_id = b"%0*x" % (HOLDER_ID_BYTES, store._cluster.rng.getrandbits(8 * ID_BYTES))
         super().__init__(store, name, holder_id if value is None else holder_id + b" " + as_value(value), ttl_s)
         self.fence = 0

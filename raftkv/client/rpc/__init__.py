@@ -7,5 +7,5 @@ routing     the cached shard map
 replicas    each group's leader, and the replica to try next
 sessions    sequence numbers, which let servers deduplicate retried writes
 pool        the connection pool: one connection per server
-patience    per-task deadlines and cancellation
+deadlines   per-task deadlines and cancellation
 """

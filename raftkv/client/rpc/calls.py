@@ -30,7 +30,7 @@ from raftkv.protocol.errors import (
 )
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.levels import RELAYING_LEVEL
-from raftkv.protocol.limits import CONNECT_TIMEOUT_S, DIAL_PATIENCE_S
+from raftkv.protocol.limits import CONNECT_TIMEOUT_S, DIAL_TIMEOUT_S
 from raftkv.protocol.messages import Verb, decode_reply
 from raftkv.protocol.transport.channel import Channel, os_reason
 
@@ -140,10 +140,10 @@ class Caller:
                     channel.abort("the connection may be dead, like the previous one")
                     channel = None
                 if channel is None:
-                    dial_s = DIAL_PATIENCE_S if len(replicas.addresses) > 1 else CONNECT_TIMEOUT_S
+                    dial_s = DIAL_TIMEOUT_S if len(replicas.addresses) > 1 else CONNECT_TIMEOUT_S
                     channel = await self.pool.get(address, timeout_s=min(dial_s, call.deadline - now))
                     now = loop.time()
-                    if call.patience is not None and now >= call.patience.deadline_s:
+                    if call.task_deadline is not None and now >= call.task_deadline.deadline_s:
                         continue  # cancelled while dialling: the caller's permission may have been revoked
                 check_server(channel, replicas.role, replicas.gid)
                 request = body(route) if callable(body) else body

@@ -88,7 +88,7 @@ class Cluster:
         self._unsettled: dict[Call, asyncio.Task[Any] | None] = {}
         self.process = os.getpid()
 
-    def begin_anew(self) -> None:
+    def reset_after_fork(self) -> None:
         """In the child of a fork, forget the parent's connections and sessions.
 
         The random generator is replaced, too: one that was given would produce the same client ID in each child.
@@ -112,7 +112,7 @@ class Cluster:
         `name` is what errors call the request. `command` is the name of the corresponding CLI command, if that differs.
         """
         if self.process != os.getpid():
-            self.begin_anew()
+            self.reset_after_fork()
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         return self.caller.call(name, key, is_write=is_write, timeout_s=timeout_s, command=command)
 
@@ -182,7 +182,7 @@ class Cluster:
         return [call.what for call, task in writes if call.may_have_applied and of in (None, task)]
 
     async def close(self) -> None:
-        self.begin_anew()
+        self.reset_after_fork()
         self.caller.running_loop()
         self.pool.closed = True  # before the first wait, so that nothing joins `on_close` later
         for stop in list(self.on_close):

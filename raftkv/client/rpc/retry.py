@@ -12,7 +12,7 @@ from collections.abc import Awaitable
 from typing import Literal, NamedTuple, TypeVar
 
 from raftkv.client.direct import LOCKED_ATTEMPT_S, FirstAttempt, attempt_timeout_s
-from raftkv.client.rpc.patience import bounded_s, present_patience
+from raftkv.client.rpc.deadlines import bounded_s, task_deadline
 from raftkv.protocol.error_details import Details, Tried
 from raftkv.protocol.errors import (
     Busy,
@@ -124,10 +124,10 @@ class Call:
         "key",
         "last_error",
         "name",
-        "patience",
         "refused",
         "revocation",
         "silent_gid",
+        "task_deadline",
         "timed_out_attempts",
         "timeout_s",
         "tried",
@@ -173,7 +173,7 @@ class Call:
         self.asked_gid = 0
         self.silent_gid = 0
         self.backoff_s = BACKOFF_S_MIN
-        self.patience = present_patience()
+        self.task_deadline = task_deadline()
         self._rng = rng
 
     @property
@@ -196,7 +196,7 @@ class Call:
         An attempt that isn't answered in time would only make a known outcome unknown. After the answer that a key is
         locked, the next attempt may take as long as a group waits for a lock.
         """
-        if self.patience is not None and now >= self.patience.deadline_s:
+        if self.task_deadline is not None and now >= self.task_deadline.deadline_s:
             return False
         if self.last_error is None or self.unknown:
             return now < self.deadline

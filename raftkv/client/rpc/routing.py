@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.rpc.calls import Caller, Route
-from raftkv.client.rpc.patience import with_patience
+from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.retry import Call
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
@@ -168,7 +168,7 @@ class Router:
                 or call.all_refused
                 or asyncio.get_running_loop().time() - self._refreshed_at >= REFRESH_S_MIN
             ):
-                await self.look_again(call)
+                await self.refresh_addresses(call)
             group = self._groups.get(gid) or self._departed.get(gid) or await self._find(call, gid)
         if group is None:
             raise call.unavailable(f"group {gid} is not in any recent configuration")
@@ -240,14 +240,14 @@ class Router:
         group = self._coordinators.get(gid)
         if group is not None and _is_unreachable(call, group):
             call.unreached.clear()
-            await self.look_again(call)
+            await self.refresh_addresses(call)
             group = self._coordinators.get(gid)
         if group is None:
             raise call.judge_final(call.unavailable(f"coordinator group {gid} is no longer registered"))
         assert self._map is not None
         return Route(self._map.num, group)
 
-    async def look_again(self, call: Call) -> None:
+    async def refresh_addresses(self, call: Call) -> None:
         """Fetch the map and all addresses again, if a controller answers soon."""
         now = asyncio.get_running_loop().time()
         timeout_s = min(EARLIER_MAP_WAIT_S, call.deadline - now)
@@ -352,7 +352,7 @@ class Router:
         call.unreached.clear()
         call.last_error = None  # handled here
         if call.all_refused or asyncio.get_running_loop().time() - self._refreshed_at >= REFRESH_S_MIN:
-            await self.look_again(call)
+            await self.refresh_addresses(call)
         present = self._holders.get(shard) or self._groups.get((self._map or shard_map).owner(shard))
         if call.all_refused or present is not group:
             return
@@ -486,7 +486,7 @@ class Router:
         return bool(moved)
 
     async def _freshen(self) -> None:
-        with_patience(None)  # all requests share this refresh
+        set_task_deadline(None)  # all requests share this refresh
         loop = asyncio.get_running_loop()
         call = Call("cluster time", None, is_write=False, now=loop.time(), timeout_s=MAP_TIME_WAIT_S, rng=self._rng)
         try:

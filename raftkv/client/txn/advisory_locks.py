@@ -54,7 +54,7 @@ class AdvisoryLocks:
             self.values.update(zip(located, found, strict=False))
         return True
 
-    def passed_on(self, shards: Collection[int]) -> None:
+    def note_commit(self, shards: Collection[int]) -> None:
         """Note that a commit over these shards has succeeded. Their groups release the locks when they apply it."""
         self._asked = {
             gid: (route, locked) for gid, (route, locked) in self._asked.items() if not any(n in shards for n in locked)

@@ -16,7 +16,7 @@ from typing import Any
 
 from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import Cluster, group_command, result_of
-from raftkv.client.rpc.patience import bounded_s
+from raftkv.client.rpc.deadlines import bounded_s
 from raftkv.client.rpc.retry import Call
 from raftkv.client.txn.coordinators import commit_at, coordinators_of, resolve_at
 from raftkv.machines.txn_commands import PART_SHARD, TXN_COMMIT

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from raftkv.client.rpc.cluster import Cluster, bad_reply, group_command, result_of
-from raftkv.client.rpc.patience import with_patience
+from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.rpc.retry import Call
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.txn_commands import TXN_BEAT, TXN_DECIDE, TXN_LOCK
@@ -116,7 +116,7 @@ class Locks:
             task.cancel()
 
     async def _release(self, shard: int) -> None:
-        with_patience(None)  # even if the caller has gone, other transactions wait for the locks
+        set_task_deadline(None)  # even if the caller has gone, other transactions wait for the locks
         call = self._cluster.call("release of locks", None, timeout_s=RELEASE_S)
         try:
             end = group_command(TXN_DECIDE, txid=self._txid, commit=False, shards=[shard])

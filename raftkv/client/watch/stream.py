@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from raftkv.client.rpc.cluster import Cluster
-from raftkv.client.rpc.patience import with_patience
+from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.scan import has_tag
 from raftkv.client.values import as_key
 from raftkv.client.watch.cursors import Cursor, Cursors, Scope, covers_once, decode_token
@@ -272,7 +272,7 @@ class Watch:
     # ---- following one group
 
     async def _run(self, gid: int) -> None:
-        with_patience(None)
+        set_task_deadline(None)
         try:
             reason = await self._follow(gid, self._feeds[gid])
             if reason:
@@ -333,7 +333,7 @@ class Watch:
     async def _is_replaced(self, gid: int, cursor: Cursor) -> bool:
         """Whether other groups serve all shards of a silent group: it has left the cluster, or was declared lost."""
         with contextlib.suppress(RaftKVError):
-            await self._cluster.router.look_again(self._polls.call(PROBE_S))
+            await self._cluster.router.refresh_addresses(self._polls.call(PROBE_S))
             return gid not in await self._polls.locate(cursor.covered, PROBE_S)
         return False
 

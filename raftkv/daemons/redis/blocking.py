@@ -17,7 +17,7 @@ from functools import partial
 from itertools import count
 from typing import Any, Final
 
-from raftkv.client.rpc.patience import Patience, with_patience
+from raftkv.client.rpc.deadlines import CancelScope, set_task_deadline
 from raftkv.daemons.redis.execution.command import Blocking, Command, Served
 from raftkv.daemons.redis.execution.executor import Executor
 from raftkv.daemons.redis.execution.jobs import FunctionJob, Job, OperationJob
@@ -207,7 +207,7 @@ class BlockingCommands:
 
     async def _poll(self, key: bytes) -> None:
         """Wake as many of the key's waiters as it has elements, for as long as there are waiters."""
-        with_patience(None)
+        set_task_deadline(None)
         queue, known = self._queues[key], 0
         while queue.waiters and not self._is_closed:
             try:
@@ -232,7 +232,7 @@ class BlockingCommands:
     async def _settle(self, command: Command, key: bytes, operation: list[Any]) -> None:
         for _ in range(SETTLE_ATTEMPTS):
             done: asyncio.Future[Any] = self._loop.create_future()
-            timeout = Patience(self._loop.time() + ATTEMPT_S)
+            timeout = CancelScope(self._loop.time() + ATTEMPT_S)
             self._submit(OperationJob(key, Plan(operation), timeout, set_result, done), command)
             if not isinstance(await done, Exception):
                 return

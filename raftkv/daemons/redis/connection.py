@@ -329,7 +329,7 @@ class RedisConnection(asyncio.Protocol):
         self.transport = self.session.client = None
         self._gateway.logins.disconnect(self.session.login)
         self._cancel_login_timer()
-        self.session.timeout.end()
+        self.session.timeout.cancel()
         self.session.unblock(DISCONNECT)
         self.session.confirm()
         self.session.end_transaction()

@@ -17,7 +17,7 @@ from inspect import isawaitable
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, final
 
-from raftkv.client.rpc.patience import with_patience
+from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.daemons.redis.admission import admit
 from raftkv.daemons.redis.commands import pubsub, scripts, transactions
 from raftkv.daemons.redis.execution.command import COSTLY_MAX, Command, Kind, no_collections
@@ -304,7 +304,7 @@ class Pipeline:
 
     async def _answer_in_order(self, replies: list[Any]) -> None:
         session = self._session
-        with_patience(session.timeout)
+        set_task_deadline(session.timeout)
         for pending in replies[:-1]:
             reply = await outcome_of(pending)
             session.push(b"")  # so that the reply is flushed before the run ends

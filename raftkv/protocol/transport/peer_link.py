@@ -108,9 +108,9 @@ class PeerLink:
         if self.address != addresses[0]:
             self._failures = 0
             self.reconnect()
-            self.hurry()
+            self.skip_backoff()
 
-    def hurry(self) -> None:
+    def skip_backoff(self) -> None:
         """End the current backoff, if any, because the peer is known to be up."""
         if self._pause is not None and not self._pause.done():
             self._pause.set_result(None)

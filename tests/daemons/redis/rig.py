@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import hiredis
 
-from raftkv.client.rpc.patience import Waiting
+from raftkv.client.rpc.deadlines import Deadline
 from raftkv.daemons.access.logins import Logins
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.redis.admission import admit
@@ -95,7 +95,7 @@ class FakeRemote:
     def value(self, key: bytes) -> bytes:
         return key
 
-    def start(self, work: Any, timeout: Waiting, deliver: Deliver, token: Any) -> None:
+    def start(self, work: Any, timeout: Deadline, deliver: Deliver, token: Any) -> None:
         if isinstance(work, Write | bytes):
             self._add((work, deliver, token))
         else:  # a scan, which needs a test to replace the scanner's SDK

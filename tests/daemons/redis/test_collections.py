@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftkv.client.rpc.patience import Patience
+from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.daemons.redis.execution.jobs import ExecJob
 from raftkv.daemons.redis.execution.queues import Batch, KeyQueue
 from raftkv.daemons.redis.execution.remote import RERUNS_FREE, RemoteStore
@@ -40,7 +40,8 @@ def request_of(text: str) -> list[bytes]:
 
 def batch_of(*multis: list[str], watched: dict[bytes, Any] | None = None) -> Batch:
     jobs: list[Any] = [
-        ExecJob([admitted(request_of(text)) for text in multi], watched or {}, Patience(1e9), print) for multi in multis
+        ExecJob([admitted(request_of(text)) for text in multi], watched or {}, CancelScope(1e9), print)
+        for multi in multis
     ]
     return Batch(KeyQueue({}), jobs, print)
 

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftkv.client.rpc.patience import Patience
+from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.daemons.redis.execution.executor import Executor
 from raftkv.daemons.redis.execution.jobs import ExecJob, Job, WatchJob, WorkerJob
 from raftkv.daemons.redis.execution.remote import RemoteStore
@@ -48,17 +48,17 @@ class Gateway:
 
     def watch(self, *keys: bytes) -> dict[bytes, State]:
         return cast(
-            dict[bytes, State], self.clerk.do(self._run(WatchJob(list(keys), False, Patience(0.0), _set, None)))
+            dict[bytes, State], self.clerk.do(self._run(WatchJob(list(keys), False, CancelScope(0.0), _set, None)))
         )
 
     async def exec(self, keys: list[bytes], watched: dict[bytes, State]) -> Any:
-        result = await self._run(ExecJob([admitted([b"INCR", key]) for key in keys], watched, Patience(0.0), _set))
+        result = await self._run(ExecJob([admitted([b"INCR", key]) for key in keys], watched, CancelScope(0.0), _set))
         return result[-1] if type(result) is list else result
 
     async def eval(self, keys: list[bytes], watched: dict[bytes, State], script: bytes = INCREMENT) -> Any:
         request = [b"EVAL", script, b"%d" % len(keys), *keys]
         program = Program([Step(0, request, sha_of(script), script)], resp3=False, grants=None, is_logged_in=False)
-        job = WorkerJob(program, [admitted(request)], watched, Patience(0.0), _set)
+        job = WorkerJob(program, [admitted(request)], watched, CancelScope(0.0), _set)
         job.first_conflict_s = float("-inf")  # as after OPTIMISTIC_S of conflicts: it uses `run_transaction`
         result = await self._run(job)
         return decoded(result[0].reply)[0] if type(result) is list else result

@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.rpc.patience import Patience
+from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.daemons.redis.execution import queues
 from raftkv.daemons.redis.execution.executor import OPTIMISTIC_S, RETRY_PAUSE_S
 from raftkv.daemons.redis.execution.jobs import NEVER, CommandJob
@@ -84,7 +84,7 @@ async def batch_of_three(rig: RedisRig, job: str) -> list[FakeTransport]:
 
 def submit(rig: RedisRig, line: str, results: list[Any], token: Any = None) -> None:
     """Forward a command without a deadline. Its token and result are appended to `results`."""
-    job = CommandJob(admitted(line), False, Patience(NEVER), lambda *done: results.append(done), token)
+    job = CommandJob(admitted(line), False, CancelScope(NEVER), lambda *done: results.append(done), token)
     rig.executor.submit([job])
 
 
@@ -430,7 +430,7 @@ def test_the_remote_store_delivers_an_immediate_refusal_later() -> None:
         def next_one(left: int, error: RaftKVError) -> None:
             heard.append(error)
             if left:
-                remote.start(remote.write(Write(b"k", None)), Patience(NEVER), next_one, left - 1)
+                remote.start(remote.write(Write(b"k", None)), CancelScope(NEVER), next_one, left - 1)
 
         next_one(sys.getrecursionlimit(), ShuttingDown())
         await asyncio.sleep(0.01)

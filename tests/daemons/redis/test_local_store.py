@@ -8,7 +8,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.client.rpc.patience import Patience
+from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.daemons.redis.execution import local
 from raftkv.daemons.replica.writes import ENTRIES_IN_FLIGHT_MAX
 from raftkv.machines.commands import PUT
@@ -184,14 +184,14 @@ def test_many_keys_are_read_in_steps_as_a_consistent_snapshot(monkeypatch: pytes
         await rig.rig.commit_all()
         transport.drain()
 
-        async def write_in_the_first_pause(patience: Patience) -> None:
+        async def write_in_the_first_pause(scope: CancelScope) -> None:
             """The first key has been read by now, and the last one has not."""
             monkeypatch.undo()
             writer.data_received(many("MSET 4999 2 0 2"))
             await rig.rig.commit_all()
 
         monkeypatch.setattr(local, "_pause", write_in_the_first_pause)
-        found = await rig.executor.local.load_in_steps(keys, Patience(0.0))
+        found = await rig.executor.local.load_in_steps(keys, CancelScope(0.0))
         assert {found[key].value for key in (b"4999", b"0")} == {b"2"}
         connection.data_received(packed("EXISTS", *map(bytes.decode, keys)))
         for _ in range(30):

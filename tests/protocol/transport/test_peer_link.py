@@ -153,15 +153,15 @@ def test_skip_backoff_dials_immediately(loop: str, monkeypatch: pytest.MonkeyPat
         await peer.start()
         await peer.stop()
         owner = Owner(peer.port)
-        owner.link.hurry()  # no backoff yet
+        owner.link.skip_backoff()  # no backoff yet
         owner.link.start()
         await until(lambda: owner.link._pause is not None)
         await peer.start()
         assert not owner.link.up
-        owner.link.hurry()
-        owner.link.hurry()
+        owner.link.skip_backoff()
+        owner.link.skip_backoff()
         await until(lambda: owner.link.up)
-        owner.link.hurry()
+        owner.link.skip_backoff()
         assert len(peer.hellos) == 1
         await owner.close()
         await peer.stop()

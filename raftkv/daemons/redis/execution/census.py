@@ -10,7 +10,7 @@ import asyncio
 from collections import defaultdict
 from dataclasses import dataclass
 
-from raftkv.client.rpc.patience import with_patience
+from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.daemons.redis.execution.databases import split
 from raftkv.daemons.redis.execution.scanning import Scanner
 from raftkv.daemons.tasks import Tasks
@@ -58,7 +58,7 @@ class Census:
             await asyncio.wait([self._tasks.start(self._count(), "redis-census")], timeout=WAIT_S)
 
     async def _count(self) -> None:
-        with_patience(None)
+        set_task_deadline(None)
         clock = self._loop.time
         began_s = asked_s = clock()
         tallies: defaultdict[int, Tally] = defaultdict(Tally)

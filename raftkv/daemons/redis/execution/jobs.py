@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftkv.client.rpc.patience import Patience
+from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.daemons.redis.execution.command import Command
 from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.execution.view import State, View, has_changed, state_of
@@ -26,7 +26,7 @@ _UNWATCHED: Final[dict[bytes, State]] = {}
 class Job:
     """Work on `keys`. It ends with `deliver(token, result)`: what `run` has returned, a Refusal or a RaftKVError."""
 
-    def __init__(self, keys: Request, may_write: bool, timeout: Patience, deliver: Deliver, token: Any) -> None:
+    def __init__(self, keys: Request, may_write: bool, timeout: CancelScope, deliver: Deliver, token: Any) -> None:
         self.keys = keys
         self.may_write = may_write
         self.timeout = timeout
@@ -73,7 +73,7 @@ class Job:
 class CommandJob(Job):
     """One command."""
 
-    def __init__(self, command: Command, is_local: bool, timeout: Patience, deliver: Deliver, token: Any) -> None:
+    def __init__(self, command: Command, is_local: bool, timeout: CancelScope, deliver: Deliver, token: Any) -> None:
         keys = command.keys if len(command.keys) == 1 else list(dict.fromkeys(command.keys))
         super().__init__(keys, command.spec.may_write, timeout, deliver, token)
         self.command = command
@@ -91,7 +91,7 @@ class CommandJob(Job):
 class OperationJob(Job):
     """A write to one collection, which the state machine executes. Such jobs form batches of their own."""
 
-    def __init__(self, key: bytes, plan: Plan, timeout: Patience, deliver: Deliver, token: Any) -> None:
+    def __init__(self, key: bytes, plan: Plan, timeout: CancelScope, deliver: Deliver, token: Any) -> None:
         super().__init__([key], True, timeout, deliver, token)
         self.plan = plan
         self.is_operation = True
@@ -110,7 +110,7 @@ class FunctionJob(Job):
         keys: Request,
         may_write: bool,
         function: Callable[[View], Any],
-        timeout: Patience,
+        timeout: CancelScope,
         deliver: Deliver,
         token: Any,
     ) -> None:
@@ -131,7 +131,7 @@ class PipelineJob(Job):
     The result is a list with the replies of as many as fit into a transaction: at least one.
     """
 
-    def __init__(self, commands: list[Command], timeout: Patience, deliver: Deliver) -> None:
+    def __init__(self, commands: list[Command], timeout: CancelScope, deliver: Deliver) -> None:
         super().__init__(_NONE, any(command.spec.may_write for command in commands), timeout, deliver, None)
         self.commands = commands
         self.reads = commands[0].reads
@@ -162,7 +162,7 @@ class WatchJob(Job):
 class ExecJob(Job):
     """The commands of a MULTI. In the resulting list a command without keys stands in place of its reply."""
 
-    def __init__(self, commands: list[Command], watched: dict[bytes, State], timeout: Patience, deliver: Deliver):
+    def __init__(self, commands: list[Command], watched: dict[bytes, State], timeout: CancelScope, deliver: Deliver):
         keys = list(dict.fromkeys([*watched, *(key for command in commands for key in command.keys)]))
         may_write = any(command.spec.may_write and command.spec.uses_view for command in commands)
         super().__init__(keys, may_write, timeout, deliver, None)
@@ -183,7 +183,7 @@ class WorkerJob(Job):
     """
 
     def __init__(
-        self, payload: Any, commands: list[Command], watched: dict[bytes, State], timeout: Patience, deliver: Deliver
+        self, payload: Any, commands: list[Command], watched: dict[bytes, State], timeout: CancelScope, deliver: Deliver
     ) -> None:
         super().__init__(list(watched), True, timeout, deliver, None)
         self.payload = payload

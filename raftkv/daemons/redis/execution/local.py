@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, final
 
 import msgpack
 
-from raftkv.client.rpc.patience import Waiting
+from raftkv.client.rpc.deadlines import Deadline
 from raftkv.daemons.redis.execution.edits import FetchPage
 from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.view import NOT_KEPT, REPLY_BYTES_MAX, View, Write, has_changed, state_of
@@ -236,7 +236,7 @@ class LocalStore:
         self.loaded_bytes = size_bytes
         return at
 
-    async def load_in_steps(self, keys: Request, deadline: Waiting) -> dict[bytes, Found]:
+    async def load_in_steps(self, keys: Request, deadline: Deadline) -> dict[bytes, Found]:
         """Like `load`, but yield to the event loop between steps. Only the first REPLY_BYTES_MAX of values are kept.
 
         All keys are read twice. If none has changed, the result is a snapshot of the moment between the two passes.
@@ -360,7 +360,7 @@ def set_result(future: asyncio.Future[Any], result: Any) -> None:
         future.set_result(result)
 
 
-async def _pause(deadline: Waiting) -> None:
+async def _pause(deadline: Deadline) -> None:
     """Yield to the event loop. Raise Timeout if the client has disconnected."""
     await asyncio.sleep(0)
     if deadline.deadline_s == float("-inf"):

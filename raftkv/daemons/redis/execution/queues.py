@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from raftkv.client.rpc.patience import JointPatience, Waiting
+from raftkv.client.rpc.deadlines import Deadline, JointDeadline
 from raftkv.daemons.redis.execution.edits import FetchPage
 from raftkv.daemons.redis.execution.jobs import Job, WorkerJob
 from raftkv.daemons.redis.execution.view import View
@@ -132,7 +132,7 @@ class Batch:
         self.jobs = jobs
         self.first = jobs[0]
         self.done = done
-        self.timeout: Waiting = jobs[0].timeout if len(jobs) == 1 else JointPatience([job.timeout for job in jobs])
+        self.timeout: Deadline = jobs[0].timeout if len(jobs) == 1 else JointDeadline([job.timeout for job in jobs])
         self.results: dict[Job, Any] = {}
         self.is_optimistic = True
         """Whether the executor retries a conflict. If not, the SDK does: it queues for the keys, and may lock them."""

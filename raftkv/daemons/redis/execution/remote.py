@@ -13,7 +13,7 @@ from typing import Any, final
 
 from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV, Value
-from raftkv.client.rpc.patience import Waiting, with_patience
+from raftkv.client.rpc.deadlines import Deadline, set_task_deadline
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.transactions import Transaction
 from raftkv.client.txn.commit import Commit
@@ -96,7 +96,7 @@ class RemoteStore:
 
         self.start(resend(), batch.timeout, ended, None)
 
-    def start(self, work: Coroutine[Any, Any, Any], timeout: Waiting, deliver: Deliver, token: Any) -> None:
+    def start(self, work: Coroutine[Any, Any, Any], timeout: Deadline, deliver: Deliver, token: Any) -> None:
         """Run `work` as a task. `deliver` gets what it returns, or the Refusal or RaftKVError that it raises."""
         error: RaftKVError
         if self._is_closed:
@@ -112,8 +112,8 @@ class RemoteStore:
         work.close()
         self._loop.call_soon(deliver, token, error)  # a direct call would recurse through a long pipeline
 
-    async def _run(self, work: Coroutine[Any, Any, Any], deadline: Waiting, deliver: Deliver, token: Any) -> None:
-        with_patience(deadline)
+    async def _run(self, work: Coroutine[Any, Any, Any], deadline: Deadline, deliver: Deliver, token: Any) -> None:
+        set_task_deadline(deadline)
         try:
             result = await work
         except (RaftKVError, Refusal) as error:

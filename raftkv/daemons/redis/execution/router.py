@@ -11,7 +11,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Any, Final, final
 
-from raftkv.client.rpc.patience import Patience
+from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.daemons.redis.execution.command import Command, Kind
 from raftkv.daemons.redis.execution.executor import Executor
 from raftkv.daemons.redis.execution.jobs import CommandJob, Job, OperationJob, PipelineJob
@@ -89,7 +89,7 @@ class Runs:
     starts the others again. That call may come before `start` returns.
     """
 
-    def __init__(self, executor: Executor, timeout: Patience, deliver: Deliver) -> None:
+    def __init__(self, executor: Executor, timeout: CancelScope, deliver: Deliver) -> None:
         self._executor = executor
         self._local = executor.local
         self._timeout = timeout

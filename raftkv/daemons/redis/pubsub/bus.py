@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from raftkv.client.rpc.patience import present_patience
+from raftkv.client.rpc.deadlines import task_deadline
 from raftkv.client.tasks import gather_ordered
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.redis.pubsub.senders import Senders
@@ -195,10 +195,10 @@ class Bus:
         """Put a question to the other nodes. Return their answers, and the addresses of those that gave none."""
         answers: list[Any] = []
         silent: list[str] = []
-        patience = present_patience()
+        scope = task_deadline()
 
         def question(is_retry: bool) -> list[Any]:
-            if is_retry and patience is not None and self._loop.time() >= patience.deadline_s:
+            if is_retry and scope is not None and self._loop.time() >= scope.deadline_s:
                 raise Unavailable("the client has gone, and may have lost its permission")
             return [QUESTION, words]
 

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftkv.client.rpc.patience import with_patience
+from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.watch.events import Change, Changes, Reset
 from raftkv.daemons.options import DaemonOptions, normalised_event_flags
 from raftkv.daemons.redis.execution.databases import split
@@ -98,7 +98,7 @@ class Notifications:
 
     async def _watch(self, started: asyncio.Future[RaftKVError | None]) -> None:
         """Deliver changes until `stop` cancels this task."""
-        with_patience(None)  # the watch outlives the command that has started it
+        set_task_deadline(None)  # the watch outlives the command that has started it
         try:
             async with self._kv.watch(keys_only=True) as watch:
                 started.set_result(None)

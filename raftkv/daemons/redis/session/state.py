@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol, final
 
-from raftkv.client.rpc.patience import Patience
+from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.daemons.access.logins import Login
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriber
 from raftkv.daemons.redis.session.multi import Multi
@@ -70,7 +70,7 @@ class Session:
         self.silent_for = 0
         """How many further replies CLIENT REPLY suppresses; all if it is negative."""
         self.close_after_reply = False
-        self.timeout = Patience(0.0)
+        self.timeout = CancelScope(0.0)
         """The deadline of the commands in flight. After it they are neither sent nor retried."""
         self.opened_s = self.active_s = 0.0
         self.last_command = "NULL"

@@ -125,4 +125,4 @@ class Inbound:
         self._discovery.on_hello(number, hello)
         link = transport.links.get(number)
         if link is not None:
-            link.hurry()
+            link.skip_backoff()

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftkv.client.rpc.patience import JointPatience, Patience, with_patience
+from raftkv.client.rpc.deadlines import CancelScope, JointDeadline, set_task_deadline
 from raftkv.client.rpc.pool import Pool
 from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, Timeout
@@ -21,18 +21,18 @@ from tests.client.test_kv import client, key_of
 )
 def test_a_write_is_not_retried_after_cancellation(rule: Rule, raised: type[RaftKVError]) -> None:
     async def run(cluster: FakeCluster) -> None:
-        patience = Patience(float("inf"))
+        scope = CancelScope(float("inf"))
         cluster.everywhere(1, on_verb(Verb.WRITE, rule))
         async with client(cluster) as kv:
 
             async def put() -> None:
-                with_patience(patience)
+                set_task_deadline(scope)
                 await kv.put(key_of(1), b"v")
 
             task = asyncio.create_task(put())
             while not cluster.asked(Verb.WRITE):
                 await asyncio.sleep(0.01)
-            patience.end()
+            scope.cancel()
             count = len(cluster.asked(Verb.WRITE))
             with pytest.raises(raised):
                 await task
@@ -47,7 +47,7 @@ def test_a_command_of_several_requests_has_one_deadline() -> None:
         loop = asyncio.get_running_loop()
         cluster.everywhere(1, on_verb(Verb.WRITE, refusing(errors.NotLeader(None))))
         async with client(cluster, timeout_s=60) as kv:
-            with_patience(Patience(loop.time() + 0.3))
+            set_task_deadline(CancelScope(loop.time() + 0.3))
             for _ in range(3):
                 with pytest.raises(Timeout):
                     await kv.put(key_of(1), b"v")
@@ -56,30 +56,30 @@ def test_a_command_of_several_requests_has_one_deadline() -> None:
 
 
 def test_a_joint_deadline_is_the_latest_of_its_members() -> None:
-    members = [Patience(3.0), Patience(5.0)]
-    joint = JointPatience(members)
+    members = [CancelScope(3.0), CancelScope(5.0)]
+    joint = JointDeadline(members)
     assert joint.deadline_s == 5.0
-    members[1].end()
+    members[1].cancel()
     assert joint.deadline_s == 3.0
-    members[0].end()
+    members[0].cancel()
     assert joint.deadline_s < 0
 
 
 def test_nothing_is_sent_after_cancellation_during_the_dial(monkeypatch: pytest.MonkeyPatch) -> None:
-    patience, get = Patience(float("inf")), Pool.get
+    scope, get = CancelScope(float("inf")), Pool.get
 
     async def dial(pool: Pool, address: str, *, timeout_s: float) -> Channel:
         channel = await get(pool, address, timeout_s=timeout_s)
         if channel.server_hello.role == "shardkv":
-            patience.end()
+            scope.cancel()
         return channel
 
     async def run(cluster: FakeCluster) -> None:
         async with client(cluster) as kv:
-            with_patience(patience)
+            set_task_deadline(scope)
             with pytest.raises(Timeout):
                 await kv.put(key_of(1), b"v")
-            with_patience(None)
+            set_task_deadline(None)
         assert not cluster.asked(Verb.WRITE)
 
     monkeypatch.setattr(Pool, "get", dial)
