@@ -10,6 +10,7 @@ import asyncio
 import logging
 import random
 from collections import Counter
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
@@ -33,6 +34,7 @@ from raftkv.protocol import messages
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import ConfigReply
+from raftkv.protocol.status import CoordinatorStatus, TransactionStatus
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.txn_messages import CoordinateOp, State, decode_coordinate_body
 from raftkv.storage.store import Store
@@ -143,11 +145,11 @@ class CoordinatorRole:
     def stop(self) -> None:
         self._stop_leading()
 
-    def status(self, shows_secrets: bool) -> dict[str, Any]:
+    def status(self, shows_secrets: bool) -> CoordinatorStatus:
         now_ms = max(self._follower.time_now_ms(), self.machine.map_time_ms)
         logged = self.machine.open
         unlogged = {} if self._transactions is None else self._transactions.unlogged
-        rows = (
+        rows: Iterator[TransactionStatus] = (
             {
                 "txid": txid if shows_secrets else b"",
                 "state": txn.state.name.lower(),

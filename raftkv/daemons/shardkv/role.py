@@ -41,6 +41,7 @@ from raftkv.machines.results import raise_if_refused
 from raftkv.protocol import messages
 from raftkv.protocol.errors import BadRequest, show
 from raftkv.protocol.messages import decode_control_body, decode_drain_body
+from raftkv.protocol.status import ShardKvStatus
 from raftkv.protocol.txn_messages import decode_txn_body
 from raftkv.storage.store import Store
 
@@ -114,7 +115,7 @@ class ShardKvRole:
         self.watches.stop()
         self._stop_leading()
 
-    def status(self, shows_secrets: bool) -> dict[str, Any]:
+    def status(self, shows_secrets: bool) -> ShardKvStatus:
         """Without `shows_secrets`, the txids and keys of locks are left empty."""
         machine = self.machine
         now_ms = max(self._follower.time_now_ms(), machine.map_time_ms)
