@@ -1,4 +1,4 @@
-"""Rules of transactions, each with a way to switch it off in the real daemons and clients.
+"""Ablations of transactions: each disables one rule in the real daemons or clients.
 
 One more, fences that a new leader aborts, needs coincidences that only the worlds of
 tests/machines/transaction_world.py are dense enough for.
@@ -93,7 +93,7 @@ def expired_taken_as_unknown(patch: pytest.MonkeyPatch) -> None:
 
 
 def path_changed_on_retry(patch: pytest.MonkeyPatch) -> None:
-    """Each attempt goes where the shards are by then, whatever may have become of those before."""
+    """Each attempt is routed by the current shard map, even if an earlier attempt's outcome is unknown."""
     run = Commit.run
 
     async def forgetful(self: Commit) -> None:
@@ -186,7 +186,7 @@ WRONG = (
     "EndOnlyAfterAll",
     "UnexpectedException",
 )
-"""What the checks of transactions call what they find."""
+"""The names of the violations that the transaction checkers report."""
 
 
 def transacting(name: str, faults: dict[str, float], **settings: Any) -> Scenario:

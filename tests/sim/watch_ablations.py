@@ -1,4 +1,4 @@
-"""Rules of watches and named locks, each with a way to switch it off in the real daemons or the SDK."""
+"""Ablations of watches and named locks: each disables one rule in the real daemons or the SDK."""
 
 from __future__ import annotations
 

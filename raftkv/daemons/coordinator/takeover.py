@@ -6,11 +6,12 @@ because the others have no record: either their votes decide them, or their lead
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 
 from raftkv.daemons.coordinator.broadcasts import BACKOFF_S_MAX, BACKOFF_S_MIN
 from raftkv.daemons.coordinator.fences import Fences
-from raftkv.daemons.coordinator.leader import Leader, log
+from raftkv.daemons.coordinator.leader import Leader
 from raftkv.daemons.coordinator.logged_commits import LoggedCommits
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.machines import coordinator as op
@@ -19,6 +20,8 @@ from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.txn_messages import State, decode_resolve_reply
+
+log = logging.getLogger("raftkv.daemons.transactions")
 
 DEPARTED_BACKOFF_S_MAX = 10.0
 """The longest pause between requests to a group that has left the cluster, and may be gone permanently."""

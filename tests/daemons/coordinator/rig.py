@@ -26,16 +26,16 @@ from raftkv.sim.cluster import COORDINATORS_GID, Group, shards_of
 from raftkv.sim.process import DaemonProcess
 from tests.acceptance.kv_rig import Clerk, Rig
 
-AGAIN = (Busy, Unavailable, OutcomeUnknown)
+RETRYABLE = (Busy, Unavailable, OutcomeUnknown)
 Part = list[Any]
 
 LOGGED_LEVEL = VOTES_LEVEL - 1
-"""The highest level at which the coordinators' log decides a transaction."""
+"""The highest cluster version at which the coordinators' log decides a transaction."""
 both_levels = pytest.mark.parametrize("level", [LOGGED_LEVEL, VOTES_LEVEL])
 
 
 class TxnRig(Rig):
-    """Two groups, which own the shards in turn, three coordinators, one controller."""
+    """Two groups that share the shards, three coordinators and one controller."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class TxnRig(Rig):
         self.wait_until(lambda: bool(self.controllers_machine().coordinators), "the coordinators are registered")
         self.wait_until(lambda: self.level_of(self.coordinators) == level, f"coordinators at level {level}")
 
-    # ---- who is there
+    # ---- the cluster
 
     @property
     def coordinators(self) -> Group:
@@ -68,12 +68,12 @@ class TxnRig(Rig):
         return process.daemon._role.machine
 
     def level_of(self, group: Group) -> int:
-        """The highest level that a running replica of the group has applied."""
+        """The highest cluster version that a running replica of the group has applied."""
         stores = [process.daemon._store for process in group.processes if process.daemon and self.is_up(process)]
         return max((store.level.number for store in stores if store is not None), default=0)
 
     def driver(self, process: DaemonProcess) -> TwoPhaseCommit | None:
-        """What drives the transactions at a coordinator; None unless it leads."""
+        """A coordinator's `TwoPhaseCommit`; None unless it leads."""
         assert process.daemon is not None and isinstance(process.daemon._role, CoordinatorRole)
         return process.daemon._role._transactions
 
@@ -85,7 +85,7 @@ class TxnRig(Rig):
         return next(group for group in self.cluster.serving_groups if group.gid == gid)
 
     def keys(self, count: int = 2, prefix: bytes = b"k") -> list[bytes]:
-        """Keys whose shards are at different groups, in turn."""
+        """Return keys that belong to the groups in round-robin order."""
         latest = self.controllers_machine().config(-1)
         found: list[bytes] = []
         gids = sorted(latest.groups)
@@ -106,10 +106,10 @@ class TxnRig(Rig):
             parts.setdefault(shard_of(key, self.shards), [0, [], []])[2].append([key, value])
         return [[shard, reads_of, writes_of] for shard, (_, reads_of, writes_of) in sorted(parts.items())]
 
-    # ---- what there must not be
+    # ---- leftovers
 
     def locks_left(self) -> list[str]:
-        """Prepared transactions, open records and what a leader still drives, at any replica that is up."""
+        """Describe the prepared transactions, open records and unlogged transactions at all running replicas."""
         left = []
         for group in self.cluster.serving_groups:
             for process in group.processes:
@@ -133,25 +133,30 @@ class TxnRig(Rig):
     # ---- failpoints
 
     def arm(self, group: Group, name: str, action: Callable[[DaemonProcess], float], times: int = 1) -> list[str]:
-        """At every replica; the first `times` that come by there do it. What came by is in the list."""
-        came: list[str] = []
+        """Run `action` the first `times` that a replica reaches the failpoint. Those hosts are added to the result."""
+        reached: list[str] = []
         for process in group.processes:
-            process.failpoints.arm(name, self._action(process, name, action, times, came))
-        return came
+            process.failpoints.arm(name, self._action(process, name, action, times, reached))
+        return reached
 
     def _action(
-        self, process: DaemonProcess, name: str, action: Callable[[DaemonProcess], float], times: int, came: list[str]
+        self,
+        process: DaemonProcess,
+        name: str,
+        action: Callable[[DaemonProcess], float],
+        times: int,
+        reached: list[str],
     ) -> Callable[[], float]:
         def act() -> float:
-            if len(came) >= times:
+            if len(reached) >= times:
                 return 0.0
-            came.append(process.host)
+            reached.append(process.host)
             return action(process)
 
         return act
 
     def crash_at(self, group: Group, name: str, times: int = 1) -> list[str]:
-        """The process ends right there, and is started again a while later."""
+        """Crash the process that reaches the failpoint, and restart it shortly afterwards."""
 
         def crash(process: DaemonProcess) -> float:
             self.scheduler.after(0.5, self._start_again, process)
@@ -167,7 +172,7 @@ class TxnRig(Rig):
 
 
 class TxnClient:
-    """In a clerk's process: questions to the coordinators and to groups, each again until it has an answer."""
+    """Sends raw requests to the coordinators and the groups, from a clerk's process."""
 
     def __init__(self, rig: TxnRig) -> None:
         self.rig = rig
@@ -183,38 +188,38 @@ class TxnClient:
         return make_txid(self.rig.controllers_machine().map_time_ms - age_ms, self.rng.randbytes(8))
 
     async def coordinate(self, body: list[Any]) -> Any:
-        """One pass over the replicas."""
+        """Send a request to the coordinators, trying each replica once."""
         addresses = list(self.rig.coordinators.addresses.values())
         return await self._coordinators.ask(COORDINATORS_GID, addresses, Verb.COORDINATE, body)
 
-    async def surely(self, body: list[Any]) -> Any:
+    async def coordinate_with_retries(self, body: list[Any]) -> Any:
         while True:
             try:
                 return await self.coordinate(body)
-            except AGAIN:
+            except RETRYABLE:
                 await asyncio.sleep(0.05)
 
     async def commit(self, txid: bytes, parts: list[Part]) -> State | RaftKVError:
-        """The state, or the error that says no."""
+        """Return the state, or the error with which the commit was refused."""
         try:
-            return decode_state_reply(await self.surely([CoordinateOp.COMMIT, txid, parts]))
+            return decode_state_reply(await self.coordinate_with_retries([CoordinateOp.COMMIT, txid, parts]))
         except RaftKVError as error:
             return error
 
     async def resolve(self, txid: bytes, shards: list[int]) -> State:
-        return decode_state_reply(await self.surely([CoordinateOp.RESOLVE, txid, shards]))
+        return decode_state_reply(await self.coordinate_with_retries([CoordinateOp.RESOLVE, txid, shards]))
 
     async def status(self, txid: bytes) -> State:
-        """What the coordinators alone know."""
-        return decode_state_reply(await self.surely([CoordinateOp.STATUS, txid]))
+        """Return the state according to the coordinators alone."""
+        return decode_state_reply(await self.coordinate_with_retries([CoordinateOp.STATUS, txid]))
 
     async def outcome(self, txid: bytes) -> State:
-        """What `txn status` says: it asks the shards if the coordinators don't know the transaction."""
+        """Return the state that `txn status` reports. It asks the shards if the coordinators have no record."""
         status = await self.clerk.kv.txn_status(txid)
         return State.BEGUN if status is TxnStatus.PENDING else State[status.name]
 
     async def txn(self, gid: int, command: list[Any]) -> Any:
-        """A TXN, once, at the leader of that group."""
+        """Send one TXN request to the group's leader, without retries."""
         group = next(group for group in self.rig.cluster.serving_groups if group.gid == gid)
         addresses = list(group.addresses.values())
         return await self._groups.ask(gid, addresses, Verb.TXN, [1, msgpack.packb(command)])
@@ -230,7 +235,7 @@ class TxnClient:
 
 
 def check_outcome(rig: TxnRig, client: TxnClient, txid: bytes, keys: list[bytes], result: Any) -> State:
-    """One outcome everywhere, that which the client was told; no lock is left."""
+    """Check that the outcome is the same everywhere and matches the client's `result`, and that no lock is left."""
     rig.wait_clean()
     state: State = client.do(client.outcome(txid))
     if rig.level_of(rig.coordinators) < VOTES_LEVEL:

@@ -1,7 +1,7 @@
-"""Rules of two-phase commit, switched off one at a time: each is noticed by the clients' history, or by a lock left.
+"""Ablations of two-phase commit: the clients' history, or a leftover lock, must reveal each rule that is disabled.
 
-That DECIDE at a group which doesn't serve the shard is no acknowledgement isn't among them: switched off, nothing goes
-wrong for good, since the group that gets the shard asks.
+One rule is missing: a DECIDE at a group that doesn't serve the shard is no acknowledgement. Disabling it does no
+lasting harm, because the shard's new group asks for the decision.
 """
 
 from __future__ import annotations
@@ -98,14 +98,14 @@ ABLATIONS: dict[str, tuple[Patch, int, str]] = {
     ),
     "the first yes commits": (the_first_yes_commits, VOTES_LEVEL, WRONG_OUTCOME),
 }
-"""For each rule: how it is switched off, at which level, and what the failure must say. A patch that no longer fits
-the code fails a run too, but with other words."""
+"""For each rule: its patch, the cluster version, and a pattern for the failure. A patch that no longer fits the code
+fails the run too, but with another message."""
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("rule", ABLATIONS)
-def test_is_noticed_when_switched_off(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_disabled_rule_is_detected(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     switch_off, level, failure = ABLATIONS[rule]
     switch_off(monkeypatch)
     with pytest.raises(AssertionError, match=failure) as noticed:

@@ -1,4 +1,4 @@
-"""Where a coordinator looks for shards: the map, what groups say, then earlier owners in turn."""
+"""How a coordinator locates a shard: by the shard map, then by redirects, then by trying earlier owners."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def a_map(num: int, *owners: int, given_up_ms: int = 0) -> ShardMap:
     return ShardMap(num, owners, groups, given_up_ms)
 
 
-def test_before_any_map_nobody_is_asked() -> None:
+def test_no_group_is_known_before_the_first_map() -> None:
     locations = ShardLocations()
     assert (
         locations.latest is None
@@ -22,7 +22,7 @@ def test_before_any_map_nobody_is_asked() -> None:
     )
 
 
-def test_the_owner_then_who_is_named_then_earlier_owners() -> None:
+def test_the_owner_is_tried_first_then_the_redirect_then_earlier_owners() -> None:
     locations = ShardLocations()
     for num, owners in enumerate([(1, 1), (2, 1), (3, 1)], 1):
         locations.take(a_map(num, *owners))
@@ -30,20 +30,20 @@ def test_the_owner_then_who_is_named_then_earlier_owners() -> None:
     locations.not_here(0, 3, 2)
     assert locations.group_of(0) == 2
     locations.not_here(0, 3, 1)
-    assert locations.group_of(0) == 2, "that was about somebody who isn't asked any more"
+    assert locations.group_of(0) == 2, "a redirect from a group that is no longer the candidate is ignored"
     locations.not_here(0, 2)
     assert locations.group_of(0) == 1
     locations.not_here(0, 1)
-    assert locations.group_of(0) == 3, "all over again"
+    assert locations.group_of(0) == 3, "the search wraps around"
     locations.not_here(0, 3, 99)
-    assert locations.group_of(0) == 2, "nobody knows where group 99 is"
+    assert locations.group_of(0) == 2, "group 99 has no known address"
     locations.take(a_map(4, 1, 1))
-    assert locations.group_of(0) == 1, "a new map, a new search"
+    assert locations.group_of(0) == 1, "a new map restarts the search"
     assert locations.groups() == [1, 3, 2] and locations.is_member(1) and not locations.is_member(3)
     assert locations.addresses_of(3) == tuple(addresses_of(3)) and locations.addresses_of(99) == ()
 
 
-def test_shards_of_nobody_and_shards_that_there_are_not() -> None:
+def test_unowned_and_nonexistent_shards_have_no_group() -> None:
     locations = ShardLocations()
     locations.take(a_map(1, 0, 0))
     assert locations.by_group([0, 1, 7]) == {0: [0, 1, 7]}

@@ -1,4 +1,4 @@
-"""All coordinators lose their disks while transactions are under way, and are given up."""
+"""All coordinators lose their disks while transactions are in progress, and are declared lost."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ def lose(rig: TxnRig) -> None:
 
 
 def give_up(client: TxnClient, gid: int = COORDINATORS_GID) -> int:
-    """Return how many transactions were in doubt."""
+    """Declare the coordinators lost. Return how many transactions were in doubt."""
     admin = client.clerk.controllers
     forecast = client.do(admin.foresee_loss([gid], role="coordinator"))
     client.do(admin.give_up_lost(forecast))
     return int(forecast.in_doubt)
 
 
-def found_anew(rig: TxnRig) -> None:
-    """The same daemons start with new, empty disks, and form the group again."""
+def bootstrap_again(rig: TxnRig) -> None:
+    """Restart the daemons with empty disks, so that they bootstrap the group again."""
     group = rig.coordinators
     for process in group.processes:
         process.media.replace(None)
@@ -44,7 +44,7 @@ def found_anew(rig: TxnRig) -> None:
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
-def test_transactions_in_doubt_end_by_what_their_shards_know(is_committed: bool) -> None:
+def test_in_doubt_transactions_are_resolved_from_their_shards(is_committed: bool) -> None:
     with TxnRig(level=LOGGED_LEVEL) as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
@@ -66,9 +66,9 @@ def test_transactions_in_doubt_end_by_what_their_shards_know(is_committed: bool)
             rig.lose_segments_of(process)
         rig.heal()
         rig.sleep(5.0)
-        assert rig.locks_left(), "nobody says how it ends"
+        assert rig.locks_left(), "no coordinator can decide it"
         assert give_up(client) == (1 if is_committed else 2), "each group counts its own"
-        found_anew(rig)
+        bootstrap_again(rig)
         rig.wait_clean()
         assert client.do(client.values([one, two])) == ([b"1", b"2"] if is_committed else [None, None])
         shards = [shard_of(key, rig.shards) for key in (one, two)]
@@ -77,12 +77,12 @@ def test_transactions_in_doubt_end_by_what_their_shards_know(is_committed: bool)
         assert again is State.COMMITTED if is_committed else isinstance(again, Aborted)
         rig.sleep(1.0)
         parts = rig.part({one: b"3", two: b"4"})
-        assert client.do(client.commit(client.txid(), parts)) is State.COMMITTED, "groups listen to the new ones"
+        assert client.do(client.commit(client.txid(), parts)) is State.COMMITTED, "the groups accept the successors"
         rig.wait_clean()
 
 
 @pytest.mark.parametrize("is_retried", [False, True])
-def test_an_acknowledged_commit_survives_though_no_shard_has_heard_of_it(is_retried: bool) -> None:
+def test_an_acknowledged_commit_survives_although_no_shard_got_the_decision(is_retried: bool) -> None:
     with TxnRig(level=VOTES_LEVEL) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
@@ -92,15 +92,15 @@ def test_an_acknowledged_commit_survives_though_no_shard_has_heard_of_it(is_retr
         lose(rig)
         rig.sleep(1.0)
         assert give_up(client) == 2, "both groups hold their votes"
-        found_anew(rig)
+        bootstrap_again(rig)
         if is_retried:
             assert client.do(client.commit(txid, parts)) is State.COMMITTED
         assert check_outcome(rig, client, txid, keys, State.COMMITTED) is State.COMMITTED
         assert client.do(client.resolve(txid, [part[0] for part in parts])) is State.COMMITTED
-        assert client.do(client.commit(client.txid(), parts)) is State.COMMITTED, "groups listen to the new ones"
+        assert client.do(client.commit(client.txid(), parts)) is State.COMMITTED, "the groups accept the successors"
 
 
-def test_coordinators_that_live_are_not_given_up() -> None:
+def test_live_coordinators_cannot_be_declared_lost() -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
         lose(rig)
@@ -122,7 +122,7 @@ def prepare(rig: TxnRig, client: TxnClient) -> tuple[bytes, list[Part]]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_committed", [True, False])
-def test_other_coordinators_end_what_lost_ones_have_prepared(is_committed: bool) -> None:
+def test_other_coordinators_resolve_the_transactions_of_lost_ones(is_committed: bool) -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
         register = client.clerk.controllers._change("registration", REGISTER, gid=OTHERS_GID, addresses=["nowhere:1"])
@@ -139,14 +139,14 @@ def test_other_coordinators_end_what_lost_ones_have_prepared(is_committed: bool)
 
 
 @both_levels
-def test_a_transaction_of_coordinators_that_live_is_left_to_them(level: int) -> None:
+def test_a_transaction_of_live_coordinators_is_left_to_them(level: int) -> None:
     """Another group of coordinators has prepared it, and may be about to commit it."""
     with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         txid, parts = prepare(rig, client)
         lose(rig)
         give_up(client)
-        found_anew(rig)
+        bootstrap_again(rig)
         task = client.clerk.spawn(client.resolve(txid, [part[0] for part in parts]))
         rig.sleep(5.0)
         assert not task.done

@@ -63,7 +63,7 @@ def with_client(cluster: LocalCluster, work: Any) -> Any:
 
 
 def keys_of_two_groups(cluster: LocalCluster) -> tuple[bytes, bytes, bytes]:
-    """Two keys, and a txid of now."""
+    """Return a key of each group, and a new txid."""
 
     async def main() -> tuple[bytes, bytes, bytes]:
         async with Controllers(cluster.controllers.split(",")) as controllers:
@@ -78,7 +78,7 @@ def keys_of_two_groups(cluster: LocalCluster) -> tuple[bytes, bytes, bytes]:
 
 
 def wait_for_level(cluster: LocalCluster) -> None:
-    """Wait until the coordinators commit by the votes. Those of a new cluster begin at level 0."""
+    """Wait until the coordinators commit by the votes. In a new cluster they start at cluster version 0."""
 
     async def level_at(address: str) -> int:
         async with Controllers(cluster.controllers.split(",")) as controllers:
@@ -93,7 +93,7 @@ def parts_of(value: bytes, *keys: bytes) -> list[list[Any]]:
 
 
 @pytest.mark.long
-def test_a_commit_over_two_groups(cluster: LocalCluster) -> None:
+def test_a_cross_group_commit_survives_a_restart_of_all_daemons(cluster: LocalCluster) -> None:
     cluster.up()
     one, two, txid = keys_of_two_groups(cluster)
     assert ask(cluster, CoordinateOp.COMMIT, txid, parts_of(b"v", one, two)) is State.COMMITTED
@@ -111,8 +111,10 @@ def test_a_commit_over_two_groups(cluster: LocalCluster) -> None:
     ("step", "state"),
     [("coordinator got all outcomes", TxnStatus.ABORTED), ("coordinator got all votes", TxnStatus.COMMITTED)],
 )
-def test_coordinators_that_die_at_a_step(cluster: LocalCluster, step: str, state: TxnStatus) -> None:
-    """The leader dies when the votes have decided, before it has told anybody."""
+def test_the_outcome_survives_a_coordinator_crash_at_a_failpoint(
+    cluster: LocalCluster, step: str, state: TxnStatus
+) -> None:
+    """The leader crashes after the votes have decided, but before it reports the outcome."""
     arguments = ("raftkv", "local", "up", "--data-dir", str(cluster.data_dir), *SHAPE)
     cluster.controllers = run(*arguments, RAFTKV_FAILPOINTS=f"{step}=crash").out.decode().split()[-1]
     wait_for_level(cluster)
@@ -140,7 +142,7 @@ def test_coordinators_that_die_at_a_step(cluster: LocalCluster, step: str, state
         assert ask(cluster, *body) is State.COMMITTED
 
 
-def test_a_bad_variable_is_one_line(cluster: LocalCluster) -> None:
+def test_an_invalid_failpoint_variable_gives_a_one_line_error(cluster: LocalCluster) -> None:
     arguments = ("raftkv", "controller", "--id", "0", "--listen", "127.0.0.1:1", "--peers", "0=127.0.0.1:1")
     refused = run(*arguments, "--data-dir", str(cluster.data_dir / "x"), RAFTKV_FAILPOINTS="nowhere=crash")
     assert refused.code == 1

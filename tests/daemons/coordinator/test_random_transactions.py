@@ -1,7 +1,7 @@
 """Clients that read lists, append to them and commit, while processes die, links break and shards move.
 
-At the end: one outcome of each transaction, that which its client was told; no lock is left; and what was read and
-appended is strictly serializable.
+At the end, each transaction has one outcome, which matches what its client was told; no lock is left; and the reads and
+appends are strictly serializable.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from raftkv.sim.check.history import Kind, Operation, Status, Step
 from raftkv.sim.check.transactions import check_transactions
 from raftkv.sim.cluster import shards_of
 from raftkv.sim.process import DaemonProcess
-from tests.daemons.coordinator.rig import AGAIN, TxnClient, TxnRig, both_levels
+from tests.daemons.coordinator.rig import RETRYABLE, TxnClient, TxnRig, both_levels
 from tests.seeds import seeds
 
 CLIENTS = 6
 KEYS = 6
 ROUNDS = 25
-PATIENCE_S = 6.0
+TIMEOUT_S = 6.0
 NAME_BYTES = 16
 
 
 class ListClient(TxnClient):
-    """One transaction after the other, until it is told to stop."""
+    """Runs transactions sequentially until `stopping` is set."""
 
     def __init__(self, rig: TxnRig, keys: list[bytes], hits: Counter[str]) -> None:
         super().__init__(rig)
@@ -81,7 +81,7 @@ class ListClient(TxnClient):
         self.history.append(Operation(txid.hex(), Kind.TXN, b"", began_ns, ended_ns, status, steps=tuple(steps)))
 
     async def _lock(self, txid: bytes, keys: list[bytes]) -> None:
-        """As many as there are to be had. Nobody beats for them, and who gives up leaves them behind."""
+        """Lock as many keys as possible. The locks get no heartbeats, and an abandoned transaction leaks them."""
         for key in keys:
             shard = shard_of(key, self.rig.shards)
             try:
@@ -91,37 +91,37 @@ class ListClient(TxnClient):
                 self.hits[f"not locked: {type(error).__name__}"] += 1
 
     async def _commit(self, txid: bytes, parts: list[list[Any]]) -> bool | None:
-        """Some attempts, then a question, until it is certain; None: the client lost its interest."""
+        """Retry the commit, then resolve it. Return whether it committed; None if the client abandons it."""
         if len(parts) == 1 and self.rng.random() < 0.7:
             gid = self.rig.group_of_shard(parts[0][0]).gid
             try:
-                async with asyncio.timeout(self._patience_s()):
+                async with asyncio.timeout(self._timeout_s()):
                     await self.txn(gid, [TXN_COMMIT, txid, parts])
                 return True
             except (Conflict, Aborted):
                 return False
             except WrongGroup:
-                pass  # certainly not done: the coordinators find the shard
-            except (*AGAIN, TimeoutError):
+                pass  # definitely not executed: the coordinators find the shard
+            except (*RETRYABLE, TimeoutError):
                 return await self._resolve(txid, parts)
-        deadline_s = self.rig.now + PATIENCE_S
+        deadline_s = self.rig.now + TIMEOUT_S
         while self.rig.now < deadline_s:
             try:
-                async with asyncio.timeout(self._patience_s()):
+                async with asyncio.timeout(self._timeout_s()):
                     answer = await self.coordinate([CoordinateOp.COMMIT, txid, parts])
                 return decode_state_reply(answer) is State.COMMITTED
             except TimeoutError:
                 break
             except (Conflict, Aborted):
                 return False
-            except AGAIN:
+            except RETRYABLE:
                 self.hits["again"] += 1
                 await asyncio.sleep(self.rng.random() * 0.3)
         return await self._resolve(txid, parts)
 
-    def _patience_s(self) -> float:
-        """Sometimes it doesn't wait for the answer."""
-        return self.rng.random() * 0.02 if self.rng.random() < 0.15 else PATIENCE_S
+    def _timeout_s(self) -> float:
+        """Return a timeout that is sometimes too short for the reply."""
+        return self.rng.random() * 0.02 if self.rng.random() < 0.15 else TIMEOUT_S
 
     async def _resolve(self, txid: bytes, parts: list[list[Any]]) -> bool | None:
         self.hits["resolved"] += 1
@@ -130,8 +130,8 @@ class ListClient(TxnClient):
         return await self.resolve(txid, [part[0] for part in parts]) is State.COMMITTED
 
 
-def hurt(rig: TxnRig, hits: Counter[str]) -> None:
-    """Something goes wrong for a while."""
+def inject_fault(rig: TxnRig, hits: Counter[str]) -> None:
+    """Inject a random fault, and schedule its repair."""
     rng, scheduler = rig.rng, rig.scheduler
     groups = [rig.coordinators, rig.coordinators, *rig.cluster.serving_groups]
     group = rng.choice(groups)
@@ -182,7 +182,7 @@ def run(seed: int, level: int) -> Counter[str]:
         tasks = [client.clerk.spawn(client.run()) for client in clients]
         for _ in range(ROUNDS):
             rig.sleep(rig.rng.uniform(0.2, 1.2))
-            hurt(rig, hits)
+            inject_fault(rig, hits)
         rig.sleep(3.0)
         rig.heal()
         rig.start_dead()
@@ -222,14 +222,14 @@ def check(rig: TxnRig, clients: list[ListClient], keys: list[bytes]) -> None:
 
 @seeds(1, 28, quick=False)
 @both_levels
-def test_whatever_goes_wrong(seed: int, level: int) -> None:
+def test_transactions_are_strictly_serializable_under_random_faults(seed: int, level: int) -> None:
     hits = run(seed, level)
     assert hits["several: True"] > 10 and hits["one shard: True"] > 10, hits
 
 
 @pytest.mark.release
 @both_levels
-def test_the_rare_things_happen(level: int) -> None:
+def test_the_workload_reaches_aborts_retries_and_unknown_outcomes(level: int) -> None:
     hits: Counter[str] = Counter()
     for seed in range(1_000, 1_010):
         hits += run(seed, level)

@@ -1,6 +1,6 @@
-"""Transactions over several groups, by the production daemons in the simulator, request by request.
+"""Cross-group transactions, tested with raw requests to the production daemons in the simulator.
 
-What only the commit rule of level 2 does is in `test_voting.py`.
+`test_voting.py` has the tests that are specific to the commit rule of cluster version 2.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def test_a_commit_over_two_groups_is_applied_in_both(level: int) -> None:
         assert client.do(client.commit(txid, parts)) is State.COMMITTED
         assert client.do(client.values([one, two])) == [b"1", b"2"]
         assert client.do(client.outcome(txid)) is State.COMMITTED
-        assert client.do(client.commit(txid, parts)) is State.COMMITTED, "and again"
+        assert client.do(client.commit(txid, parts)) is State.COMMITTED, "a retry gets the same answer"
         rig.wait_clean(2.0)
         reused = client.do(client.commit(txid, rig.part({one: b"3"})))
         assert isinstance(reused, BadRequest) if level == LOGGED_LEVEL else reused is State.COMMITTED
@@ -77,18 +77,18 @@ def test_a_commit_over_two_groups_is_applied_in_both(level: int) -> None:
 
 
 @both_levels
-def test_many_shards_of_one_group_are_asked_at_once(level: int) -> None:
+def test_a_group_gets_one_request_for_all_its_shards(level: int) -> None:
     with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys(40)
-        came = rig.arm(rig.cluster.serving_groups[0], "group got prepare", lambda process: 0.0, times=100)
+        reached = rig.arm(rig.cluster.serving_groups[0], "group got prepare", lambda process: 0.0, times=100)
         assert client.do(client.commit(client.txid(), rig.part(dict.fromkeys(keys, b"v")))) is State.COMMITTED
-        assert len(came) == 1
+        assert len(reached) == 1
         assert client.do(client.values(keys)) == [b"v"] * 40
 
 
 @both_levels
-def test_what_was_read_must_still_be_so(level: int) -> None:
+def test_a_stale_read_is_a_conflict(level: int) -> None:
     with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
@@ -102,7 +102,7 @@ def test_what_was_read_must_still_be_so(level: int) -> None:
 
 
 @both_levels
-def test_two_that_meet_never_both_go_half_way(level: int) -> None:
+def test_conflicting_transactions_are_atomic(level: int) -> None:
     with TxnRig(level=level) as rig:
         clients = [TxnClient(rig) for _ in range(6)]
         one, two = rig.keys()
@@ -121,7 +121,7 @@ def test_two_that_meet_never_both_go_half_way(level: int) -> None:
         rig.wait_equal()
 
 
-def test_what_can_not_be_a_transaction_is_refused_before_the_log() -> None:
+def test_an_invalid_transaction_is_refused_before_it_is_logged() -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
@@ -138,13 +138,13 @@ def test_what_can_not_be_a_transaction_is_refused_before_the_log() -> None:
         too_old = make_txid(0, b"entropy!")
         for process in rig.coordinators.processes:
             machine = rig.coordinator_machine(process)
-            assert not machine.open and not machine.is_expired(too_old), "nobody's clock has run for an hour"
+            assert not machine.open and not machine.is_expired(too_old), "the cluster is less than an hour old"
         assert client.do(client.status(client.txid())) is State.UNKNOWN
         assert isinstance(error_of(client.resolve(client.txid(), [rig.shards]), client), BadShard)
 
 
 @both_levels
-def test_any_replica_answers_from_a_record_and_only_the_leader_the_rest(level: int) -> None:
+def test_any_replica_reports_a_recorded_status_but_other_requests_need_the_leader(level: int) -> None:
     with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
@@ -172,7 +172,7 @@ def test_any_replica_answers_from_a_record_and_only_the_leader_the_rest(level: i
 
 
 @both_levels
-def test_a_transaction_of_long_ago_is_expired(level: int) -> None:
+def test_a_transaction_older_than_the_horizon_is_expired(level: int) -> None:
     with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
@@ -189,7 +189,7 @@ def test_a_transaction_of_long_ago_is_expired(level: int) -> None:
         assert client.do(client.commit(client.txid(), parts)) is State.COMMITTED
 
 
-# ---- deaths
+# ---- crashes
 
 COORDINATOR_STEPS = (
     "coordinator logged begin",
@@ -201,7 +201,7 @@ COORDINATOR_STEPS = (
     "coordinator got all acknowledgements",
 )
 DECIDED = {LOGGED_LEVEL: COORDINATOR_STEPS[3:], VOTES_LEVEL: COORDINATOR_STEPS}
-"""The steps from which on the transaction commits although its leader dies. Both votes are in flight at the first."""
+"""The steps at which the transaction commits even if its leader crashes. Both votes are in flight at the first."""
 at_each_step = pytest.mark.parametrize(
     ("level", "step"),
     [(LOGGED_LEVEL, step) for step in COORDINATOR_STEPS]
@@ -211,50 +211,50 @@ GROUP_STEPS = ("group got prepare", "group logged prepare", "group got decision"
 
 
 @at_each_step
-def test_the_coordinators_leader_dies(level: int, step: str) -> None:
+def test_the_outcome_is_atomic_if_the_coordinator_leader_crashes(level: int, step: str) -> None:
     with TxnRig(3, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
-        came = rig.crash_at(rig.coordinators, step)
+        reached = rig.crash_at(rig.coordinators, step)
         txid = client.txid()
         result = client.do(client.commit(txid, rig.part(dict.fromkeys(keys, b"new"))))
-        rig.wait_until(lambda: len(came) == 1, step, 2.0)
+        rig.wait_until(lambda: len(reached) == 1, step, 2.0)
         state = check_outcome(rig, client, txid, keys, result)
         assert (state is State.COMMITTED) == (step in DECIDED[level])
         other = dict.fromkeys(rig.keys(prefix=b"other"), b"new")
-        assert client.do(client.commit(client.txid(), rig.part(other))) is State.COMMITTED, "and it goes on"
+        assert client.do(client.commit(client.txid(), rig.part(other))) is State.COMMITTED, "later commits succeed"
 
 
 @at_each_step
-def test_the_coordinators_leader_dies_and_so_does_the_next_one(level: int, step: str) -> None:
+def test_the_outcome_is_atomic_if_the_next_leader_crashes_too(level: int, step: str) -> None:
     with TxnRig(4, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
-        came = rig.crash_at(rig.coordinators, step)
+        reached = rig.crash_at(rig.coordinators, step)
         also = rig.crash_at(rig.coordinators, "coordinator took over")
         txid = client.txid()
         result = client.do(client.commit(txid, rig.part(dict.fromkeys(keys, b"new"))))
         rig.wait_until(lambda: len(also) == 1, "a leader took over")
-        assert len(came) == 1
+        assert len(reached) == 1
         check_outcome(rig, client, txid, keys, result)
 
 
 @pytest.mark.parametrize("step", GROUP_STEPS)
 @both_levels
-def test_a_groups_leader_dies(step: str, level: int) -> None:
+def test_the_outcome_is_atomic_if_a_group_leader_crashes(step: str, level: int) -> None:
     with TxnRig(5, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
-        came = rig.crash_at(rig.cluster.serving_groups[1], step)
+        reached = rig.crash_at(rig.cluster.serving_groups[1], step)
         txid = client.txid()
         result = client.do(client.commit(txid, rig.part(dict.fromkeys(keys, b"new"))))
         check_outcome(rig, client, txid, keys, result)
-        assert len(came) == 1
+        assert len(reached) == 1
 
 
 @both_levels
 def test_no_lock_outlives_its_leader_by_more_than_a_second(level: int) -> None:
-    """All of the coordinators' leader, votes collected and forgotten: from the next leader on it takes a second."""
+    """The coordinator leader crashes after it has collected the votes. The second counts from the next election."""
     with TxnRig(6, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
@@ -262,7 +262,7 @@ def test_no_lock_outlives_its_leader_by_more_than_a_second(level: int) -> None:
         client.clerk.spawn(client.commit(client.txid(), rig.part(dict.fromkeys(keys, b"new"))))
         rig.wait_until(lambda: len(rig.locks_left()) > 4, "it is prepared everywhere")
         rig.wait_until(lambda: rig.coordinators.leader() is None, "the leader is gone")
-        rig.wait_until(lambda: rig.coordinators.leader() is not None, "somebody leads")
+        rig.wait_until(lambda: rig.coordinators.leader() is not None, "a new leader is elected")
         assert rig.wait_clean() < 1.0
 
 
@@ -285,7 +285,7 @@ def test_a_group_without_a_majority_aborts_within_the_deadline(level: int) -> No
 
 
 @both_levels
-def test_all_coordinators_lose_their_power(level: int) -> None:
+def test_a_decided_commit_survives_a_power_loss_of_all_coordinators(level: int) -> None:
     with TxnRig(8, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
@@ -302,7 +302,7 @@ def test_all_coordinators_lose_their_power(level: int) -> None:
         assert check_outcome(rig, client, txid, keys, task.result) is State.COMMITTED
 
 
-def test_a_leader_that_was_cut_off_decides_nothing() -> None:
+def test_a_partitioned_leader_cannot_commit() -> None:
     with TxnRig(9, level=LOGGED_LEVEL) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
@@ -325,7 +325,7 @@ def test_a_leader_that_was_cut_off_decides_nothing() -> None:
 
 
 @both_levels
-def test_resolve_of_what_nobody_knows_is_an_abort_for_ever(level: int) -> None:
+def test_resolving_an_unknown_transaction_aborts_it_permanently(level: int) -> None:
     with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
@@ -342,7 +342,7 @@ def test_resolve_of_what_nobody_knows_is_an_abort_for_ever(level: int) -> None:
 
 
 @both_levels
-def test_resolve_finds_what_went_to_one_group(level: int) -> None:
+def test_resolve_finds_a_single_group_commit(level: int) -> None:
     with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
@@ -358,7 +358,7 @@ def test_resolve_finds_what_went_to_one_group(level: int) -> None:
 
 @pytest.mark.parametrize("step", ["coordinator logged fence", "coordinator got all outcomes", "coordinator answered"])
 @pytest.mark.parametrize("committed", [False, True])
-def test_the_leader_dies_while_it_resolves(step: str, committed: bool) -> None:
+def test_resolve_survives_a_leader_crash(step: str, committed: bool) -> None:
     with TxnRig(2) as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
@@ -367,16 +367,16 @@ def test_the_leader_dies_while_it_resolves(step: str, committed: bool) -> None:
         if committed:
             command = [TXN_COMMIT, txid, rig.part({key: b"new"})]
             client.do(client.txn(rig.group_of_shard(shard).gid, command))
-        came = rig.crash_at(rig.coordinators, step)
+        reached = rig.crash_at(rig.coordinators, step)
         expected = State.COMMITTED if committed else State.ABORTED
         assert client.do(client.resolve(txid, [shard])) is expected
-        assert len(came) == 1
+        assert len(reached) == 1
         rig.wait_clean()
         assert client.do(client.status(txid)) is expected
 
 
 @both_levels
-def test_a_commit_under_way_is_resolved_by_its_own_outcome(level: int) -> None:
+def test_resolve_waits_for_a_commit_in_progress(level: int) -> None:
     with TxnRig(level=level) as rig:
         client, other = TxnClient(rig), TxnClient(rig)
         keys = rig.keys()
@@ -384,7 +384,7 @@ def test_a_commit_under_way_is_resolved_by_its_own_outcome(level: int) -> None:
         rig.arm(rig.coordinators, "coordinator got all votes", lambda process: 1.0)
         txid = client.txid()
         tasks: list[Task[Any]] = [client.clerk.spawn(client.commit(txid, parts))]
-        rig.sleep(0.2)  # a question that comes before the commit is a fence, and aborts it
+        rig.sleep(0.2)  # a RESOLVE that arrived before the commit would fence and abort it
         tasks.append(other.clerk.spawn(other.resolve(txid, [part[0] for part in parts])))
         tasks.append(client.clerk.spawn(client.commit(txid, parts)))
         rig.sleep(0.2)
@@ -395,8 +395,8 @@ def test_a_commit_under_way_is_resolved_by_its_own_outcome(level: int) -> None:
 
 
 @both_levels
-def test_a_group_in_doubt_asks(level: int) -> None:
-    """Something was prepared in the name of the coordinators, of which they have no record."""
+def test_a_group_asks_the_coordinators_about_an_in_doubt_transaction(level: int) -> None:
+    """The transaction is prepared with the coordinators' gid, but they have no record of it."""
     with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
@@ -410,7 +410,7 @@ def test_a_group_in_doubt_asks(level: int) -> None:
         assert client.do(client.values([key])) == [None]
 
 
-def test_doubt_about_what_is_known() -> None:
+def test_doubt_reports_recorded_states_and_aborts_unknown_transactions() -> None:
     with TxnRig(level=LOGGED_LEVEL) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
@@ -419,16 +419,16 @@ def test_doubt_about_what_is_known() -> None:
         task = client.clerk.spawn(client.commit(begun, rig.part(dict.fromkeys(keys, b"new"))))
         rig.sleep(0.2)
         doubt = [CoordinateOp.DOUBT, [begun, unknown]]
-        assert client.do(client.surely(doubt)) == [[begun, State.BEGUN], [unknown, State.ABORTED]]
+        assert client.do(client.coordinate_with_retries(doubt)) == [[begun, State.BEGUN], [unknown, State.ABORTED]]
         rig.finish(task, 5.0)
-        assert client.do(client.surely(doubt)) == [[begun, State.COMMITTED], [unknown, State.ABORTED]]
+        assert client.do(client.coordinate_with_retries(doubt)) == [[begun, State.COMMITTED], [unknown, State.ABORTED]]
 
 
 # ---- locks
 
 
 def prepare(rig: TxnRig, client: TxnClient, key: bytes, value: bytes = b"prepared") -> tuple[bytes, int]:
-    """A prepared transaction whose coordinators nobody knows: it stays until it is decided by hand."""
+    """Prepare a transaction for nonexistent coordinators, so that it stays prepared until the test decides it."""
     gid = rig.group_of_shard(shard_of(key, rig.shards)).gid
     txid = client.txid()
     assert client.do(client.txn(gid, [TXN_PREPARE, txid, BOGUS, 1, rig.part({key: value})])) == [0, 1]
@@ -440,8 +440,8 @@ def decide(rig: TxnRig, client: TxnClient, key: bytes, txid: bytes, gid: int, co
     assert states[1][0][1] == int(commit)
 
 
-def test_the_age_of_a_lock_that_is_stuck_grows() -> None:
-    """Also while no controller tells the time: just then somebody looks."""
+def test_the_age_of_a_stuck_lock_grows() -> None:
+    """It also grows while the controllers are down, which is when an operator is likely to look."""
     with TxnRig() as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
@@ -451,7 +451,7 @@ def test_the_age_of_a_lock_that_is_stuck_grows() -> None:
         ages_ms = []
         rig.wait_until(lambda: leader.status()["locks"][0]["age_ms"] > 0, "it has heard a later time than the txid's")
         rig.end(rig.cluster.groups[0].processes[0], "kill")
-        rig.sleep(0.2)  # its last answer may be on the way
+        rig.sleep(0.2)  # its last reply may be in flight
         for _ in range(3):
             (held,) = leader.status()["locks"]
             ages_ms.append(held["age_ms"])
@@ -462,7 +462,7 @@ def test_the_age_of_a_lock_that_is_stuck_grows() -> None:
         decide(rig, client, key, txid, gid, commit=False)
 
 
-def test_plain_operations_wait_for_a_lock_and_see_what_it_leaves() -> None:
+def test_plain_operations_wait_for_a_lock_and_see_the_committed_write() -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
@@ -484,8 +484,8 @@ def test_plain_operations_wait_for_a_lock_and_see_what_it_leaves() -> None:
         assert leader.daemon.status()["waiting_for_locks"] == 0
 
 
-def test_a_commit_at_one_group_waits_for_the_decision_on_the_one_before() -> None:
-    """A client that has been told that its transaction is committed begins the next before every group has heard so."""
+def test_a_single_group_commit_waits_for_the_previous_decision() -> None:
+    """After a commit is acknowledged, the client may begin its next transaction before all groups have the decision."""
     with TxnRig() as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
@@ -505,7 +505,7 @@ def test_a_commit_at_one_group_waits_for_the_decision_on_the_one_before() -> Non
                 assert task.result == [0, [[number, 2]]]
 
 
-def test_writers_go_on_in_the_order_in_which_they_came() -> None:
+def test_waiting_writes_resume_in_arrival_order() -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
@@ -520,7 +520,7 @@ def test_writers_go_on_in_the_order_in_which_they_came() -> None:
         assert client.do(client.values([key])) == [b"01234"]
 
 
-def test_whoever_has_waited_long_enough_is_told() -> None:
+def test_a_wait_for_a_lock_times_out_with_locked() -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
@@ -536,10 +536,10 @@ def test_whoever_has_waited_long_enough_is_told() -> None:
             assert isinstance(task.error, Locked) and task.error.txn == txid
             assert task.ended_s is not None and task.ended_s - task.started_s > LOCK_WAIT_S_MAX - 0.1
         decide(rig, client, key, txid, gid, False)
-        assert client.do(raw.write(command)) == [0, 1], "the refusal was not the request's last answer"
+        assert client.do(raw.write(command)) == [0, 1], "the session has not cached the refusal"
 
 
-def test_there_is_a_bound_on_those_who_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_waiting_requests_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lock_waits, "WAITING_MAX", 3)
     with TxnRig() as rig:
         client = TxnClient(rig)
@@ -553,7 +553,7 @@ def test_there_is_a_bound_on_those_who_wait(monkeypatch: pytest.MonkeyPatch) -> 
         assert [task.done for task in tasks] == [False, False, False, True, True]
 
 
-def test_a_new_leader_knows_nobody_who_waits() -> None:
+def test_a_leader_change_refuses_the_waiting_requests() -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
@@ -572,19 +572,19 @@ def test_a_new_leader_knows_nobody_who_waits() -> None:
 # ---- explicit locks
 
 
-def test_an_explicit_lock_ends_some_seconds_after_its_client() -> None:
+def test_an_explicit_lock_expires_when_its_heartbeats_stop() -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
         shard = shard_of(key, rig.shards)
         gid = rig.group_of_shard(shard).gid
-        rig.sleep(50.0)  # the group's map time is old
+        rig.sleep(50.0)  # the group's cluster time is stale
         txid = client.txid()
         assert client.do(client.txn(gid, [TXN_LOCK, txid, txid, shard, [key]])) == [0, [ABSENT_MARK]]
         assert client.do(client.values([key])) == [None], "plain reads pass"
         for _ in range(8):
             rig.sleep(LOCK_MS / 3_000)
-            assert client.do(client.txn(gid, [TXN_BEAT, txid, [shard]]))[0] == 0, "it lives as long as it beats"
+            assert client.do(client.txn(gid, [TXN_BEAT, txid, [shard]]))[0] == 0, "heartbeats extend it"
         began = rig.now
         put = client.clerk.spawn(client.clerk.kv.put(key, b"at last"))
         rig.finish(put, 30.0)
@@ -594,8 +594,8 @@ def test_an_explicit_lock_ends_some_seconds_after_its_client() -> None:
         assert shards_of(leader).participants.explicit_locks == 0
 
 
-def test_a_new_leader_gives_locks_when_it_knows_the_time() -> None:
-    """Else they would end at once when it hears it: what the group has logged of it is old."""
+def test_a_new_leader_grants_locks_only_once_it_knows_the_cluster_time() -> None:
+    """The time in the group's log is stale, so the locks would expire as soon as the leader learned the current one."""
     with TxnRig() as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
@@ -610,20 +610,20 @@ def test_a_new_leader_gives_locks_when_it_knows_the_time() -> None:
         assert "locks need the cluster time" in str(error_of(client.txn(group.gid, lock), client))
         rig.start_dead()
 
-        async def until_given() -> Any:
+        async def until_granted() -> Any:
             while True:
                 try:
                     return await client.txn(group.gid, lock)
                 except Unavailable:
                     await asyncio.sleep(0.05)
 
-        assert client.do(until_given()) == [0, [ABSENT_MARK]]
+        assert client.do(until_granted()) == [0, [ABSENT_MARK]]
         for _ in range(3):
             rig.sleep(LOCK_MS / 2_500)
             assert client.do(client.txn(group.gid, [TXN_BEAT, txid, [shard]]))[0] == 0
 
 
-def test_whoever_asks_for_a_held_lock_waits() -> None:
+def test_a_younger_transaction_waits_for_a_lock_and_an_older_one_wounds() -> None:
     with TxnRig() as rig:
         client, other = TxnClient(rig), TxnClient(rig)
         key = rig.keys(1)[0]
@@ -642,10 +642,10 @@ def test_whoever_asks_for_a_held_lock_waits() -> None:
         assert isinstance(error_of(client.txn(gid, [TXN_COMMIT, young, rig.part({key: b"y"})]), client), Aborted)
 
 
-# ---- shards on their way
+# ---- migrations
 
 
-def test_a_group_refuses_what_it_does_not_serve() -> None:
+def test_a_group_refuses_commands_for_shards_that_it_does_not_serve() -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
@@ -669,7 +669,7 @@ def test_a_group_refuses_what_it_does_not_serve() -> None:
 @pytest.mark.parametrize(
     "step", ["coordinator logged begin", "coordinator got all votes", "coordinator logged decision"]
 )
-def test_a_shard_moves_in_the_midst_of_it(step: str) -> None:
+def test_a_commit_survives_a_shard_migration(step: str) -> None:
     with TxnRig(11, level=LOGGED_LEVEL) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
@@ -687,7 +687,7 @@ def test_a_shard_moves_in_the_midst_of_it(step: str) -> None:
 
 
 @both_levels
-def test_a_group_leaves_with_something_prepared_and_the_leader_dies(level: int) -> None:
+def test_a_new_leader_resolves_a_transaction_prepared_in_a_departed_group(level: int) -> None:
     """It is resolved where the shards went, or at the group that has left."""
     with TxnRig(12, level=level) as rig:
         client = TxnClient(rig)
@@ -708,7 +708,7 @@ def test_a_group_leaves_with_something_prepared_and_the_leader_dies(level: int) 
 
 
 @both_levels
-def test_shards_that_were_given_up_need_no_word(level: int) -> None:
+def test_shards_declared_lost_need_not_acknowledge_the_decision(level: int) -> None:
     with TxnRig(14, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
@@ -729,7 +729,7 @@ def test_shards_that_were_given_up_need_no_word(level: int) -> None:
         rig.wait_clean(5.0)
 
 
-def test_coordinators_that_start_before_there_is_a_map() -> None:
+def test_coordinators_can_start_before_any_group_has_joined() -> None:
     with TxnRig(13, join=False) as rig:
         client = TxnClient(rig)
         assert isinstance(client.do(client.commit(client.txid(), [[0, [], [[b"k", b"v"]]]])), BadRequest)
@@ -742,7 +742,7 @@ def test_coordinators_that_start_before_there_is_a_map() -> None:
 
 
 @both_levels
-def test_a_bound_on_what_is_in_progress(monkeypatch: pytest.MonkeyPatch, level: int) -> None:
+def test_the_number_of_open_transactions_is_limited(monkeypatch: pytest.MonkeyPatch, level: int) -> None:
     monkeypatch.setattr(open_transactions, "OPEN_MAX", 2)
     with TxnRig(level=level) as rig:
         client = TxnClient(rig)
@@ -755,11 +755,11 @@ def test_a_bound_on_what_is_in_progress(monkeypatch: pytest.MonkeyPatch, level: 
         leader = rig.leader(rig.coordinators)
         assert leader.daemon is not None and leader.daemon.status()["in_progress"] == 2
         rig.finish_all(tasks, 20.0)
-        assert all(task.result is State.COMMITTED for task in tasks), "the others were told to come again"
+        assert all(task.result is State.COMMITTED for task in tasks), "the others were told to retry"
 
 
 @both_levels
-def test_nothing_is_left_of_a_thousand_transactions(level: int) -> None:
+def test_a_thousand_transactions_leak_no_state_or_tasks(level: int) -> None:
     with TxnRig(level=level) as rig:
         client = TxnClient(rig)
 
@@ -785,7 +785,7 @@ def test_nothing_is_left_of_a_thousand_transactions(level: int) -> None:
 
 
 @both_levels
-def test_a_leader_that_steps_down_says_so(level: int) -> None:
+def test_a_leader_that_steps_down_reports_an_unknown_outcome(level: int) -> None:
     with TxnRig(level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys()

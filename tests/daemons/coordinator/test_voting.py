@@ -1,4 +1,4 @@
-"""The commit rule of level 2, in the simulator: a transaction is committed once all its shards have logged a yes."""
+"""The commit rule of cluster version 2, simulated: a transaction commits once all its shards have logged a yes."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def in_sequence(entries: list[Round]) -> int:
 
 @both_levels
 @pytest.mark.parametrize("groups", [2, 3])
-def test_a_client_waits_for_one_round_of_consensus_and_for_two_below_level_2(groups: int, level: int) -> None:
+def test_a_client_waits_for_one_round_of_consensus_and_for_two_below_version_2(groups: int, level: int) -> None:
     with TxnRig(groups=groups, level=level) as rig:
         client = TxnClient(rig)
         keys = rig.keys(2 * groups)
@@ -260,7 +260,7 @@ def test_votes_are_withdrawn_if_another_group_is_down() -> None:
         assert check_outcome(rig, client, txid, keys, result) is State.ABORTED
 
 
-def test_a_no_stays_a_no_when_its_cause_and_the_leader_are_gone() -> None:
+def test_a_no_vote_is_final_even_after_the_conflict_and_the_leader_are_gone() -> None:
     with TxnRig() as rig:
         client = warm_client(rig)
         txid, keys, _ = new_txn(rig, client)
@@ -276,9 +276,9 @@ def test_a_no_stays_a_no_when_its_cause_and_the_leader_are_gone() -> None:
 
 @pytest.mark.parametrize("late", ["answer", "request"])
 def test_a_deposed_leader_agrees_with_its_successor(late: str) -> None:
-    """The old leader is never told that it has been replaced, as if it were paused, and goes on counting votes.
+    """The old leader is never told that it has been replaced, as if it were paused, and keeps counting votes.
 
-    If only a group's answer is late, the successor finds all votes. If the request is, the successor is there first.
+    If only a group's answer is late, the successor finds all votes. If the request is, the successor arrives first.
     """
     with TxnRig() as rig:
         client = warm_client(rig)
@@ -334,12 +334,12 @@ def test_a_fence_waits_for_the_recovery_of_votes(voters: int) -> None:
         assert check_outcome(rig, client, txid, keys, expected) is expected
 
 
-# ---- shards that move
+# ---- migrations
 
 
 @pytest.mark.parametrize("leader_dies", [False, True])
 @pytest.mark.parametrize("step", ["coordinator got a vote", "coordinator answered"])
-def test_shards_move_between_vote_and_decision(step: str, leader_dies: bool) -> None:
+def test_a_commit_survives_migrations_between_vote_and_decision(step: str, leader_dies: bool) -> None:
     with TxnRig() as rig:
         client = warm_client(rig)
         txid, keys, parts = new_txn(rig, client)
@@ -360,7 +360,7 @@ def test_shards_move_between_vote_and_decision(step: str, leader_dies: bool) -> 
         assert check_outcome(rig, client, txid, keys, rig.finish(task, 10.0)) is State.COMMITTED
 
 
-def test_a_vote_follows_a_shard_that_has_moved_on() -> None:
+def test_a_vote_request_follows_a_migrated_shard() -> None:
     """The request names two shards of one group, and one of them leaves before it is logged."""
     with TxnRig() as rig:
         client = warm_client(rig)
@@ -379,7 +379,7 @@ def test_a_vote_follows_a_shard_that_has_moved_on() -> None:
 
 
 @pytest.mark.long
-def test_coordinators_stay_below_level_2_until_all_groups_are_there() -> None:
+def test_coordinators_stay_below_version_2_until_all_groups_have_reached_it() -> None:
     with TxnRig(level=LOGGED_LEVEL) as rig:
         client = warm_client(rig)
         results: dict[bytes, tuple[list[bytes], Any]] = {}
@@ -455,7 +455,7 @@ def outcomes_at(rig: TxnRig, group: Group) -> list[bytes]:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("short_lifetime")
-def test_outcomes_level_off_though_more_become_due_than_one_sweep_examines() -> None:
+def test_outcomes_stay_bounded_although_more_expire_than_one_sweep_examines() -> None:
     per_second = 40
     with TxnRig(servers=1) as rig:
         client = warm_client(rig)
@@ -519,7 +519,7 @@ def test_nothing_of_a_transaction_stays_in_the_leaders_memory() -> None:
 
 
 @pytest.mark.usefixtures("short_lifetime")
-def test_a_fence_does_not_take_a_dropped_outcome_for_an_abort(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_fence_does_not_mistake_a_dropped_outcome_for_an_abort(monkeypatch: pytest.MonkeyPatch) -> None:
     """The coordinators' clock is behind that of the groups, so they still accept the txid."""
     monkeypatch.setattr(coordinator, "OUTCOME_LIFETIME_MS", 3_600_000)
     with TxnRig(servers=1) as rig:

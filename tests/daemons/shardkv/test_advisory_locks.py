@@ -111,7 +111,7 @@ async def test_a_waiter_for_several_keys_is_not_overtaken_at_a_free_one(leader: 
 
 
 @with_leader
-async def test_waiters_give_up_on_a_logged_lock_that_stays(leader: Leader) -> None:
+async def test_waiters_time_out_if_a_logged_lock_is_not_released(leader: Leader) -> None:
     leader.logged[A] = b"explicit"
     first, second = leader.join(b"first", A), leader.join(b"second", A)
     await asyncio.sleep(BLOCKED_S_MAX + 2 * CHECK_S)

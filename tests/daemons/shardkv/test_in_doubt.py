@@ -1,4 +1,4 @@
-"""A vote that ends while its group waits for other coordinators is not asked about as if it were a PREPARE."""
+"""A group sends no DOUBT for a vote, even if the vote is decided while the group waits for other coordinators."""
 
 import asyncio
 import random
@@ -10,7 +10,7 @@ from raftkv.protocol.txn_messages import CoordinateOp
 from tests.machines.group.test_participants import ONE, S1, S2, TWO, A, B, group, part
 
 
-def test_a_vote_is_never_asked_about_with_doubt(monkeypatch):
+def test_doubt_is_never_sent_for_a_vote(monkeypatch):
     replica, asked = group(), []
     replica.machine.set_level(2)
     replica.run_one([TXN_VOTE, A, 7, 1, [S1, 0], [part(ONE, b"a")]])

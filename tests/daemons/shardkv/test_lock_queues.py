@@ -51,7 +51,7 @@ def test_a_failed_conditional_delete_hands_nothing_over(rig):
     waiters[1].wait(0.02)
 
 
-def test_ended_waits_leave_nothing_behind(rig):
+def test_a_timed_out_waiter_is_removed_with_its_queue(rig):
     rig.holder()
     waiter = rig.waiter(wait_s=0.6)
     with pytest.raises(LockTimeout):
@@ -60,7 +60,7 @@ def test_ended_waits_leave_nothing_behind(rig):
     assert (rig.waiting(), rig.leader_of(rig.name).daemon._role.watches.lock_queues.queues) == (0, {})
 
 
-def hand_over_in_turn(rig, holder, waiters):
+def pass_lock_to_each(rig, holder, waiters):
     while waiters:
         fence = holder.held.fence
         holder.release()
@@ -77,7 +77,7 @@ def test_waiters_follow_a_new_leader(replicated, how):
     holder, waiters, old = rig.holder(ttl_s=20), [rig.waiter() for _ in range(3)], rig.leader_of(rig.name)
     rig.isolate(old) if how == "isolate" else rig.end(old, how)
     rig.wait_until(lambda: rig.leader_of(rig.name) is not old and rig.waiting() == 3, "waiters at the new leader", 6)
-    hand_over_in_turn(rig, holder, waiters)
+    pass_lock_to_each(rig, holder, waiters)
 
 
 def test_the_holder_and_the_waiters_follow_a_moved_shard(rig):
@@ -85,4 +85,4 @@ def test_the_holder_and_the_waiters_follow_a_moved_shard(rig):
     rig.other.do(rig.other.controllers.move(shard_of(rig.name, rig.shards), rig.group_of_key(rig.b).gid))
     rig.sleep(TTL_S)
     assert (rig.waiting(), len(old.daemon._role.watches.lock_queues)) == (3, 0)
-    hand_over_in_turn(rig, holder, waiters)
+    pass_lock_to_each(rig, holder, waiters)

@@ -1,4 +1,4 @@
-"""The queues of those who wait for a lock."""
+"""The queues of requests that wait for a lock."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from tests.virtual import VirtualClockLoop
 
 
 def early_loop() -> asyncio.AbstractEventLoop:
-    """Its timers come up to 5 ms early."""
+    """Return a loop whose timers fire up to 5 ms early."""
     loop: Any = VirtualClockLoop()
     loop._clock_resolution = 0.005
     return loop  # type: ignore[no-any-return]
 
 
-def test_everybody_is_told_at_the_end_of_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A timer may come a little before its time by the loop's clock: uvloop's counts whole milliseconds."""
+def test_every_request_times_out_even_if_its_timer_fires_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A timer may fire slightly early by the loop's clock, because uvloop's clock counts whole milliseconds."""
     monkeypatch.setattr(lock_waits, "LOCK_WAIT_S_MAX", 0.05)
-    told: list[int] = []
-    went_on: list[int] = []
+    refused: list[int] = []
+    retried: list[int] = []
 
     async def run() -> None:
         machine: Any = SimpleNamespace(participants=SimpleNamespace(unlocks=0))
@@ -34,8 +34,8 @@ def test_everybody_is_told_at_the_end_of_its_time(monkeypatch: pytest.MonkeyPatc
                 number % 3,
                 waits.deadline_s(),
                 lambda: True,
-                lambda number=number: went_on.append(number),  # type: ignore[misc]
-                lambda number=number: told.append(number),  # type: ignore[misc]
+                lambda number=number: retried.append(number),  # type: ignore[misc]
+                lambda number=number: refused.append(number),  # type: ignore[misc]
             )
             await asyncio.sleep(0.0013)
         await asyncio.sleep(0.2)
@@ -45,5 +45,5 @@ def test_everybody_is_told_at_the_end_of_its_time(monkeypatch: pytest.MonkeyPatc
 
     with asyncio.Runner(loop_factory=early_loop) as runner:
         runner.run(run())
-    assert sorted(told) == list(range(200))
-    assert not went_on
+    assert sorted(refused) == list(range(200))
+    assert not retried

@@ -1,4 +1,4 @@
-"""A group loses all its disks and is given up while others stay, by the production daemons in the simulator."""
+"""One of several groups loses all its disks and is declared lost. The production daemons run in the simulator."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KEYS = [next(key for key in (b"key-%d" % n for n in range(999)) if shard_of(key,
 
 
 class LossRig(Rig):
-    """Three groups, and a clerk who has written all KEYS."""
+    """Three groups, and a clerk that has written all KEYS."""
 
     def __init__(self, seed: int = 0, *, groups: int = 3, max_raft_state: int = NO_LIMIT) -> None:
         super().__init__(3, seed, groups=groups, shards=SHARDS, max_raft_state=max_raft_state)
@@ -34,12 +34,12 @@ class LossRig(Rig):
         return next(group for group in self.cluster.serving_groups if group.gid == gid)
 
     def lose(self, gid: int) -> None:
-        """All its machines and disks are gone."""
+        """Kill all of the group's daemons."""
         for process in self.group_of(gid).processes:
             process.kill()
 
     def found_anew(self, gid: int) -> None:
-        """The same daemons start with new, empty disks."""
+        """Restart the group's daemons with empty disks, so that they bootstrap it again."""
         group = self.group_of(gid)
         for process in group.processes:
             process.media.replace(None)
@@ -56,7 +56,7 @@ class LossRig(Rig):
         return self.admin.do(self.admin.controllers.give_up_lost(forecast))
 
     def moving(self, *gids: int) -> list[list[int]]:
-        """Rows of shards that these groups don't simply serve."""
+        """Return a row for each shard that is migrating to or from these groups."""
         machines = [shards_of(rig_leader) for rig_leader in (self.leader(self.group_of(gid)) for gid in gids)]
         rows = [row for machine in machines for row in machine.placement.held_shards() if row[1] != ShardState.SERVING]
         return rows + [[shard] for machine in machines for shard in machine.placement.awaited_shards()]
@@ -72,7 +72,7 @@ class LossRig(Rig):
         assert self.values() == [None if shard in lost else b"old" for shard in range(SHARDS)]
 
 
-def test_what_a_lost_group_held_begins_again_empty_and_the_rest_stays() -> None:
+def test_the_shards_of_a_lost_group_are_recreated_empty_and_others_are_kept() -> None:
     with LossRig() as rig:
         lost = rig.owned_by(2)
         rig.lose(2)
@@ -86,11 +86,11 @@ def test_what_a_lost_group_held_begins_again_empty_and_the_rest_stays() -> None:
         addresses = list(rig.group_of(2).addresses.values())
         rig.admin.do(rig.admin.controllers.join({2: addresses}))
         rig.wait_until(lambda: len(shards_of(rig.leader(rig.group_of(2))).shards.states()) == 3, "it has its share")
-        assert rig.values() == [b"new"] * SHARDS, "it gets its shards from those who have them"
+        assert rig.values() == [b"new"] * SHARDS, "it gets its shards from their holders"
 
 
-def test_a_group_that_has_left_before_it_died() -> None:
-    """By the map its shards belong to others, who wait for them."""
+def test_a_dead_group_can_be_declared_lost_after_it_has_left() -> None:
+    """The shard map assigns its shards to other groups, which are waiting for the data."""
     with LossRig(1) as rig:
         lost = rig.owned_by(2)
         rig.lose(2)
@@ -101,7 +101,7 @@ def test_a_group_that_has_left_before_it_died() -> None:
         rig.check_values(lost)
 
 
-def test_what_others_still_have_for_it_is_not_lost() -> None:
+def test_a_shard_that_has_not_yet_migrated_to_the_lost_group_is_kept() -> None:
     with LossRig(2) as rig:
         lost = rig.owned_by(2)
         rig.lose(2)
@@ -113,7 +113,7 @@ def test_what_others_still_have_for_it_is_not_lost() -> None:
         rig.check_values(lost)
 
 
-def test_a_shard_that_was_frozen_for_it_is_served_again() -> None:
+def test_a_shard_that_was_frozen_for_the_lost_group_is_served_again() -> None:
     with LossRig(3) as rig:
         lost = rig.owned_by(2)
         mine = rig.owned_by(1)[0]
@@ -129,7 +129,7 @@ def test_a_shard_that_was_frozen_for_it_is_served_again() -> None:
         rig.check_values(lost)
 
 
-def test_who_is_not_given_up() -> None:
+def test_unsafe_declarations_of_loss_are_refused() -> None:
     with LossRig(4, groups=2) as rig:
         with pytest.raises(BadRequest, match=r"group 2 responds at .*, so its disks are not all lost"):
             rig.foresee(2)
@@ -145,7 +145,7 @@ def test_who_is_not_given_up() -> None:
             rig.foresee(2, 1)
 
 
-def test_a_daemon_that_waits_with_an_empty_directory_does_not_count() -> None:
+def test_an_unformed_daemon_does_not_prevent_declaring_its_group_lost() -> None:
     with LossRig(5) as rig:
         rig.lose(2)
         process = rig.group_of(2).processes[0]
@@ -174,8 +174,8 @@ def test_a_write_from_before_the_loss_is_refused() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 106))
-def test_a_group_dies_while_shards_move(seed: int) -> None:
-    """Wherever each shard is just then: what isn't said to be lost is all there."""
+def test_the_loss_forecast_is_right_during_migrations(seed: int) -> None:
+    """At any stage of the migrations, every shard that the forecast doesn't list as lost keeps its data."""
     with LossRig(seed) as rig:
         rng = random.Random(seed)
         for _ in range(rng.randint(1, 12)):

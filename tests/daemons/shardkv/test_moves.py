@@ -1,4 +1,4 @@
-"""The pace of a copy, and who gets none."""
+"""The pacing of a shard's copy, and the cluster version that the destination needs."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from raftkv.protocol.move_messages import ShardOp
 from tests.acceptance.kv_rig import Rig
 
 
-def test_a_copy_leaves_half_of_the_time_to_others_and_more_when_it_is_slowed_down() -> None:
+def test_a_copy_rests_half_of_the_time_and_longer_when_pages_are_slow() -> None:
     assert rest_s(0.004, 0.004) == pytest.approx(0.004)
     assert rest_s(0.008, 0.004) == pytest.approx(0.016)
     assert rest_s(0.002, 0.004) == pytest.approx(0.002)
     assert rest_s(0.004, float("inf")) == pytest.approx(0.004)  # nothing is known yet
-    assert rest_s(10.0, 0.004) == REST_S_MAX  # it goes on, however slowly
+    assert rest_s(10.0, 0.004) == REST_S_MAX  # the copy always makes progress
 
 
 def test_a_page_that_took_no_time_by_the_loops_clock_sets_no_pace() -> None:
@@ -27,8 +27,8 @@ def test_a_page_that_took_no_time_by_the_loops_clock_sets_no_pace() -> None:
 
 
 @pytest.mark.parametrize("level", range(PRESENT.highest))
-def test_a_group_at_a_lower_level_gets_no_shard(level: int) -> None:
-    """Its replicas may go back to the earlier release, which can't read the shard's rows."""
+def test_a_group_at_a_lower_cluster_version_gets_no_shard(level: int) -> None:
+    """Its replicas may be downgraded to the earlier release, which can't read the shard's rows."""
     with Rig(3, 1) as rig:
         leader = rig.leader().daemon
         assert leader is not None

@@ -1,4 +1,4 @@
-"""Expired keys go in time where nothing else happens: a real replica in virtual time."""
+"""Expired keys are purged on time in an idle group: a real replica in virtual time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.daemons.rig import CLIENT, Rig
 from tests.virtual import run_virtual
 
 
-async def led() -> tuple[Rig, KvMachine, Purges]:
+async def start_leader() -> tuple[Rig, KvMachine, Purges]:
     rig = await (await Rig().start()).lead()
     machine = rig.replica.machine
     assert isinstance(machine, KvMachine)
@@ -28,9 +28,9 @@ def expiring(rig: Rig, seq: int, key: bytes, ttl_ms: int) -> None:
     rig.submit_raw([PUT_EXPIRING, 0, CLIENT, seq, seq, 1 << 50, key, b"v", None, ttl_ms, 0], seq)
 
 
-def test_a_key_goes_though_nobody_writes() -> None:
+def test_an_expired_key_is_purged_without_other_writes() -> None:
     async def scenario() -> None:
-        rig, machine, _ = await led()
+        rig, machine, _ = await start_leader()
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         expiring(rig, 1, b"k", 100)
@@ -48,7 +48,7 @@ def test_a_key_goes_though_nobody_writes() -> None:
 
 def test_a_thousand_keys_share_a_few_entries() -> None:
     async def scenario() -> None:
-        rig, machine, _ = await led()
+        rig, machine, _ = await start_leader()
         for seq in range(1, 1_001):
             expiring(rig, seq, b"%d" % seq, 20 + seq % 50)
         await rig.until(lambda: len(rig.answers) == 1_000)
@@ -60,11 +60,11 @@ def test_a_thousand_keys_share_a_few_entries() -> None:
     run_virtual(scenario())
 
 
-def test_time_goes_on_while_something_expires(monkeypatch: Any) -> None:
+def test_the_leader_logs_ticks_while_a_key_has_an_expiry(monkeypatch: Any) -> None:
     monkeypatch.setattr(purges, "TICK_S", 0.02)
 
     async def scenario() -> None:
-        rig, _, watched = await led()
+        rig, _, watched = await start_leader()
         expiring(rig, 1, b"k", 60_000)
         await rig.until(lambda: rig.answers)
         last = rig.replica.raft.last_index

@@ -51,7 +51,7 @@ def with_reaper(script: Callable[[Leader], Awaitable[None]]) -> None:
     run_virtual(run())
 
 
-def test_orphans_go_and_live_collections_cost_no_log_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_orphans_are_freed_and_live_collections_cost_no_log_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reaper, "EXAMINED_MAX", 4)
 
     async def script(leader: Leader) -> None:

@@ -171,7 +171,7 @@ def test_nothing_is_published_while_the_engine_is_stalled() -> None:
 
 
 @pytest.mark.long
-def test_the_limit_of_watchers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_watchers_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "WATCH_POLLS_MAX", 2)
     with WatchRig() as rig:
         leader, token = rig.leader(), rig.token()
@@ -200,7 +200,7 @@ def test_a_pause_of_the_client_is_not_a_stall() -> None:
         assert (watcher.catch_up().changes, watcher.resets) == (written, [])
 
 
-def test_bad_requests_are_refused_and_the_daemon_goes_on() -> None:
+def test_bad_requests_are_refused_and_the_daemon_keeps_serving() -> None:
     with WatchRig() as rig:
         leader, token = rig.leader(), rig.token()
         for body in ([], [0], [True, 0, b"", 0], [1, 0, b""], [1, 0, b"", -1], [1, 0, "", 0], poll(token)[:-1]):
@@ -215,7 +215,7 @@ def test_bad_requests_are_refused_and_the_daemon_goes_on() -> None:
         assert rig.finish(ask(rig, leader, poll(token)), 1.0)[0] == CONFIRMED
 
 
-def test_a_daemon_without_watches_is_passed_over() -> None:
+def test_a_daemon_without_watches_is_skipped() -> None:
     with WatchRig() as rig:
         for process in [rig.leader(), *rig.followers()]:
             watcher = rig.watch(KEY)
@@ -225,7 +225,7 @@ def test_a_daemon_without_watches_is_passed_over() -> None:
             rig.watch(KEY)
 
 
-def test_a_watch_that_passes_over_the_leader_and_is_not_confirmed_polls_once_per_tick() -> None:
+def test_a_watch_that_skips_the_leader_and_is_not_confirmed_polls_once_per_tick() -> None:
     with WatchRig() as rig:
         leader, watcher = rig.leader(), rig.watch(KEY)
         del leader.daemon._service._verbs[Verb.WATCH]
@@ -239,7 +239,7 @@ def test_a_watch_that_passes_over_the_leader_and_is_not_confirmed_polls_once_per
         assert 4 <= channel.replies_received - before <= 9
 
 
-def test_a_watch_that_passes_over_the_leader_does_not_wait_for_a_dead_replica_each_time() -> None:
+def test_a_watch_that_skips_the_leader_does_not_wait_for_a_dead_replica_each_time() -> None:
     with WatchRig() as rig:
         watcher = rig.watch(KEY, timeout_s=10.0)
         del rig.leader().daemon._service._verbs[Verb.WATCH]
