@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from raftkv.cli.commands.admin.members import Place
+from raftkv.cli.commands.admin.members import ReplicaName
 from raftkv.cli.local import notes as local_notes
 from raftkv.cli.local.members import new_process
 from raftkv.cli.local.state import add_metrics, add_redis, load, new_state, save
@@ -28,7 +28,7 @@ def test_the_state_file_goes_there_and_back(tmp_path: Path) -> None:
     state = new_state(2, 3, 10, 20_000)
     add_metrics(state)
     add_redis(state)
-    new_process(state, Place("1", 3))
+    new_process(state, ReplicaName("1", 3))
     save(tmp_path, state)
     local_notes.save(tmp_path, {"release": "0.2.0"})
     subprocess.run([sys.executable, "-c", SAVE_AGAIN, str(tmp_path)], env=old_environment(), check=True)

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from raftkv.cli.commands.admin.members import Place, change, find_group
+from raftkv.cli.commands.admin.members import ReplicaName, change, find_group
 from raftkv.cli.local.security import Access
 from raftkv.cli.local.state import LocalProcess, LocalState
 from raftkv.cli.session import SdkConnector, Session, Settings
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
 
 
-def place_of(process: LocalProcess) -> Place:
-    return Place(process.role if process.gid is None else str(process.gid), process.id)
+def place_of(process: LocalProcess) -> ReplicaName:
+    return ReplicaName(process.role if process.gid is None else str(process.gid), process.id)
 
 
 async def can_admit(client: Controllers, state: LocalState, process: LocalProcess) -> bool:

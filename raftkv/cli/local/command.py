@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from raftkv.cli import interrupts
-from raftkv.cli.commands.admin.members import parse_place
+from raftkv.cli.commands.admin.members import parse_replica_name
 from raftkv.cli.daemons import Seconds, option
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.local import cluster as local_cluster
@@ -199,7 +199,7 @@ def add(place: str, data_dir: Path | None, timeout_s: float) -> None:
 
     Equivalent to starting a daemon with an empty data directory and running `raftkv-ctl Add`.
     """
-    local_members.add(_directory(data_dir), parse_place("local add", place.encode()), timeout_s, note)
+    local_members.add(_directory(data_dir), parse_replica_name("local add", place.encode()), timeout_s, note)
 
 
 @local.command()
@@ -213,7 +213,7 @@ def remove(place: str, data_dir: Path | None, timeout_s: float) -> None:
       raftkv local remove 1/3
       raftkv local remove coordinator/2
     """
-    local_members.remove(_directory(data_dir), parse_place("local remove", place.encode()), timeout_s, note)
+    local_members.remove(_directory(data_dir), parse_replica_name("local remove", place.encode()), timeout_s, note)
 
 
 @local.command()

@@ -6,7 +6,7 @@ import shlex
 from pathlib import Path
 
 from raftkv.cli import interrupts
-from raftkv.cli.commands.admin.members import Place
+from raftkv.cli.commands.admin.members import ReplicaName
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.local import cluster
 from raftkv.cli.local import state as local_state
@@ -22,7 +22,7 @@ CHANGE_TIMEOUT_S = 10.0
 """How long a group may make no progress with the change that it was asked for."""
 
 
-def add(data_dir: Path, place: Place, timeout_s: float, say: Say) -> None:
+def add(data_dir: Path, place: ReplicaName, timeout_s: float, say: Say) -> None:
     """Start one more replica of a group, with what is dead of the cluster, and return when it has the data.
 
     If the cluster has that replica already, this does what `up` does. Raises LocalFailure and UsageError.
@@ -36,7 +36,7 @@ def add(data_dir: Path, place: Place, timeout_s: float, say: Say) -> None:
             cluster.start_dead_and_wait(data_dir, state, False, timeout_s, say)
 
 
-def remove(data_dir: Path, place: Place, timeout_s: float, say: Say) -> None:
+def remove(data_dir: Path, place: ReplicaName, timeout_s: float, say: Say) -> None:
     """Let a replica leave its group, then stop its process and remove its data. Raises LocalFailure and UsageError."""
     with cluster.locked(data_dir, timeout_s):
         state = _changeable(data_dir)
@@ -54,7 +54,7 @@ def remove(data_dir: Path, place: Place, timeout_s: float, say: Say) -> None:
         say(f"{process.title} has left its group, and its data was deleted")
 
 
-def new_process(state: LocalState, place: Place) -> LocalProcess:
+def new_process(state: LocalState, place: ReplicaName) -> LocalProcess:
     """Add a process for one more replica of a group to `state`, on ports that no other has. Raises UsageError."""
     group = [process for process in state.processes if place_of(process).group == place.group]
     if not group:
@@ -65,7 +65,7 @@ def new_process(state: LocalState, place: Place) -> LocalProcess:
         raise UsageError(f"local add: {error}") from None
 
 
-def _process_at(state: LocalState, place: Place) -> LocalProcess | None:
+def _process_at(state: LocalState, place: ReplicaName) -> LocalProcess | None:
     return next((process for process in state.processes if place_of(process) == place), None)
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.commands.admin.members import Place
+from raftkv.cli.commands.admin.members import ReplicaName
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.local.members import new_process
 from raftkv.cli.local.state import add_groups, add_metrics, add_redis, new_state
@@ -19,25 +19,25 @@ def test_one_more_process_gets_ports_that_are_free() -> None:
     state = new_state(2, 3, 10, 20_000)
     add_metrics(state)
     add_redis(state)
-    added = new_process(state, Place("1", 3))
+    added = new_process(state, ReplicaName("1", 3))
     assert (added.name, added.addr) == ("group-1-3", "127.0.0.1:20026")
     assert (added.metrics, added.redis) == ("127.0.0.1:20152", "127.0.0.1:20086")
     assert [process.name for process in state.processes][3:8] == [f"group-1-{n}" for n in range(4)] + ["group-2-0"]
-    assert new_process(state, Place("controller", 7)).addr == "127.0.0.1:20003"
+    assert new_process(state, ReplicaName("controller", 7)).addr == "127.0.0.1:20003"
     state.processes.remove(added)
-    assert new_process(state, Place("2", 5)).addr == added.addr
+    assert new_process(state, ReplicaName("2", 5)).addr == added.addr
     for number in range(3, 9):
-        new_process(state, Place("coordinator", number))
+        new_process(state, ReplicaName("coordinator", number))
     with pytest.raises(UsageError, match="all 9 ports reserved for this kind of replica are in use"):
-        new_process(state, Place("coordinator", 9))
+        new_process(state, ReplicaName("coordinator", 9))
     with pytest.raises(UsageError, match="there is no group 3"):
-        new_process(state, Place("3", 0))
+        new_process(state, ReplicaName("3", 0))
 
 
 def test_one_more_group_gets_ports_that_are_free() -> None:
     state = new_state(2, 3, 10, 20_000)
     add_redis(state)
-    new_process(state, Place("1", 3))
+    new_process(state, ReplicaName("1", 3))
     assert add_groups(state, 4) == [3, 4]
     assert state.groups == 4
     assert [process.name for process in state.processes][10:16] == [f"group-{g}-{n}" for g in (3, 4) for n in range(3)]

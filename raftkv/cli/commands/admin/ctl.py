@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 async def join(session: Session, call: Call) -> Result:
-    """Add groups to the shard map, so that shards move to them. Their addresses are checked first."""
+    """Add groups to the shard map, so that shards migrate to them. Their addresses are checked first."""
     groups = parse_groups(call.words)
     from raftkv.cli.commands.admin.join_check import check_join
 
@@ -39,23 +39,23 @@ async def join(session: Session, call: Call) -> Result:
         )
     if silent:
         note(f"{session.settings.program}: joined, but no response yet from {', '.join(silent)}; check the addresses")
-    return await _done(session, call, config, joined=[address for group in groups.values() for address in group])
+    return await _finish(session, call, config, joined=[address for group in groups.values() for address in group])
 
 
 async def leave(session: Session, call: Call) -> Result:
-    """Remove groups from the shard map, so that their shards move to the others.
+    """Remove groups from the shard map, so that their shards migrate to the others.
 
-    With --force even the last group is removed, and all data with it. With --lost the groups are gone with their disks.
+    --force removes even the last group, with all data. --lost declares groups lost after their disks are gone.
     """
     if call.options.get("lost"):
         if call.options.get("force"):
             raise UsageError(
                 "Leave: use --lost for lost groups while other groups remain, or --force for the last group, not both"
             )
-        from raftkv.cli.commands.admin.losses import give_up
+        from raftkv.cli.commands.admin.losses import declare_lost
 
-        config, shards = await give_up(session, call)
-        return Done({"config": config}) if shards is None else await _done(session, call, config, also=shards)
+        config, shards = await declare_lost(session, call)
+        return Done({"config": config}) if shards is None else await _finish(session, call, config, also=shards)
     gids, force = parse_gids(call.words), bool(call.options.get("force"))
     from raftkv.protocol.errors import NoSuchGroup
 
@@ -72,19 +72,19 @@ async def leave(session: Session, call: Call) -> Result:
     if before is not None and not before.groups.keys() - set(gids):
         lost = ranges([shard for shard, gid in enumerate(before.owners) if gid])
         note(f"{session.settings.program}: shards {lost} were declared lost, with all their data")
-    return await _done(session, call, config)
+    return await _finish(session, call, config)
 
 
 async def move(session: Session, call: Call) -> Result:
-    """Give a shard to another group, which then fetches it."""
+    """Assign a shard to another group, which then fetches it."""
     shard, gid = parse_number("SHARD", call.words[0]), parse_number("GID", call.words[1])
     client = session.controllers(call.options)
     before = await client.query()
     config_num = await client.move(shard, gid)
-    made = "" if config_num > before.num else f"shard {shard} already belongs to group {gid}"
-    if made:
-        note(f"{session.settings.program}: {call}: {made}; nothing was changed")
-    return await _done(session, call, config_num, shard, made)
+    unchanged = "" if config_num > before.num else f"shard {shard} already belongs to group {gid}"
+    if unchanged:
+        note(f"{session.settings.program}: {call}: {unchanged}; nothing was changed")
+    return await _finish(session, call, config_num, shard, unchanged)
 
 
 async def wait(session: Session, call: Call) -> Result:
@@ -95,35 +95,35 @@ async def wait(session: Session, call: Call) -> Result:
     return Done()
 
 
-async def _done(
+async def _finish(
     session: Session,
     call: Call,
     config_num: int,
     shard: int | None = None,
-    made: str = "",
+    unchanged: str = "",
     also: Sequence[int] = (),
     joined: Sequence[str] = (),
 ) -> Result:
-    """End a Join, Leave or Move: wait until the shards that it moves have arrived, unless --no-wait is given.
+    """Finish a Join, Leave or Move: wait until its shards have migrated, unless --no-wait is given.
 
-    `made` is empty if there is a new configuration. If nothing had to be changed, it says what holds already:
-    `shard 3 already belongs to group 2`. `also` are further shards to wait for, `joined` the addresses of new groups.
+    `unchanged` is empty if there is a new configuration, and otherwise says why there is none: `shard 3 already belongs
+    to group 2`. `also` are further shards to wait for, and `joined` the addresses of new groups.
     """
     if not call.options.get("no_wait"):
         from raftkv.cli.commands.admin.migration_wait import wait_for_change, wait_for_level
 
         client = session.controllers(call.options)
-        session.config_made = None if made else config_num
-        made = made or f"configuration {config_num} is committed"
+        session.config_made = None if unchanged else config_num
+        outcome = unchanged or f"configuration {config_num} is committed"
         timeout_s = session.timeout_s(call.options)
         try:
-            await wait_for_change(client, str(call), config_num, made, timeout_s, shard, also)
+            await wait_for_change(client, str(call), config_num, outcome, timeout_s, shard, also)
             if joined and (behind := await wait_for_level(client, session.settings.controllers, joined, timeout_s)):
                 note(f"{session.settings.program}: {behind}")
         except Exception:
             session.config_made = None
             raise
-        session.config_made = None  # not after Ctrl-C (CancelledError), whose message names it
+        session.config_made = None  # Ctrl-C (CancelledError) skips this, so that its message can name it
     return Done({"config": config_num})
 
 
@@ -168,41 +168,38 @@ async def status(session: Session, call: Call) -> Result:
 
 
 async def upgrade_cluster(session: Session, call: Call) -> Result:
-    """Let the cluster use what a new release brings: raise its level.
-
-    With --dry-run, only show what that would change.
-    """
-    from raftkv.cli.commands.admin.upgrade import look, upgrade
+    """Raise the cluster version, which enables a new release's features. --dry-run only shows what would change."""
+    from raftkv.cli.commands.admin.upgrade import preview, upgrade
 
     controllers = session.settings.controllers
     if call.options.get("dry_run"):
-        return await look(session, controllers, call.options)
+        return await preview(session, controllers, call.options)
     return await upgrade(session, controllers, call.options)
 
 
 async def replace(session: Session, call: Call) -> Result:
-    """Let a daemon that waits with an empty directory take the place of a replica."""
+    """Replace a replica with a daemon that waits with an empty directory."""
     from raftkv.cli.commands.admin import members
 
     return await members.replace(session, call)
 
 
 async def add(session: Session, call: Call) -> Result:
-    """Let a daemon that waits with an empty directory become one more replica of its group."""
+    """Add a daemon that waits with an empty directory to its group."""
     from raftkv.cli.commands.admin import members
 
     return await members.add(session, call)
 
 
 async def remove(session: Session, call: Call) -> Result:
-    """Let a replica leave its group."""
+    """Remove a replica from its group."""
     from raftkv.cli.commands.admin import members
 
     return await members.remove(session, call)
 
 
 async def lead(session: Session, call: Call) -> Result:
-    """Let a replica lead its group."""
+    """Transfer a group's leadership to a replica."""
     from raftkv.cli.commands.admin import members
 
     return await members.lead(session, call)
@@ -243,8 +240,8 @@ _LOST = Option(
     danger="data held only by these groups is permanently lost",
     preview=_show_loss,
 )
-_BEGIN_ONLY = Option(("--no-wait",), "return once the membership change has started", variable=False)
-_PLACE = Argument("GROUP/ID", completes="places")
+_START_ONLY = Option(("--no-wait",), "return once the membership change has started", variable=False)
+_REPLICA = Argument("GROUP/ID", completes="places")
 _MEMBERS = (
     "GROUP is a group ID, controller or coordinator; ID is the replica ID. The membership change is refused if it\n"
     "could leave the group without a quorum. Once started, it continues automatically, even if the leader changes.\n"
@@ -320,8 +317,8 @@ COMMANDS = (
         "Replace",
         "replace a replica with a new, empty daemon",
         replace,
-        (_PLACE, Argument("HOST:PORT", required=False)),
-        (_BEGIN_ONLY,),
+        (_REPLICA, Argument("HOST:PORT", required=False)),
+        (_START_ONLY,),
         "Use it after a disk failure, or to move a replica to another machine. First start the new daemon with the\n"
         "replica's ID and an empty data directory. HOST:PORT defaults to the daemon that is waiting with this ID.\n"
         "If the old replica is still running, it keeps serving during the replacement.\n" + _MEMBERS,
@@ -335,7 +332,7 @@ COMMANDS = (
         "add a new, empty daemon to a group as a replica",
         add,
         (Argument("GROUP/ID=HOST:PORT", completes="waiting"),),
-        (_BEGIN_ONLY,),
+        (_START_ONLY,),
         "Start the daemon first, with an empty data directory.\n" + _MEMBERS,
         ("Add 1/3=10.0.0.4:7100",),
         writes=True,
@@ -345,8 +342,8 @@ COMMANDS = (
         "Remove",
         "remove a replica, or cancel its replacement",
         remove,
-        (_PLACE,),
-        (_BEGIN_ONLY,),
+        (_REPLICA,),
+        (_START_ONLY,),
         "Idempotent: removing a replica that isn't a member succeeds and changes nothing.\n" + _MEMBERS,
         ("Remove 1/3", "Remove coordinator/2"),
         danger="a group with fewer replicas tolerates fewer failures",
@@ -357,7 +354,7 @@ COMMANDS = (
         "Lead",
         "transfer a group's leadership to a replica",
         lead,
-        (_PLACE,),
+        (_REPLICA,),
         examples=("Lead 1/2",),
         writes=True,
         topic="Replicas",

@@ -21,22 +21,22 @@ if TYPE_CHECKING:
 
 
 async def show_loss(session: Session, call: Call) -> Result:
-    """Tell the user what the call would lose, before it is confirmed."""
-    session.forecast = await _foresee(session, call)
-    await _tell(session, call, session.forecast)
+    """Report the expected data loss before the user confirms the command."""
+    session.forecast = await _forecast(session, call)
+    await _report(session, call, session.forecast)
     return Nothing()
 
 
-async def give_up(session: Session, call: Call) -> tuple[int, list[int] | None]:
-    """Give the groups up, and return the number of the latest configuration.
+async def declare_lost(session: Session, call: Call) -> tuple[int, list[int] | None]:
+    """Declare the groups lost. Return the latest configuration's number, and the shards that other groups take over.
 
-    After that come the shards that others serve in their place; None if the groups were coordinators. Raises
-    LocalFailure if more would be lost, or less, than the user has seen.
+    The shards are None if the groups were coordinators. Raises LocalFailure if the expected loss differs from the one
+    that the user has seen.
     """
     seen = None if call.options.get("yes") else session.forecast
-    forecast = await _foresee(session, call)
+    forecast = await _forecast(session, call)
     if seen is None:
-        await _tell(session, call, forecast)
+        await _report(session, call, forecast)
     elif seen._replace(in_doubt=0) != forecast._replace(in_doubt=0):
         raise LocalFailure(
             f"{call}: the expected loss has changed since it was shown; nothing was declared lost; run the command "
@@ -48,7 +48,7 @@ async def give_up(session: Session, call: Call) -> tuple[int, list[int] | None]:
     return config_num, [*forecast.shards, *(shard for shard, _ in forecast.kept)]
 
 
-async def _foresee(session: Session, call: Call) -> Forecast:
+async def _forecast(session: Session, call: Call) -> Forecast:
     client = session.controllers(call.options)
     names = [name for word in call.words for name in word.decode("utf-8", "replace").lower().split(",")]
     if not any(name.startswith("coordinator") for name in names):
@@ -59,7 +59,7 @@ async def _foresee(session: Session, call: Call) -> Forecast:
 async def _coordinators(client: Controllers, names: Sequence[str]) -> list[int]:
     """Return the gids of coordinators by their names, such as `coordinator-3`. Raises UsageError.
 
-    Without a number it is the only group that has registered, or the one that a new cluster has.
+    A name without a number means the only registered group, or else group 1, the default of a new cluster.
     """
     gids = []
     for name in names:
@@ -76,14 +76,14 @@ async def _coordinators(client: Controllers, names: Sequence[str]) -> list[int]:
     return gids
 
 
-async def _tell(session: Session, call: Call, forecast: Forecast) -> None:
+async def _report(session: Session, call: Call, forecast: Forecast) -> None:
     endangered = await find_endangered(session.controllers(call.options), forecast)
     for line in (*lines_of(forecast), *warning_lines(endangered, forecast)):
         note(f"{session.settings.program}: {line}")
 
 
 def lines_of(forecast: Forecast) -> list[str]:
-    """Return what a forecast says, as lines for people."""
+    """Describe a forecast for the operator."""
     gids = forecast.gids
     groups = f"{'group' if len(gids) == 1 else 'groups'} {', '.join(map(str, gids))}"
     if forecast.role == "coordinator":

@@ -31,14 +31,14 @@ if TYPE_CHECKING:
     from raftkv.protocol.status import StatusReply
 
 POLL_S = 0.2
-HANDOVER_S = 3.0
-"""How long a leader may take to hand over before it is asked again."""
+TRANSFER_RETRY_S = 3.0
+"""How long a leadership transfer may take before it is requested again."""
 REJECTIONS_MAX = 3
-"""After the new replica has rejected so many snapshots during a wait, further transfers don't count as progress."""
+"""After the new replica has rejected this many snapshots during a wait, further transfers don't count as progress."""
 
 
-class Place(NamedTuple):
-    """A replica as operators write it: 1/2, controller/0."""
+class ReplicaName(NamedTuple):
+    """A replica as commands name it: 1/2, controller/0."""
 
     group: str
     id: int
@@ -47,8 +47,8 @@ class Place(NamedTuple):
         return f"{self.group}/{self.id}"
 
 
-def parse_place(command: str, word: bytes) -> Place:
-    """Parse a word such as `1/2` or `coordinator/0`. Raises UsageError, which begins with the `command`."""
+def parse_replica_name(command: str, word: bytes) -> ReplicaName:
+    """Parse an argument such as `1/2` or `coordinator/0`. Raises UsageError, which begins with the `command`."""
     text = word.decode("utf-8", "replace").lower()
     found = re.fullmatch(r"([1-9][0-9]{0,9}|controller|coordinator(?:-[1-9][0-9]{0,9})?)/([0-9]{1,9})", text, re.ASCII)
     if found is None:
@@ -56,7 +56,7 @@ def parse_place(command: str, word: bytes) -> Place:
         raise UsageError(f"{command}: {shown} is not GROUP/ID, such as 1/2, controller/0 or coordinator/2")
     if int(found[2]) > REPLICA_MAX:
         raise UsageError(f"{command}: {show_word(word)}: a replica ID is at most {REPLICA_MAX}")
-    return Place(found[1], int(found[2]))
+    return ReplicaName(found[1], int(found[2]))
 
 
 def parse_address(command: str, word: bytes) -> str:
@@ -73,120 +73,122 @@ def parse_address(command: str, word: bytes) -> str:
 
 
 async def replace(session: Session, call: Call) -> Result:
-    """Let a daemon that waits with an empty directory take the place of a replica."""
-    place = parse_place("Replace", call.words[0])
+    """Replace a replica with a daemon that waits with an empty directory."""
+    target = parse_replica_name("Replace", call.words[0])
     address = parse_address("Replace", call.words[1]) if len(call.words) > 1 else None
-    return await change(session, str(call), MemberOp.REPLACE, place, address, call.options)
+    return await change(session, str(call), MemberOp.REPLACE, target, address, call.options)
 
 
 async def add(session: Session, call: Call) -> Result:
-    """Let a daemon that waits with an empty directory become one more replica of its group."""
+    """Add a daemon that waits with an empty directory to its group."""
     word, equals, address = call.words[0].partition(b"=")
     if not equals:
         raise UsageError(f"Add: {show_word(call.words[0])} is not GROUP/ID=HOST:PORT, such as 1/3=10.0.0.4:7100")
-    place = parse_place("Add", word)
-    return await change(session, f"Add {place}", MemberOp.ADD, place, parse_address("Add", address), call.options)
+    target = parse_replica_name("Add", word)
+    return await change(session, f"Add {target}", MemberOp.ADD, target, parse_address("Add", address), call.options)
 
 
 async def remove(session: Session, call: Call) -> Result:
-    """Let a replica leave its group."""
-    place = parse_place("Remove", call.words[0])
-    return await change(session, str(call), MemberOp.REMOVE, place, None, call.options)
+    """Remove a replica from its group."""
+    target = parse_replica_name("Remove", call.words[0])
+    return await change(session, str(call), MemberOp.REMOVE, target, None, call.options)
 
 
 async def lead(session: Session, call: Call) -> Result:
-    """Let a replica lead its group."""
-    place = parse_place("Lead", call.words[0])
+    """Transfer a group's leadership to a replica."""
+    target = parse_replica_name("Lead", call.words[0])
     try:
-        result = await _lead(session, str(call), place, call.options)
+        result = await _lead(session, str(call), target, call.options)
     except Exception:
         session.interrupt_advice = None
         raise
-    session.interrupt_advice = None  # not after Ctrl-C (CancelledError), whose message has it
+    session.interrupt_advice = None  # Ctrl-C (CancelledError) skips this, so that its message can include it
     return result
 
 
-async def _lead(session: Session, what: str, place: Place, options: Mapping[str, Any]) -> Result:
+async def _lead(session: Session, what: str, target: ReplicaName, options: Mapping[str, Any]) -> Result:
     client, timeout_s = session.controllers(options), session.timeout_s(options)
     loop = asyncio.get_running_loop()
     deadline_s, asked_s = loop.time() + timeout_s, float("-inf")
-    group = await find_group(client, session.settings.controllers, what, place)
+    group = await find_group(client, session.settings.controllers, what, target)
     refusal = ""
     with progress(what, None) as show:
         while True:
             view = await look(client, group.addresses)
             leader = view.leader
-            _check_intact(what, place, view)
-            if leader is not None and leader["replica"] == place.id:
-                return Done({"replica": str(place), "addr": str(leader["address"])})
-            if view.members is not None and not view.members.at(place.id):
-                raise LocalFailure(f"{what}: {_no_such_place(group, place, view.members)}")
+            _check_intact(what, target, view)
+            if leader is not None and leader["replica"] == target.id:
+                return Done({"replica": str(target), "addr": str(leader["address"])})
+            if view.members is not None and not view.members.at(target.id):
+                raise LocalFailure(f"{what}: {_no_such_replica(group, target, view.members)}")
             if loop.time() > deadline_s:
                 if leader is None:
                     raise _without_leader(what, group, view)
-                reason = refusal or f"{_named(group, leader)} is still the leader; check the log of {place}"
+                reason = refusal or f"{_name_of(group, leader)} is still the leader; check the log of {target}"
                 raise LocalFailure(f"{what}: {reason}", ExitCode.UNAVAILABLE)
-            if view.leader_address is not None and leader is not None and loop.time() - asked_s > HANDOVER_S:
+            if view.leader_address is not None and leader is not None and loop.time() - asked_s > TRANSFER_RETRY_S:
                 if session.interrupt_advice is None:
                     note(
-                        f"{session.settings.program}: transferring leadership of {group} from {_named(group, leader)} "
-                        f"to {place}"
+                        f"{session.settings.program}: transferring leadership of {group} from "
+                        f"{_name_of(group, leader)} to {target}"
                     )
                     session.interrupt_advice = (
                         "leadership may have been transferred: `raftkv-ctl Status` shows the current leader"
                     )
                 try:
-                    await client.transfer(view.leader_address, place.id)
+                    await client.transfer(view.leader_address, target.id)
                     asked_s = loop.time()
-                except (Busy, NotLeader, Unavailable) as error:  # another transfer may be under way
+                except (Busy, NotLeader, Unavailable) as error:  # another transfer may be in progress
                     refusal = str(error)
             show(0, refusal)
             await asyncio.sleep(POLL_S)
 
 
 async def change(
-    session: Session, what: str, op: MemberOp, place: Place, address: str | None, options: Mapping[str, Any]
+    session: Session, what: str, op: MemberOp, target: ReplicaName, address: str | None, options: Mapping[str, Any]
 ) -> Result:
-    """Replace, add or remove the replica in a place, and wait until that is done, unless --no-wait is given.
+    """Replace, add or remove the replica `target`, and wait until the change is complete, unless --no-wait is given.
 
-    Raises LocalFailure, whose text begins with `what`, the command.
+    Raises LocalFailure, whose message begins with `what`, the command.
     """
     client, timeout_s = session.controllers(options), session.timeout_s(options)
-    group = await find_group(client, session.settings.controllers, what, place)
+    group = await find_group(client, session.settings.controllers, what, target)
     view = await _with_leader(client, what, group, timeout_s)
     members, leader = view.members, view.leader
     assert members is not None and leader is not None
     seen = members.index
-    _check_release(what, op, group, place, view, leader)
+    _check_release(what, op, group, target, view, leader)
     if op is MemberOp.REPLACE and address is None:
-        address = _who_waits(what, place, view, members)
+        address = _replacement_address(what, target, view, members)
     if op is not MemberOp.REMOVE:
-        _check_intact(what, place, view, address)
-    note(f"{session.settings.program}: {_announcement(op, group, place, address, view, members)}")
+        _check_intact(what, target, view, address)
+    note(f"{session.settings.program}: {_announcement(op, group, target, address, view, members)}")
     session.interrupt_advice = (
         "if the membership change has started, it continues automatically: `raftkv-ctl Status` shows its progress, "
         "and the same command resumes waiting"
     )
     try:
         try:
-            begun = await client.change_members(group.role, group.gid, op, place.id, address, seen=seen)
+            started = await client.change_members(group.role, group.gid, op, target.id, address, seen=seen)
         except BadRequest as error:
             view = await look(client, group.addresses)
             if view.leader is not None:
-                _check_release(what, op, group, place, view, view.leader)  # another one may lead by now
+                _check_release(what, op, group, target, view, view.leader)  # the leader may have changed
             raise _refused(what, group, members, view.members, error) from None
         except Busy as error:
             raise LocalFailure(f"{what}: {error.what}") from None
         except (Unavailable, OutcomeUnknown) as error:
             raise await _unanswered(client, what, group, error) from None
-        if not begun.is_over and not options.get("no_wait"):
-            there = [*view.answers, *([] if address is None else [address])]
-            await _wait(client, what, op, group._replace(addresses=(*there,)), place, begun.number, seen, timeout_s)
+        if not started.is_over and not options.get("no_wait"):
+            addresses = [*view.answers, *([] if address is None else [address])]
+            await _wait(
+                client, what, op, group._replace(addresses=tuple(addresses)), target, started.number, seen, timeout_s
+            )
     except Exception:
         session.interrupt_advice = None
         raise
-    session.interrupt_advice = None  # not after Ctrl-C (CancelledError), whose message has it
-    return Done({"replica": str(place), "number": begun.number})
+    session.interrupt_advice = None  # Ctrl-C (CancelledError) skips this, so that its message can include it
+    return Done({"replica": str(target), "number": started.number})
 
 
 async def _wait(
@@ -194,15 +196,16 @@ async def _wait(
     what: str,
     op: MemberOp,
     group: Group,
-    place: Place,
+    target: ReplicaName,
     number: int,
     seen: int,
     timeout_s: float,
 ) -> None:
-    """Wait until replica `number` has its vote, or for a Remove until it has left, and the plan is over.
+    """Wait until the member with ID `number` is a voter, or for a Remove has left, and the plan is complete.
 
-    Only a committed membership after index `seen` tells that; if the change was under way already, that is its own.
-    Raises LocalFailure after `timeout_s` without progress, or if somebody has ended the change.
+    Only a committed membership after index `seen` shows that. If the change was already in progress, `seen` is the
+    index of one of its entries. Raises LocalFailure after `timeout_s` without progress, or if another command cancels
+    the change.
     """
     loop = asyncio.get_running_loop()
     deadline_s, before = loop.time() + timeout_s, None
@@ -220,7 +223,7 @@ async def _wait(
                         return
                     if member is None and op is not MemberOp.REMOVE:
                         raise LocalFailure(
-                            f"{what}: another command cancelled the membership change; {_roll(group, members)}"
+                            f"{what}: another command cancelled the membership change; {_member_list(group, members)}"
                         )
             joining = members.numbered(number) if members is not None else None
             newest = view.answer_of(joining) if joining is not None else None
@@ -237,31 +240,31 @@ async def _wait(
                 raise LocalFailure(
                     f"{what}: the membership change has started, but made no progress for {timeout_s:g} s: "
                     f"{reason or 'no reason reported'}; it continues as soon as it can; run the same command to wait "
-                    f"for it, or `raftkv-ctl Remove {place}` to cancel it",
+                    f"for it, or `raftkv-ctl Remove {target}` to cancel it",
                     ExitCode.UNAVAILABLE,
                 )
             await asyncio.sleep(POLL_S)
 
 
-# ---- who is who
+# ---- finding groups and replicas
 
 
-async def find_group(client: Controllers, controllers: tuple[str, ...], what: str, place: Place) -> Group:
-    """Return the group of a place. Raises LocalFailure if there is none, and RaftKVError if no controller answers."""
-    if place.group == "controller":
+async def find_group(client: Controllers, controllers: tuple[str, ...], what: str, target: ReplicaName) -> Group:
+    """Return the group of `target`. Raises LocalFailure if there is none, and RaftKVError if no controller responds."""
+    if target.group == "controller":
         return Group("controller", "controller", 0, controllers)
     groups = await groups_of(client, controllers)
     for group in groups:
-        if place.group in (group.name, f"{group.role}-{group.gid}"):
+        if target.group in (group.name, f"{group.role}-{group.gid}"):
             return group
     known = ", ".join(group.name for group in groups)
     raise LocalFailure(
-        f"{what}: there is no group {place.group} (the groups are {known}); add a new group with `raftkv-ctl Join`"
+        f"{what}: there is no group {target.group} (the groups are {known}); add a new group with `raftkv-ctl Join`"
     )
 
 
 async def _with_leader(client: Controllers, what: str, group: Group, timeout_s: float) -> View:
-    """Return the answers of a group's replicas once one of them leads. Raises LocalFailure after `timeout_s`."""
+    """Poll a group's replicas until one of them is the leader. Raises LocalFailure after `timeout_s`."""
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + timeout_s
     while True:
@@ -273,15 +276,15 @@ async def _with_leader(client: Controllers, what: str, group: Group, timeout_s: 
         await asyncio.sleep(POLL_S)
 
 
-def _who_waits(what: str, place: Place, view: View, members: Members) -> str | None:
-    """Return where the daemon is that a Replace without an address means; None if it is where the replica lives.
+def _replacement_address(what: str, target: ReplicaName, view: View, members: Members) -> str | None:
+    """Return the new daemon's address for a Replace that gives none; None if it is the old replica's address.
 
-    Raises LocalFailure if there are several.
+    Raises LocalFailure if several daemons are waiting.
     """
-    present = members.at(place.id)
+    present = members.at(target.id)
     if members.plan is not None and present and present[-1].number == members.plan.joins:
         return present[-1].address
-    waiting = [address for address, waits_for in view.waiting.items() if waits_for == place.id]
+    waiting = [address for address, replica_id in view.waiting.items() if replica_id == target.id]
     if not waiting or any(member.address in waiting for member in present):
         return None
     if len(waiting) > 1:
@@ -289,67 +292,69 @@ def _who_waits(what: str, place: Place, view: View, members: Members) -> str | N
     return waiting[0]
 
 
-def _named(group: Group, answer: StatusReply) -> str:
+def _name_of(group: Group, answer: StatusReply) -> str:
     return f"{group.name}/{answer['replica']}"
 
 
-def _no_such_place(group: Group, place: Place, members: Members) -> str:
-    return f"there is no {place}; {_roll(group, members)}"
+def _no_such_replica(group: Group, target: ReplicaName, members: Members) -> str:
+    return f"there is no {target}; {_member_list(group, members)}"
 
 
-def _roll(group: Group, members: Members) -> str:
-    """Return who belongs to a group: `the members are 1/0 at h1:7100 and 1/1 at h2:7100`."""
+def _member_list(group: Group, members: Members) -> str:
+    """List a group's members: `the members are 1/0 at h1:7100 and 1/1 at h2:7100`."""
     names = [f"{group.name}/{member.place} at {member.address}" for member in sorted(members.members)]
     return f"the members are {' and '.join(filter(None, [', '.join(names[:-1]), names[-1]]))}"
 
 
-# ---- what people are told
+# ---- checks and messages
 
 
-def endurance(voters: int) -> str:
-    """Return what a group with so many replicas can lose, as the end of a line about a change that leads there."""
+def _fault_tolerance(voters: int) -> str:
+    """Describe how many failures a group tolerates after a change that leaves it with `voters` replicas."""
     if voters == 1:
         return "afterwards the only replica's disk must not be lost"
     return f"afterwards {(voters - 1) // 2 or 'none'} of the {voters} replicas may be down"
 
 
-def _announcement(op: MemberOp, group: Group, place: Place, address: str | None, view: View, members: Members) -> str:
-    """Return what a command is about to do, and for Add and Remove what the group can lose afterwards."""
-    present = members.at(place.id)
+def _announcement(
+    op: MemberOp, group: Group, target: ReplicaName, address: str | None, view: View, members: Members
+) -> str:
+    """Describe what a command is about to do, and for Add and Remove the resulting fault tolerance."""
+    present = members.at(target.id)
     if not present:
         if op is MemberOp.ADD:
-            return f"{place} at {address} joins {group}: {endurance(members.voters + 1)}"
+            return f"{target} at {address} joins {group}: {_fault_tolerance(members.voters + 1)}"
         if op is MemberOp.REMOVE:  # succeeds, so that an interrupted Remove can be repeated
-            return f"nothing to remove: {place} is already absent from {group}; {_roll(group, members)}"
-        return _no_such_place(group, place, members)
+            return f"nothing to remove: {target} is already absent from {group}; {_member_list(group, members)}"
+        return _no_such_replica(group, target, members)
     old, new = present[0], present[-1]
     if op is MemberOp.REMOVE:
         if len(present) > 1:
             return (
-                f"cancelling the replacement of {place}: it stays at {old.address}, and the new replica at "
+                f"cancelling the replacement of {target}: it stays at {old.address}, and the new replica at "
                 f"{new.address} is removed"
             )
         after = members.voters - old.votes
-        return f"{place} at {old.address} leaves {group}" + (f": {endurance(after)}" if after else "")
+        return f"{target} at {old.address} leaves {group}" + (f": {_fault_tolerance(after)}" if after else "")
     if address not in (None, new.address):
         if op is MemberOp.ADD:
-            return f"{place} already exists, at {new.address}"
-        return f"the daemon at {address} replaces {place}, which is at {old.address}"
+            return f"{target} already exists, at {new.address}"
+        return f"the daemon at {address} replaces {target}, which is at {old.address}"
     if new is not old:
-        return f"{place} is already being replaced by the daemon at {new.address}"
+        return f"{target} is already being replaced by the daemon at {new.address}"
     if view.answer_of(old) is not None:
         mistake = f"; {mistake_text(old.address)}" if old.address in view.mistaken else ""
-        return f"{place} at {old.address} is already a member of {group}{mistake}"
-    return f"the daemon at {old.address}, whose data directory is empty, replaces {place}"
+        return f"{target} at {old.address} is already a member of {group}{mistake}"
+    return f"the daemon at {old.address}, whose data directory is empty, replaces {target}"
 
 
-def _check_intact(what: str, place: Place, view: View, address: str | None = None) -> None:
+def _check_intact(what: str, target: ReplicaName, view: View, address: str | None = None) -> None:
     """Raise LocalFailure if the replica reports damage, unless `address` is that of another daemon.
 
-    Such a replica hands its leadership back at once, and replacing it with itself succeeds without doing anything.
+    Such a replica gives its leadership back immediately, and replacing it with itself succeeds without doing anything.
     """
     members = view.members
-    if members is None or not (present := members.at(place.id)) or address not in (None, present[-1].address):
+    if members is None or not (present := members.at(target.id)) or address not in (None, present[-1].address):
         return
     answer = view.answer_of(present[-1])
     if answer is None or not answer.get("damaged"):
@@ -359,37 +364,37 @@ def _check_intact(what: str, place: Place, view: View, address: str | None = Non
     elif len(set(view.living) - {present[-1]}) < members.quorum:
         advice = (
             "its group needs it for a majority, so start a daemon with an empty data directory at another address, "
-            f"and run `raftkv-ctl Replace {place} HOST:PORT`"
+            f"and run `raftkv-ctl Replace {target} HOST:PORT`"
         )
     else:
-        advice = f"restart it with an empty data directory, and run `raftkv-ctl Replace {place}`"
-    raise LocalFailure(f"{what}: {place} is running with a damaged file, {answer['damaged']}: {advice}")
+        advice = f"restart it with an empty data directory, and run `raftkv-ctl Replace {target}`"
+    raise LocalFailure(f"{what}: {target} is running with a damaged file, {answer['damaged']}: {advice}")
 
 
-def _check_release(what: str, op: MemberOp, group: Group, place: Place, view: View, leader: StatusReply) -> None:
-    """Raise LocalFailure if the group can't do this yet: its leader, or its level, is that of an earlier release."""
+def _check_release(what: str, op: MemberOp, group: Group, target: ReplicaName, view: View, leader: StatusReply) -> None:
+    """Raise LocalFailure if the leader's release or the group's cluster version is too old for this change."""
     if "membership" not in leader:
         newer = next((answer for answer in view.answers.values() if "membership" in answer), None)
         advice = "restart its replicas with a later release, then run the command again"
         if newer is not None:
             advice = (
-                f"transfer leadership to a newer replica with `raftkv-ctl Lead {_named(group, newer)}`, then run the "
+                f"transfer leadership to a newer replica with `raftkv-ctl Lead {_name_of(group, newer)}`, then run the "
                 "command again"
             )
         raise LocalFailure(
-            f"{what}: {_named(group, leader)} leads {group} and runs release {leader['version']}, which doesn't "
+            f"{what}: {_name_of(group, leader)} leads {group} and runs release {leader['version']}, which doesn't "
             f"support membership changes: {advice}"
         )
     if op is not MemberOp.REMOVE and int(leader["level"]) < MEMBERS_LEVEL:
         raise LocalFailure(
             f"{what}: adding a replica requires cluster version {MEMBERS_LEVEL}, and {group} has version "
             f"{leader['level']}: run `raftkv-ctl Upgrade` first; if a dead replica blocks the upgrade, run "
-            f"`raftkv-ctl Remove {place}`, then Upgrade, then `raftkv-ctl Add {place}=HOST:PORT`"
+            f"`raftkv-ctl Remove {target}`, then Upgrade, then `raftkv-ctl Add {target}=HOST:PORT`"
         )
 
 
 def _without_leader(what: str, group: Group, view: View) -> LocalFailure:
-    """Return the error for a group that can't change anything, because it has no leader. It says what is left to do."""
+    """Return the error for a group without a leader, with advice on how to recover it."""
     members = view.members
     if members is None:
         text = f"no replica of {group} responds at {', '.join(group.addresses)}"
@@ -404,7 +409,7 @@ def _without_leader(what: str, group: Group, view: View) -> LocalFailure:
         if not reasons or all(address in view.answers for address in group.addresses):
             reason = next(iter(reasons), "a new group bootstraps once all its replicas have started")
             return LocalFailure(f"{what}: no replica of {group} has data: {reason}", ExitCode.UNAVAILABLE)
-        # What they were told while others answered is no way any more.
+        # Their admission advice came from members that no longer respond.
         text = f"in {group}, only daemons with empty data directories respond, and no member is available to admit them"
     else:
         names = " and ".join(f"{group.name}/{member.place}" for member in view.living)
@@ -432,19 +437,19 @@ def _without_leader(what: str, group: Group, view: View) -> LocalFailure:
 
 
 def _refused(what: str, group: Group, seen: Members, members: Members | None, error: BadRequest) -> LocalFailure:
-    """Return the error for a change that the leader refuses. If the group has changed meanwhile it says who is there.
+    """Return the error for a change that the leader refuses. It lists the members if they have changed meanwhile.
 
     `seen` are the members before the change, and `members` those after the refusal.
     """
     if members is None or members.index == seen.index:
         return LocalFailure(f"{what}: {error}")
-    return LocalFailure(f"{what}: {error}; {_roll(group, members)}")
+    return LocalFailure(f"{what}: {error}; {_member_list(group, members)}")
 
 
 async def _unanswered(
     client: Controllers, what: str, group: Group, error: Unavailable | OutcomeUnknown
 ) -> LocalFailure:
-    """Return the error for a change of which the leader didn't say that it has begun."""
+    """Return the error for a change whose start the leader didn't confirm."""
     view = await look(client, group.addresses)
     if view.leader is None:
         failure = _without_leader(what, group, view)
@@ -457,7 +462,7 @@ async def _unanswered(
 
 
 def mistake_text(address: str) -> str:
-    """Return a line on a daemon with an empty directory that was started with the address of a living member."""
+    """Describe a daemon with an empty directory that was started with the address of a running member."""
     return (
         f"another daemon waits with an empty directory, and says that it is at {address}, where a member answers: "
         "start it with its own address in --peers"

@@ -22,42 +22,42 @@ if TYPE_CHECKING:
 
 POLL_S = 0.1
 POLL_S_MAX = 0.5
-LOOK_TIMEOUT_S = 2.0
+POLL_TIMEOUT_S = 2.0
 LEVEL_PATIENCE_S = 10.0
 
 GO_ON = "the migration continues: `raftkv-ctl Status` shows its progress, `raftkv-ctl Wait` waits for it"
-"""What the user is told if the waiting ends before all shards have arrived."""
+"""The advice for a wait that ends before all shards have migrated."""
 
 
 async def wait_for_change(
     client: Controllers,
     what: str,
     config_num: int,
-    made: str,
+    outcome: str,
     timeout_s: float,
     shard: int | None = None,
     also: Sequence[int] = (),
 ) -> None:
-    """Wait until every shard that configuration `config_num` has moved, or only `shard`, is served by its owner.
+    """Wait until every shard that configuration `config_num` reassigned, or only `shard`, is served by its owner.
 
-    The same goes for the shards in `also`.
+    The shards in `also` are waited for too.
 
-    Raises LocalFailure after `timeout_s` without progress, or if no controller answers. Its message begins with the
-    command (`what`) and with what has been achieved all the same (`made`).
+    Raises LocalFailure after `timeout_s` without progress, or if no controller responds. Its message begins with the
+    command (`what`) and with what has succeeded nevertheless (`outcome`).
     """
     from raftkv.protocol.errors import RaftKVError
 
     try:
         moved = await _moved_by(client, config_num) if shard is None else [shard]
-        await _wait(client, what, sorted({*moved, *also}), timeout_s, f"{made}, but ")
+        await _wait(client, what, sorted({*moved, *also}), timeout_s, f"{outcome}, but ")
     except RaftKVError as error:
-        raise LocalFailure(f"{what}: {made}, but waiting failed: {error}; {GO_ON}", exit_code_of(error)) from None
+        raise LocalFailure(f"{what}: {outcome}, but waiting failed: {error}; {GO_ON}", exit_code_of(error)) from None
 
 
 async def wait_for_all(client: Controllers, what: str, timeout_s: float) -> None:
     """Wait until every shard that has an owner is served by it.
 
-    Raises LocalFailure after `timeout_s` without progress, and RaftKVError if no controller answers.
+    Raises LocalFailure after `timeout_s` without progress, and RaftKVError if no controller responds.
     """
     await _wait(client, what, range((await client.query()).shards), timeout_s, "")
 
@@ -65,17 +65,17 @@ async def wait_for_all(client: Controllers, what: str, timeout_s: float) -> None
 async def wait_for_level(
     client: Controllers, controllers: Sequence[str], addresses: Sequence[str], timeout_s: float
 ) -> str | None:
-    """Wait until the daemons of new groups are at the cluster's level. Return a line for people if they aren't.
+    """Wait until the daemons of new groups have reached the cluster version. Return a warning if they haven't.
 
-    A group serves with a majority, but raises its level only when its leader is connected to all. Until then a lost
-    disk can't be replaced. While one of the `addresses` doesn't answer nothing is waited for.
+    A group serves with a majority, but raises its version only when its leader is connected to all replicas. Until then
+    a lost disk can't be replaced. The wait ends early if one of the `addresses` doesn't respond.
     """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + min(timeout_s, LEVEL_PATIENCE_S)
     while True:
-        answers = await poll_status(client, dict.fromkeys((*controllers, *addresses)), min(timeout_s, LOOK_TIMEOUT_S))
-        members = {address: said for address, said in answers.items() if said and said["state"] != UNFORMED}
-        levels = {address: int(said.get("level", 0)) for address, said in members.items()}
+        answers = await poll_status(client, dict.fromkeys((*controllers, *addresses)), min(timeout_s, POLL_TIMEOUT_S))
+        members = {address: answer for address, answer in answers.items() if answer and answer["state"] != UNFORMED}
+        levels = {address: int(answer.get("level", 0)) for address, answer in members.items()}
         behind = [address for address in addresses if address in levels and levels[address] < max(levels.values())]
         if not behind:
             return None
@@ -96,10 +96,10 @@ async def _moved_by(client: Controllers, config_num: int) -> list[int]:
     return [shard for shard, _, new in moves(before.owners, after.owners) if new != 0]
 
 
-async def _wait(client: Controllers, what: str, shards: Sequence[int], timeout_s: float, made: str) -> None:
+async def _wait(client: Controllers, what: str, shards: Sequence[int], timeout_s: float, outcome: str) -> None:
     """Wait until the owners in the latest configuration serve the `shards`.
 
-    Raises LocalFailure after `timeout_s` without progress. Its text begins with `what` and `made`.
+    Raises LocalFailure after `timeout_s` without progress. Its message begins with `what` and `outcome`.
     """
     if not shards:
         return
@@ -108,7 +108,7 @@ async def _wait(client: Controllers, what: str, shards: Sequence[int], timeout_s
     with progress(what, len(shards)) as show:
         while True:
             latest = await client.query()
-            waiting, state, reason = await _look(client, latest, shards)
+            waiting, state, reason = await _poll_progress(client, latest, shards)
             show(len(shards) - len(waiting), reason)
             if not waiting:
                 return
@@ -117,23 +117,23 @@ async def _wait(client: Controllers, what: str, shards: Sequence[int], timeout_s
             elif loop.time() > deadline_s:
                 have = "has" if len(waiting) == 1 else "have"
                 raise LocalFailure(
-                    f"{what}: {made}{count(len(waiting), 'shard')} of {len(shards)} {have} not migrated; no progress "
-                    f"for {timeout_s:g} s: {reason}; {GO_ON}",
+                    f"{what}: {outcome}{count(len(waiting), 'shard')} of {len(shards)} {have} not migrated; no "
+                    f"progress for {timeout_s:g} s: {reason}; {GO_ON}",
                     ExitCode.UNAVAILABLE,
                 )
             await asyncio.sleep(pause_s)
             pause_s = min(POLL_S_MAX, 1.5 * pause_s)
 
 
-async def _look(client: Controllers, latest: ShardMap, moved: Sequence[int]) -> tuple[list[int], object, str]:
-    """Ask the groups how far the `moved` shards are.
+async def _poll_progress(client: Controllers, latest: ShardMap, moved: Sequence[int]) -> tuple[list[int], object, str]:
+    """Poll the new owners of the `moved` shards.
 
-    Returns the shards that haven't arrived, a value that changes with any progress, and what the first of them waits
-    for.
+    Returns the shards that haven't arrived, a value that changes with any progress, and what the first of those shards
+    waits for.
     """
     gids = sorted({latest.owner(shard) for shard in moved if latest.owner(shard)})
     addresses = [address for gid in gids for address in latest.groups[gid]]
-    leaders = leaders_of(latest.groups, await poll_status(client, addresses, LOOK_TIMEOUT_S))
+    leaders = leaders_of(latest.groups, await poll_status(client, addresses, POLL_TIMEOUT_S))
     waiting = [
         shard for shard in moved if (gid := latest.owner(shard)) and _shard_state(leaders.get(gid), shard) != "serving"
     ]
@@ -150,7 +150,7 @@ def _shard_state(leader: StatusReply | None, shard: int) -> str | None:
 def _reason(
     latest: ShardMap, waiting: Sequence[int], moving: Mapping[int, MoveStatus], leaders: Mapping[int, StatusReply]
 ) -> str:
-    """Return why the first of the `waiting` shards hasn't arrived: `group 2 has no leader that answers`."""
+    """Return why the first of the `waiting` shards hasn't arrived: `group 2 has no reachable leader`."""
     if not waiting:
         return ""
     shard = waiting[0]

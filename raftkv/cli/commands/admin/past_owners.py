@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 HOLDING = ("exporting", "serving")
 """The states in which a group has all data of a shard.
 
-If several groups have it, one that is `serving` counts before one that only keeps it for the next owner.
+If several groups have it, one that is `serving` takes precedence over one that only keeps it for the next owner.
 """
 
 States = Mapping[int, Mapping[int, str]]
@@ -29,9 +29,9 @@ States = Mapping[int, Mapping[int, str]]
 
 
 def states_of(groups: Mapping[int, Sequence[str]], answers: Answers) -> dict[int, dict[int, str]]:
-    """Return the state of each shard in each group that answers.
+    """Return the state of each shard in each group that responds.
 
-    The leader's answer counts, or without a leader that of the replica with the highest term that has applied most.
+    The leader's reply is used. Without a leader, the replica with the highest term and applied index is.
     """
     states = {}
     for gid, addresses in groups.items():
@@ -47,10 +47,7 @@ def _rank(answer: StatusReply) -> tuple[bool, int, int]:
 
 
 def holder_of(shard: int, past: Past, states: States) -> int | None:
-    """Return the earlier owner that still has the shard, because it serves it or keeps it for the next owner.
-
-    None if no group says so.
-    """
+    """Return the former owner that still serves the shard or keeps it for the next owner; None if none reports it."""
     found = [gid for gid in past.owners[shard] if states.get(gid, {}).get(shard) in HOLDING]
     return max(found, key=lambda gid: HOLDING.index(states[gid][shard]), default=None)
 
@@ -63,9 +60,9 @@ def waiting_moves(
     moves: Sequence[MoveHealth],
     problems: list[str],
 ) -> list[MoveHealth]:
-    """Return a move for each shard that an earlier owner still holds and the present one isn't fetching.
+    """Return a migration for each shard that a former owner still holds and the current owner isn't fetching.
 
-    `states` has all groups that answer, and `leading` the gids of those with a leader. These moves are added to
+    `states` has all groups that respond, and `leading` the gids of those with a leader. These migrations are added to
     `problems`, and so are the shards that no group is known to hold.
     """
     shown = {(move.shard, move.target) for move in moves}
@@ -80,9 +77,9 @@ def waiting_moves(
         if holder is not None:
             reason = _reason(owner, states, leading)
             waiting.append(MoveHealth(shard, holder, owner, past.since[shard], "waiting", 0, None, reason))
-    _complain_of_waiting(latest, waiting, problems)
+    _report_waiting(latest, waiting, problems)
     unknown = sorted(set(lacking) - {move.shard for move in waiting})
-    _complain_of_silent(latest, past, states, unknown, problems)
+    _report_unlocated(latest, past, states, unknown, problems)
     return waiting
 
 
@@ -94,8 +91,8 @@ def _reason(owner: int, states: States, leading: Iterable[int]) -> str:
     return f"group {owner} has not begun to fetch it"
 
 
-def _complain_of_waiting(latest: ShardMap, waiting: Sequence[MoveHealth], problems: list[str]) -> None:
-    """Add the moves that wait to `problems`: one line for all with the same groups and the same reason."""
+def _report_waiting(latest: ShardMap, waiting: Sequence[MoveHealth], problems: list[str]) -> None:
+    """Add the waiting migrations to `problems`: one line for all with the same groups and the same reason."""
     together: dict[tuple[int, int, str | None], list[int]] = {}
     for move in waiting:
         together.setdefault((move.source, move.target, move.waits_for), []).append(move.shard)
@@ -110,12 +107,12 @@ def _name(shards: Sequence[int]) -> str:
     return f"shard{'' if len(shards) == 1 else 's'} {ranges(shards)}"
 
 
-def _complain_of_silent(
+def _report_unlocated(
     latest: ShardMap, past: Past, states: States, unknown: Sequence[int], problems: list[str]
 ) -> None:
-    """Add the shards that no answering group holds to `problems`, with the silent groups that may hold them.
+    """Add the shards that no responding group holds to `problems`, with the unresponsive groups that may hold them.
 
-    The owner is named first if it is silent, because it is the one that most likely has them.
+    An unresponsive owner is named first, because it most likely has them.
     """
     together: dict[tuple[int, int], list[int]] = {}
     for shard in unknown:

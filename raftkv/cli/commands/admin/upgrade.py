@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from raftkv.raft.level import Level
 
 POLL_S = 0.2
-GO_ON = "the groups follow automatically: `raftkv-ctl Upgrade` shows their progress"
+CONTINUES = "the groups follow automatically: `raftkv-ctl Upgrade` shows their progress"
 
 
-async def look(session: Session, controllers: Sequence[str], options: Mapping[str, Any]) -> ClusterReleases:
+async def preview(session: Session, controllers: Sequence[str], options: Mapping[str, Any]) -> ClusterReleases:
     """Return the release of each daemon, what an upgrade would change, and why it would be refused."""
     client = session.controllers(options)
     found = await releases(client, controllers)
@@ -39,9 +39,9 @@ async def look(session: Session, controllers: Sequence[str], options: Mapping[st
 
 
 async def _prefix_refusals(session: Session, options: Mapping[str, Any]) -> list[str]:
-    """Return a refusal if there are keys with the prefix of Redis' databases.
+    """Return a refusal if any key has the prefix of the Redis databases.
 
-    A shard that nobody serves is none: its group may be lost, and can be given up only after the upgrade.
+    An unavailable shard is no reason to refuse: its group may be lost, and can be declared lost only after the upgrade.
     """
     rule = (
         f"from level {GATEWAY_LEVEL} on, keys that begin with {DATABASES_PREFIX.decode(errors='backslashreplace')} "
@@ -58,9 +58,9 @@ async def _prefix_refusals(session: Session, options: Mapping[str, Any]) -> list
 
 
 def consequences(found: Releases) -> str:
-    """Return a line on what `Upgrade` would change for ever.
+    """Describe the permanent effect of `Upgrade`.
 
-    If the controllers have been upgraded already, it says how far the other daemons are.
+    If the controllers are already upgraded, describe the progress of the other daemons.
     """
     highest = found.highest
     if found.ordered < highest.number:
@@ -85,20 +85,20 @@ def consequences(found: Releases) -> str:
 
 
 async def upgrade(session: Session, controllers: Sequence[str], options: Mapping[str, Any]) -> Result:
-    """Let the cluster use what its newest release brings: raise it to the highest level that any daemon knows.
+    """Raise the cluster version to the highest that any daemon supports.
 
-    Raises LocalFailure, before anything changes, unless all daemons answer and know that level.
+    Raises LocalFailure, before anything changes, unless all daemons respond and support that version.
     """
     client = session.controllers(options)
-    seen = await look(session, controllers, options)
-    level = seen.found.highest
-    if seen.refusals:
-        raise LocalFailure(f"Upgrade: {'; '.join(seen.refusals)}; then run the command again. Nothing was changed")
-    note(f"{session.settings.program}: {seen.consequences}")
-    if seen.found.behind(level):
+    expected = await preview(session, controllers, options)
+    level = expected.found.highest
+    if expected.refusals:
+        raise LocalFailure(f"Upgrade: {'; '.join(expected.refusals)}; then run the command again. Nothing was changed")
+    note(f"{session.settings.program}: {expected.consequences}")
+    if expected.found.behind(level):
         session.interrupt_advice = (
             f"the controllers have reached cluster version {level.number} or may soon, after which rollback is "
-            f"impossible; {GO_ON}"
+            f"impossible; {CONTINUES}"
         )
         try:
             await client.raise_level(level.number)
@@ -107,14 +107,14 @@ async def upgrade(session: Session, controllers: Sequence[str], options: Mapping
         except Exception:
             session.interrupt_advice = None
             raise
-        session.interrupt_advice = None  # not after Ctrl-C (CancelledError), whose message has it
+        session.interrupt_advice = None  # Ctrl-C (CancelledError) skips this, so that its message can include it
     return Done({"level": level.number})
 
 
 async def _wait(client: Controllers, controllers: Sequence[str], level: Level, timeout_s: float) -> None:
     """Wait until every daemon has reached `level`. Raises LocalFailure after `timeout_s` without progress.
 
-    A silent daemon isn't waited for if others of its group are there.
+    An unresponsive daemon is skipped if another replica of its group has reached that version.
     """
     loop = asyncio.get_running_loop()
     deadline_s, before = loop.time() + timeout_s, -1
@@ -135,7 +135,7 @@ async def _wait(client: Controllers, controllers: Sequence[str], level: Level, t
                 raise LocalFailure(
                     f"Upgrade: the controllers have reached cluster version {level.number}; still behind: "
                     f"{count(len(behind), 'daemon')} of {len(found.daemons)}, including {behind[0]}: "
-                    f"{reason or 'no response'}; {GO_ON}",
+                    f"{reason or 'no response'}; {CONTINUES}",
                     ExitCode.UNAVAILABLE,
                 )
             await asyncio.sleep(POLL_S)

@@ -1,4 +1,4 @@
-"""The commands of raftkv-ctl on a controller in memory, and what Status calls unhealthy."""
+"""The commands of raftkv-ctl against in-memory controllers, and the problems that Status reports."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def run(shell: Shell, line: str) -> tuple[ExitCode, str]:
         ("move 9 -1", ("move", (9, -1))),
     ],
 )
-def test_changes(line: str, call: tuple[str, Any]) -> None:
+def test_shard_map_changes_are_sent_to_the_controllers(line: str, call: tuple[str, Any]) -> None:
     shell = Shell("raftkv-ctl")
     assert run(shell, line) == (ExitCode.DONE, "OK\n")
     assert next(made for made in shell.fakes.controllers_client.calls if made[0] != "query") == call
 
 
-def test_the_last_leave_by_force_says_what_is_lost(capsys: pytest.CaptureFixture[str]) -> None:
+def test_forced_leave_of_the_last_group_reports_the_lost_shards(capsys: pytest.CaptureFixture[str]) -> None:
     shell = Shell("raftkv-ctl")
     client = shell.fakes.controllers_client = FakeControllers(ShardMap(3, (1, 1, 2, 2), {1: ("h:1",), 2: ("h:2",)}))
     assert run(shell, "leave 1 --force --no-wait") == (ExitCode.DONE, "OK\n")
@@ -55,7 +55,7 @@ def test_the_last_leave_by_force_says_what_is_lost(capsys: pytest.CaptureFixture
     ]
 
 
-def test_query() -> None:
+def test_query_prints_the_requested_configuration() -> None:
     shell = Shell("raftkv-ctl")
     expected = "Config #0: {Num:0 Shards:[0 0 0 0 0 0 0 0 0 0] Groups:map[]}\n"
     assert run(shell, "query") == (ExitCode.DONE, expected)
@@ -84,7 +84,7 @@ def test_query() -> None:
         ("join", "Join needs more arguments: usage: Join GID:ADDR,ADDR,… … [--no-wait]"),
     ],
 )
-def test_bad_words_are_refused_before_anything_is_sent(line: str, complaint: str) -> None:
+def test_invalid_arguments_are_refused_before_anything_is_sent(line: str, complaint: str) -> None:
     shell = Shell("raftkv-ctl")
     with pytest.raises(UsageError) as caught:
         run(shell, line)
@@ -130,7 +130,7 @@ def health(fake: FakeControllers) -> ClusterHealth:
     return asyncio.run(cluster_health(fake, CONTROLLERS, 5))
 
 
-def test_a_healthy_cluster() -> None:
+def test_healthy_cluster_has_no_problems() -> None:
     shown = health(healthy())
     assert shown.problems == []
     assert [(replica.role, replica.gid, replica.replica) for replica in shown.replicas] == [
@@ -140,7 +140,7 @@ def test_a_healthy_cluster() -> None:
     assert {(shard.gid, shard.state) for shard in shown.shards} == {(1, "serving")}
 
 
-def test_a_replica_that_is_down() -> None:
+def test_unresponsive_replica_is_reported_as_down() -> None:
     fake = healthy()
     del fake.statuses["g1:2"]
     shown = health(fake)
@@ -149,7 +149,7 @@ def test_a_replica_that_is_down() -> None:
     assert (down.replica, down.address) == (1, "g1:2")  # its peers know its id
 
 
-def test_a_replica_that_its_leader_does_not_hear_or_that_stays_behind() -> None:
+def test_silent_and_lagging_followers_are_reported() -> None:
     fake = healthy()
     rows = {
         "1": {"addr": "g1:2", "match": 3, "last_heard_ms_ago": 30_000, "behind_ms": 29_000},
@@ -161,7 +161,7 @@ def test_a_replica_that_its_leader_does_not_hear_or_that_stays_behind() -> None:
         "group 1: the replica at g1:3 has lacked what is committed for 29 s",
     ]
     del fake.statuses["g1:2"]
-    assert "group 1: the replica at g1:2 is down" in health(fake).problems, "which says it all"
+    assert "group 1: the replica at g1:2 is down" in health(fake).problems, "a replica that is down is reported as such"
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,9 @@ def test_a_replica_that_its_leader_does_not_hear_or_that_stays_behind() -> None:
         ("replicate", [["caught_up", "its probe is in flight"]], 10, False),
     ],
 )
-def test_a_replica_that_is_catching_up(state: str, not_ready: list[list[str]], applied: int, is_problem: bool) -> None:
+def test_follower_that_is_catching_up_is_reported(
+    state: str, not_ready: list[list[str]], applied: int, is_problem: bool
+) -> None:
     fake = healthy()
     rows = {"1": {"addr": "g1:2", "match": 3, "state": state, "last_heard_ms_ago": 40, "behind_ms": 100}}
     fake.statuses["g1:1"] = {**fake.statuses["g1:1"], "peers": rows}
@@ -182,14 +184,14 @@ def test_a_replica_that_is_catching_up(state: str, not_ready: list[list[str]], a
     assert health(fake).problems == ([problem] if is_problem else [])
 
 
-def test_one_controller_names_the_others() -> None:
+def test_controllers_are_discovered_from_one_address() -> None:
     shown = asyncio.run(cluster_health(healthy(), ("g0:2",), 5))
     assert shown.problems == []
     assert [replica.address for replica in shown.replicas if replica.gid is None] == ["g0:2", "g0:1", "g0:3"]
 
 
-def test_coordinators_count() -> None:
-    """Those that the most advanced of the controllers knows of."""
+def test_coordinators_are_checked() -> None:
+    """Their addresses come from the controller with the highest applied index."""
     fake = healthy()
     registered = [[1, ["t:1", "t:2"]]]
     fake.statuses["g0:2"] = {**answer(0, 1, "follower", applied=9), "coordinators": [[1, ["t:9"]]]}
@@ -237,7 +239,7 @@ def test_a_group_without_a_majority_points_to_disaster_recovery(
     assert pointers == [f"{name}: no majority; restart the replicas, or see docs/recovery.md"] * is_lost
 
 
-def test_a_group_without_a_leader() -> None:
+def test_group_without_a_leader_is_reported() -> None:
     fake = healthy()
     fake.statuses["g1:1"] = answer(1, 0, "candidate", term=7)
     shown = health(fake)
@@ -246,7 +248,7 @@ def test_a_group_without_a_leader() -> None:
     assert {shard.state for shard in shown.shards} == {"unknown"}
 
 
-def test_a_replica_that_is_no_member() -> None:
+def test_unformed_replica_is_reported() -> None:
     fake = healthy()
     unformed = {"state": "unformed", "term": 0, "waits_for": [0, 2], "shards": []}
     fake.statuses["g1:2"] = {"gid": 1, "replica": 1, "address": "g1:2", "members": members(1), **unformed}
@@ -255,14 +257,14 @@ def test_a_replica_that_is_no_member() -> None:
     assert next(replica.lag for replica in shown.replicas if replica.address == "g1:2") is None
 
 
-def test_an_old_leader_does_not_hide_the_new_one() -> None:
+def test_stale_leader_is_ignored() -> None:
     fake = healthy()
     fake.statuses["g1:2"] = answer(1, 1, "leader", term=5, commit=30, applied=28)
     shown = health(fake)
     assert [replica.lag for replica in shown.replicas if replica.gid == 1] == [20, 2, 20]
 
 
-def test_shards_that_nobody_serves() -> None:
+def test_unserved_shards_are_reported() -> None:
     fake = healthy()
     fake.statuses["g1:1"] = answer(1, 0, "leader", serving=False)
     assert health(fake).problems[0] == "shard 0 is importing at its owner, group 1"
@@ -276,7 +278,7 @@ def moving(**changes: Any) -> dict[str, Any]:
     return {**move, "age_s": 1.5, "waits_for": None, **changes}
 
 
-def test_a_shard_that_is_being_copied_is_no_problem_until_it_waits() -> None:
+def test_migration_is_a_problem_only_when_blocked() -> None:
     fake = healthy()
     leader = {**answer(1, 0, "leader"), "shards": [[0, "importing"], *([shard, "serving"] for shard in range(1, 10))]}
     fake.statuses["g1:1"] = {**leader, "migrations": [moving()]}
@@ -288,7 +290,7 @@ def test_a_shard_that_is_being_copied_is_no_problem_until_it_waits() -> None:
     assert health(fake).problems == ["shard 0, on its way from group 2 to group 1, waits: group 2 has no leader"]
 
 
-def test_a_shard_that_is_held_back_on_purpose_is_shown_and_is_no_problem() -> None:
+def test_throttled_migration_is_shown_and_is_healthy() -> None:
     fake = healthy()
     leader = {**answer(1, 0, "leader"), "shards": [[0, "importing"], *([shard, "serving"] for shard in range(1, 10))]}
     fake.statuses["g1:1"] = {**leader, "migrations": [moving(slowed_by="throttled to 20 MB/s")]}
@@ -297,7 +299,7 @@ def test_a_shard_that_is_held_back_on_purpose_is_shown_and_is_no_problem() -> No
     assert [(move.waits_for, move.slowed_by) for move in shown.moves] == [(None, "throttled to 20 MB/s")]
 
 
-def test_a_release_that_is_not_acknowledged() -> None:
+def test_unacknowledged_shard_release_is_reported() -> None:
     fake = healthy()
     release = moving(phase="release", waits_for="group 2 does not answer at g2:1")
     fake.statuses["g1:1"] = {**answer(1, 0, "leader"), "migrations": [release]}
@@ -308,7 +310,7 @@ def test_a_release_that_is_not_acknowledged() -> None:
     ]
 
 
-def test_no_groups_at_all_is_healthy() -> None:
+def test_cluster_without_groups_is_healthy() -> None:
     fake = healthy()
     fake.shard_map = ShardMap.initial(10)
     shown = health(fake)
@@ -316,7 +318,7 @@ def test_no_groups_at_all_is_healthy() -> None:
     assert {shard.state for shard in shown.shards} == {"no owner"}
 
 
-def test_an_address_of_another_group() -> None:
+def test_replica_of_another_group_is_reported() -> None:
     fake = healthy()
     fake.statuses["g1:3"] = answer(2, 0, "follower")
     assert health(fake).problems == ["group 1: g1:3 is a replica of group 2"]
@@ -332,7 +334,7 @@ def test_controllers_without_a_leader_are_unhealthy_and_silent_ones_unavailable(
         health(fake)
 
 
-def test_status_is_exit_5_when_something_is_wrong() -> None:
+def test_status_exits_with_5_if_the_cluster_is_unhealthy() -> None:
     shell = Shell("raftkv-ctl")
     shell.fakes.controllers_client = healthy()
     shell.session.settings = shell.session.settings.__class__("raftkv-ctl", CONTROLLERS)

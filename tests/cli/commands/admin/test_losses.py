@@ -1,4 +1,4 @@
-"""Leave --lost: the user sees what is lost before anything is given up, and exactly that is."""
+"""Leave --lost shows the expected data loss first, and declares exactly that lost."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def run(shell: Shell, call: Call | None) -> ExitCode:
     return asyncio.run(execute(shell.session, shell.printer, call))
 
 
-def test_what_is_lost_is_shown_before_the_question(capsys: pytest.CaptureFixture[str]) -> None:
+def test_loss_is_shown_before_the_confirmation_prompt(capsys: pytest.CaptureFixture[str]) -> None:
     shell = shell_with(LOST)
     call = call_of(shell, "leave 2 --lost --no-wait")
     assert run(shell, preview_of(call)) is ExitCode.DONE
@@ -56,7 +56,7 @@ def test_what_is_lost_is_shown_before_the_question(capsys: pytest.CaptureFixture
     assert shell.fakes.controllers_client.calls[-1] == ("give up", LOST)
 
 
-def test_with_yes_it_is_shown_all_the_same(capsys: pytest.CaptureFixture[str]) -> None:
+def test_loss_is_shown_even_with_yes(capsys: pytest.CaptureFixture[str]) -> None:
     shell = shell_with(LOST)
     call = call_of(shell, "leave 2 --lost --yes --no-wait")
     assert preview_of(call) is None and question_about(call) is None
@@ -64,7 +64,7 @@ def test_with_yes_it_is_shown_all_the_same(capsys: pytest.CaptureFixture[str]) -
     assert "shards 2-3 restart empty" in capsys.readouterr().err
 
 
-def test_nothing_else_is_given_up_than_what_was_shown() -> None:
+def test_leave_fails_if_the_loss_has_changed_since_it_was_shown() -> None:
     shell = shell_with(LOST, LOST._replace(shards=(1, 2, 3)))
     call = call_of(shell, "leave 2 --lost")
     run(shell, preview_of(call))
@@ -77,7 +77,7 @@ def test_nothing_else_is_given_up_than_what_was_shown() -> None:
     ("word", "registered", "gid"),
     [("coordinator", {}, 1), ("Coordinator", {4: ["c:1"]}, 4), ("coordinator-3", {1: ["c:1"], 3: ["c:3"]}, 3)],
 )
-def test_coordinators_by_their_names(word: str, registered: dict[int, list[str]], gid: int) -> None:
+def test_coordinator_names_resolve_to_gids(word: str, registered: dict[int, list[str]], gid: int) -> None:
     shell = shell_with(DOUBTFUL)
     client = shell.fakes.controllers_client
     client.coordinator_groups = dict(registered)
@@ -95,14 +95,14 @@ def test_coordinators_by_their_names(word: str, registered: dict[int, list[str]]
         ("leave coordinator", "GID: 'coordinator' is not a whole number"),
     ],
 )
-def test_what_can_not_be_meant(line: str, complaint: str) -> None:
+def test_invalid_arguments_are_refused(line: str, complaint: str) -> None:
     shell = shell_with(LOST)
     shell.fakes.controllers_client.coordinator_groups = {1: ["c:1"], 3: ["c:3"]}
     with pytest.raises(UsageError, match=complaint):
         run(shell, call_of(shell, line))
 
 
-def test_every_forecast_has_its_lines() -> None:
+def test_each_kind_of_loss_is_described() -> None:
     forecast = Forecast("shardkv", (2, 4), 3, (0, 1), ((5, 1), (6, 1), (7, 3)), (9,))
     assert lines_of(forecast) == [
         "shards 0-1 restart empty: their data is lost with groups 2, 4",

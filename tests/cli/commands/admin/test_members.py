@@ -1,4 +1,4 @@
-"""`Replace`, `Add`, `Remove` and `Lead` on a group in memory, and what `Status` says of members that come and go."""
+"""`Replace`, `Add`, `Remove` and `Lead` against an in-memory group, and membership changes in `Status`."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from tests.cli.fakes import FakeControllers
 NEXT = 65536
 
 
-def member(place: int, number: int, address: str, *, votes: bool = True) -> dict[str, Any]:
-    return {"place": place, "number": number, "address": address, "votes": votes}
+def member(replica_id: int, number: int, address: str, *, votes: bool = True) -> dict[str, Any]:
+    return {"place": replica_id, "number": number, "address": address, "votes": votes}
 
 
 @dataclass
 class World(FakeControllers):
-    """Controllers and group 1, whose members are in its leader's status. Each look at it takes one of the `steps`."""
+    """Controllers and group 1, whose members are in its leader's status. Each poll of it runs one of the `steps`."""
 
     members: list[dict[str, Any]] = field(default_factory=lambda: [member(n, n, f"g1:{n + 1}") for n in range(3)])
     waiting: list[dict[str, Any]] = field(default_factory=list)
@@ -47,7 +47,7 @@ class World(FakeControllers):
         self.show()
 
     def show(self) -> None:
-        """Have every daemon of group 1 that answers say how the group stands."""
+        """Update the status of every responding daemon of group 1."""
         said = {"index": self.index, "members": self.members, "plan": self.plan, "waiting": self.waiting}
         for address, old in self.statuses.items():
             if old["gid"] == 1 and old["state"] != "unformed":
@@ -62,16 +62,16 @@ class World(FakeControllers):
             setattr(self, name, value)
         self.show()
 
-    def waits(self, place: int, address: str) -> None:
-        """A daemon with an empty directory is there."""
+    def waits(self, replica_id: int, address: str) -> None:
+        """Start a daemon with an empty directory."""
         self.statuses[address] = {
-            **answer(1, place, "unformed"),
+            **answer(1, replica_id, "unformed"),
             "address": address,
             "members": {},
             "waits_for": [],
             "admission": "`raftkv-ctl replace` admits it",
         }
-        self.waiting = [{"place": place, "address": address}]
+        self.waiting = [{"place": replica_id, "address": address}]
         self.show()
 
     async def status_of(self, address: str) -> Any:
@@ -80,18 +80,18 @@ class World(FakeControllers):
         return await super().status_of(address)
 
     async def change_members(
-        self, role: str, gid: int, op: MemberOp, place: int, address: str | None = None, *, seen: int = -1
+        self, role: str, gid: int, op: MemberOp, replica_id: int, address: str | None = None, *, seen: int = -1
     ) -> MemberChange:
-        self._call(op.name.lower(), (role, gid, place, address, seen))
+        self._call(op.name.lower(), (role, gid, replica_id, address, seen))
         if self.refusal is not None:
             raise self.refusal
-        there = [each for each in self.members if each["place"] == place]
+        there = [each for each in self.members if each["place"] == replica_id]
         if op is MemberOp.REMOVE:
             if not there:
                 return MemberChange(-1, True)
             self.change(members=[each for each in self.members if each is not there[-1]], plan=None)
             return MemberChange(there[-1]["number"], False)
-        joining = member(place, NEXT, address or there[0]["address"], votes=False)
+        joining = member(replica_id, NEXT, address or there[0]["address"], votes=False)
         old = there[0]["number"] if there else -1
         plan = {"joins": NEXT, "leaves": old, "waits_for": "the new replica copies the data"}
         self.change(members=[*self.members, joining], plan=plan, waiting=[])
@@ -109,7 +109,7 @@ def changes(world: World) -> list[Any]:
     return [call for call in world.calls if call[0] not in ("query", "close")]
 
 
-def test_a_replica_is_replaced_by_the_daemon_that_waits_elsewhere(capsys: pytest.CaptureFixture[str]) -> None:
+def test_replace_finds_the_waiting_daemon_at_another_address(capsys: pytest.CaptureFixture[str]) -> None:
     world = World()
     world.waits(2, "new:1")
     assert run(shell_on(world), "Replace 1/2 -o json") == (
@@ -118,11 +118,11 @@ def test_a_replica_is_replaced_by_the_daemon_that_waits_elsewhere(capsys: pytest
     )
     assert changes(world) == [("replace", ("shardkv", 1, 2, "new:1", 5))]
     assert capsys.readouterr().err == "raftkv-ctl: the daemon at new:1 replaces 1/2, which is at g1:3\n"
-    assert world.steps == [], "it waited until the plan was over"
+    assert world.steps == [], "it waited until the plan was complete"
 
 
 def test_the_only_replica_moves_to_another_machine() -> None:
-    """In the end nobody answers where the group was."""
+    """Afterwards no daemon responds at the group's old address."""
     world = World()
     world.shard_map = ShardMap(1, (1,) * 10, {1: ("g1:1",)})
     world.members = world.members[:1]
@@ -143,7 +143,7 @@ def test_the_only_replica_moves_to_another_machine() -> None:
     assert run(shell_on(world), "Replace 1/0 --timeout 1") == (ExitCode.DONE, "OK\n")
 
 
-def test_an_empty_directory_at_the_old_address(capsys: pytest.CaptureFixture[str]) -> None:
+def test_replace_admits_an_empty_directory_at_the_old_address(capsys: pytest.CaptureFixture[str]) -> None:
     world = World()
     world.waits(2, "g1:3")
     assert run(shell_on(world), "replace 1/2") == (ExitCode.DONE, "OK\n")
@@ -152,7 +152,7 @@ def test_an_empty_directory_at_the_old_address(capsys: pytest.CaptureFixture[str
     assert capsys.readouterr().err == said
 
 
-def test_several_that_wait_are_for_the_operator_to_choose_from() -> None:
+def test_replace_requires_an_address_if_several_daemons_wait() -> None:
     world = World()
     world.waiting = [{"place": 2, "address": "new:1"}, {"place": 2, "address": "new:2"}]
     world.show()
@@ -162,7 +162,7 @@ def test_several_that_wait_are_for_the_operator_to_choose_from() -> None:
     assert run(shell_on(world), "replace 1/2 new:2")[0] is ExitCode.DONE
 
 
-def test_add_and_remove_say_what_the_group_can_lose_afterwards(capsys: pytest.CaptureFixture[str]) -> None:
+def test_add_and_remove_report_the_resulting_fault_tolerance(capsys: pytest.CaptureFixture[str]) -> None:
     world = World()
     assert run(shell_on(world), "add 1/3=new:1") == (ExitCode.DONE, "OK\n")
     assert run(shell_on(world), "remove 1/3") == (ExitCode.DONE, "OK\n")
@@ -184,7 +184,7 @@ def test_removing_an_absent_replica_succeeds_and_says_that_nothing_changed(capsy
     )
 
 
-def test_a_change_that_somebody_ends() -> None:
+def test_wait_fails_if_another_command_cancels_the_change() -> None:
     world = World()
     world.waits(2, "new:1")
     old = list(world.members)
@@ -205,7 +205,7 @@ def test_a_change_that_somebody_ends() -> None:
     )
 
 
-def test_transfers_that_are_rejected_repeatedly_are_no_progress() -> None:
+def test_repeatedly_rejected_snapshots_do_not_count_as_progress() -> None:
     world = World()
     world.waits(2, "new:1")
     begin = world.change_members
@@ -227,7 +227,7 @@ def test_transfers_that_are_rejected_repeatedly_are_no_progress() -> None:
 
 
 @pytest.mark.parametrize(("voters", "advice"), [(1, "only copy"), (2, "at another address"), (3, "restart it")])
-def test_a_damaged_replica_is_to_be_stopped_only_if_a_majority_remains(voters: int, advice: str) -> None:
+def test_restart_of_a_damaged_replica_is_advised_only_if_a_majority_remains(voters: int, advice: str) -> None:
     world = World()
     world.change(members=world.members[:voters])
     world.statuses["g1:1"]["damaged"] = "identity"
@@ -236,7 +236,7 @@ def test_a_damaged_replica_is_to_be_stopped_only_if_a_majority_remains(voters: i
     assert changes(world) == []
 
 
-def test_a_change_that_makes_no_progress() -> None:
+def test_wait_times_out_without_progress() -> None:
     world = World()
     world.waits(2, "new:1")
     begin = world.change_members
@@ -255,7 +255,7 @@ def test_a_change_that_makes_no_progress() -> None:
     assert run(shell_on(world), "replace 1/2 --no-wait") == (ExitCode.DONE, "OK\n")
 
 
-def test_who_comes_second_is_told_that_the_group_has_changed() -> None:
+def test_concurrent_change_is_refused_with_the_new_members() -> None:
     world = World()
     world.refusal = BadRequest("the group has changed since you looked")
     send = world.change_members
@@ -294,7 +294,7 @@ def test_without_a_majority_nothing_can_be_changed() -> None:
         run(shell_on(world), "replace 1/2 --timeout 0.1")
 
 
-def test_a_leader_that_does_not_answer_the_request() -> None:
+def test_unconfirmed_change_is_reported_as_safe_to_repeat() -> None:
     world = World()
     world.refusal = Timeout("no leader of group 1 answered within 10 s")
     with pytest.raises(LocalFailure, match="Status` shows whether the change has started; it is safe to run") as failed:
@@ -302,7 +302,7 @@ def test_a_leader_that_does_not_answer_the_request() -> None:
     assert failed.value.exit_code is ExitCode.UNAVAILABLE
 
 
-def test_a_leader_of_an_earlier_release_and_a_low_level() -> None:
+def test_old_leader_or_cluster_version_prevents_the_change() -> None:
     world = World()
     world.level = 0
     world.show()
@@ -318,7 +318,7 @@ def test_a_leader_of_an_earlier_release_and_a_low_level() -> None:
         run(shell_on(world), "remove 1/2")
 
 
-def test_lead(capsys: pytest.CaptureFixture[str]) -> None:
+def test_lead_transfers_leadership_once(capsys: pytest.CaptureFixture[str]) -> None:
     world = World()
 
     async def transfer(address: str, target: int | None = None) -> None:
@@ -334,7 +334,7 @@ def test_lead(capsys: pytest.CaptureFixture[str]) -> None:
         run(shell_on(world), "lead 1/7")
 
 
-def test_controllers_and_coordinators_are_groups_too() -> None:
+def test_group_names_include_controllers_and_coordinators() -> None:
     world = World()
     world.coordinator_groups = {3: ("g1:1", "g1:2", "g1:3")}
     for word in ("coordinator/2", "coordinator-3/1"):
@@ -356,7 +356,7 @@ def test_controllers_and_coordinators_are_groups_too() -> None:
         ("add 1/2=h", "Add: address 'h' is not HOST:PORT"),
     ],
 )
-def test_bad_words(line: str, complaint: str) -> None:
+def test_invalid_arguments_are_refused(line: str, complaint: str) -> None:
     world = World()
     with pytest.raises(UsageError) as caught:
         run(shell_on(world), line)
@@ -364,7 +364,7 @@ def test_bad_words(line: str, complaint: str) -> None:
     assert world.calls == []
 
 
-def test_ctrl_c_says_that_it_may_go_on() -> None:
+def test_ctrl_c_reports_that_the_change_may_continue() -> None:
     world = World()
 
     async def held(*args: Any, **kwargs: Any) -> MemberChange:
@@ -395,7 +395,7 @@ def test_status_names_the_command_for_a_daemon_that_waits() -> None:
     world.waits(2, "new:1")
     shown = health(world)
     text = "the daemon at new:1 has an empty directory, and waits: `raftkv-ctl Replace 1/2 new:1` makes it 1/2"
-    assert (shown.problems, shown.notices) == ([], [f"group 1: {text}"]), "all members live"
+    assert (shown.problems, shown.notices) == ([], [f"group 1: {text}"]), "all members are up"
     assert [(row.replica, row.state) for row in shown.replicas if row.address == "new:1"] == [(2, "unformed")]
     del world.statuses["g1:3"]
     assert health(world).problems == ["group 1: the replica at g1:3 is down", f"group 1: {text}"]
@@ -405,8 +405,8 @@ def test_status_names_the_command_for_a_daemon_that_waits() -> None:
     assert (health(world).problems, health(world).notices) == ([], [waits])
 
 
-def test_a_daemon_that_was_started_with_the_id_of_a_living_member() -> None:
-    """Nobody may take the group for healthy, nor the living member for the one that waits."""
+def test_daemon_with_the_id_of_a_running_member_is_reported() -> None:
+    """The group must not count as healthy, and the running member must not be mistaken for the waiting daemon."""
     world = World()
     world.waits(1, "g1:3")
     world.waiting = [{"place": 1, "address": "g1:2"}]  # by the --peers that it was given
@@ -421,7 +421,7 @@ def test_a_daemon_that_was_started_with_the_id_of_a_living_member() -> None:
     assert not any("the daemon at g1:2 has an empty directory" in notice for notice in shown.notices)
 
 
-def test_a_daemon_that_was_started_with_the_address_of_a_living_member(capsys: pytest.CaptureFixture[str]) -> None:
+def test_daemon_with_the_address_of_a_running_member_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     world = World()
     world.waiting = [{"place": 2, "address": "g1:3"}]
     world.show()
@@ -431,10 +431,10 @@ def test_a_daemon_that_was_started_with_the_address_of_a_living_member(capsys: p
     assert "1/2 at g1:3 is already a member of group 1; another daemon waits with an empty directory" in told
 
 
-def test_a_group_whose_replicas_all_wait() -> None:
+def test_group_with_only_empty_replicas_is_reported() -> None:
     world = World()
-    for place in range(3):
-        world.waits(place, f"g1:{place + 1}")
+    for replica_id in range(3):
+        world.waits(replica_id, f"g1:{replica_id + 1}")
     assert health(world).problems[:2] == [
         "group 1: the replica at g1:1 is no member; `raftkv-ctl replace` admits it",
         "group 1: the replica at g1:2 is no member; `raftkv-ctl replace` admits it",
@@ -443,11 +443,11 @@ def test_a_group_whose_replicas_all_wait() -> None:
         run(shell_on(world), "replace 1/2 --timeout 0.1")
 
 
-def test_nobody_is_left_who_could_admit_those_that_wait() -> None:
-    """They still repeat what they were told while others answered."""
+def test_admission_advice_is_dropped_if_no_member_responds() -> None:
+    """They still report the advice of members that no longer respond."""
     world = World()
-    for place in range(2):
-        world.waits(place, f"g1:{place + 1}")
+    for replica_id in range(2):
+        world.waits(replica_id, f"g1:{replica_id + 1}")
     del world.statuses["g1:3"]
     assert health(world).problems[0] == (
         "group 1: the replica at g1:1 is no member; its directory is empty, and no replica with the group's data "
@@ -457,8 +457,8 @@ def test_nobody_is_left_who_could_admit_those_that_wait() -> None:
         run(shell_on(world), "replace 1/2 --timeout 0.1")
 
 
-def test_status_while_a_dead_replica_is_replaced() -> None:
-    """Two are in one place then. The dead one is on its way out, and is no problem; the new one must live."""
+def test_status_shows_the_replacement_of_a_dead_replica() -> None:
+    """Two members have the same replica ID. The dead one is leaving, and is no problem; the new one must be up."""
     world = World()
     del world.statuses["g1:3"]
     joining = member(2, NEXT, "new:1", votes=False)
@@ -484,7 +484,7 @@ def test_status_while_a_dead_replica_is_replaced() -> None:
     ]
 
 
-def test_a_replica_that_has_left_is_not_missed() -> None:
+def test_removed_replica_is_not_reported_as_down() -> None:
     """The map may name its address for a while."""
     world = World()
     del world.statuses["g1:3"]

@@ -1,4 +1,4 @@
-"""Join, Leave and Move wait for what they move; Plan only says what that would be; Status shows it under way."""
+"""Join, Leave and Move wait for their migrations; Plan only previews them; Status shows their progress."""
 
 from __future__ import annotations
 
@@ -57,12 +57,12 @@ def moving(shard: int, size_bytes: int = 0, waits_for: str | None = None, phase:
 
 
 class Moving(FakeControllers):
-    """Group 2 shows one picture after the other; the last one stays."""
+    """Group 2 returns the `replies` in order, and then repeats the last one."""
 
-    def __init__(self, *pictures: dict[str, Any] | None) -> None:
+    def __init__(self, *replies: dict[str, Any] | None) -> None:
         super().__init__(AFTER)
-        self.pictures = list(pictures)
-        self.looks = 0
+        self.replies = list(replies)
+        self.polls = 0
         self.statuses = {"g1:1": leader(1, [0, 1])}
 
     async def query(self, num: int | None = None) -> ShardMap:
@@ -72,11 +72,11 @@ class Moving(FakeControllers):
 
     async def status_of(self, address: str) -> Mapping[str, Any]:
         if address == "g2:1":
-            picture = self.pictures[min(self.looks, len(self.pictures) - 1)]
-            self.looks += 1
-            if picture is None:
+            reply = self.replies[min(self.polls, len(self.replies) - 1)]
+            self.polls += 1
+            if reply is None:
                 raise ConnectionRefusedError(address)
-            return picture
+            return reply
         return await super().status_of(address)
 
 
@@ -90,13 +90,13 @@ def wait(client: FakeControllers, timeout_s: float = HANG_S) -> None:
     asyncio.run(wait_for_change(client, "Join 2", 2, "configuration 2 is committed", timeout_s))
 
 
-def test_it_returns_when_all_that_moves_is_served() -> None:
+def test_wait_ends_when_all_migrated_shards_are_served() -> None:
     client = Moving(None, leader(2, [], [moving(2)]), leader(2, [2], [moving(3)]), leader(2, [2, 3]))
     wait(client)
-    assert client.looks == 4
+    assert client.polls == 4
 
 
-def test_what_stays_is_not_waited_for() -> None:
+def test_unmoved_shards_are_not_waited_for() -> None:
     client = Moving(leader(2, [2, 3]))
     del client.statuses["g1:1"]
     wait(client)
@@ -105,11 +105,11 @@ def test_what_stays_is_not_waited_for() -> None:
 def test_the_timeout_counts_from_the_last_progress() -> None:
     client = Moving(*[leader(2, [], [moving(2, size_bytes)]) for size_bytes in range(20)], leader(2, [2, 3]))
     wait(client, timeout_s=0.1)
-    assert client.looks == 21
+    assert client.polls == 21
 
 
 @pytest.mark.parametrize(
-    ("picture", "reason"),
+    ("reply", "reason"),
     [
         (None, "group 2 has no reachable leader"),
         (leader(2, []), "group 2 has not started fetching shard 2"),
@@ -117,42 +117,42 @@ def test_the_timeout_counts_from_the_last_progress() -> None:
         (leader(2, [], [moving(2, waits_for="group 1 is away")]), "shard 2 from group 1 to 2: group 1 is away"),
     ],
 )
-def test_no_progress_ends_it_with_the_reason(picture: dict[str, Any] | None, reason: str) -> None:
+def test_timeout_reports_why_the_migration_is_blocked(reply: dict[str, Any] | None, reason: str) -> None:
     with pytest.raises(LocalFailure) as caught:
-        wait(Moving(picture), timeout_s=0.05)
+        wait(Moving(reply), timeout_s=0.05)
     assert caught.value.exit_code is ExitCode.UNAVAILABLE
     assert "configuration 2 is committed, but 2 shards of 2 have not migrated" in str(caught.value)
     assert reason in str(caught.value)
 
 
-def test_a_join_waits_unless_told_not_to() -> None:
+def test_join_and_move_wait_unless_no_wait_is_given() -> None:
     shell = Shell("raftkv-ctl")
     client = shell.fakes.controllers_client = Moving(leader(2, []))
     client.shard_map = BEFORE  # Join makes number 2
     with pytest.raises(LocalFailure, match="have not migrated"):
         run(shell, "join 2:g2:1 --timeout 50ms")
     assert run(shell, "move 2 2 --no-wait") == (ExitCode.DONE, "OK\n")
-    client.pictures = [leader(2, [2, 3])]
+    client.replies = [leader(2, [2, 3])]
     assert run(shell, "move 2 2")[0] is ExitCode.DONE
 
 
 BEHIND = {**leader(2, [2, 3]), "level_waits_for": "2/1 at g2:2 is silent"}
 
 
-def joining(*pictures: dict[str, Any]) -> tuple[Shell, Moving]:
-    """A shell whose controllers are at level 1."""
+def joining(*replies: dict[str, Any]) -> tuple[Shell, Moving]:
+    """A shell whose controllers are at cluster version 1."""
     shell = Shell("raftkv-ctl")
-    client = shell.fakes.controllers_client = Moving(*({**picture, "levels": ["a", "b"]} for picture in pictures))
+    client = shell.fakes.controllers_client = Moving(*({**reply, "levels": ["a", "b"]} for reply in replies))
     client.shard_map = BEFORE
     client.statuses["c:1"] = {**leader(0, []), "level": 1}
     return shell, client
 
 
-def test_a_join_waits_until_its_group_is_at_the_level(capsys: pytest.CaptureFixture[str]) -> None:
+def test_join_waits_until_its_group_reaches_the_cluster_version(capsys: pytest.CaptureFixture[str]) -> None:
     serving = leader(2, [2, 3])  # a new leader knows no reason yet
     shell, client = joining(*[BEHIND] * 4, {**serving, "state": "candidate"}, serving, {**serving, "level": 1})
     assert run(shell, "join 2:g2:1") == (ExitCode.DONE, "OK\n")
-    assert (client.looks, capsys.readouterr().err) == (7, "")
+    assert (client.polls, capsys.readouterr().err) == (7, "")
 
 
 @pytest.mark.parametrize("line", ["join 2:g2:1 --timeout 1s", "join 2:g2:1,g2:2"], ids=["too long", "silent"])
@@ -160,7 +160,7 @@ def test_a_join_says_why_its_group_stays_behind(line: str, capsys: pytest.Captur
     shell, client = joining(BEHIND)
     assert run(shell, line) == (ExitCode.DONE, "OK\n")
     assert "cluster version yet and will catch up automatically: 2/1 at g2:2 is silent" in capsys.readouterr().err
-    assert client.looks == 3 or "--timeout" in line
+    assert client.polls == 3 or "--timeout" in line
 
 
 GO_ON = "the migration continues: `raftkv-ctl Status` shows its progress, `raftkv-ctl Wait` waits for it\n"
@@ -180,7 +180,7 @@ async def until_it_waits(shell: Shell) -> None:
             await asyncio.sleep(0)
 
 
-def test_ctrl_c_while_it_waits_says_that_the_configuration_is_made(capsys: pytest.CaptureFixture[str]) -> None:
+def test_ctrl_c_reports_the_committed_configuration(capsys: pytest.CaptureFixture[str]) -> None:
     shell = waiting_shell()
 
     async def interrupt(line: bytes) -> None:
@@ -190,13 +190,15 @@ def test_ctrl_c_while_it_waits_says_that_the_configuration_is_made(capsys: pytes
         shell.session.interrupt(task)
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert interrupted(shell.session, call).endswith("nothing was changed")  # the next one begins anew
+        assert interrupted(shell.session, call).endswith("nothing was changed")  # the next command starts afresh
 
     asyncio.run(interrupt(b"move 2 2"))
     assert capsys.readouterr().err == f"raftkv-ctl: Move 2: {INTERRUPTED}"
 
 
-def test_ctrl_c_while_it_waits_in_a_script(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_ctrl_c_in_a_script_reports_the_committed_configuration(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     shell = waiting_shell()
     path = tmp_path / "script"
     path.write_bytes(b"leave 1\nquery\n")
@@ -214,7 +216,9 @@ def test_ctrl_c_while_it_waits_in_a_script(tmp_path: Path, capsys: pytest.Captur
     assert capsys.readouterr().err == f"raftkv-ctl: line 1: Leave 1: {INTERRUPTED}"
 
 
-def test_ctrl_c_while_it_waits_in_the_shell(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_ctrl_c_in_the_shell_reports_the_committed_configuration(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     shell = waiting_shell()
 
     async def interrupt() -> None:
@@ -234,11 +238,11 @@ def test_ctrl_c_while_it_waits_in_the_shell(capsys: pytest.CaptureFixture[str], 
     assert capsys.readouterr().err == f"Move 2: {INTERRUPTED}"
 
 
-def test_a_shard_that_is_its_groups_already_is_not_said_to_be_moved_now() -> None:
-    """Though it need not have arrived."""
-    for pictures in ([None], [leader(2, [3], [moving(2)])]):
+def test_move_to_the_current_owner_reports_no_new_configuration() -> None:
+    """The command still waits for the shard, which may not have arrived."""
+    for replies in ([None], [leader(2, [3], [moving(2)])]):
         shell = Shell("raftkv-ctl")
-        shell.fakes.controllers_client = Moving(*pictures)
+        shell.fakes.controllers_client = Moving(*replies)
         shell.fakes.controllers_client.shard_map = replace(AFTER, num=3)  # what Move answers is 3, too
         with mock.patch.object(Moving, "move", return_value=3), pytest.raises(LocalFailure) as caught:
             run(shell, "move 2 2 --timeout 50ms")
@@ -248,7 +252,7 @@ def test_a_shard_that_is_its_groups_already_is_not_said_to_be_moved_now() -> Non
         assert shell.session.config_made is None
 
 
-def test_a_wait_that_ends_leaves_nothing_behind() -> None:
+def test_finished_wait_clears_the_configuration_from_the_session() -> None:
     shell = waiting_shell()
     with pytest.raises(LocalFailure):
         run(shell, "move 2 2 --timeout 50ms")
@@ -260,7 +264,7 @@ def test_a_wait_that_ends_leaves_nothing_behind() -> None:
     assert shell.session.config_made is None
 
 
-def test_controllers_that_are_lost_while_it_waits_do_not_hide_that_the_configuration_is_made() -> None:
+def test_controller_outage_during_the_wait_reports_the_committed_configuration() -> None:
     client = Moving(leader(2, [], [moving(2)]))
 
     async def lost(num: int | None = None) -> ShardMap:
@@ -283,15 +287,15 @@ def test_a_repeated_move_waits_for_its_shard_whatever_the_latest_configuration_m
     asyncio.run(wait_for_change(client, "Move 3", 1, "configuration 1 is committed", 0.05, 3))
 
 
-def test_wait_waits_for_whatever_is_on_its_way() -> None:
+def test_wait_covers_all_migrations_in_progress() -> None:
     shell = Shell("raftkv-ctl")
     client = shell.fakes.controllers_client = Moving(None, leader(2, [3], [moving(2)]), leader(2, [2, 3]))
     assert run(shell, "wait") == (ExitCode.DONE, "OK\n")
-    assert client.looks == 3
+    assert client.polls == 3
     assert client.calls == []
 
 
-def test_wait_gives_up_without_progress_and_says_why() -> None:
+def test_wait_times_out_without_progress_and_says_why() -> None:
     shell = Shell("raftkv-ctl")
     shell.fakes.controllers_client = Moving(leader(2, [3], [moving(2, waits_for="group 1 is away")]))
     with pytest.raises(LocalFailure) as caught:
@@ -331,7 +335,7 @@ def test_a_plan_shows_moves_and_changes_nothing() -> None:
         ("plan leave 7", NoSuchGroup, "7"),
     ],
 )
-def test_plans_that_cannot_be(line: str, kind: type[Exception], complaint: str) -> None:
+def test_invalid_plans_are_refused(line: str, kind: type[Exception], complaint: str) -> None:
     shell = Shell("raftkv-ctl")
     shell.fakes.controllers_client.shard_map = AFTER
     with pytest.raises(kind) as caught:
@@ -339,7 +343,7 @@ def test_plans_that_cannot_be(line: str, kind: type[Exception], complaint: str) 
     assert complaint in str(caught.value)
 
 
-def test_status_shows_what_moves_and_complains_of_what_waits() -> None:
+def test_status_shows_migrations_and_reports_blocked_ones() -> None:
     client = Moving(leader(2, [2], [moving(3, 4096)]))
     client.statuses["c:1"] = {**leader(0, []), "gid": 0, "address": "c:1", "members": {"0": "c:1"}}
     health = asyncio.run(cluster_health(client, ["c:1"], 5))
@@ -350,6 +354,6 @@ def test_status_shows_what_moves_and_complains_of_what_waits() -> None:
     ]
     (move,) = health.moves
     assert (move.shard, move.source, move.target, move.size_bytes) == (3, 1, 2, 4096)
-    client.pictures = [leader(2, [2], [moving(3, waits_for="group 1 has no leader")])]
+    client.replies = [leader(2, [2], [moving(3, waits_for="group 1 has no leader")])]
     health = asyncio.run(cluster_health(client, ["c:1"], 5))
     assert health.problems == ["shard 3, on its way from group 1 to group 2, waits: group 1 has no leader"]

@@ -1,4 +1,4 @@
-"""`raftkv-ctl Txns`: what the leaders say, in all three forms, and who didn't say."""
+"""`raftkv-ctl Txns`: the leaders' transactions and locks in all three output formats, and missing leaders."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def shell(output: str = "plain", **statuses: dict[str, Any]) -> Shell:
 
 
 @pytest.mark.parametrize("output", ["plain", "table"])
-def test_for_people(output: str) -> None:
+def test_text_output_lists_transactions_and_locks(output: str) -> None:
     code, out = run(shell(output), "txns")
     assert code is ExitCode.DONE
     assert out.splitlines() == [
@@ -61,7 +61,7 @@ def test_for_people(output: str) -> None:
     ]
 
 
-def test_json() -> None:
+def test_json_output_lists_transactions_and_locks() -> None:
     code, out = run(shell("json"), "txns")
     assert code is ExitCode.DONE
     assert json.loads(out) == {
@@ -80,7 +80,7 @@ def test_json() -> None:
     }  # fmt: skip
 
 
-def test_who_does_not_say() -> None:
+def test_groups_without_a_leader_are_reported() -> None:
     code, out = run(shell(c_2=status("candidate"), g2_1=status("follower")), "txns")
     assert code is ExitCode.UNHEALTHY
     assert out.splitlines()[-2:] == [
@@ -89,7 +89,7 @@ def test_who_does_not_say() -> None:
     ]
 
 
-def test_nothing_is_open() -> None:
+def test_idle_cluster_prints_only_the_summary() -> None:
     made = shell(c_2=status("leader"), g1_2=status("leader", 5))
     assert run(made, "txns") == (
         ExitCode.DONE,
@@ -97,7 +97,7 @@ def test_nothing_is_open() -> None:
     )
 
 
-def test_who_only_counts() -> None:
+def test_leaders_that_report_only_counts_are_noted() -> None:
     counted = {"open": 2, "in_progress": 1}
     made = shell(
         c_2=status("leader", transactions=counted),

@@ -1,4 +1,4 @@
-"""Status finds the shards whose owners don't have them yet, wherever they are: also at groups that have left."""
+"""Status locates the shards that haven't reached their owners, even at groups that have left."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LEFT = config(3, (3, 3, 3, 3), 3)
 
 
 class History(FakeControllers):
-    """Controllers that know several configurations; those of `silent` configurations can't be read."""
+    """Controllers that have only the given configurations."""
 
     def __init__(self, *configs: ShardMap, **leaders: Mapping[str, Any]) -> None:
         super().__init__(configs[-1])
@@ -60,7 +60,7 @@ def replicas(shown: ClusterHealth) -> list[tuple[int | None, str, bool]]:
     return [(replica.gid, replica.state, replica.has_left) for replica in shown.replicas if replica.gid]
 
 
-def test_a_dead_group_took_everything_over() -> None:
+def test_shards_of_a_dead_owner_are_found_at_former_owners() -> None:
     shown = health(History(NONE, TWO, JOINED, LEFT, g1=leader(1, [0, 1]), g2=leader(2, [2, 3])))
     dead = "group 3 does not answer"
     assert rows(shown) == [
@@ -82,7 +82,7 @@ def test_a_dead_group_took_everything_over() -> None:
     ]
 
 
-def test_a_group_without_a_leader_and_one_that_has_not_begun() -> None:
+def test_waiting_migration_says_why_the_owner_is_not_fetching() -> None:
     groups = {"g1": leader(1, [0, 1]), "g2": leader(2, [2, 3])}
     shown = health(History(NONE, TWO, JOINED, g3={**leader(3, []), "state": "candidate"}, **groups))
     assert rows(shown) == [(1, 1, 3, 2, "waiting", "group 3 has no leader")]
@@ -100,7 +100,7 @@ def test_a_group_that_has_left_without_a_leader_still_holds_its_shards() -> None
     assert "group 1, which has left: no leader" in shown.problems
 
 
-def test_a_migration_row_brings_the_group_that_it_comes_from() -> None:
+def test_source_group_of_a_migration_is_shown_after_it_has_left() -> None:
     coming = {"shard": 2, "from": 2, "to": 1, "config_num": 2, "phase": "copy", "bytes": 9, "age_s": 1.0}
     after = config(2, (1, 1, 1, 1), 1)
     owner = leader(1, [0, 1, 3], [{**coming, "waits_for": None}])
@@ -117,7 +117,7 @@ def test_a_frozen_shard_is_held_and_a_half_copied_one_is_not() -> None:
     assert {row[1] for row in rows(health(History(*configs, g1=frozen, g2=half)))} == {1}
 
 
-def test_an_earlier_owner_that_does_not_answer_is_named() -> None:
+def test_unresponsive_former_owner_is_named() -> None:
     shown = health(History(NONE, TWO, JOINED, LEFT, g2=leader(2, [2, 3])))
     assert [row[0] for row in rows(shown)] == [2, 3]
     both = "group 3, the owner, does not answer; nor does group 1, an earlier one that may hold them"
@@ -126,31 +126,31 @@ def test_an_earlier_owner_that_does_not_answer_is_named() -> None:
     assert "shards 0-1: group 1, an earlier owner, may hold what is missing, and does not answer" in shown.problems
 
 
-def test_a_stranger_at_an_address_of_a_group_that_has_left_holds_nothing() -> None:
+def test_another_group_at_the_address_of_a_former_owner_is_ignored() -> None:
     assert rows(health(History(NONE, TWO, JOINED, LEFT, g1=leader(9, [0, 1]), g2=leader(9, [2, 3])))) == []
 
 
-def test_a_dead_group_that_has_its_shards_is_only_dead() -> None:
+def test_dead_group_without_former_owners_has_no_migrations() -> None:
     shown = health(History(NONE, TWO, g1=leader(1, [0, 1])))
     assert rows(shown) == []
     assert shown.problems == ["group 2: the replica at g2:1 is down", "group 2: no leader"]
     assert [shard.state for shard in shown.shards] == ["serving", "serving", "unknown", "unknown"]
 
 
-def test_a_healthy_cluster_is_not_asked_for_its_past() -> None:
+def test_earlier_configurations_of_a_healthy_cluster_are_not_read() -> None:
     client = History(NONE, TWO, g1=leader(1, [0, 1]), g2=leader(2, [2, 3]))
     assert health(client).problems == []
     assert client.calls == [("query", None)]
 
 
-def test_what_was_given_up_is_nowhere() -> None:
+def test_owners_from_before_a_forced_leave_are_ignored() -> None:
     given_up = config(2, (0,) * 4, given_up_ms=5)
     client = History(NONE, TWO, given_up, config(3, (3,) * 4, 3), g1=leader(1, [0, 1]))
     assert rows(health(client)) == []
     assert client.calls == [("query", None), ("query", 2)]
 
 
-def test_it_looks_back_so_far_and_says_so() -> None:
+def test_limit_on_earlier_configurations_is_reported() -> None:
     many = [config(num, (3,) * 4, 3) for num in range(2, LOOK_BACK_MAX + 5)]
     client = History(NONE, TWO, *many)
     shown = health(client)
@@ -161,13 +161,13 @@ def test_it_looks_back_so_far_and_says_so() -> None:
     )
 
 
-def test_a_past_that_cannot_be_read_is_a_problem() -> None:
+def test_unreadable_earlier_configurations_are_reported() -> None:
     shown = health(History(LEFT))
     assert shown.problems[-1].startswith("the earlier configurations can't be read, so groups that have left are not")
 
 
 @pytest.mark.parametrize(("shard", "owners", "since"), [(0, [1], 3), (1, [1], 2), (2, [2], 3)])
-def test_looking_back(shard: int, owners: list[int], since: int) -> None:
+def test_look_back_finds_the_former_owners(shard: int, owners: list[int], since: int) -> None:
     past = asyncio.run(look_back(History(NONE, TWO, JOINED, LEFT), LEFT, [shard]))
     assert (past.owners, past.since, past.is_whole) == ({shard: owners}, {shard: since}, True)
     assert past.addresses == {owners[0]: GROUPS[owners[0]]}

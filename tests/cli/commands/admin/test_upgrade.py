@@ -1,4 +1,4 @@
-"""`Upgrade` and what `Status` says of levels: by daemons of several releases that answer, or don't."""
+"""`Upgrade`, and the cluster version in `Status`, with daemons of several releases, some of them down."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OLD = {"version": "0.1.0"}
 
 
 def cluster(**changes: dict[str, Any]) -> FakeControllers:
-    """Six daemons of the new release at level 0, but for those in `changes` (`g1_2` is the one at g1:2)."""
+    """Six daemons of the new release at cluster version 0, except those in `changes` (`g1_2` is the one at g1:2)."""
     fake = healthy()
     for address, answer in fake.statuses.items():
         known = {"role": "shardkv" if answer["gid"] else "controller", "cluster_id": ""}
@@ -38,7 +38,7 @@ def shell_on(fake: FakeControllers) -> Shell:
     return shell
 
 
-def test_all_daemons_know_the_level(capsys: pytest.CaptureFixture[str]) -> None:
+def test_upgrade_succeeds_if_all_daemons_support_the_version(capsys: pytest.CaptureFixture[str]) -> None:
     fake = cluster()
     assert run(shell_on(fake), "Upgrade") == (ExitCode.DONE, "OK\n")
     assert ("raise level", 1) in fake.calls
@@ -50,7 +50,7 @@ def test_all_daemons_know_the_level(capsys: pytest.CaptureFixture[str]) -> None:
     assert "there is nothing to do" in capsys.readouterr().err
 
 
-def test_a_silent_daemon_and_an_old_one_are_named() -> None:
+def test_unresponsive_and_old_daemons_prevent_the_upgrade() -> None:
     fake = cluster(g1_2=OLD)
     del fake.statuses["g0:3"]
     with pytest.raises(LocalFailure) as refused:
@@ -77,8 +77,8 @@ def test_a_dry_run_changes_nothing() -> None:
     assert run(shell_on(cluster()), "Upgrade --dry-run")[0] == ExitCode.DONE
 
 
-def test_a_group_that_can_not_follow() -> None:
-    """The waiting ends, and says whom it waited for."""
+def test_upgrade_times_out_if_a_group_stays_behind() -> None:
+    """The error names a daemon that is behind."""
 
     class Slow(FakeControllers):
         async def raise_level(self, number: int) -> None:
@@ -96,8 +96,8 @@ def test_a_group_that_can_not_follow() -> None:
     assert "the level waits: 1/2 at g1:3 is silent: start it again" in notices(fake)
 
 
-def test_a_silent_daemon_of_a_group_that_is_there_does_not_hold_it_up(capsys: pytest.CaptureFixture[str]) -> None:
-    """What has been ordered can't be refused any more."""
+def test_unresponsive_daemon_of_an_upgraded_group_is_not_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
+    """Once the controllers are upgraded, the upgrade can no longer be refused."""
     there = {**NEW, "level": 1}
     fake = cluster(g0_1=there, g0_2=there, g0_3=there, g1_1=there, g1_2=there)
     del fake.statuses["g1:3"]
@@ -118,7 +118,7 @@ def test_a_silent_group_is_not_reported_as_an_upgrade_in_progress() -> None:
 
 
 def test_an_interrupted_upgrade_does_not_say_that_nothing_was_changed() -> None:
-    """Ctrl-C while the groups follow: the controllers are there."""
+    """Ctrl-C while the groups follow: the controllers are already upgraded."""
 
     class Held(FakeControllers):
         async def raise_level(self, number: int) -> None:
@@ -155,7 +155,7 @@ def notices(fake: FakeControllers) -> list[str]:
     return list(asyncio.run(cluster_health(fake, CONTROLLERS, 5)).notices)
 
 
-def test_status_says_when_a_higher_level_is_waiting() -> None:
+def test_status_reports_an_available_upgrade() -> None:
     assert notices(cluster(g1_2=OLD)) == [
         "level 1 is waiting: 5 of 6 daemons run release 0.2.0 or a later one; "
         "`raftkv-ctl Upgrade` goes there when all do"
@@ -165,7 +165,7 @@ def test_status_says_when_a_higher_level_is_waiting() -> None:
     assert notices(cluster(**{f"g{gid}_{replica}": at_it for gid in (0, 1) for replica in (1, 2, 3)})) == []
 
 
-def test_the_notice_stands_above_the_last_line() -> None:
+def test_upgrade_notice_precedes_the_verdict() -> None:
     code, shown = run(shell_on(cluster()), "Status")
     assert code == ExitCode.DONE
     assert (
