@@ -13,7 +13,7 @@ import logging
 import random
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.access.freshness import confirm_table, controllers_are_open, warn_if_exposed
 from raftkv.daemons.access.logins import Login, Logins
@@ -43,7 +43,7 @@ from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.levels import PRESENT, Release
 from raftkv.protocol.messages import Verb, decode_transfer_body
-from raftkv.protocol.status import RoleStatus, StatusReply
+from raftkv.protocol.status import StatusReply
 from raftkv.protocol.transport.connection import Connection, Server
 from raftkv.protocol.transport.holdings import Holdings
 from raftkv.protocol.users import MONITOR, UsersOp, decode_users_body
@@ -446,7 +446,7 @@ class Daemon:
     def status(self, shows_secrets: bool = True) -> StatusReply:
         """Return the answer to a STATUS request. Without `shows_secrets` it has no keys and no transaction IDs."""
         return self._reporter.report(
-            self.replica, self.readiness(), cast("RoleStatus", self._role.status(shows_secrets)), self._loop.time()
+            self.replica, self.readiness(), self._role.status(shows_secrets), self._loop.time()
         )
 
     def readiness(self) -> list[Check]:
