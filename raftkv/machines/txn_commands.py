@@ -63,7 +63,6 @@ PAIR_ITEM: Final = 1
 # Positions in a write's item if it is an array: [value, ttl_ms, expires_ms] or [operations, digest]
 ITEM_VALUE: Final = 0
 ITEM_OPERATIONS: Final = 0
-ITEM_DIGEST: Final = 1
 
 ABSENT_MARK: Final = 1 << 60
 EXPIRED_MARK: Final = 1 << 61
