@@ -113,7 +113,7 @@ class Watch:
         self._unlisted: dict[int, bytes | None] = {}
         """The shards that are still being listed, each with the last key listed."""
         self._feeds: dict[int, _Feed] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], None] = {}  # ordered, so that simulations are reproducible
         self._events: deque[Event] = deque()
         self._readers: list[asyncio.Future[None]] = []
         """The consumers that wait. An `asyncio.Event` would double the objects that each event allocates."""
@@ -246,8 +246,8 @@ class Watch:
             old.task.cancel()
             as_of = min(as_of, old.as_of)
         task = asyncio.get_running_loop().create_task(self._run(gid), name=f"watch of group {gid}")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
         self._feeds[gid] = _Feed(self, gid, task, as_of)
 
     def _stop_feeds(self) -> None:
