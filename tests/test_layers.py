@@ -93,6 +93,7 @@ def findings(path: Path) -> Iterator[str]:
     if layer is not None:
         assert layer in LAYERS, f"{name}: a layer that this test and docs/ARCHITECTURE.md don't know"
         yield from wrong_imports(name, layer, tree)
+    yield from (f"{name}:{line}: a set of tasks has no reproducible order; use a dict" for line in task_set_loops(tree))
     for node in ast.walk(tree):
         if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
             call = called(node.value)
@@ -102,6 +103,19 @@ def findings(path: Path) -> Iterator[str]:
             yield f"{name}:{node.lineno}: print outside cli/"
         if isinstance(node, ast.Call) and called(node) in THREAD_MAKERS and name not in THREADS_ALLOWED:
             yield f"{name}:{node.lineno}: threads are for {', '.join(sorted(THREADS_ALLOWED))}"
+
+
+def task_set_loops(tree: ast.AST) -> Iterator[int]:
+    """Yield the lines that loop over a set of tasks. Its order depends on memory addresses, which no seed controls."""
+    sets = {
+        ast.unparse(node.target)
+        for node in ast.walk(tree)
+        if isinstance(node, ast.AnnAssign) and ast.unparse(node.annotation).startswith("set[asyncio.")
+    }
+    if sets:
+        yield from (
+            node.lineno for node in ast.walk(tree) if isinstance(node, ast.For) and ast.unparse(node.iter) in sets
+        )
 
 
 def wrong_imports(name: str, layer: str, tree: ast.AST) -> Iterator[str]:
@@ -139,6 +153,7 @@ def test_the_source_keeps_to_the_architecture() -> None:
         ("client/x.py", "import raftkv.storage.wal", "client imports storage"),
         ("daemons/x.py", "import asyncio\nasyncio.create_task(f())", "nobody keeps the task of this create_task"),
         ("daemons/x.py", "loop.create_task(f())", "nobody keeps the task of this create_task"),
+        ("client/x.py", "tasks: set[asyncio.Task]\nfor task in tasks: task.cancel()", "no reproducible order"),
         ("daemons/x.py", "print('x')", "print outside cli/"),
         ("daemons/x.py", "threading.Thread(target=f)", "threads are for "),
         ("daemons/x.py", "await asyncio.to_thread(f)", "threads are for "),

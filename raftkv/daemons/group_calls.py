@@ -97,7 +97,7 @@ class GroupCalls:
         """The former leader of each group that last left a `send` unanswered. It is asked last."""
         self._relays: dict[int, Relayed] = {}
         """The way to each leader that can't be reached from here, by gid."""
-        self._looking: set[asyncio.Task[None]] = set()
+        self._looking: dict[asyncio.Task[None], None] = {}
         self._level = 0
         """This group's level as the open connections named it in their hellos. When it changes, they are made anew."""
 
@@ -202,8 +202,8 @@ class GroupCalls:
                 self._leaders[gid] = relayed.leader
 
         task = asyncio.get_running_loop().create_task(look(), name=f"look for {relayed.leader}")
-        self._looking.add(task)
-        task.add_done_callback(self._looking.discard)
+        self._looking[task] = None
+        task.add_done_callback(self._looking.pop)
         return relayed._replace(look_at_s=now + LOOK_S)
 
     def close(self) -> None:

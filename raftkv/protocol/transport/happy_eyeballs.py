@@ -26,12 +26,12 @@ async def connect_to_any(addresses: Sequence[str], port: int, timeout_s: float) 
     loop = asyncio.get_running_loop()
     pause_s = min(PAUSE_S, timeout_s / 2 / len(addresses))
     left = list(addresses)
-    attempts: set[asyncio.Task[socket.socket]] = set()
+    attempts: list[asyncio.Task[socket.socket]] = []
     problem = OSError("no address")
     try:
         while left or attempts:
             if left:
-                attempts.add(loop.create_task(connect_to(left.pop(0), port), name="connect"))
+                attempts.append(loop.create_task(connect_to(left.pop(0), port), name="connect"))
             pause = pause_s if left else None
             ended, _ = await asyncio.wait(attempts, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
             for attempt in ended:
