@@ -35,13 +35,10 @@ KNOW_EACH_OTHER = {
 """Modules, without `raftkv.`, that import each other's types for the type checker."""
 
 
-def imports(module: str, *, types: bool) -> Iterator[str]:
-    """The modules of raftkv that this one imports when it is loaded, and with `types` those for the type checker."""
+def imports(module: str, *, deferred: bool) -> Iterator[str]:
+    """Yield the modules that this one imports when it is loaded; with `deferred`, also in functions and for typing."""
     tree = ast.parse(MODULES[module].read_text(encoding="utf-8"))
-    statements = list(tree.body)
-    if types:
-        statements += [each for node in tree.body if isinstance(node, ast.If) for each in node.body]
-    for node in statements:
+    for node in ast.walk(tree) if deferred else tree.body:
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names if alias.name in MODULES)
         elif isinstance(node, ast.ImportFrom) and node.module in MODULES:
@@ -52,7 +49,7 @@ def imports(module: str, *, types: bool) -> Iterator[str]:
 
 def test_no_module_needs_itself() -> None:
     """`prepare` raises CycleError, which names the circle."""
-    TopologicalSorter({module: set(imports(module, types=False)) - {module} for module in MODULES}).prepare()
+    TopologicalSorter({module: set(imports(module, deferred=False)) - {module} for module in MODULES}).prepare()
 
 
 @pytest.mark.long
@@ -62,6 +59,6 @@ def test_only_these_know_each_other() -> None:
     graph: dict[str, set[str]] = {}
     for module in MODULES:
         node = together.get(module, module)
-        known = {together.get(other, other) for other in imports(module, types=True)}
+        known = {together.get(other, other) for other in imports(module, deferred=True)}
         graph.setdefault(node, set()).update(known - {node})
     TopologicalSorter(graph).prepare()

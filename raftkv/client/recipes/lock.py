@@ -109,6 +109,7 @@ class Lock(KeptKey):
 
 
 def _flag(body: Any) -> bool:
-    if type(body) is not list or not body or type(body[0]) is not bool:
-        raise bad_reply("a lock request")
-    return body[0]
+    match body:
+        case [bool(flag), *_]:
+            return flag
+    raise bad_reply("a lock request")

@@ -35,10 +35,10 @@ def event_of(operation: Operation) -> int:
     elif number == op.SORTED_ADD:
         name = "zincr" if operation[op.FLAGS] & op.INCREMENT else "zadd"
     elif number == op.SORTED_REMOVE_RANGE:
-        _, by, _, _ = operation
+        _, by, *_ = operation
         name = "zremrangeby" + ("rank" if by == op.BY_RANK else "lex" if by == op.BY_LEX else "score")
     elif number == op.EXPIRE:
-        _, ttl_ms = operation
+        _, ttl_ms, *_ = operation
         name = "expire" if ttl_ms else "persist"
     else:
         name = OPERATIONS[number].name
