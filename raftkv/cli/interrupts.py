@@ -23,7 +23,7 @@ else:
 INTERRUPTED = 130
 TERMINATED = 143
 """The exit status that a shell reports for a program that SIGTERM has ended."""
-PATIENCE_S = 0.3
+GRACE_S = 0.3
 """How long an interrupted command has for saying what became of it.
 
 Only after that another Ctrl-C ends the program at once.
@@ -88,7 +88,7 @@ class Deferral:
     def __call__(self, number: int, frame: FrameType | None) -> None:
         if not self.is_pending:
             self._first_s, self.is_pending = monotonic(), True
-        elif self.is_printing and monotonic() - self._first_s > PATIENCE_S:
+        elif self.is_printing and monotonic() - self._first_s > GRACE_S:
             os._exit(INTERRUPTED)
         if self.raises:
             self.raises = False
@@ -99,7 +99,7 @@ def run(work: Coroutine[Any, Any, T], on_interrupt: Callable[[Any], object] | No
     """Run `work` as asyncio.run does, but let SIGINT cancel it, or call `on_interrupt` with its task.
 
     Raises KeyboardInterrupt if `work` was cancelled after a SIGINT. Another SIGINT ends the program at once, also when
-    the loop is stuck, if it comes more than PATIENCE_S after the first. An earlier one does nothing, so that the
+    the loop is stuck, if it comes more than GRACE_S after the first. An earlier one does nothing, so that the
     interrupted command can still say what became of it.
     """
     import asyncio
@@ -116,7 +116,7 @@ def run(work: Coroutine[Any, Any, T], on_interrupt: Callable[[Any], object] | No
             if first_s is None:
                 first_s = loop.time()
                 loop.call_soon_threadsafe(on_interrupt or asyncio.Task.cancel, task)
-            elif loop.time() - first_s > PATIENCE_S:
+            elif loop.time() - first_s > GRACE_S:
                 os._exit(INTERRUPTED)
 
         # Not the loop's own handler: that leaves one that raises KeyboardInterrupt anywhere.

@@ -87,9 +87,9 @@ def interrupted(session: Session, call: Call) -> str:
     if advice is not None:
         return f"{call}: interrupted; {advice}"
     if call.command.writes and made is not None:
-        from raftkv.cli.commands.admin.migration_wait import GO_ON
+        from raftkv.cli.commands.admin.migration_wait import WAIT_ADVICE
 
-        return f"{call}: interrupted; configuration {made} was committed, and {GO_ON}"
+        return f"{call}: interrupted; configuration {made} was committed, and {WAIT_ADVICE}"
     if call.command.writes and session.unsettled_at_interrupt:
         if call.command.name == "Commit":
             txid = session.unsettled_at_interrupt[0].split()[-1]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.cli.command_table import CommandTable
-from raftkv.cli.commands.admin.migration_wait import LEVEL_PATIENCE_S
+from raftkv.cli.commands.admin.migration_wait import UPGRADE_WAIT_S
 from raftkv.cli.help import help_text, overview
 from raftkv.cli.programs import command_table
 from tests.cli.clusters import run
@@ -67,7 +67,7 @@ def test_options_of_a_command_are_in_its_own_help_and_stay_whole() -> None:
 
 def test_join_mentions_the_wait_for_the_cluster_version() -> None:
     text = unwrapped(help_text(CTL, CTL.by_name["join"]))
-    assert f"waits up to {LEVEL_PATIENCE_S:g} s for the new groups to reach the cluster version (`level`" in text
+    assert f"waits up to {UPGRADE_WAIT_S:g} s for the new groups to reach the cluster version (`level`" in text
 
 
 @pytest.mark.parametrize("arguments", [("--help",), ("help", "import")])

@@ -222,7 +222,7 @@ class Ballot:
 
 
 class Leader:
-    """The leader of `term`, as in `two_phase_commit.py`. Coordinators were last lost at cluster time `lost_ms`."""
+    """The leader of `term`, as in `daemons/coordinator/`. Coordinators were last lost at cluster time `lost_ms`."""
 
     def __init__(
         self,

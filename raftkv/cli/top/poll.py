@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.status import StatusReply
 
-PATIENCE_S = 1.0
+POLL_TIMEOUT_S = 1.0
 """How long one daemon may take to answer before it counts as down: a stopped one must not stop the display."""
 
 Group = tuple[str, int | None]
@@ -88,7 +88,7 @@ class Watch:
     def __init__(self, client: Controllers, controllers: Sequence[str], timeout_s: float) -> None:
         self._client = client
         self._controllers = controllers
-        self._patience_s = min(timeout_s, PATIENCE_S)
+        self._poll_timeout_s = min(timeout_s, POLL_TIMEOUT_S)
         self._map: ShardMap | None = None
         self._coordinators: list[str] = []
 
@@ -97,15 +97,15 @@ class Watch:
 
         Raises Denied or NotAuthenticated if a group refuses the user, as `cluster_health` does.
         """
-        recorder = _Recorder(self._client, self._map, self._patience_s)
+        recorder = _Recorder(self._client, self._map, self._poll_timeout_s)
         client = cast("Controllers", recorder)
-        health = await cluster_health(client, self._controllers, self._patience_s)
+        health = await cluster_health(client, self._controllers, self._poll_timeout_s)
         replicas, problems, notices = list(health.replicas), [*recorder.problems, *health.problems], [*health.notices]
         controllers = [replica.address for replica in replicas if replica.role == "controller"]
         self._controllers = controllers or self._controllers  # they may move one by one while somebody looks on
         coordinators = [replica.address for replica in replicas if replica.role == "coordinator"]
         if not coordinators and self._coordinators:  # no controller names them now, but an earlier poll found them
-            answers = await poll_status(client, self._coordinators, self._patience_s)
+            answers = await poll_status(client, self._coordinators, self._poll_timeout_s)
             replicas += replicas_of("coordinator", None, self._coordinators, answers, problems, notices)
         self._map, self._coordinators = recorder.map, coordinators or self._coordinators
         health = replace(health, replicas=replicas, problems=problems, notices=notices)
@@ -117,12 +117,12 @@ class _Recorder:
     """A client of the controllers for one poll, which also keeps the answers and how long they took.
 
     If no controller says what the shard map is, `query` returns the last `known` one. It waits for no answer longer
-    than `patience_s`, so that a cluster that has fallen silent is shown so at once.
+    than `poll_timeout_s`, so that a cluster that has fallen silent is shown so at once.
     """
 
-    def __init__(self, client: Controllers, known: ShardMap | None, patience_s: float) -> None:
+    def __init__(self, client: Controllers, known: ShardMap | None, poll_timeout_s: float) -> None:
         self._client = client
-        self._patience_s = patience_s
+        self._poll_timeout_s = poll_timeout_s
         self.map = known
         self.problems: list[str] = []
         self.answers: dict[str, StatusReply] = {}
@@ -131,15 +131,15 @@ class _Recorder:
     async def query(self, num: int | None = None) -> ShardMap:
         if num is not None:
             try:
-                async with asyncio.timeout(self._patience_s):
+                async with asyncio.timeout(self._poll_timeout_s):
                     return await self._client.query(num)
             except TimeoutError:
-                raise TimeoutError(f"no answer within {self._patience_s:g} s") from None
+                raise TimeoutError(f"no answer within {self._poll_timeout_s:g} s") from None
         if self.map is None:
             found = await self._client.query()
         else:
             try:
-                async with asyncio.timeout(self._patience_s):
+                async with asyncio.timeout(self._poll_timeout_s):
                     found = await self._client.query()
             except (Denied, NotAuthenticated):
                 raise

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 POLL_S = 0.1
 POLL_S_MAX = 0.5
 POLL_TIMEOUT_S = 2.0
-LEVEL_PATIENCE_S = 10.0
+UPGRADE_WAIT_S = 10.0
 
-GO_ON = "the migration continues: `raftkv-ctl Status` shows its progress, `raftkv-ctl Wait` waits for it"
+WAIT_ADVICE = "the migration continues: `raftkv-ctl Status` shows its progress, `raftkv-ctl Wait` waits for it"
 """The advice for a wait that ends before all shards have migrated."""
 
 
@@ -51,7 +51,9 @@ async def wait_for_change(
         moved = await _moved_by(client, config_num) if shard is None else [shard]
         await _wait(client, what, sorted({*moved, *also}), timeout_s, f"{outcome}, but ")
     except RaftKVError as error:
-        raise LocalFailure(f"{what}: {outcome}, but waiting failed: {error}; {GO_ON}", exit_code_of(error)) from None
+        raise LocalFailure(
+            f"{what}: {outcome}, but waiting failed: {error}; {WAIT_ADVICE}", exit_code_of(error)
+        ) from None
 
 
 async def wait_for_all(client: Controllers, what: str, timeout_s: float) -> None:
@@ -71,7 +73,7 @@ async def wait_for_level(
     a lost disk can't be replaced. The wait ends early if one of the `addresses` doesn't respond.
     """
     loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + min(timeout_s, LEVEL_PATIENCE_S)
+    deadline_s = loop.time() + min(timeout_s, UPGRADE_WAIT_S)
     while True:
         answers = await poll_status(client, dict.fromkeys((*controllers, *addresses)), min(timeout_s, POLL_TIMEOUT_S))
         members = {address: answer for address, answer in answers.items() if answer and answer["state"] != UNFORMED}
@@ -118,7 +120,7 @@ async def _wait(client: Controllers, what: str, shards: Sequence[int], timeout_s
                 have = "has" if len(waiting) == 1 else "have"
                 raise LocalFailure(
                     f"{what}: {outcome}{count(len(waiting), 'shard')} of {len(shards)} {have} not migrated; no "
-                    f"progress for {timeout_s:g} s: {reason}; {GO_ON}",
+                    f"progress for {timeout_s:g} s: {reason}; {WAIT_ADVICE}",
                     ExitCode.UNAVAILABLE,
                 )
             await asyncio.sleep(pause_s)

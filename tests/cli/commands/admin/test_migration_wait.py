@@ -163,8 +163,8 @@ def test_a_join_says_why_its_group_stays_behind(line: str, capsys: pytest.Captur
     assert client.polls == 3 or "--timeout" in line
 
 
-GO_ON = "the migration continues: `raftkv-ctl Status` shows its progress, `raftkv-ctl Wait` waits for it\n"
-INTERRUPTED = f"interrupted; configuration 2 was committed, and {GO_ON}"
+WAIT_ADVICE = "the migration continues: `raftkv-ctl Status` shows its progress, `raftkv-ctl Wait` waits for it\n"
+INTERRUPTED = f"interrupted; configuration 2 was committed, and {WAIT_ADVICE}"
 
 
 def waiting_shell() -> Shell:
@@ -276,7 +276,7 @@ def test_controller_outage_during_the_wait_reports_the_committed_configuration()
     assert caught.value.exit_code is ExitCode.UNAVAILABLE
     assert str(caught.value) == (
         "Join 2: configuration 2 is committed, but waiting failed: "
-        "query: no leader of the controllers answered within 10 s; " + GO_ON[:-1]
+        "query: no leader of the controllers answered within 10 s; " + WAIT_ADVICE[:-1]
     )
 
 
@@ -303,7 +303,7 @@ def test_wait_times_out_without_progress_and_says_why() -> None:
     assert caught.value.exit_code is ExitCode.UNAVAILABLE
     assert str(caught.value) == (
         "Wait: 1 shard of 4 has not migrated; no progress for 0.05 s: "
-        "shard 2 from group 1 to 2: group 1 is away; " + GO_ON[:-1]
+        "shard 2 from group 1 to 2: group 1 is away; " + WAIT_ADVICE[:-1]
     )
 
 
