@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from raftkv.machines.collections.operations import HASH, STREAM
 from raftkv.machines.commands import (
@@ -20,9 +20,6 @@ from raftkv.machines.commands import (
 )
 from raftkv.machines.results import Result, bad_request
 from raftkv.protocol.limits import ID_BYTES, KEY_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX
-
-if TYPE_CHECKING:
-    pass
 
 FLOOR_MS_MAX: Final = 1 << 48
 """The latest cluster time at which a restored cluster may open. Its versions stay below the bits that mark versions."""

@@ -114,7 +114,7 @@ class LockStatus(TypedDict):
     kind: str
     keys: list[bytes]
     age_ms: int
-    voters: NotRequired[list[int]]  # all shards of the transaction, if this one has voted yes; since 0.3.0
+    voters: NotRequired[list[int]]  # all shards of the transaction, if this one has voted yes; since 0.4.0
 
 
 class ShardKvStatus(RoleStatus, total=False):

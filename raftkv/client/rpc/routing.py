@@ -295,7 +295,7 @@ class Router:
         return await self._ask(call, [num, NO_WAIT, 0])
 
     async def fetch_beyond(self, call: Call, num: int) -> Fetched:
-        """Ask a controller for the latest shard map. Unless that is above `num`, the controller waits for the next.
+        """Long-poll a controller for a shard map whose number is above `num`.
 
         The controller answers before the attempt times out, even if there is no new one.
         """
@@ -388,7 +388,7 @@ class Router:
         return None
 
     def replicas(self, shard_map: ShardMap, gid: int) -> Replicas:
-        """Return the replicas of a group, with the addresses of the latest map that had it, or else of `shard_map`."""
+        """Return a group's replicas. If the group isn't cached, take its addresses from `shard_map`."""
         known = self._groups.get(gid) or self._departed.get(gid)
         if known is None:
             known = self._departed[gid] = Replicas("shardkv", gid, shard_map.groups[gid], self._rng)
@@ -475,9 +475,9 @@ class Router:
         self._caller.pool.keep_only(addresses_now | {*self._controllers.replicas.addresses, *self._current_controllers})
 
     def _update_addresses(self, role: str, known: dict[int, Replicas], present: Mapping[int, tuple[str, ...]]) -> bool:
-        """Replace the `known` replicas of groups whose addresses have changed. Return whether there are any.
+        """Replace the `known` replicas of groups whose addresses have changed. Return whether any did.
 
-        That may happen although the map is the same.
+        Addresses can change without a new configuration.
         """
         moved = {gid: at for gid, at in present.items() if gid not in known or known[gid].addresses != at}
         for gid, addresses in moved.items():

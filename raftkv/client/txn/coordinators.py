@@ -26,7 +26,7 @@ def coordinators_of(txid: bytes, gids: Sequence[int]) -> int:
 async def commit_at(cluster: Cluster, call: Call, gid: int, txid: bytes, parts: list[list[Any]]) -> None:
     """Commit the transaction through the coordinators.
 
-    Raise Conflict, Aborted and what `calls` raises.
+    Raise Conflict or Aborted if it does not commit, or the error of a request that failed.
     """
     await _ask(cluster, call, gid, [CoordinateOp.COMMIT, txid, parts], _committed)
 

@@ -27,8 +27,7 @@ from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.errors import DISCONNECT, is_transient
 from raftkv.daemons.redis.wire.replies import NO_ARRAY, WRONG_TYPE, Refusal
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.collections.operations import ACKNOWLEDGE, OPERATIONS, REQUEUE, STREAM
-from raftkv.machines.header import NUMBER
+from raftkv.machines.collections.operations import ACKNOWLEDGE, NUMBER, OPERATIONS, REQUEUE, STREAM
 from raftkv.protocol.errors import RaftKVError, TooLarge
 
 ATTEMPT_S: Final = 4.0

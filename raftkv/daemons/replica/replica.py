@@ -6,8 +6,8 @@ Inputs are batched at the end of each iteration: one entry for all commands, one
 per connection.
 
 `writes` and `reads` queue client requests, `applying` applies committed entries, `compaction` and `snapshots` keep the
-log short, and `catch_up` reads evicted entries from disk. They see only the `Runtime` interface of this class. This
-module only feeds the core and executes its actions.
+log short, and `catch_up` reads evicted entries from disk. None of them imports this class: they get callbacks or the
+`Runtime` interface. This module only feeds the core and executes its actions.
 
 An action must never run before the fsync that it depends on has completed.
 """

@@ -55,7 +55,7 @@ async def look_up(host: str) -> list[str]:
 
 
 class _Lookup:
-    """One call of getaddrinfo, for which tasks of several loops may wait. It needs no lock that could be patched."""
+    """One getaddrinfo call, shared by tasks of several loops. It uses no lock, because gevent may patch locks."""
 
     def __init__(self) -> None:
         self.expires_s = math.inf

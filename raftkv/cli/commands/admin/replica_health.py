@@ -84,7 +84,7 @@ class _GroupReport:
         self.replicas: list[ReplicaHealth] = []
 
     def add_unresponsive(self, address: str, refusal: RaftKVError | None) -> None:
-        """Add the peer and the problem of a replica that is down or refuses this client."""
+        """Add the row and the problem of a replica that is down or refuses this client."""
         members, change = self._members, _change_of(address, self._members)
         replica_id = None if members is None else {each.address: each.place for each in members.members}.get(address)
         if replica_id is None and members is not None and members.index >= 0:

@@ -16,8 +16,7 @@ from raftkv.daemons.redis.execution.local import LocalStore, error_in
 from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.wire.errors import timed_out
-from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE
-from raftkv.machines.header import NUMBER
+from raftkv.machines.collections.operations import ACKNOWLEDGE, NUMBER, REQUEUE
 from raftkv.machines.results import RETURNED
 from raftkv.protocol.error_texts import REQUIRES_CLUSTER_VERSION
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, TooLarge

@@ -17,9 +17,8 @@ from raftkv.daemons.redis.wire.replies import WRONG_TYPE, Refusal
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import Chunks, operations_adding
 from raftkv.machines.collections.editor import ABSENT, DAMAGED, Editor
-from raftkv.machines.collections.operations import OPERATIONS, STRING, Operation
+from raftkv.machines.collections.operations import NUMBER, OPERATIONS, STRING, Operation
 from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, SENT_BYTES_MAX, WORK_BYTES_MAX, Budget
-from raftkv.machines.header import NUMBER
 from raftkv.machines.records import Found, Item
 from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.error_texts import IS_DAMAGED
