@@ -25,7 +25,7 @@ from raftkv.protocol.limits import ID_BYTES, NUMBER_MAX
 
 ABSENT: Final = -1
 """In place of a type: the key doesn't exist."""
-DAMAGED: Final = (ValueError, TypeError, IndexError, KeyError, OverflowError, msgpack.UnpackException)
+DAMAGED: Final = (ValueError, TypeError, AttributeError, IndexError, KeyError, OverflowError, msgpack.UnpackException)
 """What an editor may raise if it gets a value or page that no editor has written."""
 _GENERATION: Final = 8
 

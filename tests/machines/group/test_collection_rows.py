@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import msgpack
 import pytest
 
 from raftkv.machines.collections import operations as op
@@ -128,3 +129,15 @@ def test_a_missing_page_is_an_error_and_the_key_can_be_deleted() -> None:
     kv.run(DELETE, KEY)
     kv.reap_all()
     assert not kv.rows(b"kxy")
+
+
+@pytest.mark.parametrize("table", [["a", 1], {"a": 1, "b": 2}])
+def test_a_malformed_root_is_an_error_and_does_not_stop_the_replica(table: object) -> None:
+    """A restore checks only the type and the size of a collection's value."""
+    kv = Kv()
+    kv.operate(KEY, [op.HASH_PUT, 0, b"field", b"value"])
+    [(key, row)] = kv.rows(b"k").items()
+    header = row.removesuffix(kv.get().value[8:])
+    kv.group.engine.rows[kv.shard.prefix + key] = header + msgpack.packb([0, table, None, None])
+    kv.restart()
+    assert "damaged" in kv.group.run_one(kv.command(KEY, [op.HASH_PUT, 0, b"other", b"value"]))[1]
