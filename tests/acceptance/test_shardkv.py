@@ -413,7 +413,7 @@ def test_a_shard_passed_on_past_a_new_owner_that_is_not_there_arrives(seed: int)
             return all(
                 leader is not None
                 and leader.daemon is not None
-                and [shard, "serving"] in leader.daemon.status()["shards"]
+                and (shard, "serving") in leader.daemon.status()["shards"]
                 for gid, leader in leaders.items()
                 for shard in latest.shards_of(gid)
             )
