@@ -22,7 +22,7 @@ from raftkv.sim.check.tokens import show
 from raftkv.sim.txn_invariants import decisions_differ, locks_left
 from raftkv.storage.rocks import RocksEngine
 from tests.chaos.cluster import COORDINATORS, ChaosCluster, Daemon
-from tests.system.engines import engine_dir, misplaced, rows_of, unequal
+from tests.system.engines import engine_dir, misplaced, unequal
 
 Content = dict[tuple[int, bytes], tuple[bytes, int]]
 """(shard, key) -> (value, version)"""
@@ -159,7 +159,7 @@ async def engines_differ(cluster: ChaosCluster, told: Mapping[bytes, bool]) -> t
     others = [groups.pop(gid) for gid in (0, COORDINATORS) if gid in groups]
     problems, rows = await asyncio.to_thread(misplaced, groups, latest.owners)
     for data_dirs in others:
-        problems += unequal(data_dirs, [rows_of(data_dir) for data_dir in data_dirs])
+        problems += await asyncio.to_thread(unequal, data_dirs)
     return problems + await asyncio.to_thread(_transactions_differ, cluster, told), rows
 
 

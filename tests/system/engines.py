@@ -5,17 +5,23 @@ Only a graceful stop flushes an engine; after SIGKILL part of the rows is in the
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import asyncio
+import tempfile
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, closing
+from functools import partial
 from pathlib import Path
 
 from raftkv.machines.group.shards import META_KEY_BYTES
-from raftkv.machines.rows import DATA_PREFIX, KIND_FENCE, META_PREFIX, unpack_meta
+from raftkv.machines.rows import DATA_PREFIX, META_PREFIX, unpack_meta
 from raftkv.machines.shard_states import ShardState
+from raftkv.salvage.copies import Copy, Workspace, read_identity
+from raftkv.salvage.sources import Source
+from raftkv.salvage.survivors import machine_of
+from raftkv.storage.disk import OsDisk
+from raftkv.storage.engine import StorageEngine
 from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.store import APPLIED_KEY, read_applied
-
-COMPARED = (b"gc", b"gh", b"gn", META_PREFIX, DATA_PREFIX)
-"""What replicas must have in common whatever index each has reached while its group was being stopped."""
+from raftkv.storage.store import Store, read_applied
 
 Rows = dict[bytes, bytes]
 
@@ -26,13 +32,12 @@ def engine_dir(data_dir: Path) -> Path:
 
 def rows_of(data_dir: Path) -> tuple[int, Rows]:
     """The applied index, and all rows but the store's own."""
-    engine = RocksEngine(str(engine_dir(data_dir)))
-    try:
-        rows = dict(engine.scan(b"\x01", b"\xff"))
-        assert APPLIED_KEY not in rows
-        return read_applied(str(data_dir), engine).index, rows
-    finally:
-        engine.close()
+    with closing(RocksEngine(str(engine_dir(data_dir)))) as engine:
+        return read_applied(str(data_dir), engine).index, _replicated_rows(engine)
+
+
+def _replicated_rows(engine: StorageEngine) -> Rows:
+    return dict(engine.scan(b"\x01", b"\xff"))
 
 
 def engine_bytes(data_dir: Path) -> int:
@@ -49,36 +54,57 @@ def misplaced(groups: Mapping[int, Sequence[Path]], owners: Sequence[int]) -> tu
     problems: list[str] = []
     total = 0
     for gid, data_dirs in groups.items():
-        contents = [rows_of(data_dir) for data_dir in data_dirs]
-        problems += unequal(data_dirs, contents)
-        rows = contents[0][1]
+        problems += unequal(data_dirs)
+        _, rows = rows_of(data_dirs[0])
         total += sum(key.startswith(DATA_PREFIX) for key in rows)
         problems += [f"group {gid}: {text}" for text in _of_one(gid, rows, owners)]
     return problems, total
 
 
-def unequal(data_dirs: Sequence[Path], contents: Sequence[tuple[int, Rows]]) -> list[str]:
-    """Where the replicas of one group differ; `contents` is what `rows_of` says of each."""
+def unequal(data_dirs: Sequence[Path]) -> list[str]:
+    """Report where the replicas of one group differ, at the highest index that any of them has applied.
+
+    Replicas never stop at the same instant, and a group logs entries even without clients. A replica that is behind is
+    therefore compared after a copy of it has applied the missing entries.
+    """
+    contents = {data_dir: rows_of(data_dir) for data_dir in data_dirs}
+    ahead = max(data_dirs, key=lambda data_dir: contents[data_dir][0])
+    index, rows = contents.pop(ahead)
     problems = []
-    index, rows = contents[0]
-    for data_dir, (other_index, other) in zip(data_dirs[1:], contents[1:], strict=True):
-        kinds = COMPARED if index != other_index else (b"",)
-        differing = [key for key in sorted(rows.keys() | other.keys()) if rows.get(key) != other.get(key)]
-        differing = [key for key in differing if key.startswith(kinds)]
-        if index != other_index:
-            behind, ahead = (rows, other) if index < other_index else (other, rows)
-            differing = [key for key in differing if not _is_later_fence(key, behind, ahead)]
-        if differing:
+    for data_dir, (other_index, applied) in contents.items():
+        other = applied if other_index == index else asyncio.run(_caught_up(data_dir, ahead))
+        if other is None:
+            print(f"{data_dir.name} is not compared: entries {other_index + 1} to {index} are in neither log")
+        elif differing := sorted(key for key in rows.keys() | other.keys() if rows.get(key) != other.get(key)):
             first = differing[0]
-            text = f"{data_dirs[0].name} (applied {index}) and {data_dir.name} (applied {other_index})"
+            text = f"{ahead.name} (applied {index}) and {data_dir.name} (applied {other_index})"
             text += f" differ in {len(differing)} rows, first {first!r}: {rows.get(first)!r} and {other.get(first)!r}"
             problems.append(text[:600])
     return problems
 
 
-def _is_later_fence(key: bytes, behind: Rows, ahead: Rows) -> bool:
-    """Stopping coordinators hand over their leadership, and each new leader raises its term in every shard."""
-    return key.startswith(DATA_PREFIX) and key[15:16] == KIND_FENCE and behind.get(key, b"") < ahead.get(key, b"")
+async def _caught_up(behind: Path, ahead: Path) -> Rows | None:
+    """Return the rows of `behind` at the applied index of `ahead`; None if the entries between them were compacted."""
+    async with _working_copy(ahead) as (_, model), _working_copy(behind) as (copy, store):
+        first, last = store.applied.index + 1, model.applied
+        if model.start_index < first:
+            store.entries = model.entries
+        elif not any((entry.index, entry.term) == (last.index, last.term) for entry in store.entries):
+            return None
+        store.entries = [entry for entry in store.entries if first <= entry.index <= last.index]
+        assert await copy.replay(store, machine_of(store.identity)), copy.damage
+        return _replicated_rows(store.engine)
+
+
+@asynccontextmanager
+async def _working_copy(data_dir: Path) -> AsyncIterator[tuple[Copy, Store]]:
+    """Open a copy, because an old release may have to use the directory again."""
+    with closing(OsDisk()) as disk, tempfile.TemporaryDirectory() as root:
+        workspace = Workspace(disk, root, partial(RocksEngine, compacts=False), partial(RocksEngine, read_only=True))
+        source = Source(disk, str(data_dir))
+        copy = Copy(workspace, f"{root}/copy", source, read_identity(source))
+        async with copy.opened() as store:
+            yield copy, store
 
 
 def _of_one(gid: int, rows: Rows, owners: Sequence[int]) -> Iterator[str]:

@@ -1,0 +1,28 @@
+"""The comparison of stopped replicas, on which the verdicts of the chaos tests depend."""
+
+from contextlib import closing
+
+from raftkv.storage.rocks import RocksEngine
+from tests.system.cluster import Cluster, running
+from tests.system.engines import engine_dir, rows_of, unequal
+
+
+def test_a_replica_that_stopped_earlier_differs_only_if_it_has_diverged(tmp_path):
+    with running(Cluster(tmp_path, groups=2, replicas=1)) as cluster:
+        early = cluster.follower(0)
+        assert early.terminate() == 0
+        with cluster.admin() as controllers:
+            controllers.leave([2])
+        for process in cluster.controllers:
+            assert process is early or process.terminate() == 0
+        data_dirs = [process.data_dir for process in cluster.controllers]
+        index, rows = rows_of(early.data_dir)
+        assert any(rows_of(data_dir)[1] != rows for data_dir in data_dirs)
+
+        assert unequal(data_dirs) == []
+        assert rows_of(early.data_dir) == (index, rows)
+
+        with closing(RocksEngine(str(engine_dir(early.data_dir)))) as engine:
+            engine.write({b"zstray": b"1"})
+        (problem,) = unequal(data_dirs)
+        assert f"{early.name} (applied {index}) differ in 1 rows, first b'zstray'" in problem
