@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
+import warnings
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing
 from functools import partial
@@ -74,7 +75,7 @@ def unequal(data_dirs: Sequence[Path]) -> list[str]:
     for data_dir, (other_index, applied) in contents.items():
         other = applied if other_index == index else asyncio.run(_caught_up(data_dir, ahead))
         if other is None:
-            print(f"{data_dir.name} is not compared: entries {other_index + 1} to {index} are in neither log")
+            warnings.warn(f"{data_dir.name} is not compared: {ahead.name} has compacted its log", stacklevel=2)
         elif differing := sorted(key for key in rows.keys() | other.keys() if rows.get(key) != other.get(key)):
             first = differing[0]
             text = f"{ahead.name} (applied {index}) and {data_dir.name} (applied {other_index})"
@@ -86,12 +87,10 @@ def unequal(data_dirs: Sequence[Path]) -> list[str]:
 async def _caught_up(behind: Path, ahead: Path) -> Rows | None:
     """Return the rows of `behind` at the applied index of `ahead`; None if the entries between them were compacted."""
     async with _working_copy(ahead) as (_, model), _working_copy(behind) as (copy, store):
-        first, last = store.applied.index + 1, model.applied
-        if model.start_index < first:
-            store.entries = model.entries
-        elif not any((entry.index, entry.term) == (last.index, last.term) for entry in store.entries):
+        first, last = store.applied.index + 1, model.applied.index
+        if model.start_index >= first:
             return None
-        store.entries = [entry for entry in store.entries if first <= entry.index <= last.index]
+        store.entries = [entry for entry in model.entries if first <= entry.index <= last]
         assert await copy.replay(store, machine_of(store.identity)), copy.damage
         return _replicated_rows(store.engine)
 
