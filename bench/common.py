@@ -52,6 +52,14 @@ def temporary_cluster(data_dir: str | Path | None, **options: Any) -> Iterator[C
         yield cluster
 
 
+def start_group(cluster: Cluster, gid: int) -> list[str]:
+    """Start three replicas of a new group, and wait for its leader. Return their addresses, for a Join."""
+    for process in cluster.add_group(gid):
+        process.start()
+    cluster.leader(gid)
+    return [process.address for process in cluster.groups[gid]]
+
+
 def map_of(cluster: Cluster) -> ShardMap:
     with cluster.admin() as admin:
         return admin.query()

@@ -65,7 +65,7 @@ async def at_home(cluster: Cluster, gid: int, shard: int) -> None:
         await asyncio.sleep(0.1)
 
 
-async def stall_of(cluster: Cluster, shard: int, megabytes: int) -> Stall:
+async def stall_of(cluster: Cluster, shard: int, megabytes: int, writers: int = 1) -> Stall:
     """Fill the shard, and move it to group 2 under load."""
     rng = random.Random(megabytes)
     keys = keys_of(shard, megabytes * 1_000_000 // VALUE_BYTES)
@@ -78,7 +78,7 @@ async def stall_of(cluster: Cluster, shard: int, megabytes: int) -> Stall:
 
     async with RaftKV(cluster.controller_addresses, timeout_s=30) as kv:
         await gather_ordered((kv.put(key, rng.randbytes(VALUE_BYTES)) for key in keys), 32)
-        async with recording([kv], write) as writes, recording([kv], read) as reads:
+        async with recording([kv] * writers, write) as writes, recording([kv], read) as reads:
             await asyncio.sleep(QUIET_S)
             start_s = time.monotonic()
             async with Controllers(cluster.controller_addresses, timeout_s=30) as controllers:

@@ -50,6 +50,12 @@ SCRIPTS = {
         6,
     ),
     "failover": (["--times", "1"], r"^SIG(?:KILL|TERM): median ([\d.]+) s", 2),
+    "latency": (["--keys", "500", "--writers", "2"], r"^\w+ +([\d.]+) m?s\b", 14),
+    "latency disturbed": (
+        ["--keys", "500", "--only", "rebalance", "--disturbed", "--seconds", "0.5"],
+        r"^rebalance .* put p99 ([\d.]+) ms, normally ([\d.]+)",
+        1,
+    ),
     "recovery": (["--megabytes", "1"], r"^1 MB (?:salvage|restore): ([\d.]+) s, .* peak (\d+) MB", 2),
     "resharding": (
         ["--seconds", "1", "--replicas", "1", "--megabytes", "1"],
