@@ -98,6 +98,7 @@ MoveStatus = TypedDict(
         "state": str,
         "phase": str,
         "bytes": int,
+        "bytes_per_s": NotRequired[int],
         "age_s": float,
         "waits_for": str | None,
         "slowed_by": str | None,
