@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from raftkv.daemons.client_connection import ClientConnection, Verb
+from raftkv.daemons.map_deltas import MapEncoder
 from raftkv.daemons.map_follower import seats_of
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import caught_up, raise_level
@@ -47,7 +48,7 @@ class Poll(NamedTuple):
     """A client's request for configuration `num`; -1 stands for the latest.
 
     A request for the latest is a long poll: until `wait_until_s` (loop time) it waits for a configuration with a higher
-    number than `wait_after`.
+    number than `wait_after`. `map_digest` names the map that the client has, if it accepts a delta.
     """
 
     client: ClientConnection
@@ -55,6 +56,7 @@ class Poll(NamedTuple):
     num: int
     wait_after: int
     wait_until_s: float
+    map_digest: bytes
 
 
 class ControllerRole:
@@ -72,6 +74,7 @@ class ControllerRole:
         self._loop = asyncio.get_running_loop()
         self._parked: dict[Poll, asyncio.TimerHandle] = {}
         self._announced = 0, 0
+        self._encoder = MapEncoder()
         self._tick_timer: asyncio.TimerHandle | None = None
         self.verbs: dict[int, Verb] = {
             messages.Verb.CONFIG: self._config,
@@ -238,9 +241,9 @@ class ControllerRole:
             replica.propose_level(store.release.level(number), client.deliver, request_id)
 
     def _config(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        num, wait_after, wait_ms = decode_config_body(body)
+        num, wait_after, wait_ms, map_digest = decode_config_body(body)
         wait_until_s = self._loop.time() + wait_ms / 1000
-        poll = Poll(client, request_id, num, wait_after, wait_until_s)
+        poll = Poll(client, request_id, num, wait_after, wait_until_s, map_digest)
         self._ready().read(self._answer, poll, follower_ok=True)
 
     def _ready(self) -> Replica:
@@ -277,7 +280,7 @@ class ControllerRole:
         located = [address for _, address in seats_of(self._ready().raft.committed_membership)]
         level = self._store.level
         answer = [
-            shown.encode(),
+            self._encoder.encode(shown, poll.map_digest) if poll.num == -1 else shown.encode(),
             machine.map_time_ms,
             machine.drains_over,
             list(machine.coordinators.items()),

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.control import control, known_controllers
 from raftkv.daemons.group_calls import GroupCalls, named_client
+from raftkv.daemons.map_deltas import KnownMap, decode_map
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import propose, raise_level
 from raftkv.daemons.replica.replica import Replica
@@ -31,7 +32,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.users import UserTable
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable, WrongPeer
-from raftkv.protocol.levels import USERS_LEVEL, VOTES_LEVEL
+from raftkv.protocol.levels import MAP_DELTAS_LEVEL, USERS_LEVEL, VOTES_LEVEL
 from raftkv.protocol.losses import NOTHING_LOST
 from raftkv.protocol.messages import ConfigReply, Hello, Verb, decode_config_reply
 from raftkv.protocol.transport.channel import Channel
@@ -98,6 +99,8 @@ class ControllerPolls(ABC):
         """The addresses of controllers that have made themselves known, the latest last."""
         self._told: Hashable = None
         """What this leader has told the controllers last of where its group lives; None if nothing yet."""
+        self._base: KnownMap | None = None
+        """The latest map received on the current connection, if that controller sends deltas."""
         self._rng = rng
         self._loop = asyncio.get_running_loop()
         self.map_time_ms = 0
@@ -142,6 +145,7 @@ class ControllerPolls(ABC):
             controllers = self._controllers()
             address = controllers[turn % len(controllers)]
             turn += 1
+            self._base = None
             try:
                 channel = await open_controller(address, self._hello(), self._ssl)
                 try:
@@ -170,18 +174,21 @@ class ControllerPolls(ABC):
         In the second case the controller waits until there is a later one than `wait_after`, but at most `wait_ms`.
         """
         timeout_s = wait_ms / 1000 + ANSWER_TIMEOUT_S
-        body = await channel.request(Verb.CONFIG, [num, wait_after, wait_ms], timeout_s=timeout_s)
-        reply = decode_config_reply(body)
+        base = self._base if num == -1 else None
+        request = [num, wait_after, wait_ms, *([] if base is None else [base.digest])]
+        reply = decode_config_reply(await channel.request(Verb.CONFIG, request, timeout_s=timeout_s))
         try:
-            config = ShardMap.decode(reply.encoded_map)
+            received = decode_map(reply.encoded_map, base)
         except ValueError as error:
             raise Malformed(f"invalid response to a CONFIG request: {error}") from None
+        if num == -1 and reply.level.number >= MAP_DELTAS_LEVEL:
+            self._base = received
         if reply.map_time_ms > self.map_time_ms:
             self.map_time_ms = reply.map_time_ms
             self._heard_s = self._loop.time()
         self.coordinators = reply.coordinators
         self.losses = reply.losses
-        return config, reply
+        return received.shard_map, reply
 
     async def _follow_level(self, reply: ConfigReply) -> None:
         """Raise this group's level, which says what its replicas understand, to that of the controllers.

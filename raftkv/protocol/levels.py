@@ -71,6 +71,9 @@ INTEGRITY_LEVEL: Final = 3
 """A daemon that supports this version understands doubtful votes, checks its tables before it copies them, and
 computes digests."""
 
+MAP_DELTAS_LEVEL: Final = 3
+"""From this level on the controllers answer a poll with the changes to the shard map that the caller already has."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

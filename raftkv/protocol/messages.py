@@ -126,6 +126,7 @@ __all__ = [
     "UNCONFIRMED",
     "WRITE_COMMAND",
     "CheckBody",
+    "ConfigBody",
     "ConfigReply",
     "ExistsBody",
     "GetBody",
@@ -562,6 +563,19 @@ _KEYS_BODIES: dict[int, Callable[[int, int, int, list[bytes]], ReadBody]] = {
 """What is asked of several keys."""
 
 
+class ConfigBody(NamedTuple):
+    """A request for the shard map (CONFIG): for configuration `num`, or for the latest if that is -1.
+
+    The controller waits up to `wait_ms` for a configuration above `wait_after`, unless that is -1. If `map_digest`
+    names the map that the caller has, the latest one may come as a delta (`daemons/map_deltas.py`).
+    """
+
+    num: int
+    wait_after: int
+    wait_ms: int
+    map_digest: bytes
+
+
 class ConfigReply(NamedTuple):
     """A controller's answer to a request for the shard map (CONFIG).
 
@@ -651,17 +665,13 @@ def decode_read_body(body: list[Any]) -> ReadBody:
     raise Malformed(f"READ: unknown operation {show_value(op)}")
 
 
-def decode_config_body(body: list[Any]) -> tuple[int, int, int]:
-    """Decode the body of a CONFIG, a request for the shard map. Return (num, wait_after, wait_ms). Raise Malformed.
-
-    `num` is the wanted configuration, -1 for the latest. The controller waits for one above `wait_after`, but only for
-    `wait_ms`, which is cut to CONFIG_WAIT_MS_MAX here. If `wait_after` is -1 it doesn't wait.
-    """
-    num, wait_after, wait_ms = exact_fields(body, 3)
+def decode_config_body(body: list[Any]) -> ConfigBody:
+    """Decode the body of a CONFIG, and cut its wait to CONFIG_WAIT_MS_MAX. Raise Malformed."""
+    num, wait_after, wait_ms, map_digest = exact_fields([*body, b""] if len(body) == 3 else body, 4)
     good = _in_range(num, -1, NUMBER_MAX) and _in_range(wait_after, -1, NUMBER_MAX)
-    if not good or not _in_range(wait_ms, 0, NUMBER_MAX):
-        raise Malformed("the body of a CONFIG is [num, wait_after, wait_ms]")
-    return num, wait_after, min(wait_ms, CONFIG_WAIT_MS_MAX)
+    if not good or not _in_range(wait_ms, 0, NUMBER_MAX) or type(map_digest) is not bytes or len(map_digest) > ID_BYTES:
+        raise Malformed("the body of a CONFIG is [num, wait_after, wait_ms], optionally followed by a map's digest")
+    return ConfigBody(num, wait_after, min(wait_ms, CONFIG_WAIT_MS_MAX), map_digest)
 
 
 def decode_config_reply(body: Any) -> ConfigReply:

@@ -81,7 +81,7 @@ def test_the_other_frames() -> None:
 
 
 def test_the_requests() -> None:
-    assert messages.decode_config_body(request("CONFIG", num=4)) == (4, routing.NO_WAIT, 0)
+    assert messages.decode_config_body(request("CONFIG", num=4)) == (4, routing.NO_WAIT, 0, b"")
     body = request("READ", config_num=4, flags=0, shard=7, key=b"foo")
     assert messages.decode_read_body(body) == GetBody(4, 0, 7, b"foo")
     assert messages.decode_write_body(request("WRITE", config_num=4, command=b"c")) == (4, b"c")

@@ -202,7 +202,7 @@ def test_bodies() -> None:
     assert messages.decode_read_body([3, 0, 8, 9, [b"a"]]) == ExistsBody(3, 0, 9, [b"a"])
     for keys in ([], [b"a"] * limits.ADVISORY_KEYS_MAX):
         assert messages.decode_read_body([3, 0, 9, 7, txid, keys]) == QueueBody(3, 0, 7, txid, keys)
-    assert messages.decode_config_body([-1, -1, 2**40]) == (-1, -1, limits.CONFIG_WAIT_MS_MAX)
+    assert messages.decode_config_body([-1, -1, 2**40]) == (-1, -1, limits.CONFIG_WAIT_MS_MAX, b"")
     assert messages.decode_control_body([b"c"]) == b"c"
     assert messages.decode_transfer_body([-1]) == -1
 
@@ -243,6 +243,8 @@ def test_bodies() -> None:
         (messages.decode_config_body, [1, 1]),
         (messages.decode_config_body, [1, 1, -1]),
         (messages.decode_config_body, [-2, 1, 1]),
+        (messages.decode_config_body, [1, 1, 1, []]),
+        (messages.decode_config_body, [1, 1, 1, bytes(17)]),
         (messages.decode_control_body, [[1]]),
         (messages.decode_transfer_body, [None]),
         (messages.decode_transfer_body, [-2]),
