@@ -57,6 +57,7 @@ THREADS_ALLOWED = {
     "protocol/native_thread.py",
     "daemons/log_writer.py",
     "client/direct.py",
+    "client/hedging.py",
     "client/runner.py",
 }
 

@@ -20,10 +20,10 @@ from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
     from typing import Any
 
-    from raftkv.client.direct import FirstAttempt, Link
+    from raftkv.client.direct import FirstAttempt
 
 COMMANDS: dict[str, tuple[int, int, type, str]] = {
     "get": (0, 1, bytes, ""),
@@ -161,38 +161,26 @@ def _tls(cert: str | None, key: str | None, ca: str | None) -> ssl.SSLContext | 
 def _attempt(
     first: FirstAttempt, args: list[Any], settings: dict[str, Any], deferral: interrupts.Deferral
 ) -> list[Any] | None:
-    """Fetch the shard map, and send the request to the shard's owner. Return what `FirstAttempt.send` returns."""
+    """Fetch the shard map, and send the request to the shard's owner. Return `FirstAttempt.success`."""
     from msgpack import unpackb
 
     from raftkv.client import direct
+    from raftkv.client.hedging import Hedged
     from raftkv.machines.slots import shard_of
 
     deferral.install(raises=True)  # after the imports: importlib may print a KeyboardInterrupt, and swallow it
-    timeout_s = direct.attempt_timeout_s(settings["timeout"], False)
-    cluster_id = b""
 
-    def at_leader(addresses: Sequence[str], role: str, gid: int, ask: Callable[[Link], bytes | None]) -> bytes:
-        """Ask one replica and, if it names another as the leader, that one. Return the last reply."""
-        nonlocal cluster_id
-        address = addresses[os.getpid() % len(addresses)]
-        for _ in range(2):
-            link = direct.Link(address, role, gid, cluster_id, settings["ssl"], settings["timeout"], settings["login"])
-            try:
-                cluster_id = cluster_id or link.cluster_id
-                reply = ask(link) or b""
-            finally:
-                link.sock.close()
-            code, fields = direct.answer_in(reply)
-            if code != direct.NOT_LEADER:
-                break
-            address, *_ = fields
-            if type(address) is not str:
-                break
-        return reply
+    def dials(addresses: Sequence[str], role: str, gid: int, cluster_id: bytes, read: bytes = b"") -> Hedged:
+        options = settings["ssl"], settings["timeout"], settings["login"]
+        start = os.getpid() % len(addresses)
+        rotated = [*addresses[start:], *addresses[:start]]
+        return Hedged(rotated, lambda address: direct.Link(address, role, gid, cluster_id, *options, read))
 
     request = direct.pack((direct.KIND_REQUEST, 0, direct.CONFIG, -1, -1, 0))
-    reply = at_leader(settings["controllers"], "controller", 0, lambda link: link.exchange(request, timeout_s))
-    code, config = direct.answer_in(reply)
+    controller = dials(settings["controllers"], "controller", 0, b"", request).answering()
+    if controller is None:
+        return None
+    code, config = direct.answer_in(controller.reply)
     if code != 0:
         return None
     if first.name == "incr":
@@ -202,18 +190,21 @@ def _attempt(
     config_num, owners, groups, *_ = unpackb(config[CONFIG_MAP])
     first.shard = shard_of(first.key, len(owners))
     first.gid = owners[first.shard]
-    if first.name != "get":  # the only write of a new client
-        op, _, _, _ = COMMANDS[first.name]
-        first.command = [op, first.shard, os.urandom(16), 1, 1, config[CONFIG_TIME], first.key, *args]
-    body = None
-
-    def send(link: Link) -> bytes | None:
-        nonlocal body
-        body = first.send(link, config_num, direct.attempt_timeout_s(settings["timeout"], first.command is not None))
-        return first.reply
-
-    at_leader(dict(groups)[first.gid], "shardkv", first.gid, send)
-    return body
+    group = dict(groups)[first.gid], "shardkv", first.gid, controller.cluster_id
+    if first.name == "get":
+        if link := dials(*group, first.request(config_num)).answering():
+            first.address, first.reply = link.address, link.reply
+        return first.success()
+    op, _, _, _ = COMMANDS[first.name]
+    first.command = [op, first.shard, os.urandom(16), 1, 1, config[CONFIG_TIME], first.key, *args]  # a new session
+    timeout_s = direct.attempt_timeout_s(settings["timeout"], True)
+    replicas = dials(*group)  # only the handshakes are hedged: a write goes to one replica at a time
+    link = replicas.first()
+    if link and not first.send(link, config_num, timeout_s):
+        leader = direct.leader_in(first.reply or b"")
+        if leader and (link := replicas.link_to(leader)):
+            first.send(link, config_num, timeout_s)
+    return first.success()
 
 
 def _result_in(name: str, body: list[Any]) -> Any:

@@ -20,6 +20,7 @@ Single requests:
     rpc/               sends a request to the right leader, and retries it
     writes             builds the command for a write
     direct, shortcut   the fast path: a first attempt on a blocking socket, and its use by `sync`
+    hedging            dials several replicas at once, for one-shot commands
 
 Multiple keys:
 
@@ -44,5 +45,6 @@ Also: forks (fork safety), tasks (concurrent coroutines), status (polls daemons,
 membership), past_owners (previous owners of shards), upgrade (the releases of all daemons) and losses (the data lost
 with groups whose disks are gone).
 
-The SDK never imports storage or daemons. `direct`, `settings` and `access` avoid slow imports, for one-shot commands.
+The SDK never imports storage or daemons. `direct`, `hedging`, `settings` and `access` avoid slow imports, for one-shot
+commands.
 """

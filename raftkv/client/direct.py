@@ -25,6 +25,7 @@ from raftkv.protocol.signal_errors import is_from_signal_handler
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import ssl
+    from collections.abc import Callable
     from typing import Any
 
     from raftkv.client.rpc.replicas import Replicas
@@ -33,7 +34,7 @@ KIND_HELLO, KIND_HELLO_REPLY, KIND_REFUSED, KIND_REQUEST, KIND_REPLY = 1, 2, 3, 
 BY_PASSWORD = 1
 WRITE, READ, CONFIG = 1, 2, 3
 GET = 1
-NOT_LEADER = 1
+NOT_LEADER, UNAVAILABLE = 1, 10
 CODE = 0  # its position in a command's result
 HIGHEST_LEVEL = 3
 
@@ -50,7 +51,7 @@ RECEIVE_BYTES = 64 * 1024
 SEND_BYTES = 4096
 """A frame of up to this size fits into the empty buffer of any socket, so sending it doesn't block."""
 
-pack = Packer().pack
+pack: Callable[[Any], bytes] = Packer().pack
 
 
 def attempt_timeout_s(timeout_s: float, is_write: bool) -> float:
@@ -61,7 +62,7 @@ def attempt_timeout_s(timeout_s: float, is_write: bool) -> float:
 class Link:
     """A blocking connection to one server, with one request in flight. After any exception it must be closed."""
 
-    __slots__ = ("_timeout_s", "address", "cluster_id", "is_refused", "sock")
+    __slots__ = ("_timeout_s", "address", "cluster_id", "is_refused", "reply", "sock")
 
     def __init__(
         self,
@@ -72,15 +73,20 @@ class Link:
         ssl: ssl.SSLContext | None,
         timeout_s: float = 1e9,
         login: tuple[str, bytes] | None = None,
+        read: bytes = b"",
     ) -> None:
         """Connect, and check that a replica of that role and group answers. Raise OSError or ValueError otherwise.
 
         The four steps (lookup, TCP, TLS, hello) take at most half of `timeout_s`, the request's timeout. `login` is a
         user's name and secret.
+
+        `read` is a request to send together with the hello, which saves a round trip; `reply` is then its reply. It
+        must change nothing, because the server receives it before its role and group have been checked.
         """
         host, port = split_address(address)
         self.address = address
         self.is_refused = False
+        self.reply = b""
         self._timeout_s = min(DIAL_TIMEOUT_S, timeout_s / 8)
         self.sock: Any = _connect(host, port, self._timeout_s)
         try:
@@ -88,13 +94,17 @@ class Link:
             if ssl is not None:
                 self.sock = ssl.wrap_socket(self.sock, server_hostname=host)
             expected = KIND_HELLO_REPLY, PROTOCOL_VERSION, role, gid
-            match unpackb(self.exchange(pack(client_hello(cluster_id, login)), self._timeout_s)):
+            bodies = [pack(client_hello(cluster_id, login)), read]
+            self.sock.sendall(b"".join(len(body).to_bytes(4) + body for body in bodies if body))
+            match unpackb(self._receive(self._timeout_s)):
                 case [kind, version, bytes(its_id), its_role, its_gid, *_] if (
                     (kind, version, its_role, its_gid) == expected
                 ):  # fmt: skip
                     self.cluster_id = its_id
                 case _:
                     raise ValueError("unexpected server, or handshake refused")
+            if read:
+                self.reply = self._receive(attempt_timeout_s(timeout_s, False))
         except BaseException:
             self.sock.close()
             raise
@@ -132,6 +142,24 @@ class Link:
             received += data
         raise ConnectionError("the connection was closed")
 
+    def _receive(self, timeout_s: float) -> bytes:
+        """Return the body of the next frame. Unlike `exchange`, leave later frames in the socket."""
+        deadline = monotonic() + timeout_s
+        size = int.from_bytes(self._receive_exactly(4, deadline))
+        if size > FRAME_BYTES_MAX:
+            raise ConnectionError("the server sent something other than a reply")
+        return self._receive_exactly(size, deadline)
+
+    def _receive_exactly(self, size: int, deadline: float) -> bytes:
+        received = bytearray()
+        while len(received) < size:
+            self._time_out_at(deadline)
+            data = self.sock.recv(min(size - len(received), 4 * RECEIVE_BYTES))
+            if not data:
+                raise ConnectionError("the connection was closed")
+            received += data
+        return bytes(received)
+
     def _time_out_at(self, deadline: float) -> None:
         self._timeout_s = deadline - monotonic()
         if self._timeout_s <= 0:
@@ -168,11 +196,7 @@ class FirstAttempt:
 
         The body of a write is its result, [0, value, …]. If `reply` is None afterwards, `link` must be closed.
         """
-        command = self.command
-        if command is None:
-            request = pack((KIND_REQUEST, 0, READ, config_num, flags, GET, self.shard, self.key))
-        else:
-            request = pack((KIND_REQUEST, 0, WRITE, config_num, pack(command)))
+        request = self.request(config_num, flags)
         self.reply = None
         self.address, self.may_have_applied = link.address, True
         try:
@@ -182,8 +206,17 @@ class FirstAttempt:
                 raise
             self.failure = error.with_traceback(None)
             return None
-        code, body = answer_in(self.reply)
-        return body if code == 0 and len(body) >= 2 and (command is None or body[CODE] == 0) else None
+        return self.success()
+
+    def request(self, config_num: int, flags: int = 0) -> bytes:
+        if self.command is None:
+            return pack((KIND_REQUEST, 0, READ, config_num, flags, GET, self.shard, self.key))
+        return pack((KIND_REQUEST, 0, WRITE, config_num, pack(self.command)))
+
+    def success(self) -> list[Any] | None:
+        """Return the body of `reply`, or None unless it is a plain success."""
+        code, body = answer_in(self.reply or b"")
+        return body if code == 0 and len(body) >= 2 and (self.command is None or body[CODE] == 0) else None
 
 
 def answer_in(reply: bytes) -> tuple[int, list[Any]]:
@@ -195,6 +228,13 @@ def answer_in(reply: bytes) -> tuple[int, list[Any]]:
             raise
         return -1, []
     return (code, body) if kind == KIND_REPLY and request_id == 0 and type(body) is list else (-1, [])
+
+
+def leader_in(reply: bytes) -> str | None:
+    """Return the address to which a reply redirects, if it does."""
+    code, fields = answer_in(reply)
+    address = next(iter(fields), None)
+    return address if code == NOT_LEADER and type(address) is str else None
 
 
 def client_hello(cluster_id: bytes, login: tuple[str, bytes] | None = None) -> list[Any]:

@@ -118,6 +118,7 @@ ALLOWED = {
     *("raftkv.client", "raftkv.client.direct", "raftkv.client.settings", "raftkv.machines", "raftkv.machines.slots"),
     *("raftkv.client.access", "raftkv.protocol", "raftkv.protocol.addresses", "raftkv.protocol.limits"),
     *("raftkv.protocol.signal_errors", "raftkv.protocol.native_thread", "raftkv.protocol.unpatched", "select"),
+    *("_queue", "raftkv.client.hedging"),
 }
 """What a one-shot command may import besides msgpack and the parser of its settings. Measure before you add to it."""
 
@@ -456,10 +457,60 @@ def test_a_useless_shard_map_falls_back(served: Served, shard_map: Any) -> None:
 
 
 @pytest.mark.long
-def test_a_server_of_another_role_gets_no_request(served: Served) -> None:
+def test_the_shard_map_of_a_server_of_another_role_is_ignored(served: Served) -> None:
     stranger = served.cluster.groups[1][0]
     code, out, err = kv(served, "put", "k", "v", RAFTKV_CONTROLLERS=stranger.address)
-    assert (code, out, err.count("\n"), stranger.requests) == (ExitCode.REFUSED, b"", 1, [])
+    assert (code, out, err.count("\n"), served.cluster.asked(Verb.WRITE)) == (ExitCode.REFUSED, b"", 1, [])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("line", ["get k", "put k v"])
+def test_a_server_of_another_group_gets_no_write_and_its_value_is_ignored(served: Served, line: str) -> None:
+    cluster = served.cluster
+    cluster.data[b"k"] = (b"v", 1)
+    cluster.shard_map = ShardMap(1, (1,) * cluster.shards, {1: (cluster.groups[2][0].address,)})
+    cluster.everywhere(2, on_verb(Verb.READ, lambda asked: asked.reply([b"wrong", 1]) or True))
+    code, out, _ = kv(served, *line.split())
+    assert (code, out, cluster.asked(Verb.WRITE)) == (ExitCode.REFUSED, b"", [])
+
+
+@pytest.mark.parametrize(("line", "output"), [("get k", b"v\n"), ("put k w", b"OK\n")])
+def test_sequential_round_trips(served: Served, line: str, output: bytes) -> None:
+    """The servers stay silent until all messages of a round have arrived, so any additional round would hang."""
+    cluster = served.cluster
+    cluster.data[b"k"] = (b"v", 1)
+    cluster.shard_map = ShardMap(1, (1,) * cluster.shards, {1: tuple(each.address for each in cluster.groups[1])})
+    for server in cluster.servers:
+        server.says_hello = False
+        server.rules += [on_verb(verb, lambda asked: True) for verb in (Verb.CONFIG, Verb.READ)]
+
+    def round_trip(servers: list[FakeServer], requests: int) -> None:
+        wait_until(lambda: all((len(each.hellos), len(each.requests)) == (1, requests) for each in servers))
+        served.do(lambda: [(each.greet(), *map(each.answer, each.requests)) for each in reversed(servers)])
+
+    process = start(served, *line.split(), before=NO_FALLBACK)
+    try:
+        round_trip(cluster.controllers, 1)
+        round_trip(cluster.groups[1], 1 if line == "get k" else 0)
+        assert finish(process) == (0, output, "")
+    finally:
+        process.kill()
+    assert served.hellos == 6
+    assert len(cluster.asked(Verb.WRITE)) <= 2, "at most one redirect"
+
+
+@pytest.mark.parametrize("trouble", ["down", "silent", "starting", "cut off"])
+def test_an_unhealthy_follower_causes_no_fallback(served: Served, trouble: str) -> None:
+    cluster = served.cluster
+    cluster.data[b"k"] = (b"v", 1)
+    for _, follower, _ in (cluster.controllers, *cluster.groups.values()):
+        if trouble == "down":
+            served.do(follower.stop)
+        elif trouble == "silent":
+            follower.says_hello, follower.rules = False, [lambda asked: True]
+        else:
+            follower.rules = [refusing(errors.Unavailable("") if trouble == "starting" else errors.NotLeader(None))]
+    assert kv(served, "get", "k", before=f"os.getpid = lambda: 4\n{NO_FALLBACK}") == (0, b"v\n", "")
 
 
 @pytest.mark.long
@@ -487,7 +538,8 @@ def test_ctrl_c_while_waiting_for_the_reply(served: Served, line: str, verb: Ver
     held.wait_for(1)
     process.send_signal(signal.SIGINT)
     code, out, err = finish(process)
-    assert (code, out, err.count("\n"), len(held.asked)) == (130, b"", 1, 1)
+    assert (code, out, err.count("\n")) == (130, b"", 1)
+    assert len(held.asked) == 1 or (verb == Verb.READ and len(held.asked) <= 3), "only reads are hedged"
     assert message in err
 
 
@@ -535,7 +587,7 @@ signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])  # as scripts/start-qu
 
 def trace(frame, event, argument):
     global left
-    if not frame.f_code.co_filename.endswith(("quick.py", "direct.py", "interrupts.py", "programs.py")):
+    if not frame.f_code.co_filename.endswith(("quick.py", "direct.py", "hedging.py", "interrupts.py", "programs.py")):
         return None
     left -= 1
     if left == 0:

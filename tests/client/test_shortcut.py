@@ -329,14 +329,17 @@ def test_a_failed_dial_is_not_repeated_at_once(served: Served, monkeypatch: pyte
 
 def test_the_dial_counts_against_the_timeout(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     timeouts: list[float] = []
-    exchange = Link.exchange
 
-    def slow(link: Link, body: bytes, timeout_s: float) -> bytes:
-        timeouts.append(timeout_s)
-        monkeypatch.setattr(shortcut, "monotonic", lambda: NEVER_S - 200)
-        return exchange(link, body, timeout_s)
+    def slow(wait: Callable[..., bytes]) -> Callable[..., bytes]:
+        def record(*arguments: Any) -> bytes:
+            timeouts.append(arguments[-1])
+            monkeypatch.setattr(shortcut, "monotonic", lambda: NEVER_S - 200)
+            return wait(*arguments)
 
-    monkeypatch.setattr(Link, "exchange", slow)
+        return record
+
+    monkeypatch.setattr(Link, "_receive", slow(Link._receive))
+    monkeypatch.setattr(Link, "exchange", slow(Link.exchange))
     monkeypatch.setattr(shortcut, "monotonic", lambda: 0.0)
     with SyncRaftKV(served.cluster.addresses) as kv:
         kv.get(b"k")
@@ -543,7 +546,7 @@ def test_the_constants_equal_those_of_the_protocol() -> None:
     for name in ("KIND_HELLO", "KIND_HELLO_REPLY", "KIND_REFUSED", "KIND_REQUEST", "KIND_REPLY"):
         assert getattr(direct, name) == getattr(messages, name)
     assert (direct.WRITE, direct.READ, direct.CONFIG, direct.GET) == (Verb.WRITE, Verb.READ, Verb.CONFIG, ReadOp.GET)
-    assert errors.NotLeader.code == direct.NOT_LEADER
+    assert (errors.NotLeader.code, errors.Unavailable.code) == (direct.NOT_LEADER, direct.UNAVAILABLE)
     assert direct.CODE == results.CODE
     assert Hello.of_client().highest == direct.HIGHEST_LEVEL
     for cluster_id in (b"", b"C" * 16):
