@@ -37,7 +37,7 @@ MODULES = (
     "daemons/shardkv/decisions", "daemons/shardkv/transactions", "daemons/shardkv/lock_queues",
     "daemons/shardkv/lookups", "daemons/shardkv/serving", "daemons/shardkv/writes", "daemons/shardkv/reads",
     "daemons/shardkv/exports", "daemons/shardkv/watches", "daemons/shardkv/watch_starts", "daemons/shardkv/polls",
-    "daemons/shardkv/parked_polls", "daemons/shardkv/watch_progress",
+    "daemons/shardkv/parked_polls", "daemons/shardkv/watch_progress", "daemons/shardkv/slice_queue",
     "daemons/coordinator/broadcasts", "daemons/coordinator/locations", "daemons/coordinator/open_transactions",
     "daemons/coordinator/voting",
     "daemons/redis/admission", "daemons/redis/connection", "daemons/redis/pipeline", "daemons/redis/table",

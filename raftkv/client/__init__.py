@@ -26,6 +26,8 @@ Multiple keys:
 
     collections        internal requests on hashes, lists, sets, sorted sets and streams
     scan               fetches and merges the pages of all shards
+    ranges             scans and counts whole groups, from cluster version 3
+    deleting           deletes the keys with a prefix
     batches            groups writes by shard
 
 Transactions:

@@ -22,16 +22,16 @@ import contextlib
 import os
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
-from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from raftkv.client import writes
 from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks
+from raftkv.client.deleting import PrefixDeletion
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import split_by_group
-from raftkv.client.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Pair, Scanner, strings_in
+from raftkv.client.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Scanner, Tally, strings_in
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import (
     ExpiringValue,
@@ -50,7 +50,7 @@ from raftkv.machines.commands import APPEND, APPEND_IF, CAS, CLEAR, DELETE, PUT,
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.credentials import ClusterKey, credentials_of
-from raftkv.protocol.errors import Aborted, BadRequest, Conflict, VersionMismatch, WrongType
+from raftkv.protocol.errors import BadRequest, VersionMismatch, WrongType
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.levels import INCR_LEVEL
 from raftkv.protocol.messages import FOLLOWER_OK, TYPED, ReadOp, Verb
@@ -288,16 +288,14 @@ class RaftKV:
                     yield pair
 
     async def count(self, prefix: bytes | str = b"", *, progress: Callable[[int], object] | None = None) -> int:
-        """Return the number of keys that begin with `prefix`. This scans the keys without values, and is not atomic.
+        """Return the number of keys that begin with `prefix`. The servers count them in slices, which is not atomic.
 
         A collection counts as one key. `progress` is called periodically with the count so far. It must not use the
         client.
         """
-
-        async def tally(pairs: list[Pair]) -> int:
-            return len(pairs)
-
-        return await self._scanner(prefix, keys_only=True).total(tally, progress)
+        tally = Tally(progress)
+        await self._scanner(prefix, keys_only=True).count(tally)
+        return tally.total
 
     async def delete_prefix(self, prefix: bytes | str, *, progress: Callable[[int], object] | None = None) -> int:
         """Delete the keys that begin with `prefix`, and return their number. An empty prefix deletes ALL keys.
@@ -306,27 +304,7 @@ class RaftKV:
         some keys may have been deleted, and it is safe to repeat the call. `progress` is as in `count`.
         """
         scanner = self._scanner(prefix, keys_only=True)
-        call = self._cluster.call("delete_prefix", is_write=True)
-        with BulkWrite(call.name) as bulk, self._cluster.unsettled(call):
-
-            async def delete_together(pairs: list[Pair]) -> int:
-                # The versions make the count exact: the commit fails if another client has deleted one of the keys.
-                with contextlib.suppress(Conflict, Aborted):
-                    async with self.transaction() as txn:
-                        for key, found in pairs:
-                            await txn._note_version(key, found.version)
-                            await txn.delete(key)
-                    return len(pairs)
-                return 0
-
-            async def delete(pairs: list[Pair]) -> int:
-                call.unknown = bulk.has_begun = True
-                singly = (bulk.step(partial(self.delete, key)) for key, _ in pairs)
-                return await bulk.step(partial(delete_together, pairs)) or sum(
-                    await gather_ordered(singly, KEYS_AT_ONCE)
-                )
-
-            return await scanner.total(delete, progress)
+        return await PrefixDeletion(self._cluster, scanner, self.transaction, self.delete, progress).run()
 
     # ---- watches, locks and elections
 

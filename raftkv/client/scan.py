@@ -1,7 +1,7 @@
-"""Range scans: `Scanner` fetches pages of shards, and `merged` merges them into one stream in key order.
+"""Range scans and counts: `Scanner` sends their requests, and selects the method by the cluster version.
 
-A merge holds one page per shard, and fetches the next page when that one is consumed. Memory use therefore depends on
-the number of shards, not on the number of keys.
+From version 3, `ranges.py` reads whole groups. Below it, `merged` holds one page per shard, and fetches the next page
+when that one is consumed. Memory use never depends on the number of keys.
 """
 
 from __future__ import annotations
@@ -10,8 +10,13 @@ import asyncio
 import heapq
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
+from functools import partial
 from typing import Any, NamedTuple
 
+from raftkv.client.ranges import HELD_BYTES_MAX as HELD_BYTES_MAX
+from raftkv.client.ranges import PAGE_BYTES_MAX as PAGE_BYTES_MAX
+from raftkv.client.ranges import PAGE_BYTES_MIN, Reply, Span, count_ranges, decode_range, scan_ranges
+from raftkv.client.ranges import Pair as Pair
 from raftkv.client.rpc.cluster import Cluster, ReadAt, bad_reply
 from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
@@ -20,18 +25,12 @@ from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.frames import first_fields
+from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, PAGES_SHARDS_MAX
-from raftkv.protocol.messages import KEYS_ONLY, TYPED, ReadOp
-
-Pair = tuple[bytes, Value]
+from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, TYPED, ReadOp
 
 PAGE_PAIRS_MAX = 512
-PAGE_BYTES_MIN = 16 * 1024
-PAGE_BYTES_MAX = 1024 * 1024
-HELD_BYTES_MAX = 8 * 1024 * 1024
-"""How many bytes the pages of all shards may hold together. They may hold more if a single pair is larger than its
-page's share, or if there are so many shards that the share is below `PAGE_BYTES_MIN`."""
-
+"""The limit of one shard's page."""
 FIRST_PAGES_AT_ONCE = 16
 """How many requests for first pages are in flight at the same time."""
 
@@ -147,6 +146,19 @@ class PendingReport(asyncio.Event):
     """Returned by a progress callback that runs in another thread. The scan of the shard pauses until it is set."""
 
 
+class Tally:
+    """The running `total` of a count or a deletion. `progress` gets each new value."""
+
+    def __init__(self, progress: Callable[[int], object] | None) -> None:
+        self.total = 0
+        self._progress = progress
+
+    async def add(self, count: int) -> None:
+        self.total += count
+        if count and self._progress is not None and isinstance(report := self._progress(self.total), PendingReport):
+            await report.wait()
+
+
 class Scanner:
     """Fetches the pages of the keys that begin with `prefix`. With `keys_only` their values may be empty.
 
@@ -158,8 +170,8 @@ class Scanner:
     ) -> None:
         self._cluster = cluster
         self._read = read
-        self._prefix = as_key(prefix)
-        self._named = self._prefix or None
+        self.prefix = as_key(prefix)
+        self._named = self.prefix or None
         self._flags = KEYS_ONLY if keys_only else TYPED if is_typed else 0
 
     async def batches(
@@ -179,49 +191,65 @@ class Scanner:
             raise TypeError(f"the limit must be an int, not {type(limit).__name__}")
         if limit is not None and limit < 0:
             raise BadRequest(f"the limit must not be negative, not {limit}")
-        if start is not None and start > self._prefix:
-            if not start.startswith(self._prefix) or (end is not None and start >= end):
+        low = max(b"" if after is None else after + b"\0", start or b"")
+        if start is not None and start > self.prefix:
+            if not start.startswith(self.prefix) or (end is not None and start >= end):
                 return merged(self.page, [], 0)
             after = max(after or b"", _key_before(start))
             shared = next((at for at, (a, b) in enumerate(zip(start, end or b"", strict=False)) if a != b), 0)
-            self._prefix = start[: max(shared, len(self._prefix))]  # servers then stop near `end`
-        shards = await self._shards()
+            self.prefix = start[: max(shared, len(self.prefix))]  # servers then stop near `end`
+        shards = await self.shards()
+        if self.has_ranges:
+            spans = [Span(some, low) for some in await self.by_group(shards)]
+            return scan_ranges(partial(self._range, end, 0), spans, limit, self._flags != TYPED)
 
         async def first_pages(last: bytes | None, pairs_max: int) -> dict[int, Page]:
             return await self.first_pages(shards, last, pairs_max) if len(shards) > 1 else {}
 
         return merged(self.page, shards, limit, after, first_pages, self._flags != TYPED, end)
 
-    async def total(
-        self, tally: Callable[[list[Pair]], Awaitable[int]], progress: Callable[[int], object] | None
-    ) -> int:
-        """Return the sum of `tally` over all pages, which come in no order. `progress` gets each partial sum."""
-        shards = await self._shards()
-        total = 0
+    @property
+    def has_ranges(self) -> bool:
+        """Whether the servers know RANGE. With authentication, older ones would answer it with Denied."""
+        return self._cluster.router.level >= RANGES_LEVEL
+
+    async def count(self, tally: Tally) -> None:
+        """Add the number of keys to `tally`."""
+        shards = await self.shards()
+        if self.has_ranges:
+            spans = [Span(some, b"") for some in await self.by_group(shards)]
+            await count_ranges(partial(self._range, None, COUNT_ONLY), spans, tally.add)
+        else:
+            await self.visit(shards, lambda pairs: tally.add(len(pairs)))
+
+    async def visit(self, shards: Sequence[int], visitor: Callable[[list[Pair]], Awaitable[None]]) -> None:
+        """Pass each page of these shards to `visitor`, in no order."""
 
         async def walk(shard: int, page: Page | None) -> None:
-            nonlocal total
             after = None
             while True:
                 pairs, after = page or await self.page(shard, after, PAGE_PAIRS_MAX, PAGE_BYTES_MAX)
                 if pairs:
-                    counted = await tally(pairs)
-                    total += counted
-                    if progress is not None and isinstance(report := progress(total), PendingReport):
-                        await report.wait()
+                    await visitor(pairs)
                 if after is None:
                     return
                 page = None
 
         first = await self.first_pages(shards, None, PAGE_PAIRS_MAX) if len(shards) > 1 else {}
         await gather_ordered((walk(shard, first.pop(shard, None)) for shard in shards), FIRST_PAGES_AT_ONCE)
-        return total
+
+    async def _range(self, high: bytes | None, flags: int, span: Span, pairs_max: int, bytes_max: int) -> Reply:
+        args = [self.prefix, span.low, high, span.shards, pairs_max, bytes_max, flags]
+        decode = partial(decode_range, prefix=self.prefix, span=span, is_count=flags == COUNT_ONLY)
+        call = self._cluster.call("scan", self._named)
+        reply: Reply = await self._read(call, span.shards[0], ReadOp.RANGE, args, decode, self._flags)
+        return reply
 
     async def page(self, shard: int, after: bytes | None, pairs_max: int, bytes_max: int) -> Page:
-        args = [self._prefix, after, pairs_max, bytes_max]
+        args = [self.prefix, after, pairs_max, bytes_max]
         call = self._cluster.call("scan", self._named)
         page: Page = await self._read(
-            call, shard, ReadOp.SCAN, args, lambda body: _page(body, self._prefix, after), self._flags
+            call, shard, ReadOp.SCAN, args, lambda body: _page(body, self.prefix, after), self._flags
         )
         return page
 
@@ -230,7 +258,7 @@ class Scanner:
 
         Servers leave out pages that don't fit into the reply, or for which they would have to wait.
         """
-        cluster, prefix = self._cluster, self._prefix
+        cluster, prefix = self._cluster, self.prefix
         owners = (await cluster.router.shard_map(cluster.call("scan", self._named))).owners
         split = split_by_group(shards, lambda shard: owners[shard], PAGES_SHARDS_MAX)
         requests = [some for gid, some in split if gid != NO_GROUP]
@@ -251,10 +279,15 @@ class Scanner:
             found |= pages
         return found
 
-    async def _shards(self) -> Sequence[int]:
+    async def by_group(self, shards: Sequence[int]) -> list[list[int]]:
+        """Divide the shards into requests, by their owners in the cached shard map."""
+        owners = (await self._cluster.router.shard_map(self._cluster.call("scan", self._named))).owners
+        return [some for _, some in split_by_group(shards, lambda shard: owners[shard], PAGES_SHARDS_MAX)]
+
+    async def shards(self) -> Sequence[int]:
         """Return the shards that may have keys with the prefix."""
         count = (await self._cluster.router.shard_map(self._cluster.call("scan", self._named))).shards
-        return [shard_of(self._prefix, count)] if has_tag(self._prefix) else range(count)
+        return [shard_of(self.prefix, count)] if has_tag(self.prefix) else range(count)
 
 
 def _key_before(key: bytes) -> bytes:

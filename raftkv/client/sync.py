@@ -213,7 +213,7 @@ class SyncRaftKV:
             yield from strings_in(batch, skipped)
 
     def count(self, prefix: bytes | str = b"", *, progress: Callable[[int], object] | None = None) -> int:
-        """Return the number of keys that begin with `prefix`. This scans the keys without values, and is not atomic.
+        """Return the number of keys that begin with `prefix`. The servers count them in slices, which is not atomic.
 
         A collection counts as one key. `progress` is called periodically with the count so far. It must not use the
         client.

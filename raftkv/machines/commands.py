@@ -18,6 +18,7 @@ The following fields need explanation. `_ms` stands for milliseconds, and a gid 
     rows_max           the maximum number of keys to examine
     by                 a signed 64-bit integer
     spared             a longer prefix whose keys are not deleted; empty for none
+    low                the key at which a slice begins
     operations         a bin: the msgpack array of operations that `collections/operations.py` describes
     owner              the owner ID of a collection's pages (`collection_rows.py`)
 
@@ -76,6 +77,7 @@ DELETE_IF: Final = 9  # delete a key if it is at a version
 CLEAR: Final = 10  # delete the shard's keys that have a prefix
 INCR: Final = 11  # add to the integer in a key
 OPERATE: Final = 12  # apply operations to the collection in a key
+DELETE_SLICE: Final = 13  # delete a bounded number of the shard's keys that have a prefix
 CONFIG: Final = 32  # take the next configuration
 MAP_TIME: Final = 33  # move map time on, and drop what has grown too old
 IMPORT_START: Final = 34  # begin to copy a shard
@@ -213,6 +215,7 @@ GROUP_COMMANDS: Final[CommandTable] = table_of(
         CommandSpec(CLEAR, "CLEAR", (*_HEADER, "prefix", "spared"), _CLIENT, 1),
         CommandSpec(INCR, "INCR", (*_HEADER, "key", "by"), _CLIENT, 2),
         CommandSpec(OPERATE, "OPERATE", (*_HEADER, "key", "operations"), _CLIENT, 2),
+        CommandSpec(DELETE_SLICE, "DELETE_SLICE", (*_HEADER, "prefix", "low", "rows_max"), _CLIENT, 3),
         CommandSpec(CONFIG, "CONFIG", ("encoded_map",), _LEADER),
         CommandSpec(MAP_TIME, "MAP_TIME", ("map_time_ms",), _LEADER),
         CommandSpec(IMPORT_START, "IMPORT_START", ("shard", "config_num", "attempt", "source_gid", "list_id"), _LEADER),

@@ -33,6 +33,7 @@ from raftkv.machines.group.kv_reads import Reads
 from raftkv.machines.group.kv_writes import Writes
 from raftkv.machines.group.participants import Participants
 from raftkv.machines.group.placement import Placement
+from raftkv.machines.group.range_reads import RangeReads
 from raftkv.machines.group.receipts import Receipts
 from raftkv.machines.group.restores import Refill
 from raftkv.machines.group.shards import Shards
@@ -56,7 +57,7 @@ class KvMachine(SessionedMachine):
     """The state machine of group `gid`. Daemons query its components directly; only `apply` and `load` change them.
 
     - `shards`: the configuration, and the shards that are here. `placement`: where the others are.
-    - `keyspace`: the value rows. `reads`, `writes` and `watch_reads`: clients' requests on them.
+    - `keyspace`: the value rows. `reads`, `range_reads`, `writes` and `watch_reads`: clients' requests on them.
     - `collections`: the pages of collections. `receipts`: the elements that blocking pops have taken.
     - `participants`: transactions and their locks.
     - `imports` and `exports`: the two sides of a migration.
@@ -87,6 +88,7 @@ class KvMachine(SessionedMachine):
         self.placement = Placement(shards, self.imports, self.exports, self.drain, self.refill)
         self.participants = Participants(shards, self.keyspace, self.placement, self.collection_writes)
         self.reads = Reads(shards, self.placement, self.keyspace, self.collections)
+        self.range_reads = RangeReads(shards, self.placement, self.keyspace)
         self.writes = Writes(shards, self.keyspace, self.exports, self.collection_writes)
         self.watch_reads = WatchReads(shards, self.keyspace)
         configs = Configs(shards, self.imports, self.exports, self.drain, self.refill, self.participants)

@@ -151,3 +151,28 @@ class Root(NamedTuple):
     value: bytes
     left_ms: int
     kind: int
+
+
+class RangePage:
+    """The reply to a RANGE: `count` keys, ascending, with their `values` and `versions`. A count omits the lists.
+
+    `details` has [index, ttl_ms, expires_ms] for each value that expires, and also the type for a collection. The next
+    page begins at `resume`, which is None at the end. The page says nothing about the shards in `unserved`.
+
+    A count visits the shards in the order of the request. Its `resume` applies only to the last shard that it has
+    served; the others are complete.
+    """
+
+    __slots__ = ("count", "details", "keys", "resume", "unserved", "values", "versions")
+
+    def __init__(self) -> None:
+        self.resume: bytes | None = None
+        self.unserved: list[int] = []
+        self.count = 0
+        self.keys: list[bytes] = []
+        self.values: list[bytes] = []
+        self.versions: list[int] = []
+        self.details: list[list[int]] = []
+
+    def to_wire(self) -> list[Any]:
+        return [self.resume, self.unserved, self.count, self.keys, self.values, self.versions, self.details]

@@ -16,6 +16,7 @@ from raftkv.machines.commands import (
     CONFIG_LOST,
     DELETE,
     DELETE_IF,
+    DELETE_SLICE,
     EXPIRE_IF,
     GROUP_COMMANDS,
     INCR,
@@ -40,7 +41,7 @@ from raftkv.machines.results import TOO_LARGE, Result, bad_request
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import TXN_OPS, is_number, is_term, refuse_txn_shape
 from raftkv.machines.users import users_problem
-from raftkv.protocol.limits import ID_BYTES, KEY_BYTES_MAX, NUMBER_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX
+from raftkv.protocol.limits import ID_BYTES, KEY_BYTES_MAX, NUMBER_MAX, SLICE_KEYS_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.losses import loss_problem
 
 _ITEMS: Final = {number: spec.items for number, spec in GROUP_COMMANDS.items() if "client_id" in spec.fields}
@@ -76,6 +77,8 @@ def refuse_shape(command: Command, shards: int, level: int) -> Result | None:
         return bad_request(problem)
     if number == CLEAR:
         return _refuse_clear(command)
+    if number == DELETE_SLICE:
+        return _refuse_slice(command)
     refusal = _refuse_key(command[SHARD], command[KEY], shards)
     if refusal is not None or number == DELETE:
         return refusal
@@ -184,6 +187,13 @@ def _refuse_clear(command: Command) -> Result | None:
         if spared and not spared.startswith(prefix)
         else None
     )
+
+
+def _refuse_slice(command: Command) -> Result | None:
+    _, shard, _, _, _, _, prefix, low, rows_max = command
+    if not is_number(shard) or type(rows_max) is not int or not 0 < rows_max <= SLICE_KEYS_MAX:
+        return bad_request(f"the shard is not a number, or the number of keys is not between 1 and {SLICE_KEYS_MAX}")
+    return _refuse_key(shard, prefix, 0) or _refuse_key(shard, low, 0)
 
 
 def _refuse_version(version: Any) -> Result | None:

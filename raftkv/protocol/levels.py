@@ -74,6 +74,9 @@ computes digests."""
 MAP_DELTAS_LEVEL: Final = 3
 """From this level on the controllers answer a poll with the changes to the shard map that the caller already has."""
 
+RANGES_LEVEL: Final = 3
+"""From this version on, clients scan and count with RANGE, and delete a prefix with DELETE_SLICE."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

@@ -70,6 +70,10 @@ SCAN_PAIRS_MAX = 10_000
 SCAN_BYTES_MAX = 4 * 1024 * 1024
 """The keys and values of one page of a scan. A page has at least one pair, even if the request allows fewer bytes."""
 
+SLICE_KEYS_MAX: Final = 512
+SLICE_BYTES_MAX: Final = 1024 * 1024
+"""The keys and values that one DELETE_SLICE examines. It examines at least one key."""
+
 PAGES_SHARDS_MAX = 256
 """Of how many shards one request may ask the first page of a scan. That takes a server a few milliseconds."""
 

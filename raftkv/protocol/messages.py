@@ -22,6 +22,9 @@ Bodies by verb (each decoder returns exactly this form, or raises Malformed):
                                                                      be the key after which to resume; a pair that
                                                                      expires also has the two times of a GET, but not
                                                                      from release 0.1.0
+    READ      [config_num, flags, RANGE, shard, prefix, low, high or nil, shards, max_pairs, max_bytes, range flags]
+                                                                   → [resume key or nil, shards not served, count, keys,
+                                                                     values, versions, details]: `records.RangePage`
     READ      [config_num, flags, OUTCOME, shard, txid]            → [state, revision] or nil: how the transaction ended
                                                                      in the shard; if it is prepared there, also the gid
                                                                      of its coordinators
@@ -107,6 +110,7 @@ if TYPE_CHECKING:
     from raftkv.protocol.credentials import Credentials
 
 __all__ = [
+    "COUNT_ONLY",
     "FOLLOWER_OK",
     "GET_KEY",
     "KEYS_ONLY",
@@ -137,6 +141,7 @@ __all__ = [
     "PagesBody",
     "QueryBody",
     "QueueBody",
+    "RangeBody",
     "ReadOp",
     "ScanBody",
     "ShardsBody",
@@ -210,6 +215,10 @@ a GET fails with WrongType, and a scan leaves collections out unless it is KEYS_
 TRACED = 64
 """The flag of a GET whose third item for an absent key is to be a tight upper bound of the versions that it has had."""
 
+COUNT_ONLY = 1
+"""The range flag of a RANGE that counts keys instead of returning them. Range flags change what a reply means, so a
+server rejects unknown ones, whereas it ignores unknown flags of a READ."""
+
 
 class Verb(IntEnum):
     WRITE = 1
@@ -251,6 +260,8 @@ class ReadOp(IntEnum):
     QUERY = 10
     NODES = 11
     """Operations that read a collection, and pages of its trees. Since release 0.3.0."""
+    RANGE = 12
+    """A page of the merged keys of several shards of one group, or their number. Sent from cluster version 3."""
 
 
 # Hello ---------------------------------------------------------------------------------------------
@@ -500,6 +511,24 @@ class PagesBody(NamedTuple):
     shards: list[int]
 
 
+class RangeBody(NamedTuple):
+    """Asks for the keys of `shards` that begin with `prefix`, from `low` up to but excluding `high`.
+
+    `shard` is the first of `shards`, by which the client found the group. The limits are as in `ScanBody`.
+    """
+
+    config_num: int
+    flags: int
+    shard: int
+    prefix: bytes
+    low: bytes
+    high: bytes | None
+    shards: list[int]
+    max_pairs: int
+    max_bytes: int
+    range_flags: int
+
+
 class OutcomeBody(NamedTuple):
     config_num: int
     flags: int
@@ -551,7 +580,7 @@ class NodesBody(NamedTuple):
 
 ReadBody = (
     GetBody | GetsBody | ExistsBody | ScanBody | PagesBody | OutcomeBody | CheckBody | ShardsBody | QueueBody
-    | QueryBody | NodesBody
+    | QueryBody | NodesBody | RangeBody
 )  # fmt: skip
 
 
@@ -636,6 +665,8 @@ def decode_read_body(body: list[Any]) -> ReadBody:
         good = type(shards) is list and 0 < len(shards) <= PAGES_SHARDS_MAX
         _require(good and all(_in_range(n, 0, SHARDS_MAX - 1) for n in shards), "READ SCAN: bad shards", shards)
         return PagesBody(config_num, flags, shard, prefix, after_key, *bounds, shards)
+    if op == ReadOp.RANGE:
+        return _decode_range(config_num, flags, shard, rest)
     if op == ReadOp.OUTCOME:
         (txid,) = exact_fields(rest, 1)
         _require(type(txid) is bytes and len(txid) == ID_BYTES, "READ OUTCOME: bad id", rest)
@@ -663,6 +694,21 @@ def decode_read_body(body: list[Any]) -> ReadBody:
     if op == ReadOp.SHARDS:
         return ShardsBody(config_num, flags, shard)
     raise Malformed(f"READ: unknown operation {show_value(op)}")
+
+
+def _decode_range(config_num: int, flags: int, shard: int, fields: list[Any]) -> RangeBody:
+    prefix, low, high, shards, max_pairs, max_bytes, range_flags = exact_fields(fields, 7)
+    _require(_is_key(prefix) and (high is None or _is_key(high)), "READ RANGE: bad arguments", fields)
+    # The successor of the longest key is one byte longer.
+    _require(type(low) is bytes and len(low) <= KEY_BYTES_MAX + 1, "READ RANGE: bad lower bound", low)
+    good = type(shards) is list and shards[:1] == [shard] and len(shards) <= PAGES_SHARDS_MAX
+    good = good and all(_in_range(n, 0, SHARDS_MAX - 1) for n in shards) and len(set(shards)) == len(shards)
+    _require(good, "READ RANGE: bad shards", shards)
+    good = _in_range(max_pairs, 1, NUMBER_MAX) and _in_range(max_bytes, 1, NUMBER_MAX)
+    _require(good, "READ RANGE: bad limit", fields)
+    _require(_in_range(range_flags, 0, COUNT_ONLY), "READ RANGE: unknown range flags", range_flags)
+    max_pairs, max_bytes = min(max_pairs, SCAN_PAIRS_MAX), min(max_bytes, SCAN_BYTES_MAX)
+    return RangeBody(config_num, flags, shard, prefix, low, high, shards, max_pairs, max_bytes, range_flags)
 
 
 def decode_config_body(body: list[Any]) -> ConfigBody:

@@ -10,6 +10,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 from raftkv.client.kv import RaftKV
 from raftkv.raft.invariants import InvariantViolation
@@ -24,6 +25,7 @@ from raftkv.sim.process import ClientProcess
 from raftkv.sim.salvage.workload import SalvageWorkload
 from raftkv.sim.scenario import Scenario
 from raftkv.sim.scheduler import VirtualTimeStandsStill
+from raftkv.sim.workloads.prefix_workload import run_prefix_users
 from raftkv.sim.workloads.workload import read_all_transactions, read_everything
 
 SLICE_S = 0.25
@@ -124,6 +126,8 @@ class _Run:
     def all_phases(self) -> None:
         """Run all phases, but stop when something is violated: what comes after that says nothing."""
         cluster, scenario = self.cluster, self.cluster.scenario
+        if scenario.prefixes.users:
+            cluster.workload.more_users.append(partial(run_prefix_users, cluster))
         cluster.start()
         self.nemesis.start()
         salvage = SalvageWorkload(cluster, check)

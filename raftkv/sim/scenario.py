@@ -124,6 +124,16 @@ class ExpiryPlan:
 
 
 @dataclass(frozen=True)
+class PrefixPlan:
+    """`users` of each client process fill a prefix with `keys` keys, and read and delete `page_keys` per request."""
+
+    users: int = 0
+    keys: Range = (4, 150)
+    page_keys: Range = (2, 150)
+    think_s: Range = (0.02, 0.15)
+
+
+@dataclass(frozen=True)
 class CounterPlan:
     """The `keys` counters, which `users` of each client process increment.
 
@@ -266,6 +276,7 @@ class Scenario:
     transactions: TxnPlan = field(default_factory=TxnPlan)
     expiry: ExpiryPlan = field(default_factory=ExpiryPlan)
     counters: CounterPlan = field(default_factory=CounterPlan)
+    prefixes: PrefixPlan = field(default_factory=PrefixPlan)
     backups: BackupPlan = field(default_factory=BackupPlan)
     integrity: IntegrityPlan = field(default_factory=IntegrityPlan)
     auth: AuthPlan = field(default_factory=AuthPlan)

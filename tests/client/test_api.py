@@ -9,6 +9,7 @@ from itertools import product
 import pytest
 
 import raftkv
+from raftkv.client.batches import BulkWrite
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.waiting import HANG_S, wait_until
 
@@ -180,8 +181,16 @@ def test_expired_keys_are_absent(kv):
     assert kv.incr("e:2") == 1
 
 
+@pytest.fixture(params=["version 3", "version 2"])
+def both_versions(request, monkeypatch):
+    if request.param == "version 2":
+        monkeypatch.setattr("raftkv.client.scan.Scanner.has_ranges", False)
+
+
+@pytest.mark.usefixtures("both_versions")
 def test_range_scans_agree_with_a_filter(kv, monkeypatch):
     monkeypatch.setattr("raftkv.client.scan.PAGE_PAIRS_MAX", 2)
+    monkeypatch.setattr("raftkv.client.ranges.RANGE_PAIRS_MAX", 2)
     longest = b"a".ljust(KEY_BYTES_MAX, b"\xff")
     bounds = [b"", b"\0", b"a", b"a\0", b"a\xff", longest, b"b", b"{t", b"{t}", b"{t}2", b"{u}", b"\xff"]
     keys = sorted([*bounds, b"a\0\0", b"ab", b"{t}1", b"{t}3", b"{}1", b"{}2", b"\xff\xff"])
@@ -198,20 +207,43 @@ def test_range_scans_agree_with_a_filter(kv, monkeypatch):
         stored(kv, limit=1e3)
 
 
+@pytest.mark.usefixtures("both_versions")
 def test_delete_prefix_does_not_count_keys_that_another_client_deleted(kv, monkeypatch):
     keys = [f"{{t}}{number}" for number in range(5)]
     kv.put_many(dict.fromkeys(keys, ""))
-    begin = raftkv.Transaction.begin
+    step, victims = BulkWrite.step, keys[:1]
 
-    async def interfere_then_begin(txn):
-        async with raftkv.connect_async(timeout_s=HANG_S) as other:
-            await other.delete(keys[0])
-            await other.put(keys[1], "changed")
-        return await begin(txn)
+    async def interfere_then_write(bulk, write):
+        if victims:
+            async with raftkv.connect_async(timeout_s=HANG_S) as other:
+                await other.delete(victims.pop())
+                await other.put(keys[1], "changed")
+        return await step(bulk, write)
 
-    monkeypatch.setattr(raftkv.Transaction, "begin", interfere_then_begin)
+    monkeypatch.setattr(BulkWrite, "step", interfere_then_write)
     assert kv.delete_prefix("{t}") == 4
     assert kv.count() == 0
+
+
+def test_counts_and_deletions_continue_over_many_slices(kv):
+    keys = [b"m{t}%d" % number for number in range(2500)] + [b"m%d" % number for number in range(500)]
+    kv.put_many(dict.fromkeys([*keys, b"l", b"n"], b""))
+    totals = []
+    assert list(stored(kv, "m")) == sorted(keys)
+    assert kv.count("m") == kv.delete_prefix("m", progress=totals.append) == totals[-1] == len(keys)
+    assert totals == sorted(set(totals)) and len(totals) > 5
+    assert list(stored(kv)) == [b"l", b"n"]
+
+
+def test_delete_prefix_waits_for_a_locked_key(blocking):
+    blocking.put_many(dict.fromkeys(["{t}1", "{t}2", "{t}3"], ""))
+    with ThreadPoolExecutor(1) as pool:
+        with blocking.transaction() as txn:
+            txn.lock("{t}2")
+            deletion = pool.submit(blocking.delete_prefix, "{t}")
+            wait_until(lambda: list(stored(blocking)) == [b"{t}2"])
+            assert not deletion.done()
+        assert deletion.result(HANG_S) == 3
 
 
 def test_bulk_calls_follow_moving_shards():

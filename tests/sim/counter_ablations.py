@@ -29,13 +29,13 @@ COUNTERS = replace(
 """A short form of the scenario that begins at level 2, so that every `incr` is an INCR."""
 
 
-def retry_applied_again(patch: pytest.MonkeyPatch) -> None:
-    """INCR bypasses the client's session."""
+def bypass_session(patch: pytest.MonkeyPatch, number: int = INCR) -> None:
+    """The command with this number bypasses the client's session."""
     answer = KvMachine._answer
 
     def answer_without_session(self: KvMachine, view: Any, command: Any) -> Result:
         shard = self._serving.get(command[SHARD])
-        if command[0] == INCR and shard is not None:
+        if command[0] == number and shard is not None:
             return self.writes.execute(view, shard, command)
         return answer(self, view, command)
 
@@ -66,7 +66,7 @@ def fallback_after_unknown_outcome(patch: pytest.MonkeyPatch) -> None:
 
 
 COUNTER_ABLATIONS = {
-    "a retried INCR applies again": Ablation(retry_applied_again, COUNTERS, ("IncrementsApplyOnce",)),
+    "a retried INCR applies again": Ablation(bypass_session, COUNTERS, ("IncrementsApplyOnce",)),
     "INCR ignores locks": Ablation(locks_ignored, COUNTERS, ("IncrementsApplyOnce",)),
     "incr falls back after an unknown outcome": Ablation(
         fallback_after_unknown_outcome, COUNTERS, ("IncrementsApplyOnce",)

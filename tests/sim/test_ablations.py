@@ -15,6 +15,7 @@ from tests.sim.integrity_ablations import INTEGRITY_ABLATIONS
 from tests.sim.level_ablations import LEVEL_ABLATIONS
 from tests.sim.member_ablations import MEMBER_ABLATIONS
 from tests.sim.move_ablations import MOVE_ABLATIONS
+from tests.sim.prefix_ablations import PREFIX_ABLATIONS
 from tests.sim.queue_ablations import QUEUE_ABLATIONS
 from tests.sim.readiness_ablations import READINESS_ABLATIONS
 from tests.sim.redis_ablations import REDIS_ABLATIONS
@@ -33,6 +34,7 @@ ABLATIONS = (
     | BACKUP_ABLATIONS
     | READINESS_ABLATIONS
     | COUNTER_ABLATIONS
+    | PREFIX_ABLATIONS
     | AUTH_ABLATIONS
     | WATCH_ABLATIONS
     | SALVAGE_ABLATIONS

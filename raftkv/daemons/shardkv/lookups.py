@@ -22,6 +22,7 @@ from raftkv.protocol.messages import (
     OutcomeBody,
     PagesBody,
     QueryBody,
+    RangeBody,
     ScanBody,
     ShardsBody,
 )
@@ -75,6 +76,10 @@ def _pages(machine: KvMachine, engine: StorageEngine, request: PagesBody) -> Any
     return pages
 
 
+def _range(machine: KvMachine, engine: StorageEngine, request: RangeBody) -> Any:
+    return machine.range_reads.read(engine, request).to_wire()
+
+
 def _outcome(machine: KvMachine, engine: StorageEngine, request: OutcomeBody) -> Any:
     """Return how far a transaction is in the shard, as [state, revision, coordinators' gid if they have prepared it].
 
@@ -114,6 +119,7 @@ def _shards(machine: KvMachine, engine: StorageEngine, request: ShardsBody) -> A
 LOOKUPS: dict[type, Callable[[KvMachine, StorageEngine, Any], Any]] = {
     ScanBody: _scan,
     PagesBody: _pages,
+    RangeBody: _range,
     OutcomeBody: _outcome,
     CheckBody: _check,
     ShardsBody: _shards,

@@ -33,6 +33,7 @@ from raftkv.protocol.messages import (
     GetBody,
     GetsBody,
     QueueBody,
+    RangeBody,
     ReadBody,
     decode_read_body,
 )
@@ -109,10 +110,14 @@ class ReadRequests:
         """Retry the READ once the transaction that holds the lock has ended here. The retry may find another lock."""
         client, request_id, request, deadline_s = reading
         deadline_s = deadline_s or self._waits.deadline_s()
-        is_blocked = partial(self._machine.participants.is_prepared, request.shard, refusal.txn)
+        is_prepared = self._machine.participants.is_prepared
+        shard = request.shard
+        if type(request) is RangeBody:
+            shard = next((number for number in request.shards if is_prepared(number, refusal.txn)), shard)
+        is_blocked = partial(is_prepared, shard, refusal.txn)
         retry = partial(client.when_writable, self._answer, (client, request_id, request, deadline_s))
         refuse = partial(client.refuse, request_id, refusal)
-        self._waits.wait((request.shard, refusal.txn, "read"), deadline_s, is_blocked, retry, refuse)
+        self._waits.wait((shard, refusal.txn, "read"), deadline_s, is_blocked, retry, refuse)
 
     # ---- keys
 

@@ -12,7 +12,8 @@ from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.lock_queues import LockQueues
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.serving import Serving
-from raftkv.machines.commands import CLEAR, DELETE_IF, OPERATE
+from raftkv.daemons.shardkv.slice_queue import SliceQueue
+from raftkv.machines.commands import CLEAR, DELETE_IF, DELETE_SLICE, OPERATE
 from raftkv.machines.header import KEY, NUMBER, SHARD
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command
@@ -39,6 +40,7 @@ class WriteRequests:
         self._serving = serving
         self._waits = waits
         self._lock_queues = lock_queues
+        self._slices = SliceQueue(serving)
 
     def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         replica = self._serving.require_leader()
@@ -50,6 +52,9 @@ class WriteRequests:
         shard = command[SHARD]
         if not self._machine.serves(shard):
             raise self._serving.not_served(shard)
+        if command[NUMBER] == DELETE_SLICE:
+            self._slices.add(client, request_id, raw, command)
+            return
         writing = (client, request_id, raw, command, 0.0)
         if self._waits and self._waits.has_queue((shard, command[KEY])):
             self._wait_for_lock(writing, None)  # behind the earlier writes

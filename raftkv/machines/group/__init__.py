@@ -3,8 +3,9 @@
 Keys:
 
     keyspace       the only reader and writer of value rows; expiry holds its index of expiring keys
-    kv_writes      client writes outside transactions; clearing plans CLEAR
+    kv_writes      client writes outside transactions; clearing plans CLEAR, and slices DELETE_SLICE
     kv_reads       client reads and scans, and reads of a whole shard for a backup
+    range_reads    scans and counts of several shards
     collection_rows, collection_writes
                    store collections in rows, and execute writes to them
     receipts       the elements that blocking pops have taken, and large replies

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 BUCKETS_MAX: Final = 32_768
 """The buckets of all shards together. They take at most 6 MB."""
 MARKS_MAX: Final = 12
+MARKED_KEYS_MAX: Final = 64
+"""A DELETE_SLICE of more keys raises the shard's floor instead: a mark costs more than the deletion itself."""
 
 _FLOOR: Final = 8
 _TAG: Final = 6
@@ -43,6 +45,12 @@ def mark_deleted(view: Overlay, shard: Shard, shards: int, key: bytes, version: 
     elif len(row) == _FLOOR + MARKS_MAX * _MARK:
         row = max(row[:_FLOOR], row[_FLOOR + _TAG : _FLOOR + _MARK]) + row[_FLOOR + _MARK :]
     view.put(row_key, row + tag + pack_u64(version))
+
+
+def raise_floor(view: Overlay, shard: Shard, version: int) -> None:
+    """Cover deleted keys whose versions are at most `version`. Call this before `last_delete_revision` is advanced."""
+    floor = view.get(shard.prefix + KIND_MARKS) or pack_u64(shard.last_delete_revision)
+    view.put(shard.prefix + KIND_MARKS, max(floor, pack_u64(version)))
 
 
 def forget_marks(view: Overlay, shard: Shard) -> None:

@@ -23,7 +23,13 @@ from raftkv.machines.collections.events import event_of
 from raftkv.machines.collections.operations import EXPIRE as EXPIRE_COLLECTION
 from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.machines.group.clearing import few_rows, ranges_to_clear
-from raftkv.machines.group.delete_marks import forget_marks, last_deleted_version, mark_deleted
+from raftkv.machines.group.delete_marks import (
+    MARKED_KEYS_MAX,
+    forget_marks,
+    last_deleted_version,
+    mark_deleted,
+    raise_floor,
+)
 from raftkv.machines.group.expiry import HELD_MS, ExpiryIndex
 from raftkv.machines.group.history import CLEARED, LARGE_BYTES_MIN, RESTORED
 from raftkv.machines.records import Found, Item, Pair, Root
@@ -46,6 +52,7 @@ from raftkv.protocol import errors
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import NUMBER_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX
 from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, PUT, TTL
+from raftkv.storage.deleted_rows import ROW_BYTES_MIN
 
 if TYPE_CHECKING:
     from raftkv.machines.group.shards import Shard, Shards
@@ -176,6 +183,28 @@ class Keyspace:
             for row_key, row in engine.scan(start, end):
                 value, version = unpack_value(row)
                 yield row_key[len(base) :], b"" if kind_of(row) else value, version, kind_of(row)
+
+    def rows(
+        self, source: Overlay | StorageEngine, shard: Shard, prefix: bytes, low: bytes, high: bytes | None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Return the rows of the keys in [low, high) that begin with `prefix`, ascending, including expired ones.
+
+        Use `key_of`, `decode` and `is_live` to interpret them. A record for each row would double the cost of a count.
+        """
+        base = shard.value_prefix
+        start, end = base + max(prefix, low), prefix_end(base + prefix)
+        if high is not None:
+            end = min(end, base + high)
+        return source.scan(start, max(start, end))
+
+    def decode(self, shard: Shard, key: bytes, row: bytes) -> Found:
+        """Like `read`, for one of `rows`."""
+        if row[VALUE_FLAGS_OFFSET]:
+            return self._read_flagged(shard, key, row)
+        return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
+
+    def is_live(self, shard: Shard, row: bytes) -> bool:
+        return not row[VALUE_FLAGS_OFFSET] or not self._has_expired(shard, row)
 
     def _read_flagged(self, shard: Shard, key: bytes, row: bytes) -> Found:
         value, version = unpack_value(row)
@@ -342,6 +371,29 @@ class Keyspace:
             self.remove(view, shard, row_key[len(shard.value_prefix) :])
         return False
 
+    def delete_rows(self, view: Overlay, shard: Shard, rows: list[tuple[bytes, bytes]]) -> None:
+        """Delete these results of `rows` at one new revision, if there are any.
+
+        Each is deleted individually, so that watches and a migration's change list see its key.
+        """
+        if not rows:
+            return
+        self.next_revision(shard)
+        has_marks = len(rows) <= MARKED_KEYS_MAX
+        if not has_marks:
+            newest = max([row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES] for _, row in rows])
+            raise_floor(view, shard, int.from_bytes(newest))
+        for row_key, row in rows:
+            if len(row) >= ROW_BYTES_MIN:
+                view.get(row_key)  # the engine reclaims a large row's space promptly only if it has seen its size
+            key = key_of(shard, row_key)
+            if has_marks:
+                self._remove(view, shard, DELETE, key, row)
+            else:
+                self._history.add(shard.number, shard.revision, DELETE, key, None, 0)
+                view.delete(row_key)
+                _set_trace(shard, key)
+
     def next_revision(self, shard: Shard) -> None:
         shard.revision += 1
         self._shards.mark_dirty(shard)
@@ -387,9 +439,7 @@ class Keyspace:
             mark_deleted(view, shard, self._shards.count, key, version)
         elif shard.delete_traces is None:  # the shard may have come from a group that was upgraded earlier
             forget_marks(view, shard)
-        if shard.delete_traces is None:
-            shard.delete_traces = [shard.last_delete_revision] * TRACE_BUCKETS
-        shard.delete_traces[crc32(key) % TRACE_BUCKETS] = shard.last_delete_revision = shard.revision
+        _set_trace(shard, key)
 
     # ---- changes of a shard that isn't served; `Shards.change` writes its meta row and loads its expiry index later
 
@@ -435,6 +485,10 @@ def locate(shard: Shard, key: bytes = b"") -> bytes:
     return shard.value_prefix + key
 
 
+def key_of(shard: Shard, row_key: bytes) -> bytes:
+    return row_key[len(shard.value_prefix) :]
+
+
 def has_keys(view: Overlay, shard: Shard) -> bool:
     """Whether the shard has any value row, even an expired one."""
     return next(view.scan(shard.value_prefix, prefix_end(shard.value_prefix)), None) is not None
@@ -445,6 +499,13 @@ def as_string(found: Found) -> Found:
     if found.kind:
         raise errors.WrongType(TYPE_NAMES[found.kind])
     return found
+
+
+def _set_trace(shard: Shard, key: bytes) -> None:
+    """Record that the key was deleted at the shard's current revision."""
+    if shard.delete_traces is None:
+        shard.delete_traces = [shard.last_delete_revision] * TRACE_BUCKETS
+    shard.delete_traces[crc32(key) % TRACE_BUCKETS] = shard.last_delete_revision = shard.revision
 
 
 def _reset_traces(view: Overlay, shard: Shard) -> None:

@@ -16,6 +16,7 @@ from raftkv.machines.commands import (
     CLEAR,
     DELETE,
     DELETE_IF,
+    DELETE_SLICE,
     EXPIRE_IF,
     INCR,
     OPERATE,
@@ -24,6 +25,7 @@ from raftkv.machines.commands import (
 )
 from raftkv.machines.counters import incremented
 from raftkv.machines.group.clearing import fit_in_result, held_keys
+from raftkv.machines.group.slices import plan_slice
 from raftkv.machines.header import KEY, NUMBER
 from raftkv.machines.machine import Command
 from raftkv.machines.results import CAS_MISMATCH, LOCKED, OK, TOO_LARGE, VERSION_MISMATCH, WRONG_TYPE, Result
@@ -60,12 +62,13 @@ class Writes:
             DELETE: self._delete,
             DELETE_IF: self._delete_if,
             CLEAR: self._clear,
+            DELETE_SLICE: self._delete_slice,
             OPERATE: collections.operate,
         }
 
     def execute(self, view: Overlay, shard: Shard, command: Command) -> Result:
         """Execute a command of a session. Refuse it while a transaction has locked its key; the client may retry."""
-        if not shard.locks.is_free and command[NUMBER] != CLEAR:
+        if not shard.locks.is_free and command[NUMBER] not in (CLEAR, DELETE_SLICE):
             holder = shard.locks.of_write(command[KEY], self._shards.map_time_ms)
             if holder is not None:
                 return [LOCKED, holder]
@@ -166,6 +169,13 @@ class Writes:
         if self._keyspace.clear(view, shard, prefix, spared, held):
             self._exports.range_deleted(view, shard)
         return [OK, held, shard.revision]
+
+    def _delete_slice(self, view: Overlay, shard: Shard, command: Command) -> Result:
+        """Execute a slice (`slices.py`). The result is [0, [number deleted, locked keys, resume key], revision]."""
+        _, _, _, _, _, _, prefix, low, rows_max = command
+        plan = plan_slice(self._keyspace, view, shard, prefix, low, rows_max, self._shards.map_time_ms)
+        self._keyspace.delete_rows(view, shard, plan.rows)
+        return [OK, [len(plan.rows), plan.locked, plan.resume], shard.revision]
 
     def _refuse_version(self, view: Overlay, shard: Shard, key: bytes, if_version: int) -> Result | None:
         """Return the refusal unless the key is at `if_version`. Here an absent key counts as version 0."""

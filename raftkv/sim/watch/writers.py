@@ -34,6 +34,7 @@ class Writer:
             self._transact: 25.0,
             self._clear: 2.0,
             self._flush: 0.4,
+            self._delete_prefix: 1.0,
         }
 
     async def act(self) -> None:
@@ -74,6 +75,9 @@ class Writer:
 
     async def _clear(self, key: bytes) -> None:
         await self._kv.clear_shard(shard_of(key, self._oracle.shards), key[: self._rng.randint(2, 3)])
+
+    async def _delete_prefix(self, key: bytes) -> None:
+        await self._kv.delete_prefix(key[: self._rng.randint(3, 5)])
 
     async def _flush(self, key: bytes) -> None:
         """Clear so many bytes that the shard deletes a range, without enumerating its keys."""

@@ -8,6 +8,7 @@ gateway_workload  Pub/Sub and flushes at the Redis gateway
 txn_workload      transactions
 expiry_workload   keys that expire
 counter_workload  increments
+prefix_workload   scans, counts and deletions of prefixes
 backup_workload   a client that takes backups, each checked as a read of every key
 restore_workload  an interrupted restore, and a client that checks its atomicity
 """

@@ -129,6 +129,8 @@ def value_row_writers(patch: pytest.MonkeyPatch) -> set[str]:
     run([op.TXN_VOTE, three, 7, 1, [0], parts], [op.TXN_DECIDE, three, True, [0]])
     replica.tick(100)
     run([op.PURGE, 0, 10], [op.SET, 0, b"few", b"v", 0, 0])
+    run(*([op.SET, 0, b"m%d" % number, b"v", 0, 0] for number in range(100)))
+    run(client.command(op.DELETE_SLICE, b"m", b"", 100, shard=0))
     run(client.command(op.CLEAR, b"few", b"", shard=0), client.command(op.CLEAR, b"t", b"", shard=0))
 
     groups = dict.fromkeys((1, 2), tuple(ADDRESSES))
@@ -147,6 +149,7 @@ interpreted = pytest.mark.skipif(not inspect.isfunction(Keyspace.put), reason="c
 def test_only_the_keyspace_writes_value_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     changes = (
         "put",
+        "delete_rows",
         "set_ttl",
         "put_collection",
         "remove",

@@ -1,0 +1,131 @@
+"""`delete_prefix`: deletes the keys of each shard in slices, in all groups concurrently, and counts them exactly.
+
+From cluster version 3, servers find the keys (DELETE_SLICE). Below it, each page of a scan becomes a transaction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftkv.client.batches import BulkWrite
+from raftkv.client.ranges import PAGE_BYTES_MAX, REQUESTS_AT_ONCE, Pair
+from raftkv.client.rpc.cluster import Cluster, bad_reply
+from raftkv.client.scan import FIRST_PAGES_AT_ONCE, Page, Scanner, Tally
+from raftkv.client.tasks import gather_ordered
+from raftkv.machines.commands import DELETE_SLICE
+from raftkv.protocol.errors import Aborted, BadRequest, Conflict
+from raftkv.protocol.frames import first_fields
+from raftkv.protocol.limits import SLICE_KEYS_MAX
+
+if TYPE_CHECKING:
+    from raftkv.client.transactions import Transaction
+
+FEW_KEYS = SLICE_KEYS_MAX // FIRST_PAGES_AT_ONCE
+"""Shards with at most this many keys get small slices, several of which a leader logs together."""
+SLICES_PER_GROUP = 3
+"""How many full slices are in flight at each group. Its leader logs one at a time; the others hide the round trips."""
+
+
+class PrefixDeletion:
+    """One call of `RaftKV.delete_prefix`. `scanner` lists the keys; `transaction` and `delete` are the client's."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        scanner: Scanner,
+        transaction: Callable[[], Transaction],
+        delete: Callable[[bytes], Awaitable[bool]],
+        progress: Callable[[int], object] | None,
+    ) -> None:
+        self._cluster = cluster
+        self._scanner = scanner
+        self._prefix = scanner.prefix
+        self._transaction = transaction
+        self._delete = delete
+        self._call = cluster.call("delete_prefix", is_write=True)
+        self._bulk = BulkWrite(self._call.name)
+        self._tally = Tally(progress)
+
+    async def run(self) -> int:
+        scanner = self._scanner
+        with self._bulk, self._cluster.unsettled(self._call):
+            shards = await scanner.shards()
+            if scanner.has_ranges:
+                await gather_ordered(map(self._delete_in_group, await scanner.by_group(shards)), REQUESTS_AT_ONCE)
+            else:
+                await scanner.visit(shards, self._delete_page)
+        return self._tally.total
+
+    async def _delete_in_group(self, shards: list[int]) -> None:
+        """Delete the keys of these shards. A read comes first, so that nothing is logged for the empty ones."""
+        pages = await self._scanner.first_pages(shards, None, FEW_KEYS)
+        slots = asyncio.Semaphore(SLICES_PER_GROUP)
+
+        async def delete(shard: int, page: Page | None) -> None:
+            pairs, last_key = page or await self._scanner.page(shard, None, FEW_KEYS, PAGE_BYTES_MAX)
+            low = next((key for key, _ in pairs), last_key)
+            if low is not None and last_key is None:
+                low = await self._delete_slice(shard, low, FEW_KEYS)
+            while low is not None:
+                low = await self._delete_slice(shard, low, SLICE_KEYS_MAX, slots)
+
+        await gather_ordered((delete(shard, pages.pop(shard, None)) for shard in shards), FIRST_PAGES_AT_ONCE)
+
+    async def _delete_slice(
+        self, shard: int, low: bytes, keys_max: int, slots: asyncio.Semaphore | None = None
+    ) -> bytes | None:
+        """Delete the shard's next keys from `low` on. Return where the next slice begins, or None at the end."""
+        cluster = self._cluster
+        locked: list[bytes] = []
+        resume: bytes | None = None
+
+        async def write() -> int:
+            nonlocal locked, resume
+            call = cluster.call(self._call.name, self._prefix or None, is_write=True)
+            result = await cluster.write(call, shard, DELETE_SLICE, [self._prefix, low, keys_max], list)
+            deleted, locked, resume = first_fields(result, 3)
+            is_valid = type(deleted) is int and (resume is None or (type(resume) is bytes and resume > low))
+            if not is_valid or type(locked) is not list or not all(self._is_in_range(key) for key in locked):
+                raise bad_reply("a write")
+            return int(deleted)
+
+        try:
+            async with slots or contextlib.nullcontext():
+                self._begin()
+                deleted = await self._bulk.step(write)
+        except BadRequest:  # the group hasn't reached the controllers' version yet, and no attempt can have applied
+            await self._scanner.visit([shard], self._delete_page)
+            return None
+        await self._tally.add(deleted)
+        await self._delete_singly(locked)
+        return resume
+
+    def _is_in_range(self, key: object) -> bool:
+        return type(key) is bytes and key.startswith(self._prefix)
+
+    async def _delete_page(self, pairs: list[Pair]) -> None:
+        async def delete_together() -> int:
+            # The versions make the count exact: the commit fails if another client has deleted one of the keys.
+            with contextlib.suppress(Conflict, Aborted):
+                async with self._transaction() as txn:
+                    for key, found in pairs:
+                        await txn._note_version(key, found.version)
+                        await txn.delete(key)
+                return len(pairs)
+            return 0
+
+        self._begin()
+        deleted = await self._bulk.step(delete_together)
+        await (self._tally.add(deleted) if deleted else self._delete_singly([key for key, _ in pairs]))
+
+    async def _delete_singly(self, keys: list[bytes]) -> None:
+        """Delete keys with a request each, which waits for the key's lock."""
+        deletes = (self._bulk.step(partial(self._delete, key)) for key in keys)
+        await self._tally.add(sum(await gather_ordered(deletes, REQUESTS_AT_ONCE)))
+
+    def _begin(self) -> None:
+        self._call.unknown = self._bulk.has_begun = True

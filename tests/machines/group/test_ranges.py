@@ -1,0 +1,203 @@
+"""RANGE and DELETE_SLICE."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftkv.machines import commands as op
+from raftkv.machines.collections.operations import LIST_PUSH, encode_operations
+from raftkv.machines.group import keyspace, range_reads, slices
+from raftkv.machines.group.history import KEY, KIND, REVISION, position_after
+from raftkv.machines.records import RangePage
+from raftkv.machines.slots import shard_of
+from raftkv.machines.txn_commands import make_txid
+from raftkv.protocol import errors
+from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, TYPED, RangeBody, ReadOp, decode_read_body
+from raftkv.protocol.watch_messages import DELETE
+from tests.machines.group import test_moves
+from tests.machines.group.test_moves import SHARD, Group
+from tests.machines.support import Client
+
+TXID = make_txid(0, b"12345678")
+ALL = sorted(b"key-%d" % number for number in range(400))
+KEYS = sorted(test_moves.KEYS)
+"""Those in SHARD."""
+
+
+class Filled(Group):
+    """A group at cluster version 3 that has the `keys`. Group 2 may import SHARD."""
+
+    def __init__(self, keys: list[bytes] = ALL) -> None:
+        super().__init__(1, 1, 2)
+        self.machine.set_level(3)
+        self.client = Client(1)
+        self.run(*(self.client.command(op.PUT, key, b"v", None) for key in keys))
+
+    def read(self, low: bytes = b"", high: bytes | None = None, **fields: Any) -> RangePage:
+        request = RangeBody(0, 0, 0, b"key-", low, high, list(range(10)), 1000, 1 << 20, 0)._replace(**fields)
+        return self.machine.range_reads.read(self.engine, request._replace(shard=request.shards[0]))
+
+    def slice(self, low: Any = b"", rows_max: Any = 512, prefix: Any = b"key-") -> list[Any]:
+        return self.client.command(op.DELETE_SLICE, prefix, low, rows_max, shard=SHARD)
+
+    def delete(self, low: bytes = b"", rows_max: int = 512) -> Any:
+        return self.run_one(self.slice(low, rows_max))[1]
+
+    def prepare(self, read: list[bytes], written: list[bytes]) -> None:
+        reads = [[key, self.machine.reads.get(self.engine, SHARD, key).version] for key in read]
+        assert self.run_one([op.TXN_PREPARE, TXID, 9, 1, [[SHARD, reads, [[key, b"w"] for key in written]]]])[0] == 0
+
+
+# ---- RANGE
+
+
+def test_page_merges_the_shards_within_its_bounds() -> None:
+    group = Filled()
+    page = group.read(ALL[5], ALL[50], max_pairs=30)
+    assert (page.keys, page.values, page.resume) == (ALL[5:35], [b"v"] * 30, ALL[35])
+    page = group.read(ALL[35], ALL[50], flags=KEYS_ONLY)
+    assert (page.keys, page.values, page.resume) == (ALL[35:50], [b""] * 15, None)
+    assert group.read(max_bytes=1).keys == ALL[:1]
+    assert group.read(b"", b"z", prefix=b"key-39").keys == [key for key in ALL if key.startswith(b"key-39")]
+
+
+@pytest.mark.parametrize("flags", [0, COUNT_ONLY])
+def test_frozen_shard_is_reported_as_unserved(flags: int) -> None:
+    group = Filled()
+    group.freeze(2, 2, group.start_list(2, 2)[1])
+    page = group.read(range_flags=flags)
+    assert (page.count, page.unserved) == (len(ALL) - len(KEYS), [SHARD])
+    with pytest.raises(errors.WrongGroup):
+        group.read(shards=[SHARD, 0], range_flags=flags)
+
+
+def test_shards_with_large_rows_are_left_to_another_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(range_reads, "HEADS_BYTES_MAX", 0)
+    page = Filled().read(shards=[SHARD, 0, 1])
+    assert (page.keys, page.unserved) == (KEYS, [0, 1])
+
+
+def test_count_resumes_in_its_last_served_shard() -> None:
+    complete = sum(shard_of(key, 10) == 0 for key in ALL)
+    page = Filled().read(shards=[0, SHARD, 1], max_pairs=complete + 2, range_flags=COUNT_ONLY)
+    assert (page.count, page.resume, page.unserved, page.keys) == (complete + 2, KEYS[2], [1], [])
+
+
+@pytest.mark.parametrize(("shards", "flags"), [(list(range(10)), 0), ([SHARD], COUNT_ONLY)])
+def test_page_ends_before_a_prepared_insert_and_waits_only_if_empty(shards: list[int], flags: int) -> None:
+    group = Filled([key for key in ALL if key != KEYS[4]])
+    group.prepare([KEYS[0]], [KEYS[4]])
+    page = group.read(shards=shards, range_flags=flags)
+    assert (page.count, page.resume) == (4 if flags else ALL.index(KEYS[4]), KEYS[4])
+    assert group.read(high=KEYS[4], shards=shards, range_flags=flags).resume is None
+    with pytest.raises(errors.Locked):
+        group.read(KEYS[4], shards=shards, range_flags=flags)
+
+
+@pytest.mark.parametrize("flags", [0, COUNT_ONLY])
+def test_expiry_is_not_observed_while_a_prepared_transaction_has_read_the_key(flags: int) -> None:
+    group = Filled(KEYS)
+    group.run_one(group.client.command(op.EXPIRE_IF, KEYS[1], None, 50))
+    group.prepare([KEYS[1]], [])
+    group.tick(100)
+    page = group.read(range_flags=flags)
+    assert (page.count, page.resume) == (1, KEYS[1])
+    with pytest.raises(errors.Locked):
+        group.read(KEYS[1], shards=[SHARD], range_flags=flags)
+    assert group.delete()[1] == [KEYS[1]]
+
+
+def test_expired_keys_and_collections(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Filled(KEYS[:2])
+    write = group.client.command
+    group.run(write(op.EXPIRE_IF, KEYS[0], None, 50), write(op.EXPIRE_IF, KEYS[1], None, 500))
+    group.run_one(write(op.OPERATE, KEYS[2], encode_operations([[LIST_PUSH, 0, b"v"]])))
+    group.tick(100)
+    assert (group.read().keys, group.read().details) == (KEYS[1:2], [[0, 400, 500]])
+    assert group.read(flags=TYPED).keys == KEYS[1:3]
+    assert group.read(range_flags=COUNT_ONLY).count == 2
+    monkeypatch.setattr(range_reads, "EXPIRED_MAX", 1)
+    assert (group.read().keys, group.read().resume) == ([], KEYS[1])
+    assert group.delete() == [2, [], None]
+    assert group.run_one([op.PURGE, SHARD, 9]) == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("at", "field"), [(0, "k"), (1, None), (2, 1), (3, []), (3, [1]), (3, [0, 0]), (3, [0, []]), (4, 0), (6, 2)]
+)
+def test_malformed_range_is_rejected(at: int, field: Any) -> None:
+    fields: list[Any] = [b"k", b"", None, [0, 1], 1, 1, COUNT_ONLY]
+    assert type(decode_read_body([0, 0, ReadOp.RANGE, 0, *fields])) is RangeBody
+    fields[at] = field
+    with pytest.raises(errors.Malformed):
+        decode_read_body([0, 0, ReadOp.RANGE, 0, *fields])
+
+
+# ---- DELETE_SLICE
+
+
+@pytest.fixture(params=["with marks", "without marks"])
+def group(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Filled:
+    if request.param == "without marks":
+        monkeypatch.setattr(keyspace, "MARKED_KEYS_MAX", 0)
+    return Filled(KEYS)
+
+
+def test_slice_records_each_key_at_one_revision(group: Filled) -> None:
+    position = position_after(group.index)
+    _, result, revision = group.run_one(group.slice(KEYS[1], 3))
+    assert result == [3, [], KEYS[4]]
+    records = group.machine.shards.history.since(position)
+    assert [(each[REVISION], each[KIND], each[KEY]) for each in records] == [(revision, DELETE, k) for k in KEYS[1:4]]
+    assert group.read().keys == [KEYS[0], *KEYS[4:]]
+
+
+def test_slice_ends_at_its_size_limit(group: Filled, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slices, "SLICE_BYTES_MAX", 1)
+    assert group.delete() == [1, [], KEYS[1]]
+
+
+def test_retried_slice_returns_its_count_and_keeps_later_writes(group: Filled) -> None:
+    command = group.slice()
+    first, _ = group.run(command, Client(2).command(op.PUT, KEYS[3], b"new", None))
+    group.machine.load(group.engine)
+    assert group.run_one(command) == first and first[1] == [len(KEYS), [], None]
+    assert group.read().keys == [KEYS[3]]
+
+
+def test_locked_keys_and_prepared_inserts_are_listed(group: Filled, monkeypatch: pytest.MonkeyPatch) -> None:
+    group.run_one(group.client.command(op.DELETE, KEYS[2]))
+    group.prepare([KEYS[1]], [KEYS[2]])
+    other = make_txid(0, b"87654321")
+    group.run_one([op.TXN_LOCK, other, other, SHARD, [KEYS[5]]])
+    monkeypatch.setattr(slices, "HELD_BYTES_MAX", len(KEYS[1]) + 1)
+    assert group.delete() == [3, KEYS[1:3], KEYS[5]]
+    assert group.delete(KEYS[5], 2) == [1, [KEYS[5]], KEYS[7]]
+
+
+def test_slice_is_recorded_in_the_change_list(group: Filled) -> None:
+    _, list_id = group.start_list(2, 2)
+    group.delete()
+    (rows, _), _ = group.machine.exports.changed_rows(group.engine, SHARD, (2, 2, 1, list_id), list_id, b"")
+    assert {suffix for suffix, row in rows if row is None} == {b"k" + key for key in KEYS}
+
+
+def test_transactions_and_watch_detect_a_slice(group: Filled) -> None:
+    reads = group.machine.reads
+    version = reads.get(group.engine, SHARD, KEYS[9]).version
+    group.delete()
+    assert reads.get(group.engine, SHARD, KEYS[9]).trace > version
+    group.machine.load(group.engine)
+    assert version <= reads.traced(group.engine, SHARD, KEYS[9]).trace < group.machine.shards.serving[SHARD].revision
+    assert group.run_one([op.TXN_COMMIT, TXID, [[SHARD, [[KEYS[9], version]], []]]])[0] == errors.Conflict.code
+
+
+@pytest.mark.parametrize(
+    "fields", [(None, 1), (b"", 0), (b"", 513), (b"", True), (b"k" * 9000, 1), (b"", 1, "k")], ids=range(6)
+)
+def test_malformed_slice_deletes_nothing(fields: Any) -> None:
+    group = Filled(KEYS)
+    assert group.run_one(group.slice(*fields))[0] in (errors.BadRequest.code, errors.TooLarge.code)
+    assert group.read().keys == KEYS

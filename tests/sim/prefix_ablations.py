@@ -1,0 +1,75 @@
+"""Rules that keep scans, counts and deletions of a prefix exact, each with a way to switch it off; see `ablations`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftkv.machines.commands import DELETE_SLICE
+from raftkv.machines.group import kv_writes, range_reads
+from raftkv.machines.group.keyspace import Keyspace
+from raftkv.machines.group.range_reads import RangeReads
+from raftkv.machines.group.slices import Slice, plan_slice
+from raftkv.machines.records import RangePage
+from raftkv.sim.scenario import load
+from tests.sim.ablations import Ablation
+from tests.sim.counter_ablations import bypass_session
+
+_WHOLE = load("prefixes")
+PREFIXES = replace(
+    _WHOLE,
+    virtual_seconds=6,
+    operations_min=0,
+    faults_min=0,
+    cluster=replace(_WHOLE.cluster, level_share=0.0, next_release=0.0),
+    workload=replace(_WHOLE.workload, scans=0.0),
+    nemesis=replace(_WHOLE.nemesis, faults={**_WHOLE.nemesis.faults, "upgrade": 0.0}),
+)
+"""A short form of the scenario that begins at the latest cluster version."""
+EXACT = ("PrefixesAreExact",)
+
+
+def migrated_shards_not_reported(patch: pytest.MonkeyPatch) -> None:
+    """A reply treats a shard that the group doesn't serve as empty."""
+    read = RangeReads.read
+
+    def read_served(self: RangeReads, engine: Any, request: Any) -> RangePage:
+        page = read(self, engine, request)
+        page.unserved = [number for number in page.unserved if number in self._serving]
+        return page
+
+    patch.setattr(RangeReads, "read", read_served)
+
+
+def prepared_writes_skipped(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(range_reads, "first_prepared_write", lambda *_: None)
+
+
+def locked_keys_not_reported(patch: pytest.MonkeyPatch) -> None:
+    def plan(*arguments: Any) -> Slice:
+        return plan_slice(*arguments)._replace(locked=[])
+
+    patch.setattr(kv_writes, "plan_slice", plan)
+
+
+def slice_missing_from_change_list(patch: pytest.MonkeyPatch) -> None:
+    """A slice uses range deletes, whose keys a migration's change list doesn't get."""
+    delete_rows = Keyspace.delete_rows
+
+    def delete_ranges(self: Keyspace, view: Any, shard: Any, rows: list[tuple[bytes, bytes]]) -> None:
+        delete_rows(self, view, shard, rows)
+        for row_key, _ in rows:
+            view.delete_range(row_key, row_key + b"\0")
+
+    patch.setattr(Keyspace, "delete_rows", delete_ranges)
+
+
+PREFIX_ABLATIONS = {
+    "group scan omits a migrated shard": Ablation(migrated_shards_not_reported, PREFIXES, EXACT),
+    "group scan ignores prepared writes": Ablation(prepared_writes_skipped, PREFIXES, EXACT),
+    "a retried slice applies again": Ablation(lambda patch: bypass_session(patch, DELETE_SLICE), PREFIXES, EXACT),
+    "slice doesn't report locked keys": Ablation(locked_keys_not_reported, PREFIXES, EXACT),
+    "slice missing from the change list": Ablation(slice_missing_from_change_list, PREFIXES, EXACT),
+}
