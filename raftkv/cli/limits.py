@@ -127,6 +127,18 @@ _DAEMON = (
         "total size of pending writes",
         "*busy:* too many commands are queued for the log",
     ),
+    Limit(
+        "protocol.limits.SLICE_KEYS_MAX",
+        "keys that a prefix deletion removes from a shard with one command",
+        f"{NO_ERROR}the client sends further commands",
+        3,
+    ),
+    Limit(
+        "daemons.shardkv.slice_queue.WAITING_MAX",
+        "pending commands of prefix deletions",
+        "*busy:* too many deletions of prefixes are in progress",
+        3,
+    ),
     Limit("daemons.replica.reads.PENDING_READS_MAX", "pending reads", "*busy:* too many reads are queued"),
     Limit(
         "protocol.limits.WATCH_POLLS_MAX",

@@ -131,7 +131,7 @@ LIMITS: Final = (
     Since("machines.collections.tree.PAGE_BYTES_MAX", 1024, 2),
     Since("machines.group.delete_marks.BUCKETS_MAX", 32768, 2),
     Since("machines.group.delete_marks.MARKS_MAX", 12, 2),
-    Since("machines.group.delete_marks.MARKED_KEYS_MAX", 64, 3),
+    Since("machines.group.delete_marks.MARKED_KEYS_MAX", 32, 3),
     Since("machines.floats._TEXT_BYTES_MAX", 5119, 2),
     Since("machines.group.receipts.RECEIPT_MS", 10000, 2),
     Since("machines.group.receipts.REPLY_MS", 60000, 2),

@@ -23,8 +23,9 @@ if TYPE_CHECKING:
 BUCKETS_MAX: Final = 32_768
 """The buckets of all shards together. They take at most 6 MB."""
 MARKS_MAX: Final = 12
-MARKED_KEYS_MAX: Final = 64
-"""A DELETE_SLICE of more keys raises the shard's floor instead: a mark costs more than the deletion itself."""
+MARKED_KEYS_MAX: Final = 32
+"""A DELETE_SLICE marks only its most recently written keys, and raises the shard's floor to cover the others. A mark
+costs more than the deletion itself, and the floor affects only a WATCH that is older than all of those writes."""
 
 _FLOOR: Final = 8
 _TAG: Final = 6

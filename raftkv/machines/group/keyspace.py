@@ -379,15 +379,16 @@ class Keyspace:
         if not rows:
             return
         self.next_revision(shard)
-        has_marks = len(rows) <= MARKED_KEYS_MAX
-        if not has_marks:
-            newest = max([row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES] for _, row in rows])
-            raise_floor(view, shard, int.from_bytes(newest))
-        for row_key, row in rows:
+        versions = [row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES] for _, row in rows]  # big-endian, so they sort
+        floor = b""
+        if len(rows) > MARKED_KEYS_MAX:
+            floor = sorted(versions)[-1 - MARKED_KEYS_MAX]
+            raise_floor(view, shard, int.from_bytes(floor))
+        for (row_key, row), version in zip(rows, versions, strict=True):
             if len(row) >= ROW_BYTES_MIN:
                 view.get(row_key)  # the engine reclaims a large row's space promptly only if it has seen its size
             key = key_of(shard, row_key)
-            if has_marks:
+            if version > floor:
                 self._remove(view, shard, DELETE, key, row)
             else:
                 self._history.add(shard.number, shard.revision, DELETE, key, None, 0)

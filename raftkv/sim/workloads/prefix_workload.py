@@ -16,6 +16,7 @@ from raftkv.client.deleting import PrefixDeletion
 from raftkv.client.kv import RaftKV
 from raftkv.client.ranges import Reply, Span
 from raftkv.client.scan import Scanner, Tally
+from raftkv.client.tasks import gather_ordered
 from raftkv.protocol.errors import Aborted, Busy, Conflict, Locked, OutcomeUnknown, Unavailable, WrongPeer
 from raftkv.sim.scenario import draw
 
@@ -109,8 +110,15 @@ class PrefixUser:
         kv = self._kv
         deletion = _SmallSlices(kv._cluster, scanner, kv.transaction, kv.delete, None)
         deletion.keys_max = scanner.keys_max
-        self._expect("the deletion", self._prefix, await deletion.run(), len(self._keys))
+        deleted, _ = await gather_ordered([deletion.run(), self._lock_briefly()], 2)
+        self._expect("the deletion", self._prefix, deleted, len(self._keys))
         self._deleted.append(self._prefix)
+
+    async def _lock_briefly(self) -> None:
+        if self._rng.random() < 0.3:
+            async with self._kv.transaction() as txn:
+                await txn.lock(self._keys[-1])
+                await asyncio.sleep(draw(self._rng, self._plan.think_s))
 
     def _expect(self, what: str, prefix: bytes, found: object, expected: object) -> None:
         if found != expected:

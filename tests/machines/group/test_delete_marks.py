@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.daemons.redis.execution.view import has_changed, state_of
 from raftkv.machines.collections import operations as op
-from raftkv.machines.commands import CLEAR, DELETE, PUT, PUT_EXPIRING, SET
+from raftkv.machines.commands import CLEAR, DELETE, DELETE_SLICE, PUT, PUT_EXPIRING, SET
 from raftkv.machines.group import delete_marks
 from raftkv.machines.slots import shard_of
 from tests.machines.collections.group import KEY, SHARD, Kv
@@ -132,3 +132,13 @@ def test_no_write_is_ever_missed(seed: int) -> None:
         else:
             rng.choice([kv.restart, lambda: kv.run(CLEAR, b"", b"", shard=SHARD)])()
         assert all(watches[each]() for each in written & watches.keys())
+
+
+def test_a_large_slice_with_a_few_recent_keys_aborts_only_their_watches() -> None:
+    kv = Kv()
+    kv.group.machine.set_level(3)
+    kv.group.run(*[[SET, SHARD, key, b"v", 0, 0] for key in UNRELATED[1:200]])
+    aborts = [watch(kv, key) for key in (KEY, UNRELATED[0])]
+    kv.group.run_one([SET, SHARD, UNRELATED[0], b"v", 0, 0])
+    assert kv.run(DELETE_SLICE, b"{", b"", 512, shard=SHARD)[1] == [200, [], None]
+    assert [each() for each in aborts] == [False, True]
