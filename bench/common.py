@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import random
+import shutil
 import signal
 import subprocess
 import sys
@@ -27,6 +28,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from tests.system.cluster import Cluster, Process, running
 
+KEY_PREFIX = b"key"
 KEY_BYTES = 13
 FILL_BATCH_KEYS = 100
 FILLS_AT_ONCE = 16
@@ -60,6 +62,16 @@ def start_group(cluster: Cluster, gid: int) -> list[str]:
     return [process.address for process in cluster.groups[gid]]
 
 
+def wipe_follower(cluster: Cluster, gid: int) -> str:
+    """Restart a follower with an empty data directory. Return its GROUP/ID, for `raftkv-ctl replace`."""
+    follower = cluster.follower(gid)
+    follower.kill()
+    shutil.rmtree(follower.data_dir)
+    follower.start()
+    follower.wait_ready()
+    return f"{gid}/{cluster.groups[gid].index(follower)}"
+
+
 def map_of(cluster: Cluster) -> ShardMap:
     with cluster.admin() as admin:
         return admin.query()
@@ -75,7 +87,7 @@ def ctl(cluster: Cluster, *arguments: object, timeout_s: float | None = None) ->
 
 
 def key_of(number: int, key_bytes: int = KEY_BYTES) -> bytes:
-    return b"key%0*d" % (key_bytes - 3, number)
+    return b"%s%0*d" % (KEY_PREFIX, key_bytes - len(KEY_PREFIX), number)
 
 
 async def _fill(controllers: tuple[str, ...], process: int, keys: int, key_bytes: int, value_bytes: int) -> None:

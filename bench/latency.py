@@ -19,7 +19,6 @@ import argparse
 import asyncio
 import os
 import random
-import shutil
 import statistics
 import time
 from collections.abc import AsyncIterator, Callable
@@ -27,7 +26,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import NamedTuple
 
-from bench.common import ctl, key_of, map_of, parser_of, start_group, temporary_cluster
+from bench.common import KEY_PREFIX, ctl, key_of, map_of, parser_of, start_group, temporary_cluster, wipe_follower
 from bench.delay import delayed_loopback
 from bench.stall import SHARDS, stall_of
 from bench.timeline import Latency, Timeline, gc_paused, in_processes, recording
@@ -40,8 +39,6 @@ LINES = (
     "scan", "count", "backup", "replace", "rebalance", "put", "get", "short_scan", "transfer", "one_shot_get",
     "one_shot_put", "delete_prefix", "freeze",
 )  # fmt: skip
-PREFIX = b"key"
-"""Every `key_of` begins with it."""
 TIMEOUT_S = 600
 REPETITIONS = 9
 SMALL_VALUE_BYTES = 100
@@ -85,7 +82,7 @@ FREEZE_TARGET_S = Target(1, 0.3)
 
 @asynccontextmanager
 async def other_puts(controllers: tuple[str, ...], rate: float | None) -> AsyncIterator[Timeline]:
-    """Put small values outside PREFIX during the block: `rate` per second, or in a closed loop for None."""
+    """Put small values outside KEY_PREFIX during the block: `rate` per second, or in a closed loop for None."""
     rng = random.Random(1)
 
     async def put(kv: RaftKV) -> None:
@@ -122,15 +119,15 @@ class Benchmark:
         self.load()
         if self.options.disturbed:
             self.measure_capacity()
-        self.bulk("scan", lambda: self.check_count(sum(1 for _ in kv.scan(PREFIX))))
-        self.bulk("count", lambda: self.check_count(kv.count(PREFIX)))
+        self.bulk("scan", lambda: self.check_count(sum(1 for _ in kv.scan(KEY_PREFIX))))
+        self.bulk("count", lambda: self.check_count(kv.count(KEY_PREFIX)))
         self.bulk("backup", partial(self.ctl, "backup", self.cluster.folder / "backup"))
         if "replace" in wanted:
-            self.replace()
+            self.bulk("replace", partial(self.ctl, "replace", wipe_follower(self.cluster, 1)))
         if wanted & {"rebalance", "transfer", "freeze"}:
             self.rebalance()
         self.requests()
-        self.bulk("delete_prefix", lambda: self.check_count(kv.delete_prefix(PREFIX)))
+        self.bulk("delete_prefix", lambda: self.check_count(kv.delete_prefix(KEY_PREFIX)))
         if "freeze" in wanted:
             self.freeze()
 
@@ -183,14 +180,6 @@ class Benchmark:
         ratio, errors = during_ms / normal_ms, f", errors {dict(puts.errors)}" if puts.errors else ""
         p99s = f"put p99 {during_ms:.1f} ms, normally {normal_ms:.1f}"
         return took_s, f"| {p99s}: {ratio:.2f} × {P99_TARGET.verdict(ratio)}{errors}"
-
-    def replace(self) -> None:
-        follower = self.cluster.follower(1)
-        follower.kill()
-        shutil.rmtree(follower.data_dir)
-        follower.start()
-        follower.wait_ready()
-        self.bulk("replace", partial(self.ctl, "replace", f"1/{self.cluster.groups[1].index(follower)}"))
 
     def rebalance(self) -> None:
         addresses = start_group(self.cluster, 2)

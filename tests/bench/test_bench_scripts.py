@@ -62,6 +62,7 @@ SCRIPTS = {
         r"^quiet: (\d+) operations, p50 ([\d.]+) ms, p99 ([\d.]+) ms",
         2,
     ),
+    "scale": (["--keys", "2000"], r"^\w+ +[\d.]+ s +([\d.]+) s/GB", 7),
     "stall": (["2"], r"^ +(2) MB: moved in .* longest gap between writes +(\d+) ms", 1),
     "startup": ([], r"^(?:python|shell session) +(\d+) ms", 2),
     "redis_gateway": (
