@@ -137,7 +137,6 @@ _DAEMON = (
         "daemons.shardkv.slice_queue.WAITING_MAX",
         "pending commands of prefix deletions",
         "*busy:* too many deletions of prefixes are in progress",
-        3,
     ),
     Limit("daemons.replica.reads.PENDING_READS_MAX", "pending reads", "*busy:* too many reads are queued"),
     Limit(

@@ -9,12 +9,13 @@ No request is in flight between rounds: the blocking client's loop stops then, a
 
 from __future__ import annotations
 
+import asyncio
 import math
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from itertools import repeat
 from operator import itemgetter, lt
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.tasks import gather_ordered
@@ -22,6 +23,7 @@ from raftkv.client.values import Collection, Value, decode_value
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.limits import SCAN_BYTES_MAX
 
+T = TypeVar("T")
 Pair = tuple[bytes, Value]
 
 RANGE_PAIRS_MAX = 1024
@@ -30,15 +32,13 @@ PAGE_BYTES_MAX = 1024 * 1024
 HELD_BYTES_MAX = 8 * 1024 * 1024
 """How many bytes the latest pages of a scan may hold together. They may hold more if a single pair is larger than its
 page's share, or if there are so many pages that the share is below `PAGE_BYTES_MIN`."""
-CURSORS_PER_GROUP = 4
-"""A long scan divides each group's shards among this many cursors. A cursor advances one page per round trip, and
-larger pages would delay the server's other clients."""
-REQUESTS_AT_ONCE = 64
-
 COUNTED_KEYS_MAX = 2048
-"""How many keys one request counts. That takes a server about 2 ms."""
-COUNTS_PER_GROUP = 2
-"""How many requests of one count are in flight at each group."""
+"""How many keys one request counts. Like a page, that takes a server 1 to 2 ms."""
+WINDOW_MAX = 4
+WINDOW_STEP_S = 0.008
+"""A long scan or count sends each group one more request at once for each WINDOW_STEP_S of its fastest round. That
+hides a slow network. On a fast one, more requests would only keep the server from its other clients."""
+REQUESTS_AT_ONCE = 64
 
 _key_of = itemgetter(0)
 
@@ -64,6 +64,27 @@ FetchRange = Callable[[Span, int, int], Coroutine[Any, Any, Reply]]
 """Sends one RANGE: fetch(span, pairs_max, bytes_max)."""
 
 
+class _Window:
+    """Runs rounds of requests, and derives from their duration how many a group should get at once."""
+
+    def __init__(self) -> None:
+        self.rounds = 0
+        self._fastest_s = math.inf
+
+    @property
+    def size(self) -> int:
+        """The first round alone says little, because it may include connecting."""
+        return 1 if self.rounds < 2 else min(WINDOW_MAX, 1 + int(self._fastest_s / WINDOW_STEP_S))
+
+    async def run(self, requests: list[Coroutine[Any, Any, T]]) -> list[T]:
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        results = await gather_ordered(requests, REQUESTS_AT_ONCE)
+        self._fastest_s = min(self._fastest_s, loop.time() - began_s)
+        self.rounds += 1
+        return results
+
+
 class _Cursor:
     """The `pairs` that a scan has fetched from `shards` and not yielded yet. More may follow from `resume` on."""
 
@@ -85,9 +106,9 @@ class _Cursor:
         self.shards, self.resume, self.page_pairs = reply.served, reply.resume, len(reply.pairs)
         return [_Cursor(reply.unserved, span.low)] if reply.unserved else []
 
-    def split(self) -> list[_Cursor]:
+    def split(self, parts: int) -> list[_Cursor]:
         """Keep the pairs and some of the shards, and return cursors for the other shards."""
-        parts = min(CURSORS_PER_GROUP, len(self.shards))
+        parts = min(parts, len(self.shards))
         self.shards, *others = (self.shards[at::parts] for at in range(parts))
         return [_Cursor(shards, self.resume) for shards in others]
 
@@ -107,11 +128,11 @@ async def scan_ranges(
     cursors = [_Cursor(span.shards, span.low) for span in spans]
     shard_count = sum(len(span.shards) for span in spans)
     left = math.inf if limit is None else limit
-    is_first, is_split, has_uncounted = True, False, False
+    window, is_split, has_uncounted = _Window(), False, False
     while left and cursors:
         is_long = has_uncounted or left > RANGE_PAIRS_MAX
-        if is_long and not is_first and not is_split:
-            cursors += [part for cursor in cursors for part in cursor.split()]
+        if is_long and window.size > 1 and not is_split:  # a cursor advances one page per round
+            cursors += [part for cursor in cursors for part in cursor.split(window.size)]
             is_split = True
         unfinished = [cursor for cursor in cursors if cursor.resume is not None]
         due = [cursor for cursor in unfinished if len(cursor.pairs) <= (cursor.page_pairs // 2 if is_long else 0)]
@@ -119,12 +140,11 @@ async def scan_ranges(
         requests = []
         for cursor in due:
             # Shares assume an even distribution. After the first round, a short scan has shown that it isn't.
-            wanted = _with_margin(left * len(cursor.shards) / shard_count) if is_first or is_long else left
+            wanted = _with_margin(left * len(cursor.shards) / shard_count) if is_long or not window.rounds else left
             pairs_max = RANGE_PAIRS_MAX if has_uncounted else int(min(wanted, left, RANGE_PAIRS_MAX))
             requests.append(cursor.advance(fetch, pairs_max, bytes_max))
-        for added in await gather_ordered(requests, REQUESTS_AT_ONCE):
+        for added in await window.run(requests):
             cursors += added
-        is_first = False
         bound = min((cursor.resume for cursor in cursors if cursor.resume is not None), default=None)
         batch: list[Pair] = []
         for cursor in cursors:
@@ -150,10 +170,10 @@ async def count_ranges(fetch: FetchRange, spans: list[Span], add: Callable[[int]
     """Count the keys of all spans concurrently, and pass each partial count to `add`."""
 
     async def count(span: Span) -> None:
-        pending = [span]
+        pending, window = [span], _Window()
         while pending:
-            now, pending = pending[:COUNTS_PER_GROUP], pending[COUNTS_PER_GROUP:]
-            replies = await gather_ordered((fetch(each, COUNTED_KEYS_MAX, SCAN_BYTES_MAX) for each in now), len(now))
+            now, pending = pending[: window.size], pending[window.size :]
+            replies = await window.run([fetch(each, COUNTED_KEYS_MAX, SCAN_BYTES_MAX) for each in now])
             for each, reply in zip(now, replies, strict=True):
                 if reply.resume is not None:
                     pending.append(Span(reply.served[-1:], reply.resume))

@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.client.ranges import (
-    CURSORS_PER_GROUP,
     HELD_BYTES_MAX,
     RANGE_PAIRS_MAX,
+    WINDOW_MAX,
     Reply,
     Span,
     count_ranges,
@@ -87,10 +87,14 @@ def test_limited_scan_of_clustered_keys_takes_two_rounds() -> None:
     assert [len(requests) for requests in groups.rounds.values()] == [8, 1]
 
 
-def test_long_scan_fetches_several_pages_of_a_group_at_once() -> None:
-    groups = Groups(spread(1300, 8), pairs_max=100)
-    assert len(groups.scan([list(range(8))])) == 1300
-    assert [len(requests) for requests in groups.rounds.values()] == [1, *[CURSORS_PER_GROUP] * 3]
+@pytest.mark.parametrize(("step_s", "expected"), [(0.1, [1, 1, *[WINDOW_MAX] * 3]), (2.0, [1] * 14)])
+def test_long_scan_fetches_several_pages_at_once_if_the_network_is_slow(
+    step_s: float, expected: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.client.ranges.WINDOW_STEP_S", step_s)
+    groups = Groups(spread(1400, 8), pairs_max=100)
+    assert len(groups.scan([list(range(8))])) == 1400
+    assert [len(requests) for requests in groups.rounds.values()] == expected
 
 
 def test_the_pages_of_a_round_share_a_bound() -> None:
