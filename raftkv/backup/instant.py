@@ -8,7 +8,7 @@ backoff that lets applications run. The controllers get a barrier too, so that n
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
@@ -173,9 +173,14 @@ class _Attempt:
         return views
 
     async def _halt_all(self, controllers: Group, others: Sequence[Group]) -> ConfigReply:
-        """Halt the controllers, so that the list of the groups can't change, and then all others at once."""
+        """Halt the controllers, so that the list of the groups can't change, and then all others at once.
+
+        The shard map is read meanwhile, because every round trip here counts against the controllers' barrier.
+        """
         await self._halt(controllers)
-        standing = await self._client.standing()
+        self._halted_since_s = self._loop.time()
+        steps: list[Coroutine[Any, Any, Any]] = [self._read_map(controllers), *map(self._halt, others)]
+        standing: ConfigReply = (await gather_ordered(steps, len(steps)))[0]
         if standing.restore.is_on:
             raise BackupError(f"{CLOSED}: back it up after the restore completes")
         present = {group.gid for group in others if group.role == "shardkv"}
@@ -183,9 +188,14 @@ class _Attempt:
         joined = ShardMap.decode(standing.encoded_map).groups
         if not present >= joined.keys() or not deciding >= standing.coordinators.keys():
             raise Unavailable("groups joined while the backup was starting")
-        self._halted_since_s = self._loop.time()
-        await gather_ordered(map(self._halt, others), len(others))
         return standing
+
+    async def _read_map(self, controllers: Group) -> ConfigReply:
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                return await self._client.standing_at(self._leaders[controllers])
+        except TimeoutError:
+            raise Unavailable(f"{controllers} did not send the shard map within {ANSWER_S:g} s") from None
 
     async def _halt(self, group: Group) -> None:
         self._halted.append(self._leaders[group])

@@ -11,6 +11,7 @@ from raftkv.client.controllers import Controllers
 from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import bad_reply, result_of
 from raftkv.client.rpc.retry import Call
+from raftkv.client.rpc.routing import LATEST
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.users import Rollout, UserChange, standing, submit
 from raftkv.machines.commands import (
@@ -28,7 +29,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.frames import encode_body
-from raftkv.protocol.messages import ConfigReply, Verb
+from raftkv.protocol.messages import ConfigReply, Verb, decode_config_reply
 from raftkv.protocol.restores import Restore
 from raftkv.protocol.users import User
 
@@ -66,6 +67,11 @@ class BackupClient(Controllers):
     async def standing(self) -> ConfigReply:
         """Return all that the controllers tell with the latest shard map."""
         return await standing(self)
+
+    async def standing_at(self, address: str) -> ConfigReply:
+        """Like `standing`, but ask one controller, once. The leader needs a round trip less than a follower."""
+        call = self._cluster.call("query")
+        return decode_config_reply(await self._ask_one(call, address, Verb.CONFIG, [LATEST, -1, 0]))
 
     async def backup(self, address: str, op: BackupOp, number: int, *arguments: int) -> list[Any]:
         """Send a BACKUP request to the daemon at `address`, once, and return its answer. `BackupOp` describes both."""
