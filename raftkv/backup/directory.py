@@ -28,13 +28,11 @@ from raftkv.backup.manifest import FILES, MANIFEST_BYTES_MAX, Files, GroupFiles,
 from raftkv.backup.scratch import scratch_directory
 from raftkv.client.tasks import gather_ordered
 from raftkv.storage.checkpoint import Part
-from raftkv.storage.disk import FILL_BYTES, TEMPORARY_SUFFIX, OsDisk
+from raftkv.storage.disk import FILL_BYTES, SYNC_BYTES, TEMPORARY_SUFFIX, OsDisk
 from raftkv.storage.errors import PASSING, EngineFailed, EngineUnreadable
 from raftkv.storage.rocks import RocksEngine
 
 GROUPS_AT_ONCE = 8
-SYNC_BYTES = 4 << 20
-"""A file is synced after so many bytes. One sync of all would hold up the log of a replica on the same disk."""
 LOCK_POLL_S = 0.05
 READING_LOCK = "reading.lock"
 WRITING_LOCK = "writing.lock"

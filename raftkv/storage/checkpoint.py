@@ -21,7 +21,7 @@ import msgpack
 
 from raftkv.raft.membership import Membership
 from raftkv.storage.boot import Applied
-from raftkv.storage.disk import Disk, DiskFile, join
+from raftkv.storage.disk import SYNC_BYTES, Disk, DiskFile, join
 from raftkv.storage.errors import SnapshotDamaged
 from raftkv.storage.inspection import OnRead
 
@@ -232,6 +232,8 @@ class Receiver:
             await self._next_file(manifest)
         piece = data[: manifest.parts[self._part].size_bytes - self._written]
         await self._disk.write_async(self._file, self._written, piece)
+        if self._written % SYNC_BYTES + len(piece) >= SYNC_BYTES:
+            await self._disk.sync_async(self._file)
         self._written += len(piece)
         self._crc = zlib.crc32(piece, self._crc)
         return data[len(piece) :]

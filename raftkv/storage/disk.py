@@ -43,6 +43,8 @@ FILL_BYTES = 1 << 20
 """Files are filled with zeros, and read for their checksums, in pieces of this size. That bounds the memory and the
 time that one system call takes."""
 ZEROS = bytes(FILL_BYTES)
+SYNC_BYTES = 4 << 20
+"""A large file is synced after every so many bytes. One sync at its end would stall every log on the same device."""
 TEMPORARY_SUFFIX = ".tmp"
 """The end of the name of a file that isn't whole yet. A file of such a name may be removed at start-up."""
 
