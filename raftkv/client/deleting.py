@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
 FEW_KEYS = SLICE_KEYS_MAX // FIRST_PAGES_AT_ONCE
 """Shards with at most this many keys get small slices, several of which a leader logs together."""
-SLICES_PER_GROUP = 3
-"""How many full slices are in flight at each group. Its leader logs one at a time; the others hide the round trips."""
+SLICES_PER_GROUP = 5
+"""How many full slices are in flight at each group, to hide the round trips. The group's leader paces them."""
 
 
 class PrefixDeletion:

@@ -235,6 +235,12 @@ def test_counts_and_deletions_continue_over_many_slices(kv):
     assert list(stored(kv)) == [b"l", b"n"]
 
 
+def test_delete_prefix_uses_transactions_in_a_group_that_rejects_slices(blocking, monkeypatch):
+    blocking.put_many({f"k{number}": "" for number in range(20)})
+    monkeypatch.setattr("raftkv.client.deleting.DELETE_SLICE", 30)  # no group knows this command
+    assert (blocking.delete_prefix("k"), blocking.count()) == (20, 0)
+
+
 def test_delete_prefix_waits_for_a_locked_key(blocking):
     blocking.put_many(dict.fromkeys(["{t}1", "{t}2", "{t}3"], ""))
     with ThreadPoolExecutor(1) as pool:

@@ -1,4 +1,4 @@
-"""Admits DELETE_SLICE commands to the log one after another, so that other clients are served between them.
+"""Admits DELETE_SLICE commands to the log a few at a time, so that other clients are served between them.
 
 A slice is a small command that takes milliseconds to apply. The log's own limits count bytes, so without this queue one
 entry could hold hundreds of slices.
@@ -8,18 +8,24 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.machines.machine import Command
-from raftkv.protocol.errors import Busy, RaftKVError
+from raftkv.protocol.errors import Busy
 from raftkv.protocol.limits import SLICE_KEYS_MAX
 
 WAITING_MAX: Final = 64
 """Further slices are refused as Busy, because their clients would time out and resend them."""
 REST_S: Final = 0.002
 """The pause after a full slice, if other entries were logged since the previous one."""
+WINDOW_MAX: Final = 3
+WINDOW_STEP_S: Final = 0.01
+LATENCIES_KEPT: Final = 32
+"""The log holds one more full slice for each WINDOW_STEP_S that the fastest recent one took, to hide a slow network.
+The minimum is used because load must not widen the window."""
 
 _ROWS_MAX: Final = -1
 """The position of `rows_max` in the command."""
@@ -33,12 +39,14 @@ class _Request(NamedTuple):
 
 
 class SliceQueue:
-    """The waiting slices of one replica. Those in the log examine at most SLICE_KEYS_MAX keys together."""
+    """The waiting slices of one replica. Small ones are admitted together, as far as they add up to a full one."""
 
     def __init__(self, serving: Serving) -> None:
         self._serving = serving
+        self._loop = asyncio.get_running_loop()
         self._waiting: deque[_Request] = deque()
-        self._keys_left = SLICE_KEYS_MAX
+        self._admitted_keys = 0
+        self._latencies_s: deque[float] = deque(maxlen=LATENCIES_KEPT)
         self._last_index = 0
 
     def add(self, client: ClientConnection, request_id: int, raw: bytes, command: Command) -> None:
@@ -47,24 +55,21 @@ class SliceQueue:
         self._waiting.append(_Request(client, request_id, raw, command))
         self._admit(0)
 
-    def _admit(self, freed_keys: int) -> None:
-        self._keys_left += freed_keys
-        while self._waiting and self._waiting[0].command[_ROWS_MAX] <= self._keys_left:
+    def _admit(self, finished_keys: int) -> None:
+        self._admitted_keys -= finished_keys
+        window = min(WINDOW_MAX, 1 + int(min(self._latencies_s, default=0.0) / WINDOW_STEP_S))
+        while self._waiting and self._admitted_keys + self._waiting[0].command[_ROWS_MAX] <= window * SLICE_KEYS_MAX:
             request = self._waiting.popleft()
-            if request.client.closed:
-                continue
-            try:
-                replica = self._serving.require_leader()
-            except RaftKVError as error:
-                request.client.refuse(request.request_id, error)
-            else:
-                self._keys_left -= request.command[_ROWS_MAX]
-                replica.submit(request.raw, request.command, self._answer, request)
+            if not request.client.closed:
+                self._admitted_keys += request.command[_ROWS_MAX]
+                answer = partial(self._answer, self._loop.time())
+                self._serving.require_replica().submit(request.raw, request.command, answer, request)
 
-    def _answer(self, request: _Request, result: Any) -> None:
+    def _answer(self, admitted_s: float, request: _Request, result: Any) -> None:
         request.client.deliver(request.request_id, result)
+        self._latencies_s.append(self._loop.time() - admitted_s)
         keys: int = request.command[_ROWS_MAX]
         index = self._serving.require_replica().applier.index
         rest_s = REST_S * keys / SLICE_KEYS_MAX if index > self._last_index + 1 else 0.0
         self._last_index = index
-        asyncio.get_running_loop().call_later(rest_s, self._admit, keys)
+        self._loop.call_later(rest_s, self._admit, keys)

@@ -1,0 +1,72 @@
+"""The pace at which a leader logs the slices of prefix deletions."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from raftkv.daemons.shardkv.slice_queue import REST_S, WAITING_MAX, WINDOW_MAX, SliceQueue
+from raftkv.protocol.errors import Busy, NotLeader
+from raftkv.protocol.limits import SLICE_KEYS_MAX
+from tests.virtual import run_virtual
+
+
+class Leader:
+    """A queue with `count` slices of `keys` keys, and a replica that keeps the submitted ones in `logged`."""
+
+    def __init__(self, count: int, keys: int = SLICE_KEYS_MAX) -> None:
+        self.logged: list[tuple[Any, Any]] = []
+        self.applier = Mock(index=0)
+        self.client = Mock(closed=False)
+        self.queue = SliceQueue(Mock(require_replica=lambda: self))
+        for number in range(count):
+            self.queue.add(self.client, number, b"", [keys])
+
+    def submit(self, raw: bytes, command: list[Any], deliver: Any, token: Any) -> None:
+        self.logged.append((deliver, token))
+
+    async def answer(self, result: Any, entries: int = 1) -> None:
+        self.applier.index += entries
+        deliver, token = self.logged.pop(0)
+        deliver(token, result)
+        await asyncio.sleep(REST_S / 2)
+
+
+def test_one_full_slice_or_several_small_ones_are_in_the_log() -> None:
+    async def run() -> None:
+        assert len(Leader(9, SLICE_KEYS_MAX // 4).logged) == 4
+        leader = Leader(1 + WAITING_MAX)
+        with pytest.raises(Busy):
+            leader.queue.add(leader.client, 99, b"", [1])
+        for result in ([0], NotLeader(None)):
+            await leader.answer(result)
+            assert len(leader.logged) == 1
+
+    run_virtual(run())
+
+
+def test_leader_pauses_after_a_slice_if_other_clients_write() -> None:
+    async def run() -> None:
+        leader = Leader(2)
+        await leader.answer([0], entries=2)
+        assert not leader.logged
+        await asyncio.sleep(REST_S)
+        assert leader.logged
+
+    run_virtual(run())
+
+
+def test_window_is_wide_only_while_no_slice_is_fast() -> None:
+    async def run() -> None:
+        leader = Leader(20)
+        await asyncio.sleep(1)
+        await leader.answer([0])
+        assert len(leader.logged) == WINDOW_MAX
+        for _ in range(WINDOW_MAX):
+            await leader.answer([0])
+        assert len(leader.logged) == 1
+
+    run_virtual(run())
