@@ -123,6 +123,7 @@ class ShardKvStatus(RoleStatus, total=False):
 
     level_waits_for: str | None  # why the group can't raise its cluster version yet; since 0.2.0
     migrations: list[MoveStatus]
+    outgoing: list[tuple[int, int]]  # (shard that is to leave, its estimated bytes); leader only; since 0.4.0
     prepared: int
     in_doubt: list[tuple[int, int]]  # (coordinators' gid, number of transactions); since 0.2.0
     locks: list[LockStatus]

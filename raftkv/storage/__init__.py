@@ -9,6 +9,7 @@
     rocks, memory  the two engines, which pass the same tests
     rocks_manifest lists RocksDB's tables without opening it
     rocks_table    reads the intact blocks of a damaged table; rocks_codecs has their checksum and compression
+    rocks_sizes    estimates the size of key ranges, from the rows that rocks_samples draws
     deleted_rows   tracks large deleted rows to trigger RocksDB compactions
     boot           reconciles the engine and the log after a crash (a pure function)
     checkpoint     snapshots as byte streams

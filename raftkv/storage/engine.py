@@ -101,8 +101,11 @@ class StorageEngine(Protocol):
         """Close an engine that another one has replaced, without blocking the loop."""
         ...
 
-    def approximate_bytes(self, start: bytes, end: bytes) -> int:
-        """Return about how many bytes the pairs with keys in [start, end) take."""
+    async def estimate_sizes(self, ranges: Sequence[Range], key_offset: int = 0) -> list[int]:
+        """Return about how many bytes a scan of each range would yield, without the first `key_offset` of each key.
+
+        This may flush the engine, and must end or be cancelled before `close`. Raises EngineFailed or CheckFailed.
+        """
         ...
 
 

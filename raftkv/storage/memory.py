@@ -152,8 +152,12 @@ class MemoryEngine:
     async def abandon(self) -> None:
         self.close()
 
-    def approximate_bytes(self, start: bytes, end: bytes) -> int:
-        return sum(len(key) + len(self._state[key]) for key in self._state.irange(start, end, inclusive=(True, False)))
+    async def estimate_sizes(self, ranges: Sequence[Range], key_offset: int = 0) -> list[int]:
+        state = self._state
+        return [
+            sum(len(key) - key_offset + len(state[key]) for key in state.irange(start, end, inclusive=(True, False)))
+            for start, end in ranges
+        ]
 
     def _apply(self, write: Write) -> None:
         self._number, changes, range_deletes = write

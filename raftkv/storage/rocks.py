@@ -33,6 +33,7 @@ from raftkv.storage.engine import STALL_PAUSE_S, TABLE_SUFFIX, Changes, Range, W
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
 from raftkv.storage.inspection import Inspector
 from raftkv.storage.rocks_inspector import RocksInspector
+from raftkv.storage.rocks_sizes import sampled_sizes, small_size
 
 BLOOM_BITS_PER_KEY: Final = 10
 TABLE_FORMAT_VERSION: Final = 6
@@ -354,14 +355,22 @@ class RocksEngine:
         except Exception:
             pass  # its last flush failed: what it held comes back from the log
 
-    def approximate_bytes(self, start: bytes, end: bytes) -> int:
-        """Return the size of all table files that overlap the range. Rows that are still in memory don't count."""
-        total = 0
-        for file in self._db.live_files():
-            low, high = file["start_key"], file["end_key"]
-            if low < end and high >= start:
-                total += file["size"]
-        return total
+    async def estimate_sizes(self, ranges: Sequence[Range], key_offset: int = 0) -> list[int]:
+        await self._settled()
+        sizes: dict[Range, int] = {}
+        large: list[Range] = []
+        for start, end in ranges:
+            size_bytes = small_size(self._db, start, end, key_offset) if start < end else 0
+            if size_bytes is None:
+                large.append((start, end))
+            else:
+                sizes[start, end] = size_bytes
+            await asyncio.sleep(0)
+        if large:
+            await self.flush()  # memtables can't be sampled
+            sampled = await sampled_sizes(self._db, self._inspector, self._directory, large, key_offset)
+            sizes.update(zip(large, sampled, strict=True))
+        return [sizes[each] for each in ranges]
 
     async def _slow(self, call: Callable[..., Any], *arguments: Any) -> Any:
         try:

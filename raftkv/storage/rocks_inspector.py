@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from raftkv.storage.children import kill_and_reap, spawn_module
-from raftkv.storage.engine import TABLE_SUFFIX
+from raftkv.storage.engine import TABLE_SUFFIX, Range
 from raftkv.storage.errors import CheckFailed
 from raftkv.storage.inspection import Damage, OnRead, Section
 
@@ -24,6 +24,23 @@ IDLE_S = 5.0
 """How long a child is kept for the next request. Starting one costs about 0.2 s of CPU time."""
 REPLY_TIMEOUT_S = 300.0
 """A child that is silent for so long is killed, because snapshots and backups wait for it."""
+
+
+class TableFile(NamedTuple):
+    """A table in use. Its key range is inclusive."""
+
+    name: str
+    size_bytes: int
+    first_key: bytes
+    last_key: bytes
+
+
+class Sample(NamedTuple):
+    """A stored row, which may be obsolete, and how many bytes it stands for. `checksum` is its value's CRC-32."""
+
+    key: bytes
+    checksum: int
+    weight_bytes: float
 
 
 class _Child(NamedTuple):
@@ -70,6 +87,13 @@ class RocksInspector:
 
     async def digest(self, directory: str, prefix_bytes: Mapping[bytes, int], on_read: OnRead) -> list[Section]:
         return [Section(*each) for each in await self._call("digest", directory, prefix_bytes, on_read=on_read)]
+
+    async def sample_rows(
+        self, directory: str, files: Sequence[TableFile], ranges: Sequence[Range], key_offset: int
+    ) -> list[list[Sample]]:
+        """See `rocks_samples`."""
+        found = await self._call("sample_rows", directory, files, ranges, key_offset)
+        return [[Sample(*each) for each in samples] for samples in found]
 
     def close(self) -> None:
         """End the idle children. This needs no event loop."""

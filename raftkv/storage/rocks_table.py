@@ -10,6 +10,7 @@ This module must never write, or return a row whose checksum it hasn't verified.
 from __future__ import annotations
 
 import struct
+from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -45,13 +46,45 @@ class Row(NamedTuple):
         return self.key, self.value or b""
 
 
-class _Handle(NamedTuple):
+class Handle(NamedTuple):
+    """The position of a block in its file. `size` excludes the trailer."""
+
     offset: int
     size: int
 
     @property
     def end(self) -> int:
         return self.offset + self.size + _TRAILER.size
+
+
+class BlockIndex:
+    """A table's index block, which has an entry for each data block. Every entry is a restart point."""
+
+    def __init__(self, block: bytes) -> None:
+        self._block = block
+        self._count = int.from_bytes(block[-len(_RESTART) :], "little")
+
+    def __len__(self) -> int:
+        return self._count
+
+    def last_key(self, number: int) -> bytes:
+        """Return a key that is at least the block's last one, and less than the next block's first one."""
+        return self._entry(number).string()
+
+    def handle(self, number: int) -> Handle:
+        entry = self._entry(number)
+        entry.string()
+        return _handle(entry)
+
+    def block_at(self, offset: int) -> Handle:
+        """Return the data block that contains this offset in the file."""
+        return self.handle(bisect_right(range(self._count), offset, key=lambda number: self.handle(number).offset) - 1)
+
+    def _entry(self, number: int) -> Fields:
+        entry = Fields(self._block)
+        (entry.position,) = struct.unpack_from("<I", self._block, -len(_RESTART) * (self._count + 1 - number))
+        entry.number()
+        return entry
 
 
 class TableReader:
@@ -91,16 +124,24 @@ class TableReader:
         for handle in self._handles():
             rows = None
             with suppress(*_INVALID):
-                rows = _rows(self._block(handle)) if handle else None
+                rows = self.rows(handle) if handle else None
             yield rows
 
-    def _handles(self) -> Iterator[_Handle | None]:
+    @property
+    def data_bytes(self) -> int:
+        """The stored size of all data blocks. This, `index` and `rows` raise one of `_INVALID` at any damage."""
+        return Fields(self._properties[b"rocksdb.data.size"]).number()
+
+    def index(self) -> BlockIndex:
+        return BlockIndex(self._block(_handle(Fields(self._meta[b"rocksdb.index"]))))
+
+    def rows(self, handle: Handle) -> list[Row]:
+        return _rows(self._block(handle))
+
+    def _handles(self) -> Iterator[Handle | None]:
         with suppress(*_INVALID):
-            index = Fields(self._block(_handle(Fields(self._meta[b"rocksdb.index"]))))
-            for _ in range(int.from_bytes(index.data[-4:], "little")):  # every entry is a restart point
-                index.number()
-                index.string()
-                yield _handle(index)
+            index = self.index()
+            yield from map(index.handle, range(len(index)))
             return
         offset, end = 0, self._property(b"data.size")
         try:
@@ -115,11 +156,11 @@ class TableReader:
         value = self._properties.get(b"rocksdb." + name)
         return None if value is None else Fields(value).number()
 
-    def _footers(self, offset: int) -> Iterator[tuple[int, _Handle | None]]:
+    def _footers(self, offset: int) -> Iterator[tuple[int, Handle | None]]:
         """Yield candidates for the salt and the metaindex: the footer's, then the salt that fits the first block."""
         with suppress(struct.error):
             salt, size = _FOOTER.unpack(self._read(offset, _FOOTER.size))
-            yield salt, _Handle(offset - _TRAILER.size - size, size)
+            yield salt, Handle(offset - _TRAILER.size - size, size)
         for _, salt in self._candidates(0):
             yield salt, None
 
@@ -129,26 +170,26 @@ class TableReader:
             if any(salt == other for _, other in self._candidates(first.end)):
                 yield salt
 
-    def _delimit(self, offset: int) -> _Handle:
+    def _delimit(self, offset: int) -> Handle:
         for handle, salt in self._candidates(offset):
             if salt == self._salt:
                 return handle
         raise ValueError("no valid block")
 
-    def _candidates(self, offset: int) -> Iterator[tuple[_Handle, int]]:
+    def _candidates(self, offset: int) -> Iterator[tuple[Handle, int]]:
         """Yield the extent of the block at `offset`, if it can be parsed, and the salt that its checksum implies."""
         for window_bytes in _WINDOWS_BYTES:
             fields = Fields(self._read(offset, window_bytes))
             with suppress(*_INVALID):
                 # A plain block begins with a zero, and a compressed one with its size.
                 (unsnappy if fields.data[0] else _skip_block)(fields)
-                handle = _Handle(offset, fields.position)
+                handle = Handle(offset, fields.position)
                 yield handle, _salt_of(fields.data, handle)
                 return
             if len(fields.data) < window_bytes:
                 return
 
-    def _block(self, handle: _Handle) -> bytes:
+    def _block(self, handle: Handle) -> bytes:
         data = self._read(handle.offset, handle.size + _TRAILER.size)
         if _salt_of(data, handle) != self._salt:
             raise ValueError("checksum mismatch")
@@ -167,14 +208,14 @@ class TableReader:
             return b""
 
 
-def _salt_of(data: bytes, handle: _Handle) -> int:
+def _salt_of(data: bytes, handle: Handle) -> int:
     compression, stored = _TRAILER.unpack_from(data, handle.size)
     checksum = xxh3(data[: handle.size]) ^ compression * 0x6B9083D9
     return int((stored - checksum) ^ (handle.offset + (handle.offset >> 32))) & _M32
 
 
-def _handle(fields: Fields) -> _Handle:
-    return _Handle(fields.number(), fields.number())
+def _handle(fields: Fields) -> Handle:
+    return Handle(fields.number(), fields.number())
 
 
 def _skip_block(fields: Fields) -> None:

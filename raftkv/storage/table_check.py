@@ -1,4 +1,4 @@
-"""The child process that verifies and hashes RocksDB's files for `rocks_inspector`. It must never modify a table.
+"""The child process of `rocks_inspector`: verifies, hashes and samples RocksDB's files. It must never modify one.
 
 rocksdict has no VerifyChecksum, and a scan skips blocks that are cached or covered by a range delete. So each table is
 linked into an empty directory, where RocksDB's repair reads all of it, and keeps the link only if the rows are intact.
@@ -25,6 +25,7 @@ from raftkv.storage.inspection import STATE_ROWS, Damage, OnRead, Section, secti
 from raftkv.storage.rocks import BLOOM_BITS_PER_KEY, RocksEngine
 from raftkv.storage.rocks_inspector import FAILURE, PROGRESS, RESULT
 from raftkv.storage.rocks_manifest import read_tables
+from raftkv.storage.rocks_samples import sample_rows
 
 NICENESS = 5
 """Clients come first, but a snapshot must not starve on a busy machine."""
@@ -111,6 +112,7 @@ def main() -> None:
         "check_tables": check_tables,
         "listed_tables": listed_tables,
         "digest": partial(digest, partial(reply, PROGRESS)),
+        "sample_rows": partial(sample_rows, partial(reply, PROGRESS)),
     }
     for name, *arguments in msgpack.Unpacker(channel.makefile("rb", buffering=0), unicode_errors="surrogateescape"):
         try:

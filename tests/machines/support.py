@@ -67,9 +67,6 @@ class DictEngine:
     async def abandon(self) -> None:
         self.close()
 
-    def approximate_bytes(self, start: bytes, end: bytes) -> int:
-        return sum(len(key) + len(row) for key, row in self.scan(start, end))
-
 
 M = TypeVar("M", bound=SessionedMachine | CoordinatorMachine)
 

@@ -173,7 +173,8 @@ class EngineContract(RuleBasedStateMachine):
 
     @rule(start=keys, end=keys)
     def size(self, start: bytes, end: bytes) -> None:
-        assert self.engine.approximate_bytes(start, end) >= 0
+        size_bytes = sum(len(key) + len(value) for key, value in self.engine.scan(start, end))
+        assert run(self.engine.estimate_sizes([(start, end)])) == [size_bytes]
 
     def teardown(self) -> None:
         self.scans.clear()
@@ -618,16 +619,6 @@ def test_rocksdb_on_a_disk_that_takes_no_more_fails_clearly_and_keeps_what_was_f
     engine.close()
 
 
-def test_rocksdb_tells_about_how_much_a_range_takes(tmp_path: Path) -> None:
-    engine = RocksEngine(str(tmp_path / "db"))
-    rng = random.Random(1)
-    engine.write({b"a%d" % number: rng.randbytes(1000) for number in range(1000)})
-    run(engine.flush())
-    assert 500_000 < engine.approximate_bytes(b"a", b"b") < 2_000_000
-    assert engine.approximate_bytes(b"b", b"c") == 0
-    engine.close()
-
-
 def test_rocksdb_gives_back_the_room_of_what_was_deleted_and_nothing_else(tmp_path: Path) -> None:
     def room() -> int:
         return sum(path.stat().st_size for path in (tmp_path / "db").glob("*.sst"))
@@ -661,7 +652,7 @@ def test_rocksdb_gives_back_the_room_of_deleted_keys_without_later_writes(tmp_pa
         for start in range(0, 20_000, 2_000):
             engine.write({b"%d" % key: change(200) for key in range(start, start + 2_000)})
             run(engine.flush())
-    wait_until(lambda: engine.approximate_bytes(b"", b"a") == 0)
+    wait_until(lambda: sum(engine.tables().values()) == 0)
     engine.close()
 
 
@@ -683,7 +674,7 @@ def test_rocksdb_frees_large_deleted_rows_among_many_other_writes_if_that_is_wor
     ranges, _ = engine.take_waste(1 << 40)
     run(engine.flush())
     run(engine.reclaim(ranges))
-    assert engine.approximate_bytes(b"", b"z") / (100 * value_bytes) == pytest.approx(left_share, abs=0.05)
+    assert sum(engine.tables().values()) / (100 * value_bytes) == pytest.approx(left_share, abs=0.05)
     assert [key for key, _ in engine.scan(b"big", b"bih")] == keys[deleted:]
     assert (engine.deleted_bytes, engine.take_waste(1 << 40)) == (0, ([], 0))
     engine.close()
@@ -696,7 +687,7 @@ def test_rocksdb_starts_no_compaction_that_could_fill_the_disk(tmp_path: Path) -
     keys = [b"%03d" % number for number in range(90)]
     engine.write({key: rng.randbytes(10_000) + bytes(90_000) for key in keys})
     run(engine.flush())
-    size_bytes = engine.approximate_bytes(b"", b"z")
+    size_bytes = sum(engine.tables().values())
     for deleted, expected in ((keys[::3], ([], pytest.approx(size_bytes, rel=0.1))), (keys, ([(b"000", b"089\0")], 0))):
         engine.write({key: None for key in deleted if engine.get(key)})
         assert engine.take_waste(size_bytes // 4) == expected
@@ -750,7 +741,7 @@ def test_a_flush_of_rocksdb_leaves_the_loop_alone(tmp_path: Path) -> None:
 
     with patch.object(engine, "_db", Mock(wraps=db, flush=slow_flush)):
         run(scenario())
-    assert engine.approximate_bytes(b"", b"z") > 0
+    assert sum(engine.tables().values()) > 0
     engine.close()
 
 

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 from raftkv.cli.output.results import size_text
 
 Show = Callable[[int, str], None]
-"""Updates a bar: `show(done, text)`. The text appears beside the bar."""
+"""Updates a bar: `show(done, text)`. The text's first line appears beside the bar, and any others below it."""
 ShowPhase = Callable[[str, float, float | None, str], None]
 """Updates a bar, including its label and total: `show(label, done, total, text)`."""
+
+
+def shows_progress() -> bool:
+    return sys.stderr is not None and sys.stderr.isatty()
 
 
 @contextmanager
@@ -41,17 +45,23 @@ def byte_progress(label: str, total_bytes: int) -> Iterator[Callable[[int], None
 @contextmanager
 def phased_progress(label: str, total: int | None, *, counted: bool, wanted: bool) -> Iterator[ShowPhase]:
     """Like `progress`, for work in several phases. `label` and `total` apply until the first update."""
-    if not wanted or sys.stderr is None or not sys.stderr.isatty():
+    if not wanted or not shows_progress():
         yield lambda label, done, total, text: None
         return
-    from rich.console import Console
+    from rich.console import Console, RenderableType
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn
+    from rich.text import Text
 
     class VisibleCursorConsole(Console):
         """Never hides the cursor: a second Ctrl-C exits immediately, and would leave it hidden."""
 
         def show_cursor(self, show: bool = True) -> bool:
             return False
+
+    class DetailedProgress(Progress):
+        def get_renderables(self) -> Iterable[RenderableType]:
+            yield from super().get_renderables()
+            yield from (Text(task.fields["details"]) for task in self.tasks if task.fields["details"])
 
     columns = (
         TextColumn("{task.description}", markup=False),
@@ -60,9 +70,12 @@ def phased_progress(label: str, total: int | None, *, counted: bool, wanted: boo
         TextColumn("{task.fields[text]}", markup=False),
     )
     console = VisibleCursorConsole(stderr=True)
-    bar = Progress(*columns, console=console, transient=True, redirect_stdout=False, redirect_stderr=False)
-    task = bar.add_task(label, total=total, text="")
+    bar = DetailedProgress(*columns, console=console, transient=True, redirect_stdout=False, redirect_stderr=False)
+    task = bar.add_task(label, total=total, text="", details="")
+
+    def show(label: str, done: float, total: float | None, text: str) -> None:
+        beside, _, below = text.partition("\n")
+        bar.update(task, description=label, completed=done, total=total, text=beside, details=below)
+
     with bar:
-        yield lambda label, done, total, text: bar.update(
-            task, description=label, completed=done, total=total, text=text
-        )
+        yield show

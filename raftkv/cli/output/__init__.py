@@ -1,7 +1,8 @@
 """What commands print.
 
-results   the result types of commands
-forms     formats a result as plain text, JSON or a table
-printers  writes results to standard output, and notices and errors to standard error
-folding   wraps lines to the terminal width
+results             the result types of commands
+forms               formats a result as plain text, JSON or a table
+migration_progress  the bytes, rate and time left of migrations
+printers            writes results to standard output, and notices and errors to standard error
+folding             wraps lines to the terminal width
 """

@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 from unicodedata import category, east_asian_width
 
 from raftkv.cli.exit_codes import one_line
+from raftkv.cli.output.migration_progress import in_flight, progress_of, shard_lines, summary_lines
 from raftkv.cli.output.results import (
     ClusterHealth,
     ClusterReleases,
@@ -496,6 +497,7 @@ def _health_lines(health: ClusterHealth) -> list[str]:
             *table(["SHARD", "FROM", "TO", "PHASE", "BYTES", "SECONDS", "WAITS FOR"], map(_move_row, health.moves)),
         ]
     lines.append("")
+    lines += summary_lines(health.moves) + shard_lines(health.moves, progress_of(in_flight(health.moves)).left_s)
     lines += health.notices
     if health.problems:
         lines += [f"UNHEALTHY: {problem}" for problem in health.problems]
@@ -574,13 +576,24 @@ def _health_object(result: ClusterHealth) -> Mapping[str, Any]:
                 "to": move.target,
                 "config": move.config_number,
                 "phase": move.phase,
-                "bytes": move.size_bytes,
+                **_progress_object([move]),
                 "age_s": move.age_s,
                 "waits_for": move.waits_for,
                 "slowed_by": move.slowed_by,
             }
             for move in result.moves
         ],
+        "migration_progress": _progress_object(coming) if (coming := in_flight(result.moves)) else None,
+    }
+
+
+def _progress_object(moves: Sequence[MoveHealth]) -> Mapping[str, Any]:
+    progress = progress_of(moves)
+    return {
+        "bytes": progress.done_bytes,
+        "total_bytes": progress.total_bytes,
+        "bytes_per_s": progress.bytes_per_s,
+        "left_s": None if progress.left_s is None else round(progress.left_s, 1),
     }
 
 

@@ -208,6 +208,8 @@ class MoveHealth:
     age_s: float | None  # None: unknown
     waits_for: str | None  # why it is stalled, in one line; None: it is making progress
     slowed_by: str | None = None  # what throttles it, such as a rate limit, in one line
+    bytes_per_s: int | None = None  # the recent rate; None: unknown
+    estimated_bytes: int | None = None  # the shard's size, according to its source; None: unknown
 
 
 @dataclass(frozen=True, slots=True)

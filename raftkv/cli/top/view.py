@@ -13,6 +13,7 @@ from rich.text import Text
 
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.forms import ranges
+from raftkv.cli.output.migration_progress import summary_lines
 from raftkv.cli.output.results import MoveHealth, ReplicaHealth, count
 from raftkv.cli.top.poll import Group, Sample, rates
 
@@ -127,7 +128,7 @@ def body(before: Sample | None, now: Sample, view: View) -> RenderableType:
     parts: list[RenderableType] = [_Problems(now.health.problems, view), Text()] if now.health.problems else []
     parts += [_replicas(now, speed, view), Text(), _shards(now, speed)]
     if now.health.moves:
-        parts += [Text(), _moves(now.health.moves)]
+        parts += [Text(), _moves(now.health.moves), *map(Text, summary_lines(now.health.moves))]
     load = now.load
     oldest = f", the oldest for {load.oldest_s:.1f} s" if load.open else ""
     parts += [

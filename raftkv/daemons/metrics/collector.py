@@ -244,6 +244,7 @@ def _shardkv(role: ShardKvRole) -> dict[str, Any]:
         "raftkv_migrations_waiting": sum(move["waits_for"] is not None for move in moves),
         "raftkv_migration_age_seconds": max((move["age_s"] for move in moves), default=0),
         "raftkv_migration_bytes_total": role.moves.copied_bytes,
+        "raftkv_migration_outgoing_bytes": sum(size_bytes for _, size_bytes in role.outgoing.status()),
         "raftkv_migration_duration_seconds": role.moves.durations_s,
         "raftkv_txn_open": len({each.txid for each in machine.participants.in_doubt()}),
         "raftkv_txn_commits_total": {

@@ -126,6 +126,10 @@ METRICS = (
         roles=("shardkv",),
     ),
     Metric(
+        "raftkv_migration_outgoing_bytes", GAUGE, "Estimated size of the shards that have yet to leave; leader only.",
+        roles=("shardkv",),
+    ),
+    Metric(
         "raftkv_migration_duration_seconds", HISTOGRAM, "Duration of incoming migrations completed by this replica.",
         roles=("shardkv",),
     ),

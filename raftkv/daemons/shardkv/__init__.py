@@ -8,6 +8,7 @@
     lookups         answers scans and other reads from the applied state
     moves           migrates shards to this group
     exports         serves shards to the groups to which they migrate
+    outgoing_sizes  estimates the size of those shards, for progress reports
     transactions    proposes transaction commands
     decisions       delays decisions to batch them, and exposes their writes early
     in_doubt        asks the coordinators about prepared transactions that have no decision yet

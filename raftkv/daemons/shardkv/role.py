@@ -24,6 +24,7 @@ from raftkv.daemons.shardkv.exports import ExportRequests
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.moves import Moves
+from raftkv.daemons.shardkv.outgoing_sizes import OutgoingSizes
 from raftkv.daemons.shardkv.purges import Purges
 from raftkv.daemons.shardkv.reads import ReadRequests
 from raftkv.daemons.shardkv.reaper import reap_orphans
@@ -74,6 +75,7 @@ class ShardKvRole:
         self._follower = MapFollower(options, store, machine, rng)
         self.controller_is_at = self._follower.controller_is_at
         self._moves = Moves(options, store, machine, tasks, rng)
+        self.outgoing = OutgoingSizes(options.name, store, machine.shards, tasks)
         self._in_doubt = InDoubtTransactions(options, store, machine, self._follower, rng, failpoints)
         self._purges = Purges(machine)
         self._follower_task: asyncio.Task[None] | None = None
@@ -127,6 +129,7 @@ class ShardKvRole:
             "shards": [(shard, state.name.lower()) for shard, state in machine.shards.states()],
             "level_waits_for": self._follower.level_waits_for,
             "migrations": self._moves.status(),
+            "outgoing": self.outgoing.status(),
             "prepared": len(in_doubt),
             "in_doubt": sorted(Counter(gid for _, gid in coordinated).items()),
             "locks": [
@@ -185,6 +188,7 @@ class ShardKvRole:
                 self._follower_task = self._tasks.start(self._follower.follow(), "map-follower")
                 self._in_doubt_task = self._tasks.start(self._in_doubt.watch(), "doubts")
                 self._moves.start()
+                self.outgoing.start()
                 self._purges.start()
         elif self._follower_task is not None:
             self._stop_leading()
@@ -194,6 +198,7 @@ class ShardKvRole:
     def applied(self) -> None:
         self.watches.applied()
         self._moves.applied()
+        self.outgoing.applied()
         self._transactions.applied()
         self._purges.applied()
         if self.machine.shards.paged and self._reaper_task is None and self._follower_task is not None:
@@ -216,6 +221,7 @@ class ShardKvRole:
         self._follower_task = self._in_doubt_task = self._reaper_task = None
         self._follower.stop()
         self._moves.stop()
+        self.outgoing.stop()
         self._in_doubt.stop()
         self._purges.stop()
 

@@ -234,6 +234,7 @@ def test_unhealthy_status_exits_with_5_and_lists_the_problems() -> None:
         ],
         "shards": [],
         "migrations": [],
+        "migration_progress": None,
         "notices": [],
     }
 
@@ -251,6 +252,9 @@ def test_status_lists_migrations() -> None:
             "config": 7,
             "phase": "copy",
             "bytes": 4096,
+            "total_bytes": None,
+            "bytes_per_s": 0,
+            "left_s": None,
             "age_s": 2.5,
             "waits_for": "group 2 has no leader",
             "slowed_by": None,

@@ -3,7 +3,7 @@
 ctl                Join, Leave, Move and Query; the list of all commands
 arguments          parses their groups and numbers
 join_check         validates the addresses of a Join before it is sent
-migration_wait     waits for shard migrations to finish
+migration_wait     waits for shard migrations to finish; migration_display shows their progress
 losses             Leave --lost; endangered_transactions lists the transactions that it may abort
 status             Status: polls the cluster; replica_health, shard_health and notices interpret the replies
 past_owners        finds, for Status, the former owners that still hold a shard's data

@@ -8,25 +8,36 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.cli.commands.progress import progress
+from raftkv.cli.commands.admin.migration_display import Estimates, Tracker
+from raftkv.cli.commands.admin.shard_health import move_of
+from raftkv.cli.commands.progress import progress, shows_progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, exit_code_of
-from raftkv.cli.output.results import count
+from raftkv.cli.output.results import MoveHealth, count
 from raftkv.client.status import UNFORMED, leaders_of, poll_status
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
-    from raftkv.protocol.status import MoveStatus, StatusReply
+    from raftkv.protocol.status import StatusReply
 
 POLL_S = 0.1
 POLL_S_MAX = 0.5
 POLL_TIMEOUT_S = 2.0
 UPGRADE_WAIT_S = 10.0
+BAR_STEPS = 1000
 
 WAIT_ADVICE = "the migration continues: `raftkv-ctl Status` shows its progress, `raftkv-ctl Wait` waits for it"
 """The advice for a wait that ends before all shards have migrated."""
+
+
+class _Poll(NamedTuple):
+    """The shards that haven't arrived, the migrations in progress by shard, and what the first shard waits for."""
+
+    waiting: list[int]
+    moving: dict[int, MoveHealth]
+    reason: str
 
 
 async def wait_for_change(
@@ -107,16 +118,22 @@ async def _wait(client: Controllers, what: str, shards: Sequence[int], timeout_s
         return
     loop = asyncio.get_running_loop()
     deadline_s, seen, pause_s = loop.time() + timeout_s, None, POLL_S
-    with progress(what, len(shards)) as show:
+    estimates, tracker = Estimates(client), Tracker()
+    with progress(what, BAR_STEPS, counted=False) as show:
         while True:
             latest = await client.query()
-            waiting, state, reason = await _poll_progress(client, latest, shards)
-            show(len(shards) - len(waiting), reason)
+            waiting, moving, reason = await _poll_progress(client, latest, shards)
+            polled_s = loop.time()
             if not waiting:
                 return
+            if shows_progress():
+                await estimates.refresh(latest, waiting, polled_s)
+                share, text = tracker.frame(latest, waiting, moving, estimates.by_shard, reason, polled_s)
+                show(int(share * BAR_STEPS), text)
+            state = (latest.num, waiting, [(shard, moving[shard].size_bytes) for shard in waiting if shard in moving])
             if state != seen:
                 deadline_s, seen, pause_s = loop.time() + timeout_s, state, POLL_S
-            elif loop.time() > deadline_s:
+            elif polled_s > deadline_s:
                 have = "has" if len(waiting) == 1 else "have"
                 raise LocalFailure(
                     f"{what}: {outcome}{count(len(waiting), 'shard')} of {len(shards)} {have} not migrated; no "
@@ -127,12 +144,8 @@ async def _wait(client: Controllers, what: str, shards: Sequence[int], timeout_s
             pause_s = min(POLL_S_MAX, 1.5 * pause_s)
 
 
-async def _poll_progress(client: Controllers, latest: ShardMap, moved: Sequence[int]) -> tuple[list[int], object, str]:
-    """Poll the new owners of the `moved` shards.
-
-    Returns the shards that haven't arrived, a value that changes with any progress, and what the first of those shards
-    waits for.
-    """
+async def _poll_progress(client: Controllers, latest: ShardMap, moved: Sequence[int]) -> _Poll:
+    """Poll the new owners of the `moved` shards."""
     gids = sorted({latest.owner(shard) for shard in moved if latest.owner(shard)})
     addresses = [address for gid in gids for address in latest.groups[gid]]
     leaders = leaders_of(latest.groups, await poll_status(client, addresses, POLL_TIMEOUT_S))
@@ -140,9 +153,8 @@ async def _poll_progress(client: Controllers, latest: ShardMap, moved: Sequence[
         shard for shard in moved if (gid := latest.owner(shard)) and _shard_state(leaders.get(gid), shard) != "serving"
     ]
     rows = [row for answer in leaders.values() for row in answer.get("migrations", ())]
-    moving = {int(row["shard"]): row for row in rows if row["phase"] != "release"}
-    state = (latest.num, waiting, [(shard, moving[shard]["bytes"]) for shard in waiting if shard in moving])
-    return waiting, state, _reason(latest, waiting, moving, leaders)
+    moving = {move.shard: move for move in map(move_of, rows) if move.phase != "release"}
+    return _Poll(waiting, moving, _reason(latest, waiting, moving, leaders))
 
 
 def _shard_state(leader: StatusReply | None, shard: int) -> str | None:
@@ -150,7 +162,7 @@ def _shard_state(leader: StatusReply | None, shard: int) -> str | None:
 
 
 def _reason(
-    latest: ShardMap, waiting: Sequence[int], moving: Mapping[int, MoveStatus], leaders: Mapping[int, StatusReply]
+    latest: ShardMap, waiting: Sequence[int], moving: Mapping[int, MoveHealth], leaders: Mapping[int, StatusReply]
 ) -> str:
     """Return why the first of the `waiting` shards hasn't arrived: `group 2 has no reachable leader`."""
     if not waiting:
@@ -161,9 +173,7 @@ def _reason(
         return f"group {gid} has no reachable leader"
     if _shard_state(leaders[gid], shard) == "restoring":
         return f"group {gid} is closed while a backup is restored"
-    row = moving.get(shard)
-    if row is None:
+    move = moving.get(shard)
+    if move is None:
         return f"group {gid} has not started fetching shard {shard}"
-    return (
-        f"shard {shard} from group {row['from']} to {gid}: {row['waits_for'] or row.get('slowed_by') or row['phase']}"
-    )
+    return f"shard {shard} from group {move.source} to {gid}: {move.waits_for or move.slowed_by or move.phase}"

@@ -9,29 +9,42 @@ from raftkv.cli.output.results import MoveHealth, ShardHealth
 from raftkv.protocol.restores import CLOSED
 
 if TYPE_CHECKING:
+    from raftkv.client.status import Answers
     from raftkv.machines.shard_map import ShardMap
-    from raftkv.protocol.status import StatusReply
+    from raftkv.protocol.status import MoveStatus, StatusReply
 
 RESTORING = f"{CLOSED}: after a break the same `raftkv-ctl Restore` goes on, and `Restore --cancel` gives it up"
 
 
+def move_of(row: MoveStatus) -> MoveHealth:
+    """Return a migration as its destination reports it. Older daemons omit `slowed_by` and `bytes_per_s`."""
+    return MoveHealth(
+        int(row["shard"]),
+        int(row["from"]),
+        int(row["to"]),
+        int(row["config_num"]),
+        str(row["phase"]),
+        int(row["bytes"]),
+        float(row["age_s"]),
+        None if row["waits_for"] is None else str(row["waits_for"]),
+        None if row.get("slowed_by") is None else str(row["slowed_by"]),
+        int(row["bytes_per_s"]) if "bytes_per_s" in row else None,
+    )
+
+
+def estimates_of(answers: Answers) -> dict[int, int]:
+    """Return the size of each migrating shard whose source reports an estimate."""
+    return {
+        int(shard): int(size_bytes)
+        for answer in answers.values()
+        if answer is not None
+        for shard, size_bytes in answer.get("outgoing", ())
+    }
+
+
 def moves_of(leaders: Mapping[int, StatusReply], problems: list[str]) -> list[MoveHealth]:
     """Return the migrations that the leaders report, sorted by shard. Blocked ones are added to `problems`."""
-    moves = [
-        MoveHealth(
-            int(move["shard"]),
-            int(move["from"]),
-            int(move["to"]),
-            int(move["config_num"]),
-            str(move["phase"]),
-            int(move["bytes"]),
-            float(move["age_s"]),
-            None if move["waits_for"] is None else str(move["waits_for"]),
-            None if move.get("slowed_by") is None else str(move["slowed_by"]),  # an older daemon omits it
-        )
-        for answer in leaders.values()
-        for move in answer.get("migrations", ())
-    ]
+    moves = [move_of(row) for answer in leaders.values() for row in answer.get("migrations", ())]
     moves.sort(key=lambda move: (move.shard, move.config_number))
     for move in moves:
         if move.waits_for is not None:

@@ -6,13 +6,14 @@ It is read-only, and an unresponsive replica never prevents the others from bein
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.notices import authentication_of, certificates_of, levels_of, note_backups
 from raftkv.cli.commands.admin.past_owners import holder_of, states_of, waiting_moves
 from raftkv.cli.commands.admin.replica_health import replicas_of
-from raftkv.cli.commands.admin.shard_health import moves_of, shards_of
+from raftkv.cli.commands.admin.shard_health import estimates_of, moves_of, shards_of
 from raftkv.cli.output.results import ClusterHealth, MoveHealth, ShardHealth
 from raftkv.client.members import members_of
 from raftkv.client.past_owners import Past, look_back
@@ -71,6 +72,8 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
         for gid in [gid for gid in left if gid in needed]:
             replicas += replicas_in("shardkv", gid, left[gid], group_answers, has_left=True)
         moves += waiting_moves(shard_map, past, states, leaders, moves, problems)
+        estimates = estimates_of(group_answers)
+        moves = [replace(move, estimated_bytes=estimates.get(move.shard)) for move in moves]
         moves.sort(key=lambda move: (move.shard, move.config_number))
         shards = shards_of(shard_map, leaders, moves, problems)
     for gid, registered in sorted(coordinators.items()):
