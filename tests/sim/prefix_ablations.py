@@ -28,6 +28,11 @@ PREFIXES = replace(
     nemesis=replace(_WHOLE.nemesis, faults={**_WHOLE.nemesis.faults, "upgrade": 0.0}),
 )
 """A short form of the scenario that begins at the latest cluster version."""
+LOST_REPLIES = replace(
+    PREFIXES,
+    prefixes=replace(PREFIXES.prefixes, users=4, keys=(4, 20), page_keys=(1, 3)),
+    nemesis=replace(PREFIXES.nemesis, faults={"lost_replies": 3.0, "reset": 1.0}),
+)
 EXACT = ("PrefixesAreExact",)
 
 
@@ -69,7 +74,7 @@ def slice_missing_from_change_list(patch: pytest.MonkeyPatch) -> None:
 PREFIX_ABLATIONS = {
     "group scan omits a migrated shard": Ablation(migrated_shards_not_reported, PREFIXES, EXACT),
     "group scan ignores prepared writes": Ablation(prepared_writes_skipped, PREFIXES, EXACT),
-    "a retried slice applies again": Ablation(lambda patch: bypass_session(patch, DELETE_SLICE), PREFIXES, EXACT),
+    "a retried slice applies again": Ablation(lambda patch: bypass_session(patch, DELETE_SLICE), LOST_REPLIES, EXACT),
     "slice doesn't report locked keys": Ablation(locked_keys_not_reported, PREFIXES, EXACT),
     "slice missing from the change list": Ablation(slice_missing_from_change_list, PREFIXES, EXACT),
 }

@@ -50,7 +50,6 @@ LIKELY_SEEDS = {
     "new leader ignores the write barrier": 2,
     "damaged checkpoint offered again": 22,
     "a retried INCR applies again": 3,
-    "a retried slice applies again": 18,
     "a shard is read while it is imported": 6,
     "abort answered without logging it": 7,
     "abort reported before its tombstone": 5,
