@@ -37,6 +37,9 @@ GET = 1
 NOT_LEADER, UNAVAILABLE = 1, 10
 CODE = 0  # its position in a command's result
 HIGHEST_LEVEL = 3
+HELLO_HIGHEST = 12  # its position in a hello
+HELLO_REQUEST_LEVEL = 3
+"""A daemon that supports this cluster version answers a request inside the hello (`messages.request_in`)."""
 
 READ_ATTEMPT_S = 1.0
 WRITE_ATTEMPT_S = 2.0
@@ -80,7 +83,7 @@ class Link:
         The four steps (lookup, TCP, TLS, hello) take at most half of `timeout_s`, the request's timeout. `login` is a
         user's name and secret.
 
-        `read` is a request to send together with the hello, which saves a round trip; `reply` is then its reply. It
+        `read` is a request to send inside the hello, which saves a round trip; `reply` is then its reply. It
         must change nothing, because the server receives it before its role and group have been checked.
         """
         host, port = split_address(address)
@@ -94,9 +97,9 @@ class Link:
             if ssl is not None:
                 self.sock = ssl.wrap_socket(self.sock, server_hostname=host)
             expected = KIND_HELLO_REPLY, PROTOCOL_VERSION, role, gid
-            bodies = [pack(client_hello(cluster_id, login)), read]
-            self.sock.sendall(b"".join(len(body).to_bytes(4) + body for body in bodies if body))
-            match unpackb(self._receive(self._timeout_s)):
+            hello = pack(client_hello(cluster_id, login, read))
+            self.sock.sendall(len(hello).to_bytes(4) + hello)
+            match answer := unpackb(self._receive(self._timeout_s)):
                 case [kind, version, bytes(its_id), its_role, its_gid, *_] if (
                     (kind, version, its_role, its_gid) == expected
                 ):  # fmt: skip
@@ -104,7 +107,9 @@ class Link:
                 case _:
                     raise ValueError("unexpected server, or handshake refused")
             if read:
-                self.reply = self._receive(attempt_timeout_s(timeout_s, False))
+                read_s = attempt_timeout_s(timeout_s, False)
+                has_read = len(answer) > HELLO_HIGHEST and answer[HELLO_HIGHEST] >= HELLO_REQUEST_LEVEL
+                self.reply = self._receive(read_s) if has_read else self.exchange(read, read_s)
         except BaseException:
             self.sock.close()
             raise
@@ -237,11 +242,14 @@ def leader_in(reply: bytes) -> str | None:
     return address if code == NOT_LEADER and type(address) is str else None
 
 
-def client_hello(cluster_id: bytes, login: tuple[str, bytes] | None = None) -> list[Any]:
-    """Return `messages.Hello.of_client` as its array."""
+def client_hello(cluster_id: bytes, login: tuple[str, bytes] | None = None, request: bytes = b"") -> list[Any]:
+    """Return `messages.Hello.of_client` as its array, optionally with an encoded request inside."""
     stranger = ["client", 0, -1, b"", "client", False, [], []]
     hello = [KIND_HELLO, PROTOCOL_VERSION, cluster_id, *stranger, 0, HIGHEST_LEVEL, __version__, -1, "", b"", b"", b""]
-    return hello if login is None else [*hello, False, [BY_PASSWORD, *login]]
+    credentials = login and [BY_PASSWORD, *login]
+    if request:
+        return [*hello, False, credentials, request]
+    return hello if login is None else [*hello, False, credentials]
 
 
 def _connect(host: str, port: int, timeout_s: float) -> Any:

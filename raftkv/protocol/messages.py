@@ -2,7 +2,7 @@
 
     [1, version, cluster_id, role, gid, replica, store_id, purpose, formed, stores, peers,
         level, highest level known, release, number, address, boot, membership, meant,       Hello
-        breaks leases, credentials]           the last two are optional
+        breaks leases, credentials, request]  the last three are optional
     [2, … the same fields, for the acceptor]                                                 HelloReply
     [3, error code, fields]                   Refused: instead of a HelloReply, or before closing
     [4, …] [5, …]                             the proof of the cluster key: `credentials`
@@ -80,7 +80,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftkv.protocol.errors import BadVersion, Malformed, RaftKVError, from_wire, show_value
-from raftkv.protocol.frames import KIND, encode_frame, exact_fields, first_fields
+from raftkv.protocol.frames import KIND, decode_body, encode_frame, exact_fields, first_fields
 from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.levels import GROUND, PRESENT
 from raftkv.protocol.limits import (
@@ -334,6 +334,16 @@ def hello_array(hello: Hello) -> list[Any]:
 def credentials_in(array: list[Any]) -> Any:
     """Return the field of a received hello that `credentials.decode_claim` decodes; None if it is missing."""
     return array[HELLO_ITEMS + 1] if len(array) > HELLO_ITEMS + 1 else None
+
+
+def request_in(array: list[Any]) -> list[Any] | None:
+    """Return the first request that a client has sent inside its hello, if any. Raise Malformed.
+
+    A daemon that supports cluster version 3 handles it after its hello reply; earlier ones ignore it. A separate frame
+    would not do, because releases before 0.3.0 refuse one that arrives together with the hello.
+    """
+    encoded = array[HELLO_ITEMS + 2] if len(array) > HELLO_ITEMS + 2 else None
+    return decode_body(encoded, True) if type(encoded) is bytes else None
 
 
 def encode_hello_reply(hello: Hello) -> bytes:

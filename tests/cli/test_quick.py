@@ -16,6 +16,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -457,10 +458,10 @@ def test_a_useless_shard_map_falls_back(served: Served, shard_map: Any) -> None:
 
 
 @pytest.mark.long
-def test_the_shard_map_of_a_server_of_another_role_is_ignored(served: Served) -> None:
+def test_a_server_of_another_role_gets_no_request(served: Served) -> None:
     stranger = served.cluster.groups[1][0]
     code, out, err = kv(served, "put", "k", "v", RAFTKV_CONTROLLERS=stranger.address)
-    assert (code, out, err.count("\n"), served.cluster.asked(Verb.WRITE)) == (ExitCode.REFUSED, b"", 1, [])
+    assert (code, out, err.count("\n"), stranger.requests) == (ExitCode.REFUSED, b"", 1, [])
 
 
 @pytest.mark.long
@@ -468,7 +469,9 @@ def test_the_shard_map_of_a_server_of_another_role_is_ignored(served: Served) ->
 def test_a_server_of_another_group_gets_no_write_and_its_value_is_ignored(served: Served, line: str) -> None:
     cluster = served.cluster
     cluster.data[b"k"] = (b"v", 1)
-    cluster.shard_map = ShardMap(1, (1,) * cluster.shards, {1: (cluster.groups[2][0].address,)})
+    stranger = cluster.groups[2][0]
+    cluster.shard_map = ShardMap(1, (1,) * cluster.shards, {1: (stranger.address,)})
+    stranger.hello = replace(stranger.hello, highest=levels.PRESENT.highest)
     cluster.everywhere(2, on_verb(Verb.READ, lambda asked: asked.reply([b"wrong", 1]) or True))
     code, out, _ = kv(served, *line.split())
     assert (code, out, cluster.asked(Verb.WRITE)) == (ExitCode.REFUSED, b"", [])
@@ -481,7 +484,7 @@ def test_sequential_round_trips(served: Served, line: str, output: bytes) -> Non
     cluster.data[b"k"] = (b"v", 1)
     cluster.shard_map = ShardMap(1, (1,) * cluster.shards, {1: tuple(each.address for each in cluster.groups[1])})
     for server in cluster.servers:
-        server.says_hello = False
+        server.says_hello, server.hello = False, replace(server.hello, highest=levels.PRESENT.highest)
         server.rules += [on_verb(verb, lambda asked: True) for verb in (Verb.CONFIG, Verb.READ)]
 
     def round_trip(servers: list[FakeServer], requests: int) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 
 import msgpack
 
+from raftkv.client import direct
 from raftkv.machines.commands import APPEND, APPEND_IF, CAS, DELETE, PUT
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol import errors
@@ -35,6 +36,7 @@ from raftkv.protocol.messages import (
     encode_error_reply,
     encode_hello_reply,
     encode_reply,
+    request_in,
 )
 from raftkv.protocol.transport.connection import Connection, Server
 from raftkv.protocol.txn_messages import CoordinateOp
@@ -126,6 +128,8 @@ class FakeServer:
             self.hellos.append(decode_hello(frame))
             if self.says_hello:
                 connection.send(encode_hello_reply(self.hello))
+            if self.hello.highest >= direct.HELLO_REQUEST_LEVEL and (request := request_in(frame)):
+                self._on_frame(connection, request)
             return
         asked = Asked(self, connection, *decode_request(frame))
         self.requests.append(asked)

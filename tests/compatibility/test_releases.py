@@ -99,6 +99,8 @@ def test_its_data_backups_and_exports_open_and_its_clients_work(version: str, tm
     first = Cluster(tmp_path / "first", groups=2, replicas=1, controllers=1, coordinators=1)
     with running(first, environment=old_environment(version)):
         check_new_calls(first, level=LEVELS[version])
+        assert first.kv("get", "absent").code == 4
+        assert not any("malformed" in process.log() for process in first.processes), "a one-shot hello was refused"
         typed(first, "kv", release=version, stdin=script)
         pairs = typed(first, "kv", "scan", release=version)
         assert len(pairs.splitlines()) == 5

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv.protocol.credentials import NONCE_BYTES, Challenge, decode_claim
 from raftkv.protocol.errors import Malformed, NotAuthenticated
-from raftkv.protocol.messages import credentials_in, decode_hello
+from raftkv.protocol.messages import credentials_in, decode_hello, request_in
 from raftkv.protocol.users import NODE, Mode
 
 if TYPE_CHECKING:
@@ -61,6 +61,8 @@ class Handshake:
         elif claim.user:
             logins.log_in(login, claim.user, claim.secret_hash)
         self._admit(connection, hello, login)
+        if hello.purpose == "client" and (request := request_in(frame)) is not None:
+            connection.on_frame(connection, request)  # checked like any later request
 
 
 def _refuse_early_frame(connection: Connection, frame: list[Any]) -> None:

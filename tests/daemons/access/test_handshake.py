@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
+from raftkv.client.direct import client_hello
 from raftkv.machines.commands import PUT
 from raftkv.protocol.credentials import KIND_CHALLENGE, KIND_PROOF, ClusterKey, Password, answer_challenge
-from raftkv.protocol.errors import Malformed, NotAuthenticated, ReplicaMustBeReplaced, WrongCluster, WrongPeer
+from raftkv.protocol.errors import Denied, Malformed, NotAuthenticated, ReplicaMustBeReplaced, WrongCluster, WrongPeer
 from raftkv.protocol.frames import LENGTH
 from raftkv.protocol.limits import HELLO_BYTES_MAX, HELLO_TIMEOUT_S, LOGIN_FAILURES_MAX, LOGIN_TIMEOUT_S
 from raftkv.protocol.messages import (
@@ -84,6 +85,22 @@ def test_a_request_behind_the_hello_runs_as_its_user(rig: SecureRig) -> None:
         for wrong in (Password(user.user, "wrong"), Password(user.user), Password("nobody", user.secret.decode()))
     ]
     assert refusals == [[[KIND_REFUSED, NotAuthenticated.code, ["wrong user name or secret"]]]] * 3
+
+
+def test_a_request_inside_the_hello_is_checked_like_any_other(rig: SecureRig) -> None:
+    def replies(user: Password | None, cluster_id: bytes = b"", request: bytes = packed(*STATUS)) -> list[list[Any]]:
+        return wire_to(rig).send(client_hello(cluster_id, user and (user.user, user.secret), request))
+
+    def code_of(user: Password | None) -> int:
+        frames = replies(user)
+        assert kinds(frames) == [KIND_HELLO_REPLY, KIND_REPLY]
+        return frames[1][2]
+
+    monitor = rig.user("embedded", "monitor")
+    assert [code_of(user) for user in (monitor, rig.user("powerless"), None)] == [0, Denied.code, NotAuthenticated.code]
+    assert kinds(replies(Password(monitor.user, "wrong"))) == [KIND_REFUSED]
+    assert kinds(replies(monitor, cluster_id=b"x" * 16)) == [KIND_REFUSED]
+    assert kinds(replies(monitor, request=b"\xc1")) == [KIND_HELLO_REPLY, KIND_REFUSED]
 
 
 @pytest.mark.parametrize("items", [HELLO_ITEMS_OF_LEVEL_0, HELLO_ITEMS, None], ids=["0.1.0", "0.2.0", "admin"])
