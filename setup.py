@@ -26,6 +26,7 @@ PACKAGES = ("raft", "machines", "machines/collections", "machines/control", "mac
 MODULES = (
     "storage/disk", "storage/engine", "storage/memory", "storage/rocks", "storage/store", "storage/wal",
     "storage/wal_format",
+    "protocol/move_messages", "daemons/replica/delays", "daemons/shardkv/throttle",
     "protocol/frames", "protocol/item_count", "protocol/messages", "protocol/raft_codec", "protocol/txn_messages",
     "protocol/users", "protocol/watch_messages", "protocol/transport/connection", "protocol/transport/peer_link",
     "daemons/client_connection", "daemons/histogram", "daemons/service", "daemons/metrics/meters",

@@ -176,6 +176,10 @@ class GroupCalls:
         self._leaders.pop(gid, None)
         raise _nobody(self._name(gid), addresses, tried)
 
+    async def ask_replica(self, gid: int, address: str, verb: int, body: list[Any]) -> Any:
+        """Return the answer of one replica of group `gid`, whether or not it leads. Raise a RaftKVError."""
+        return await self._request(await self._channel(address, gid), verb, body)
+
     async def _by_relay(self, gid: int, relayed: Relayed, verb: int, body: list[Any]) -> Any:
         """Ask the leader through the replica at `relayed.by`. While that works, later questions go the same way."""
         self._relays[gid] = relayed

@@ -191,6 +191,7 @@ class Cluster:
             snapshot_entries=max(1, int(draw(rng, plan.snapshot_entries))),
             snapshot_bytes=int(draw(rng, plan.snapshot_kib) * 1024),
             wal_segment_bytes=int(draw(rng, plan.wal_segment_kib)) * 1024,
+            move_bytes_per_s=int(draw(self.world.rng("move rate"), plan.move_kib_per_s)) * 1024,
             cluster_key=self.key,
         )
         if scenario.watch.watchers:

@@ -29,6 +29,7 @@ LOGGED = {
     "%s: applied configuration %d": "configuration logged by a group",
     "%s: copying shard %d from group %d (configuration %d)": "import begun",
     "%s: discarding the partial copy of shard %d from group %d": "import dropped",
+    "%s: writes to shard %d outrun its copy; asking group %d to throttle them": "writes throttled for a migration",
     "%s: migrated shard %d from group %d in %.1f s": "shard arrived",
     "%s: no controller is responding at %s: %s": "controllers silent for long",
     "%s: the controllers are responding again": "controllers back",

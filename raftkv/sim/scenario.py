@@ -37,7 +37,7 @@ class ClusterPlan:
     know, in the share `level_share` of the seeds; in the rest they know all levels of the present release. With
     `probes_lag` the replicas check that they have caught up, as real ones do; only the fault `rolling_restart` needs
     that. Each replica draws its own `election_timeout_ms`. In the share `five_share` of the seeds, group 1 has five
-    replicas.
+    replicas. `move_kib_per_s` is the rate limit of migrations.
     """
 
     controllers: int = 3
@@ -54,6 +54,7 @@ class ClusterPlan:
     level: int = PRESENT.highest
     level_share: float = 1.0
     probes_lag: bool = False
+    move_kib_per_s: Range = (65536, 65536)
     election_timeout_ms: Range = (500, 500)
     five_share: float = 0.0
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import pytest
 
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.shardkv.move_pages import Copier, Pass, _Proposed
 from raftkv.daemons.shardkv.moves import Moves
 from raftkv.machines import moves as op
 from raftkv.machines.group import exports
@@ -21,7 +22,7 @@ from raftkv.machines.kv import MAP_TIME, KvMachine
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import KIND_SESSION, export_key, meta_key, prefix_end
 from raftkv.machines.shard_states import ShardEvent, ShardState, next_state
-from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.errors import Busy, RaftKVError
 from raftkv.protocol.move_messages import ShardBody, ShardOp
 from raftkv.sim.scenario import Scenario
 from tests.sim.ablations import NOT_LINEARIZABLE, Ablation, scenario
@@ -94,6 +95,83 @@ def small_pages(patch: pytest.MonkeyPatch) -> None:
 
 def touched_keys_not_noted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Exports, "note_changes", lambda self, view, index: None)
+
+
+# ---- the window of pages in flight
+
+
+def pages_lost(patch: pytest.MonkeyPatch) -> None:
+    """Some pages are refused before the log, as by a full queue, while those behind them are logged."""
+    small_pages(patch)
+    submit = Replica.submit
+
+    def lossy(self: Replica, raw: bytes, command: list[Any], deliver: Any, token: Any) -> None:
+        if _is_unlucky(self, command):
+            deliver(token, Busy("the page is lost"))
+        else:
+            submit(self, raw, command, deliver, token)
+
+    patch.setattr(Replica, "submit", lossy)
+
+
+def pages_reordered(patch: pytest.MonkeyPatch) -> None:
+    """Some pages are overtaken by those behind them."""
+    patch.setattr(exports, "PAGE_ROWS_MAX", 1)
+    submit = Replica.submit
+
+    def late(self: Replica, raw: bytes, command: list[Any], deliver: Any, token: Any) -> None:
+        if _is_unlucky(self, command):
+            asyncio.get_running_loop().call_later(0.02, submit, self, raw, command, deliver, token)
+        else:
+            submit(self, raw, command, deliver, token)
+
+    patch.setattr(Replica, "submit", late)
+
+
+def _is_unlucky(replica: Replica, command: list[Any]) -> bool:
+    return command[0] == op.IMPORT_CHUNK and (replica.now_ms() + command[5]) % 5 == 0
+
+
+def _page_numbers_ignored(patch: pytest.MonkeyPatch) -> None:
+    chunk = Imports.chunk
+
+    def any_chunk(self: Imports, view: Any, number: int, *fields: Any) -> Result:
+        config_num, attempt, list_id, given, *page = fields
+        known = self.progress.get(number)
+        expected = given if known is None or known.handoff_requested else known.chunks
+        return chunk(self, view, number, config_num, attempt, list_id, expected, *page)
+
+    patch.setattr(Imports, "chunk", any_chunk)
+
+
+def lost_page_not_noticed(patch: pytest.MonkeyPatch) -> None:
+    pages_lost(patch)
+    _page_numbers_ignored(patch)
+
+
+def reordered_page_accepted(patch: pytest.MonkeyPatch) -> None:
+    """The install, too, may overtake a page of the final pass."""
+    pages_reordered(patch)
+    _page_numbers_ignored(patch)
+    install = Imports.install
+
+    def any_install(self: Imports, view: Any, number: int, *fields: Any) -> Result:
+        config_num, attempt, list_id, given, *page = fields
+        known = self.progress.get(number)
+        return install(self, view, number, config_num, attempt, list_id, known.chunks if known else given, *page)
+
+    patch.setattr(Imports, "install", any_install)
+
+
+def window_not_drained(patch: pytest.MonkeyPatch) -> None:
+    """A pass resumes from the applied cursor while its earlier pages are still in flight."""
+    small_pages(patch)
+
+    async def hardly_wait(self: _Proposed) -> None:
+        await asyncio.sleep(0.001)
+        self.is_broken |= bool(self.results)
+
+    patch.setattr(_Proposed, "drain", hardly_wait)
 
 
 # ---- who serves
@@ -222,26 +300,16 @@ def install_not_idempotent(patch: pytest.MonkeyPatch) -> None:
 
 def release_before_the_install_is_durable(patch: pytest.MonkeyPatch) -> None:
     """The source is told to release the shard as soon as the install is on its way to this group's log."""
-    propose = Moves._propose
+    propose = Copier._propose
 
-    async def propose_and_release(self: Moves, *command: Any) -> None:
-        if command[0] != op.IMPORT_INSTALL:
-            await propose(self, *command)
-            return
-        number, config_num = command[1], command[2]
-        under_way = self._machine.imports.import_of(number)
-        assert under_way is not None
-        body = ShardBody(ShardOp.RELEASE, number, self._gid, config_num)
-        releasing = asyncio.get_running_loop().create_task(self._ask(under_way[1].source_gid, body))
-        try:
-            await propose(self, *command)
-        finally:
-            try:
-                await releasing
-            except RaftKVError:
-                pass  # it is released in the end, as always
+    async def propose_and_release(self: Copier, todo: Pass, move: Any, number: int, page: Any, proposed: Any) -> None:
+        await propose(self, todo, move, number, page, proposed)
+        if todo.progress.handoff_requested and page.cursor is None:
+            body = ShardBody(ShardOp.RELEASE, todo.shard, self._gid, todo.incarnation.config_num)
+            with suppress(RaftKVError):  # it is released in the end, as always
+                await self._ask(todo.progress.source_gid, body)
 
-    patch.setattr(Moves, "_propose", propose_and_release)
+    patch.setattr(Copier, "_propose", propose_and_release)
 
 
 def late_release_obeyed(patch: pytest.MonkeyPatch) -> None:
@@ -354,6 +422,14 @@ SLOW = moving(
     workload={"clients": 8, "follower_reads": 0.0},
     nemesis={"every_s": [0.2, 0.4], "at_once": 8},
 )
+BUSY = moving(
+    "moves of busy shards",
+    {"move": 40},
+    shards=2,
+    virtual_seconds=10,
+    workload={"clients": 4, "workers": 3, "keys": 16, "think_s": 0.05},
+    network={"latency_ms": [3, 8]},
+)
 LATE = moving("moves and late releases", {"late_release": 6})
 
 MOVE_ABLATIONS: dict[str, Ablation] = {
@@ -368,6 +444,9 @@ MOVE_ABLATIONS: dict[str, Ablation] = {
         delta_without_deletes, moving("moves and deletes", {}, workload={"mix": DELETING}), NOT_LINEARIZABLE
     ),
     "delta from a later base": Ablation(delta_from_a_later_base, MOVES, NOT_LINEARIZABLE, beside=small_pages),
+    "lost page in the window": Ablation(lost_page_not_noticed, MOVES, NOT_LINEARIZABLE, beside=pages_lost),
+    "reordered page in the window": Ablation(reordered_page_accepted, BUSY, NOT_LINEARIZABLE, beside=pages_reordered),
+    "pass resumed while pages are in flight": Ablation(window_not_drained, SLOW, NOT_LINEARIZABLE, beside=small_pages),
     "install not idempotent": Ablation(
         install_not_idempotent, HANDOVER, ("RevisionNeverFalls", *NOT_LINEARIZABLE), beside=installs_logged_twice
     ),

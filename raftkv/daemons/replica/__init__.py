@@ -4,6 +4,7 @@
     runtime       the small interface of a replica on which its parts depend
     writes        the queue of commands to propose, and the callers that wait for results
     reads         the queue of reads that wait until the applied state is recent enough
+    delays        measures how long clients' requests queue, so that migrations can yield to them
     waiting       callbacks that deliver the result of a command or read
     applying      applies committed entries to the state machine and the engine
     proposals     coroutines with which a role proposes its own commands and awaits their results

@@ -34,7 +34,7 @@ class LagProbe:
         loop = asyncio.get_running_loop()
         while True:
             error: asyncio.Future[Any] = loop.create_future()
-            self._replica.read(_deliver, error, follower_ok=True)
+            self._replica.read(_deliver, error, follower_ok=True, background=True)
             if await error is None:
                 self._has_caught_up, self._failing_since_s = True, None
                 await asyncio.sleep(PERIOD_S)

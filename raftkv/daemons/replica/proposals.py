@@ -30,7 +30,7 @@ async def propose(replica: Replica, command: list[Any]) -> list[Any]:
 async def caught_up(replica: Replica, *, follower_ok: bool = False) -> None:
     """Wait until this replica has applied all that was committed before the call. Raise a RaftKVError if it can't."""
     applied: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    replica.read(settle, applied, follower_ok=follower_ok)
+    replica.read(settle, applied, follower_ok=follower_ok, background=True)
     await applied
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from raftkv.daemons.replica.delays import QueueingDelay
 from raftkv.daemons.replica.waiting import Waiter, deliver_to_all
 from raftkv.protocol.errors import NotLeader, RaftKVError
 from raftkv.raft import errors as refusal
@@ -41,6 +42,11 @@ class ReadQueue:
         self.forwarded: list[Waiter] = []
         self.rounds: dict[int, list[Waiter]] = {}
         """The reads that wait for the end of each round, by the number that the core has given the round."""
+        self.delay = QueueingDelay()
+        self.client_queued_ms = 0
+        """When the first client's read in `own` was queued; 0 if there is none."""
+        self._times: dict[int, tuple[int, int]] = {}
+        """By round, for `delay`: when it began, and its `client_queued_ms`."""
 
     @property
     def is_full(self) -> bool:
@@ -68,6 +74,7 @@ class ReadQueue:
             reads, self.own = self.own, []
             self._seen = 0
             self._register(reads, forward=False)
+            self.client_queued_ms = 0
 
     def begin_forwarded_round(self) -> None:
         """As a follower, ask the leader for a round for all reads in `forwarded`, to confirm that it still leads.
@@ -79,31 +86,41 @@ class ReadQueue:
             self._register(reads, forward=True)
 
     def _register(self, reads: list[Waiter], *, forward: bool) -> None:
+        now_ms = self._now_ms()
         try:
-            number = self._raft.read(self._now_ms(), forward=forward)
+            number = self._raft.read(now_ms, forward=forward)
         except refusal.RaftRefusal:
             deliver_to_all(reads, self._not_leader())
         else:
             self.rounds[number] = reads
+            if not forward:
+                self._times[number] = (now_ms, self.client_queued_ms)
 
     def release(self, first: int, last: int) -> None:
         """Let the reads of rounds `first` to `last` go on: the applied state is fresh enough for them."""
         for number in range(first, last + 1):
+            times = self._times.pop(number, None)
+            if times is not None:
+                began_ms, client_queued_ms = times
+                self.delay.observe(self._now_ms(), began_ms, client_queued_ms)
             deliver_to_all(self.rounds.pop(number, []), None)
 
     def fail(self, first: int, last: int) -> None:
         """Refuse the reads of rounds `first` to `last`: there is no leader, or it has changed."""
         error = self._not_leader()
         for number in range(first, last + 1):
+            self._times.pop(number, None)
             deliver_to_all(self.rounds.pop(number, []), error)
 
     def refuse_pending(self, error: RaftKVError) -> None:
         """Refuse all reads for which no round has begun."""
         reads, self.own, self.forwarded = self.own + self.forwarded, [], []
+        self.client_queued_ms = 0
         deliver_to_all(reads, error)
 
     def refuse_rounds(self, error: RaftKVError) -> None:
         """Refuse the reads of all rounds under way."""
         rounds, self.rounds = self.rounds, {}
+        self._times.clear()
         for reads in rounds.values():
             deliver_to_all(reads, error)

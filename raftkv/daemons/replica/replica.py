@@ -92,7 +92,7 @@ class Replica:
         self._loop = asyncio.get_running_loop()
         self._leases = lease_reads
         self._send = send
-        self._address_of = address_of
+        self.address_of = address_of
         self._lagging = lagging
         self._tasks = tasks
         self.fatal = fatal
@@ -192,7 +192,7 @@ class Replica:
 
     def not_leader(self) -> NotLeader:
         leader = self.raft.leader
-        return NotLeader(None if leader is None or leader == self.raft.replica else self._address_of(leader))
+        return NotLeader(None if leader is None or leader == self.raft.replica else self.address_of(leader))
 
     def submit(self, raw: bytes, command: list[Any], deliver: Deliver, token: Any) -> None:
         """Queue a valid command for the log; `raw` is its encoding.
@@ -212,17 +212,19 @@ class Replica:
             if not self._turn_scheduled:
                 self._wake()
 
-    def read(self, deliver: Deliver, token: Any, *, follower_ok: bool = False) -> None:
+    def read(self, deliver: Deliver, token: Any, *, follower_ok: bool = False, background: bool = False) -> None:
         """Call `deliver(token, None)` once the applied state is fresh enough for a linearizable read (Raft paper, §8).
 
         If that can't be, `deliver` gets an error. With `follower_ok` a follower serves the read, too: it asks the
-        leader how far it must have applied the log.
+        leader how far it must have applied the log. No client waits for a `background` read.
         """
         if self._closing or self._stopped:
             deliver(token, ShuttingDown())
         elif self.reads.is_full:
             deliver(token, Busy("too many reads are queued"))
         elif self.raft.role == "leader":
+            if not self.reads.client_queued_ms and not background:
+                self.reads.client_queued_ms = self.now_ms()
             self.reads.own.append((deliver, token))
             if not self._turn_scheduled:
                 self._wake()
@@ -231,6 +233,11 @@ class Replica:
             self._wake()
         else:
             deliver(token, self.not_leader())
+
+    def client_pressure(self) -> float:
+        """Return how long clients' requests queue here, as a multiple of the tolerated delay; 0 if there are none."""
+        now_ms = self.now_ms()
+        return max(self.writes.delay.pressure(now_ms), self.reads.delay.pressure(now_ms))
 
     def check_readable(self) -> None:
         """Raise NotLeader or Busy if nothing can be read at the moment.
@@ -504,7 +511,7 @@ class Replica:
             self._known_leader = action.leader
         elif action.leader is None and self._known_leader == self.raft.replica and self.raft.disk_hangs:
             log.warning("%s: disk stalled; stepping down so that another replica can lead", self.name)
-        leader = None if action.leader is None else self._address_of(action.leader)
+        leader = None if action.leader is None else self.address_of(action.leader)
         log.info("%s: %s in term %d, leader %s", self.name, action.role, action.term, leader or "unknown")
         if action.role == "leader":
             self.halts.leads()
@@ -516,7 +523,7 @@ class Replica:
     def _membership_changed(self, action: act.MembershipChanged) -> None:
         membership = action.membership
         members = ", ".join(
-            f"{membership.place_of(member)} at {self._address_of(member)}"
+            f"{membership.place_of(member)} at {self.address_of(member)}"
             f"{'' if member in membership.voters else ' (learner)'}"
             for member in membership.members
         )

@@ -12,7 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftkv.daemons.replica.delays import QueueingDelay
 from raftkv.daemons.replica.waiting import Deliver, Waiter
+from raftkv.machines.header import NUMBER
 from raftkv.protocol.errors import Busy, NotLeader, OutcomeUnknown, RaftKVError
 from raftkv.raft import errors as refusal
 from raftkv.raft.core import Raft
@@ -72,6 +74,12 @@ class WriteQueue:
         """Whether commands wait although the log could take them, because the group is halted (`halts.py`)."""
         self.failed = 0
         """The number of commands that were not logged, or whose outcome is unknown here."""
+        self.delay = QueueingDelay()
+        self.background: frozenset[int] = frozenset()
+        """The numbers of the commands for which no client waits."""
+        self._client_queued_ms = 0
+        self._times: dict[int, tuple[int, int]] = {}
+        """By index, for `delay`: when an entry was proposed, and when its first client command was queued."""
 
     # ---- before the log
 
@@ -80,10 +88,16 @@ class WriteQueue:
         if len(self._encoded) >= PENDING_COMMANDS_MAX or self._pending_bytes >= PENDING_BYTES_MAX:
             self.refuse(deliver, token, Busy("too many commands are queued for the log"))
             return
+        if not self._client_queued_ms and self._is_clients(command):
+            self._client_queued_ms = self._now_ms()
         self._encoded.append(encoded)
         self.commands.append(command)
         self._callers.append((deliver, token))
         self._pending_bytes += len(encoded)
+
+    def _is_clients(self, command: list[Any]) -> bool:
+        number = command[NUMBER] if type(command) is list and command else None
+        return type(number) is not int or number not in self.background
 
     def refuse(self, deliver: Deliver, token: Any, error: RaftKVError) -> None:
         """Give a caller the error that says why the command isn't logged."""
@@ -139,7 +153,11 @@ class WriteQueue:
             waiters, self._callers = self._callers[:count], self._callers[count:]
             body = b"".join(encoded)
             self._pending_bytes -= len(body)
-            now_ms = self._now_ms()
+            now_ms, client_queued_ms = self._now_ms(), self._client_queued_ms
+            if not self._encoded:
+                self._client_queued_ms = 0
+            elif client_queued_ms:  # the rest may include a client's command, whose time isn't known
+                self._client_queued_ms = now_ms if any(map(self._is_clients, self.commands)) else 0
             error: RaftKVError
             try:
                 entry = self._raft.propose(array_header(count) + body, now_ms, memo=commands)
@@ -149,6 +167,7 @@ class WriteQueue:
                 error = self._not_leader()
             else:
                 self._logged[entry.index] = (entry.term, waiters)
+                self._times[entry.index] = (now_ms, client_queued_ms)
                 self._proposed_ms = now_ms
                 continue
             self._fail(waiters, error)
@@ -192,6 +211,8 @@ class WriteQueue:
         """Refuse all commands that have no place in the log: this replica doesn't lead any more, or ends."""
         refused, self._callers = self._callers, []
         self._encoded, self.commands, self._pending_bytes = [], [], 0
+        self._client_queued_ms = 0
+        self._times.clear()
         self._fail(refused, error)
 
     # ---- in the log
@@ -219,6 +240,10 @@ class WriteQueue:
         if waiting is None:
             return
         term, waiters = waiting
+        times = self._times.pop(entry.index, None)
+        if times is not None:
+            proposed_ms, client_queued_ms = times
+            self.delay.observe(self._now_ms(), proposed_ms, client_queued_ms)
         if term == entry.term:
             for (deliver, token), result in zip(waiters, results, strict=True):
                 deliver(token, result)

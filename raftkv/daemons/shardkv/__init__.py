@@ -7,8 +7,13 @@
     reads           answers reads after a read barrier
     lookups         answers scans and other reads from the applied state
     moves           migrates shards to this group
+    move_state      the unlogged state of one migration, and when it requests the handoff
+    move_pages      copies one pass over a shard, with several pages in flight
+    move_pacing     the congestion window, fetch size and rate limit of these copies
+    move_room       pauses them before a disk is full
     exports         serves shards to the groups to which they migrate
     outgoing_sizes  estimates the size of those shards, for progress reports
+    throttle        slows the writes to a shard if they outrun its migration
     transactions    proposes transaction commands
     decisions       delays decisions to batch them, and exposes their writes early
     in_doubt        asks the coordinators about prepared transactions that have no decision yet

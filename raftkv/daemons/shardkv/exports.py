@@ -1,10 +1,12 @@
 """Handles SHARD: the source group's side of a migration. The destination's leader (`moves.py`) sends the requests.
 
-Pages of rows are read from the applied state after a read barrier. The other requests become commands in the log.
+Pages of rows are read from the applied state after a read barrier, one per event-loop iteration, so that clients are
+served in between. The other requests become commands in the log.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any
 
@@ -12,8 +14,11 @@ import msgpack
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.map_follower import MapFollower
+from raftkv.daemons.shardkv.move_room import disk_room
 from raftkv.daemons.shardkv.serving import Serving
+from raftkv.daemons.shardkv.throttle import WriteThrottle
 from raftkv.machines import moves as op
+from raftkv.machines.group.exports import PAGE_BYTES_MAX
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command
 from raftkv.machines.results import raise_if_refused
@@ -21,9 +26,6 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import RaftKVError, Unavailable
 from raftkv.protocol.move_messages import ShardBody, ShardOp, decode_shard_body
 from raftkv.storage.store import Store
-
-PageRequest = tuple[ClientConnection, int, ShardBody]
-"""A PULL or CHANGES in progress: (client, request ID, request)."""
 
 _COMMANDS: dict[int, Callable[[ShardBody], Command]] = {
     ShardOp.LIST: lambda body: [op.EXPORT_LIST, body.shard, body.to_gid, body.config_num, body.attempt],
@@ -35,21 +37,39 @@ _COMMANDS: dict[int, Callable[[ShardBody], Command]] = {
 """For each operation that is logged, the function that builds its command."""
 
 
+class _Fetch:
+    """A PULL, CHANGES or PAGES in progress, and the pages that have been read for it."""
+
+    def __init__(self, client: ClientConnection, request_id: int, request: ShardBody) -> None:
+        self.client = client
+        self.request_id = request_id
+        self.request = request
+        self.cursor = request.cursor
+        self.pages: list[list[Any]] = []
+        self.size_bytes = 0
+
+
 class ExportRequests:
     """The SHARD handler of one replica."""
 
-    def __init__(self, machine: KvMachine, store: Store, serving: Serving, follower: MapFollower) -> None:
+    def __init__(
+        self, machine: KvMachine, store: Store, serving: Serving, follower: MapFollower, throttle: WriteThrottle
+    ) -> None:
+        self._throttle = throttle
         self._machine = machine
         self._store = store
         self._serving = serving
         self._follower = follower
 
     def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        replica = self._serving.require_leader()
         request = decode_shard_body(body)
+        if request.op == ShardOp.ROOM:
+            client.reply(request_id, self._room())
+            return
+        replica = self._serving.require_leader()
         self._check_cluster_version(client, request)
-        if request.op in (ShardOp.PULL, ShardOp.CHANGES):
-            replica.read(self._after_barrier, (client, request_id, request))
+        if request.op in (ShardOp.PULL, ShardOp.CHANGES, ShardOp.PAGES):
+            replica.read(self._after_barrier, _Fetch(client, request_id, request), background=True)
             return
         if request.op == ShardOp.LIST:
             raise_if_refused(self._machine.exports.refusal(request.shard, request.to_gid, request.config_num))
@@ -72,29 +92,51 @@ class ExportRequests:
                 f"group {request.to_gid} is at level {client.level}: the shard waits until it is at {level}"
             )
 
-    def _after_barrier(self, page_request: PageRequest, error: RaftKVError | None) -> None:
-        client, request_id, _ = page_request
-        if error is not None:
-            client.refuse(request_id, error)
-        else:
-            client.when_writable(self._send_page, page_request)
-
-    def _send_page(self, page_request: PageRequest) -> None:
-        client, request_id, request = page_request
-        exports, engine = self._machine.exports, self._store.engine
-        claim = (request.to_gid, request.config_num, request.attempt, request.list_id)
+    def _room(self) -> list[int]:
+        self._serving.require_replica().check_readable()
         try:
-            replica = self._serving.require_replica()
-            replica.check_readable()
-            self._check_cluster_version(client, request)
-            if request.op == ShardOp.PULL:
-                (rows, cursor), final = exports.pull(engine, request.shard, claim, request.cursor), None
-            else:
-                (rows, cursor), final = exports.changed_rows(
-                    engine, request.shard, claim, request.since, request.cursor
-                )
-        except RaftKVError as refusal:
-            client.refuse(request_id, refusal)
+            return list(disk_room(self._store))
+        except OSError as error:
+            raise Unavailable(f"the free disk space is unknown: {error}") from None
+
+    def _after_barrier(self, fetch: _Fetch, error: RaftKVError | None) -> None:
+        if error is not None:
+            fetch.client.refuse(fetch.request_id, error)
         else:
-            clock_ms = 0 if final is None else exports.clock_ms(request.shard)
-            client.reply(request_id, [replica.applied_index, rows, cursor, final, clock_ms])
+            fetch.client.when_writable(self._continue, fetch)
+
+    def _continue(self, fetch: _Fetch) -> None:
+        client, request = fetch.client, fetch.request
+        if client.closed:
+            return
+        try:
+            is_last = self._read_page(fetch)
+        except RaftKVError as refusal:
+            client.refuse(fetch.request_id, refusal)
+            return
+        if request.op != ShardOp.PAGES:
+            client.reply(fetch.request_id, fetch.pages[0])
+        elif not is_last and max(fetch.size_bytes, PAGE_BYTES_MAX * len(fetch.pages)) < request.size_bytes:
+            asyncio.get_running_loop().call_soon(self._continue, fetch)
+        else:
+            if request.throttle:
+                self._throttle.fetched(request.shard, fetch.size_bytes, begins_pass=not request.cursor)
+            client.reply(fetch.request_id, [fetch.pages, int(100 * self._serving.require_replica().client_pressure())])
+
+    def _read_page(self, fetch: _Fetch) -> bool:
+        """Append the next page to `fetch`, and return whether it ends the pass."""
+        request, exports, engine = fetch.request, self._machine.exports, self._store.engine
+        replica = self._serving.require_replica()
+        replica.check_readable()
+        self._check_cluster_version(fetch.client, request)
+        claim = (request.to_gid, request.config_num, request.attempt, request.list_id)
+        if request.op == ShardOp.CHANGES or request.since:
+            (rows, cursor), final = exports.changed_rows(engine, request.shard, claim, request.since, fetch.cursor)
+        else:
+            (rows, cursor), final = exports.pull(engine, request.shard, claim, fetch.cursor), None
+        clock_ms = 0 if final is None else exports.clock_ms(request.shard)
+        fetch.pages.append([replica.applied_index, rows, cursor, final, clock_ms, True])
+        for suffix, row in rows:
+            fetch.size_bytes += len(suffix or b"") + len(row or b"")
+        fetch.cursor = cursor or b""
+        return cursor is None

@@ -17,15 +17,21 @@ request.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import random
+from collections.abc import Awaitable
 from typing import Any
 
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.histogram import LONG_BOUNDS_S, Histogram
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.replica.proposals import propose
+from raftkv.daemons.replica.proposals import caught_up, propose
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.shardkv.move_pacing import RateLimit
+from raftkv.daemons.shardkv.move_pages import Copier, Pass
+from raftkv.daemons.shardkv.move_room import Room
+from raftkv.daemons.shardkv.move_state import Move, Urgency
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines import moves as op
 from raftkv.machines.kv import KvMachine
@@ -33,14 +39,7 @@ from raftkv.machines.rows import ImportProgress, Incarnation
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import ListLost, NotHolder, RaftKVError, Superseded, Unavailable
 from raftkv.protocol.messages import Verb
-from raftkv.protocol.move_messages import (
-    ShardBody,
-    ShardOp,
-    ShardPage,
-    decode_list_reply,
-    decode_page_reply,
-    encode_shard_body,
-)
+from raftkv.protocol.move_messages import ShardBody, ShardOp, decode_list_reply, encode_shard_body
 from raftkv.protocol.status import MoveStatus
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.store import Store
@@ -48,72 +47,14 @@ from raftkv.storage.store import Store
 log = logging.getLogger("raftkv.daemons.migration")
 
 MOVES_AT_ONCE = 4
-"""How many shards are copied from the same group at the same time; further ones wait their turn."""
-PASSES_MAX = 8
-"""After this many passes over the changes the leader asks the holder to freeze the shard, however much is still being
-written."""
-SMALL_ROWS = 1_000
-SMALL_BYTES = 256 * 1024
-"""After a pass of at most SMALL_ROWS rows and this many bytes the leader asks the holder to freeze the shard. The last
-pass will be about as small, and clients have to wait for it."""
-LIST_AGAIN_S = 120.0
-"""How often the holder is told that its list of changed keys is still wanted: it drops a list after ten minutes."""
-BACKOFF_S_MIN = 0.05
+"""How many shards are copied from the same group at the same time; further ones are queued."""
+PASSES_MAX = 24
+"""After this many passes the handoff is requested, however long they take. The source may be unable to throttle."""
+RENEW_S = 120.0
+"""How often the source's change list is renewed. The source drops it after ten minutes."""
 BACKOFF_S_MAX = 1.0
-THROTTLE_S_MIN = 0.02
-"""Copies pause for their rate limit only where the pause would be longer than this."""
-THROTTLED_S = 1.0
-"""For how long after a pause for the rate limit the status still says that a move is throttled: it copies a few pages
-between two pauses."""
-CLOCK_STEP_S = 0.001
-"""The shortest time that the loop's clock can measure: uvloop reads it once a turn, in whole milliseconds."""
-REST_S_MAX = 0.1
-"""The longest pause that copies make after a page, to leave processors and disks to clients; see `rest_s`."""
-FULL_BYTES = 32 * 1024
-"""How large a page must be to count as the quickest page so far: a smaller one takes less time anyway."""
-
-
-class Move:
-    """What the leader knows, and needn't log, of one move of a shard to this group, or of the release that ends it.
-
-    A new leader makes a new `Move`, and goes on from what is logged.
-    """
-
-    __slots__ = (
-        "attempt",
-        "backoff_s",
-        "began_s",
-        "frozen",
-        "is_queued",
-        "is_small",
-        "listed_s",
-        "rows",
-        "size_bytes",
-        "throttled_s",
-        "waits_for",
-    )
-
-    def __init__(self, now: float) -> None:
-        self.began_s = now
-        self.waits_for: str | None = None
-        """Why the move can't go on, as a line for people; None if it can."""
-        self.is_queued = False
-        """Whether the move waits its turn, since MOVES_AT_ONCE shards are being copied from the same group."""
-        self.throttled_s = float("-inf")
-        """When the move's last pause for the rate limit ends, in loop time."""
-        self.backoff_s = BACKOFF_S_MIN
-        self.attempt = 1
-        """The number of the next attempt to copy the shard."""
-        self.listed_s = float("-inf")
-        """When the holder was last told that its list of changed keys is wanted, in loop time."""
-        self.frozen = 0
-        """The id of the list of changed keys with which the holder froze the shard; 0 if this leader hasn't heard that
-        it did."""
-        self.is_small = False
-        """Whether the last pass was so small that the leader may ask the holder to freeze the shard."""
-        self.rows = 0
-        """How many rows the pass under way has copied; `size_bytes` is how many bytes."""
-        self.size_bytes = 0
+SLOWED_S = 1.0
+"""For how long after a migration was slowed down the status still says so."""
 
 
 class Moves:
@@ -124,7 +65,6 @@ class Moves:
     ) -> None:
         self._name = options.name
         self._gid = options.gid
-        self._bytes_per_s = options.move_bytes_per_s
         self._store = store
         self._machine = machine
         self._tasks = tasks
@@ -141,17 +81,17 @@ class Moves:
         the task. By shard and number of the configuration that moved it here."""
         self._turns: dict[int, asyncio.Semaphore] = {}
         """A semaphore for each group that holds a shard, by gid, which lets MOVES_AT_ONCE shards be copied from it."""
-        self._paid_until_s = 0.0
-        """When all copied bytes would have arrived if they came at exactly the rate limit, in loop time."""
-        self._copying = asyncio.Lock()
-        """A lock that is held for each page of a first pass and the rest after it: this group copies one such page at a
-        time."""
-        self._quickest_s = float("inf")
-        """The least time that a full page of a first pass has taken."""
-        self.copied_bytes = 0
-        """How many bytes of keys and values have been copied, in all passes."""
+        self._limit = RateLimit(options.move_bytes_per_s)
+        self._room = Room(options.gid, store, self._calls, tasks)
+        self._copier: Copier | None = None
+        """Set once this leader has applied all entries of earlier leaders."""
         self.durations_s = Histogram(LONG_BOUNDS_S)
         """How long moves took until the shard had arrived, each from when this leader first saw it."""
+
+    @property
+    def copied_bytes(self) -> int:
+        """How many bytes this replica has copied as the leader, in all passes."""
+        return self._limit.copied_bytes
 
     def start(self) -> None:
         self._running = True
@@ -165,6 +105,8 @@ class Moves:
         self._moves.clear()
         self._releases.clear()
         self._turns.clear()
+        self._copier = None
+        self._room.stop()
         self._calls.close()
 
     def applied(self) -> None:
@@ -175,7 +117,7 @@ class Moves:
         self._seen = machine.shards.changes
         now = self._loop.time()
         to_come = {*machine.imports.progress, *machine.placement.awaited_shards()}
-        for shard in sorted(to_come.difference(self._moves)):
+        for shard in sorted(to_come.difference(self._moves), key=lambda n: (n not in machine.imports.progress, n)):
             if self._is_wanted(shard):
                 move = Move(now)
                 self._moves[shard] = move, self._tasks.start(self._run(shard, move), f"import shard {shard}")
@@ -213,7 +155,7 @@ class Moves:
                     "state": self._machine.shards.state(shard).name.lower(),
                     "phase": _phase(progress),
                     "bytes": 0 if progress is None else progress.size_bytes,
-                    "bytes_per_s": 0 if progress is None else int(progress.size_bytes / max(now - move.began_s, 1)),
+                    "bytes_per_s": move.bytes_per_s(now),
                     "age_s": round(now - move.began_s, 3),
                     "waits_for": waits_for,
                     "slowed_by": self._slowed_by(move, source_gid, now) if waits_for is None else None,
@@ -240,8 +182,12 @@ class Moves:
     def _slowed_by(self, move: Move, source_gid: int, now: float) -> str | None:
         if move.is_queued:
             return f"its turn: {MOVES_AT_ONCE} shards are copied from group {source_gid} at the same time"
-        if now < move.throttled_s + THROTTLED_S:
-            return f"throttled to {self._bytes_per_s / 1e6:.3g} MB/s (--move-bytes-per-s)"
+        if move.urgency is Urgency.THROTTLING:
+            return f"heavy writes to the shard, which group {source_gid} now throttles"
+        if now < move.limited_s + SLOWED_S:
+            return f"throttled to {self._limit.bytes_per_s / 1e6:.3g} MB/s (--move-bytes-per-s)"
+        if move.urgency is Urgency.YIELDING and self._copier is not None and now < self._copier.yielded_s + SLOWED_S:
+            return "clients' requests, which take priority"
         return None
 
     # ---- one shard
@@ -259,24 +205,43 @@ class Moves:
     async def _run(self, shard: int, move: Move) -> None:
         """Take the steps of one move until the shard has arrived, or isn't wanted any more."""
         while self._is_wanted(shard):
-            turns = self._turns.setdefault(self._machine.placement.holder(shard), asyncio.Semaphore(MOVES_AT_ONCE))
-            move.is_queued = turns.locked()
-            async with turns:
-                move.is_queued = False
-                try:
-                    while self._is_wanted(shard):
-                        await self._step(shard, move)
-                        move.waits_for = None
-                        move.backoff_s = BACKOFF_S_MIN
-                except (RaftKVError, OSError) as error:
-                    move.waits_for = str(error)
-            if self._is_wanted(shard):
-                await self._back_off(move)
+            if self._copier is None:
+                await self._try(move, self._take_over())
+            else:
+                await self._use_turn(self._copier, shard, move)
         current, _ = self._moves.get(shard, (None, None))
         if current is move:
             del self._moves[shard]
 
-    async def _step(self, shard: int, move: Move) -> None:
+    async def _use_turn(self, copier: Copier, shard: int, move: Move) -> None:
+        """Wait for a turn to copy from the shard's source, and keep it while a copy is in progress, even after errors.
+
+        A shard that may be frozen needs no turn, because clients wait for it.
+        """
+        imports = self._machine.imports
+        turns = self._turns.setdefault(self._machine.placement.holder(shard), asyncio.Semaphore(MOVES_AT_ONCE))
+        needs_turn = shard not in imports.progress or not imports.progress[shard].handoff_requested
+        move.is_queued = needs_turn and turns.locked()
+        async with turns if needs_turn else contextlib.nullcontext():
+            move.is_queued = False
+            while self._is_wanted(shard):
+                if not await self._try(move, self._step(copier, shard, move)) and shard not in imports.progress:
+                    return
+
+    async def _try(self, move: Move, step: Awaitable[None]) -> bool:
+        """Run a step, and return whether it succeeded. After an error, record it for the status and back off."""
+        try:
+            await step
+        except (RaftKVError, OSError) as error:
+            move.waits_for = str(error)
+            move.interrupted()
+            await asyncio.sleep(move.backoff_s * (0.5 + self._rng.random() / 2))
+            move.backoff_s = min(2 * move.backoff_s, BACKOFF_S_MAX)
+            return False
+        move.unblocked()
+        return True
+
+    async def _step(self, copier: Copier, shard: int, move: Move) -> None:
         """Take the next step of a move, which the applied state determines.
 
         Each step changes the applied state or the number of the next attempt, or raises an error.
@@ -287,11 +252,18 @@ class Moves:
             return
         incarnation, progress = under_way
         if progress.handoff_requested:
-            await self._finish(shard, incarnation, progress, move)
-        elif progress.passes and not progress.next_since and (move.is_small or progress.passes > PASSES_MAX):
+            await self._finish(copier, Pass(shard, incarnation, progress), move)
+        elif progress.passes and not progress.next_since and (move.may_freeze or progress.passes > PASSES_MAX):
             await self._propose(op.IMPORT_ASK, shard, *incarnation, progress.list_id)
         else:
-            await self._copy(shard, incarnation, progress, move)
+            await self._copy(copier, Pass(shard, incarnation, progress), move)
+
+    async def _take_over(self) -> None:
+        """Apply the pages that earlier leaders had in flight. Until then the applied progress may be outdated."""
+        assert self.replica is not None
+        await caught_up(self.replica)
+        if self._copier is None:
+            self._copier = Copier(self._gid, self.replica, self._ask, self._room, self._limit, self._tasks)
 
     async def _begin(self, shard: int, move: Move) -> None:
         """Find the group that holds the shard, and have it list the keys that change from now on.
@@ -325,46 +297,43 @@ class Moves:
             raise silence
         raise Unavailable(f"no previous owner has shard {shard} yet; an earlier migration is still in progress")
 
-    async def _copy(self, shard: int, incarnation: Incarnation, progress: ImportProgress, move: Move) -> None:
-        """Copy one page of the shard, or of what has changed in it since the last pass.
-
-        Then pause, if copies have to leave room for others or to keep to the rate limit.
-        """
-        if progress.passes:
-            size_bytes = await self._copy_page(shard, incarnation, progress, move)
-        else:
-            async with self._copying:
-                began_s = self._loop.time()
-                size_bytes = await self._copy_page(shard, incarnation, progress, move)
-                await self._rest(self._loop.time() - began_s, size_bytes)
-        await self._throttle(size_bytes, move)
-
-    async def _copy_page(self, shard: int, incarnation: Incarnation, progress: ImportProgress, move: Move) -> int:
-        """Copy the next page of the pass under way, and return its size in bytes."""
+    async def _copy(self, copier: Copier, todo: Pass, move: Move) -> None:
+        """Copy the rest of a pass: the whole shard, or what has changed in it since the previous pass."""
+        shard, incarnation, progress = todo
+        move.begin_pass(self._loop.time())
         try:
-            if self._loop.time() - move.listed_s > LIST_AGAIN_S:
-                await self._ask(progress.source_gid, ShardBody(ShardOp.LIST, shard, self._gid, *incarnation))
-                move.listed_s = self._loop.time()
-            page = await self._page(shard, incarnation, progress)
+            await self._renew(todo, move)
+            renewing = self._tasks.start(self._keep_renewing(todo, move), f"renew the change list of shard {shard}")
+            try:
+                if await copier.copy(todo, move) and not progress.next_since:  # the rest of a pass proves nothing
+                    self._end_pass(copier, todo, move)
+            finally:
+                renewing.cancel()
         except ListLost:
             await self._drop(shard, incarnation, progress, move)
-            return 0
-        if not progress.next_since:
-            move.rows = move.size_bytes = 0
-        move.rows += len(page.rows)
-        size_bytes = sum(len(suffix) + len(row or b"") for suffix, row in page.rows)
-        move.size_bytes += size_bytes
-        self.copied_bytes += size_bytes
-        await self._chunk(shard, incarnation, progress, page)
-        if page.cursor is None:
-            move.is_small = move.rows <= SMALL_ROWS and move.size_bytes <= SMALL_BYTES
-        return size_bytes
 
-    async def _finish(self, shard: int, incarnation: Incarnation, progress: ImportProgress, move: Move) -> None:
-        """Have the holder freeze the shard, copy what has changed until then, and serve it here.
+    def _end_pass(self, copier: Copier, todo: Pass, move: Move) -> None:
+        gid, urgency = todo.progress.source_gid, move.urgency
+        move.end_pass(self._loop.time(), copier.quickest_fetch_s(gid))
+        if urgency < move.urgency == Urgency.THROTTLING:
+            log.info(
+                "%s: writes to shard %d outrun its copy; asking group %d to throttle them", self._name, todo.shard, gid
+            )
 
-        That this group asks for the shard must be logged already.
-        """
+    async def _renew(self, todo: Pass, move: Move) -> None:
+        if self._loop.time() - move.listed_s > RENEW_S:
+            await self._ask(todo.progress.source_gid, ShardBody(ShardOp.LIST, todo.shard, self._gid, *todo.incarnation))
+            move.listed_s = self._loop.time()
+
+    async def _keep_renewing(self, todo: Pass, move: Move) -> None:
+        while True:
+            await asyncio.sleep(RENEW_S / 4)
+            with contextlib.suppress(RaftKVError):  # the pass's own requests report it
+                await self._renew(todo, move)
+
+    async def _finish(self, copier: Copier, todo: Pass, move: Move) -> None:
+        """Have the source freeze the shard, copy the final changes, and serve it. Log the handoff request first."""
+        shard, incarnation, progress = todo
         source_gid, list_id = progress.source_gid, progress.list_id
         if move.frozen != list_id:
             body = ShardBody(ShardOp.ASK, shard, self._gid, *incarnation, list_id, progress.since)
@@ -374,68 +343,30 @@ class Moves:
                 await self._drop(shard, incarnation, progress, move)
                 return
             move.frozen = list_id
-        try:
-            page = await self._page(shard, incarnation, progress)
-        except RaftKVError:
-            move.frozen = 0  # ask again, which does no harm
-            raise
-        if page.final is None:
-            move.frozen = 0
-            raise Unavailable(f"group {source_gid} has not frozen shard {shard}")
-        if page.cursor is not None:
-            await self._chunk(shard, incarnation, progress, page)
-            return
-        revision, last_delete_revision, floor_ms, map_time_ms = page.final
-        clock = [page.clock_ms] if page.clock_ms else []  # earlier releases don't know this field
-        await self._propose(
-            op.IMPORT_INSTALL, shard, *incarnation, list_id, progress.chunks, page.rows, revision,
-            last_delete_revision, floor_ms, map_time_ms, *clock,
-        )  # fmt: skip
-        took_s = self._loop.time() - move.began_s
-        self.durations_s.observe(took_s)
-        log.info("%s: migrated shard %d from group %d in %.1f s", self._name, shard, source_gid, took_s)
+        move.begin_pass(self._loop.time())
+        if await copier.copy(todo, move):
+            took_s = self._loop.time() - move.began_s
+            self.durations_s.observe(took_s)
+            log.info("%s: migrated shard %d from group %d in %.1f s", self._name, shard, source_gid, took_s)
 
     async def _drop(self, shard: int, incarnation: Incarnation, progress: ImportProgress, move: Move) -> None:
         """End this attempt to copy the shard, because the holder has said that it is over."""
         move.attempt = incarnation.attempt + 1
-        move.is_small = False
+        move.interrupted()
         log.info("%s: discarding the partial copy of shard %d from group %d", self._name, shard, progress.source_gid)
         await self._propose(op.IMPORT_DROP, shard, *incarnation, progress.list_id)
-
-    async def _page(self, shard: int, incarnation: Incarnation, progress: ImportProgress) -> ShardPage:
-        """Ask the holder for the next page of the pass under way."""
-        whole = not progress.passes
-        body = ShardBody(
-            ShardOp.PULL if whole else ShardOp.CHANGES, shard, self._gid, *incarnation, progress.list_id,
-            progress.since, progress.cursor,
-        )  # fmt: skip
-        return decode_page_reply(await self._ask(progress.source_gid, body))
-
-    async def _chunk(self, shard: int, incarnation: Incarnation, progress: ImportProgress, page: ShardPage) -> None:
-        """Log a page of copied rows, and how far the copy has come with it."""
-        await self._propose(
-            op.IMPORT_CHUNK,
-            shard,
-            *incarnation,
-            progress.list_id,
-            progress.chunks,
-            page.rows,
-            page.cursor,
-            page.read_index,
-        )
 
     # ---- one release
 
     async def _release(self, shard: int, config_num: int, gid: int, move: Move) -> None:
         """Have group `gid` delete its copy of a shard that has arrived here. Try until it acknowledges that."""
-        while True:
-            try:
-                await self._ask(gid, ShardBody(ShardOp.RELEASE, shard, self._gid, config_num))
-                await self._propose(op.IMPORT_RELEASED, shard, config_num)
-                break
-            except (RaftKVError, OSError) as error:
-                move.waits_for = str(error)
-            await self._back_off(move)
+
+        async def release() -> None:
+            await self._ask(gid, ShardBody(ShardOp.RELEASE, shard, self._gid, config_num))
+            await self._propose(op.IMPORT_RELEASED, shard, config_num)
+
+        while not await self._try(move, release()):
+            pass
         current, _ = self._releases.get((shard, config_num), (None, None))
         if current is move:
             del self._releases[shard, config_num]
@@ -455,35 +386,6 @@ class Moves:
     async def _propose(self, *command: Any) -> None:
         assert self.replica is not None
         await propose(self.replica, list(command))
-
-    async def _back_off(self, move: Move) -> None:
-        await asyncio.sleep(move.backoff_s * (0.5 + self._rng.random() / 2))
-        move.backoff_s = min(2 * move.backoff_s, BACKOFF_S_MAX)
-
-    async def _rest(self, took_s: float, size_bytes: int) -> None:
-        """Pause after a page of a first pass, to leave processors and disks to clients; see `rest_s`."""
-        if size_bytes >= FULL_BYTES:
-            self._quickest_s = min(self._quickest_s, took_s)
-        await asyncio.sleep(rest_s(took_s, self._quickest_s))
-
-    async def _throttle(self, size_bytes: int, move: Move) -> None:
-        """Pause as long as it takes to keep all moves together below the rate limit."""
-        now = self._loop.time()
-        self._paid_until_s = max(now, self._paid_until_s) + size_bytes / self._bytes_per_s
-        if self._paid_until_s - now > THROTTLE_S_MIN:
-            move.throttled_s = self._paid_until_s
-            await asyncio.sleep(self._paid_until_s - now)
-
-
-def rest_s(took_s: float, quickest_s: float) -> float:
-    """Return how long the copies of this group rest after a page of a first pass that took `took_s`.
-
-    They rest as long as the page took, times how much slower it was than the quickest one so far. So they slow down
-    when clients, or other moves, need the processors and disks. Later passes don't rest: they race with those who
-    write. There is no rest after a page that took less than the loop's clock can measure.
-    """
-    slowness = max(1.0, took_s / max(quickest_s, CLOCK_STEP_S))
-    return min(took_s * slowness, REST_S_MAX)
 
 
 def _phase(progress: ImportProgress | None) -> str:

@@ -29,14 +29,28 @@ from raftkv.daemons.shardkv.purges import Purges
 from raftkv.daemons.shardkv.reads import ReadRequests
 from raftkv.daemons.shardkv.reaper import reap_orphans
 from raftkv.daemons.shardkv.serving import Serving
+from raftkv.daemons.shardkv.throttle import WriteThrottle
 from raftkv.daemons.shardkv.transactions import Transactions
 from raftkv.daemons.shardkv.watches import Watches
 from raftkv.daemons.shardkv.writes import WriteRequests
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.commands import GROUP_COMMANDS, RESTORE_CLOSE, RESTORE_FILL, RESTORE_PIECES, STOP_SERVING
+from raftkv.machines.commands import (
+    CONFIG,
+    GROUP_COMMANDS,
+    LOCATED,
+    MAP_TIME,
+    PURGE,
+    REAP,
+    RESTORE_CLOSE,
+    RESTORE_FILL,
+    RESTORE_PIECES,
+    STOP_SERVING,
+    TXN_SWEEP,
+)
 from raftkv.machines.header import NUMBER
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import decode_command
+from raftkv.machines.moves import MOVE_OPS
 from raftkv.machines.restore_commands import refuse_backup_fields
 from raftkv.machines.results import raise_if_refused
 from raftkv.protocol import messages
@@ -50,6 +64,8 @@ log = logging.getLogger(__name__)
 
 LOCKS_SHOWN_MAX = 100
 """How many lock holders a status reply lists, and how many keys for each."""
+_BACKGROUND = MOVE_OPS | {CONFIG, MAP_TIME, LOCATED, PURGE, REAP, TXN_SWEEP}
+"""The frequent commands for which no client waits."""
 _REQUEUED = {
     "disconnected": "requeued %d elements of key %s, because their clients had disconnected",
     "unacknowledged": "requeued %d elements of key %s, because their delivery was not confirmed; they may run twice",
@@ -89,14 +105,17 @@ class ShardKvRole:
         self._waits = waits = LockWaits(machine, decisions.flush)
         self.reads = ReadRequests(machine, store, serving, decisions, waits)
         self._advisory = advisory = self.reads.advisory
-        self._transactions = Transactions(machine, serving, self._follower, failpoints, decisions, waits, advisory)
+        self._throttle = throttle = WriteThrottle(machine)
+        self._transactions = Transactions(
+            machine, serving, self._follower, failpoints, decisions, waits, advisory, throttle
+        )
         self.commits = self._transactions.commits
         machine.shards.history.bytes_max = options.watch_history_bytes
         self.watches = Watches(machine, serving, waits, rng)
         self.verbs: dict[int, Verb] = {
-            messages.Verb.WRITE: WriteRequests(machine, serving, waits, self.watches.lock_queues).handle,
+            messages.Verb.WRITE: WriteRequests(machine, serving, waits, self.watches.lock_queues, throttle).handle,
             messages.Verb.READ: self.reads.handle,
-            messages.Verb.SHARD: ExportRequests(machine, store, serving, self._follower).handle,
+            messages.Verb.SHARD: ExportRequests(machine, store, serving, self._follower, throttle).handle,
             messages.Verb.DRAIN: self._drain,
             messages.Verb.TXN: self._txn,
             messages.Verb.RESTORE: self._restore,
@@ -104,6 +123,7 @@ class ShardKvRole:
         }
 
     def attach(self, replica: Replica) -> None:
+        replica.writes.background = _BACKGROUND
         self._serving.replica = replica
         self._follower.replica = replica
         self._moves.replica = replica
@@ -168,9 +188,14 @@ class ShardKvRole:
         """The latest cluster time that this replica knows. It is the timestamp of Redis clients' writes."""
         return max(self._follower.map_time_ms, self.machine.map_time_ms)
 
+    @property
+    def is_throttling(self) -> bool:
+        """Whether the writes to some migrating shard are throttled."""
+        return bool(self._throttle.budgets)
+
     def is_waited_for(self, shard: int, key: bytes) -> bool:
-        """Whether writes are waiting for a lock on the key. New writes must then queue behind them."""
-        return bool(self._waits) and self._waits.has_queue((shard, key))
+        """Whether writes are waiting for a lock on the key, or for the shard's throttle. New ones must queue, too."""
+        return shard in self._throttle.budgets or (bool(self._waits) and self._waits.has_queue((shard, key)))
 
     def flush_decisions(self) -> None:
         """Submit the delayed decisions, so that the next commit doesn't conflict with their locks."""
@@ -222,6 +247,7 @@ class ShardKvRole:
         self._follower.stop()
         self._moves.stop()
         self.outgoing.stop()
+        self._throttle.stop()
         self._in_doubt.stop()
         self._purges.stop()
 

@@ -51,7 +51,8 @@ class SliceQueue:
 
     def add(self, client: ClientConnection, request_id: int, raw: bytes, command: Command) -> None:
         if len(self._waiting) >= WAITING_MAX:
-            raise Busy("too many deletions of prefixes are in progress")
+            client.refuse(request_id, Busy("too many deletions of prefixes are in progress"))
+            return
         self._waiting.append(_Request(client, request_id, raw, command))
         self._admit(0)
 

@@ -14,6 +14,7 @@ from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.serving import Serving
+from raftkv.daemons.shardkv.throttle import WriteThrottle
 from raftkv.machines.header import NUMBER
 from raftkv.machines.kv import MAP_TIME, KvMachine
 from raftkv.machines.machine import Command
@@ -81,6 +82,7 @@ class Transactions:
         decisions: Decisions,
         waits: LockWaits,
         advisory: AdvisoryLocks,
+        throttle: WriteThrottle,
     ) -> None:
         self.replica: Replica | None = None
         self.commits: Counter[str] = Counter()
@@ -93,6 +95,7 @@ class Transactions:
         self._decisions = decisions
         self._waits = waits
         self._advisory = advisory
+        self._throttle = throttle
         self._map_time_sent_ms = 0
         """The last map time that this leader has proposed to the log; see `_log_map_time`."""
 
@@ -131,6 +134,9 @@ class Transactions:
         if number in machine.above:  # a new group serves for a moment before it has the cluster's level
             raise Busy(machine.too_early(number)[REASON])
         request = Request(client, request_id, raw, command)
+        if self._throttle.budgets and number in (TXN_COMMIT, TXN_PREPARE, TXN_VOTE):
+            self._throttle.submit(_shards_of(command), client, request_id, len(raw), partial(self._write, request))
+            return
         if number == TXN_ABORT or (number == TXN_DECIDE and command[IS_COMMIT]):
             self._decisions.hold(command, partial(self._submit, request))
             self._advisory.decided(command[TXID])
@@ -146,6 +152,14 @@ class Transactions:
             raise_if_refused(machine.participants.refuse_locks(command[LOCK_SHARD], command[LOCK_KEYS]))
             self._lock(request)
         elif number == TXN_COMMIT:
+            self._commit(request)
+        else:
+            self._submit(request)
+
+    def _write(self, request: Request) -> None:
+        """Continue with a commit, prepare or vote that the throttle has let through."""
+        self._decisions.flush()
+        if request.command[NUMBER] == TXN_COMMIT:
             self._commit(request)
         else:
             self._submit(request)

@@ -13,6 +13,7 @@ from raftkv.daemons.shardkv.lock_queues import LockQueues
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.slice_queue import SliceQueue
+from raftkv.daemons.shardkv.throttle import WriteThrottle
 from raftkv.machines.commands import CLEAR, DELETE_IF, DELETE_SLICE, OPERATE
 from raftkv.machines.header import KEY, NUMBER, SHARD
 from raftkv.machines.kv import KvMachine
@@ -35,7 +36,10 @@ The deadline limits the wait for locks, in loop time. It is 0 until the request 
 class WriteRequests:
     """The WRITE handler of one replica."""
 
-    def __init__(self, machine: KvMachine, serving: Serving, waits: LockWaits, lock_queues: LockQueues) -> None:
+    def __init__(
+        self, machine: KvMachine, serving: Serving, waits: LockWaits, lock_queues: LockQueues, throttle: WriteThrottle
+    ) -> None:
+        self._throttle = throttle
         self._machine = machine
         self._serving = serving
         self._waits = waits
@@ -43,7 +47,7 @@ class WriteRequests:
         self._slices = SliceQueue(serving)
 
     def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        replica = self._serving.require_leader()
+        self._serving.require_leader()
         _, raw = decode_write_body(body)
         command = client.command(raw)
         self._machine.validate(command)
@@ -52,14 +56,20 @@ class WriteRequests:
         shard = command[SHARD]
         if not self._machine.serves(shard):
             raise self._serving.not_served(shard)
+        writing = (client, request_id, raw, command, 0.0)
+        if self._throttle.budgets:
+            self._throttle.submit([shard], client, request_id, len(raw), partial(self._submit, writing))
+        else:
+            self._submit(writing)
+
+    def _submit(self, writing: Writing) -> None:
+        client, request_id, raw, command, _ = writing
         if command[NUMBER] == DELETE_SLICE:
             self._slices.add(client, request_id, raw, command)
-            return
-        writing = (client, request_id, raw, command, 0.0)
-        if self._waits and self._waits.has_queue((shard, command[KEY])):
+        elif self._waits and self._waits.has_queue((command[SHARD], command[KEY])):
             self._wait_for_lock(writing, None)  # behind the earlier writes
         else:
-            replica.submit(raw, command, self._answer, writing)
+            self._serving.require_replica().submit(raw, command, self._answer, writing)
             if self._lock_queues.queues and command[NUMBER] == DELETE_IF:
                 self._lock_queues.releasing(command[KEY])
 

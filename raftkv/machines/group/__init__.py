@@ -18,7 +18,7 @@ Shards:
     configs        applies the controllers' configurations
     placement      locates shards that this group doesn't serve
     imports        the destination side of a shard migration
-    exports        the source side of a shard migration
+    exports        the source side of a shard migration; recent_changes indexes its change lists in memory
     drains         closes the last group's empty shards, so that it can leave
     restores       fills the shards from a backup
 

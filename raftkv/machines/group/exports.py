@@ -18,9 +18,10 @@ A configuration alone must never freeze a shard. A frozen shard must never be dr
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
+from raftkv.machines.group.recent_changes import RecentChanges
 from raftkv.machines.group.shards import META_KEY_BYTES, Shard, Shards
 from raftkv.machines.results import BUSY, LIST_LOST, NOT_HOLDER, OK, SUPERSEDED, UNAVAILABLE, Result, bad_request
 from raftkv.machines.rows import (
@@ -38,6 +39,7 @@ from raftkv.machines.rows import (
 )
 from raftkv.machines.shard_states import ShardEvent, ShardState
 from raftkv.protocol import errors
+from raftkv.protocol.levels import LONG_CHANGE_LISTS_LEVEL
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
@@ -48,6 +50,9 @@ CHANGE_LIST_ROWS_MAX: Final = 1_000_000
 CHANGE_LIST_BYTES_MAX: Final = 128 * 1024 * 1024
 """The maximum number and total size of the keys in a change list. Beyond either limit the list is dropped, and the
 destination copies the whole shard again."""
+LONG_CHANGE_LIST_ROWS_MAX: Final = 100_000_000
+LONG_CHANGE_LIST_BYTES_MAX: Final = 8 << 30
+"""The same limits from cluster version 3 on. A busy shard of many gigabytes exceeds the others before it is copied."""
 CHANGE_LIST_IDLE_MS: Final = 600_000
 """A change list is dropped unless the destination renews it within this cluster time. It does so every few minutes."""
 PAGE_ROWS_MAX: Final = 1_000
@@ -56,6 +61,8 @@ PAGE_BYTES_MAX: Final = 64 * 1024
 PAGE_EXAMINED_MAX: Final = 4_000
 """The maximum number of change list keys that are examined for one page. Keys whose last change the destination already
 has take time to examine, but are not returned."""
+RECENT_BYTES_MAX: Final = 32 << 20
+"""The memory that the `RecentChanges` of all change lists share."""
 
 _PREFIX_BYTES: Final = 15
 _ID_BYTES: Final = 8
@@ -72,11 +79,13 @@ class Exports:
         self._keyspace = keyspace
         self.change_lists: dict[int, ChangeList] = {}
         self._by_prefix: dict[bytes, Shard] = {}
+        self._recent: dict[int, RecentChanges] = {}
 
     def load(self, engine: StorageEngine | None) -> None:
         """Load the change lists from the engine, replacing those in memory. Call this after `Shards.load`."""
         self.change_lists.clear()
         self._by_prefix.clear()
+        self._recent.clear()
         if engine is None:
             return
         for key, row in engine.scan(META_PREFIX, META_END):
@@ -91,22 +100,38 @@ class Exports:
         """Record the keys that entry `index` has changed in the change lists. Call this at the end of each entry."""
         if not self.change_lists:
             return
-        changed_at = pack_u64(index)
-        for key in [key for key in view.changes if key[:_PREFIX_BYTES] in self._by_prefix]:
-            shard = self._by_prefix.get(key[:_PREFIX_BYTES])
+        changed: dict[bytes, list[bytes]] = {prefix: [] for prefix in self._by_prefix}
+        for key in view.changes:
+            keys = changed.get(key[:_PREFIX_BYTES])
+            if keys is not None and key[_PREFIX_BYTES : _PREFIX_BYTES + 1] != KIND_CHANGE_LIST:
+                keys.append(key)
+        for prefix, keys in changed.items():
+            self._note(view, self._by_prefix[prefix], keys, index)
+
+    def _note(self, view: Overlay, shard: Shard, keys: list[bytes], index: int) -> None:
+        recent = self._recent.get(shard.number)
+        if recent is None:
+            recent = self._recent[shard.number] = RecentChanges(index - 1)
+        if not keys:
+            return
+        change_list = self.change_lists[shard.number]
+        rows, size_bytes = change_list.rows, change_list.size_bytes
+        list_prefix, changed_at = shard.prefix + KIND_CHANGE_LIST + pack_u64(change_list.list_id), pack_u64(index)
+        for key in keys:
             suffix = key[_PREFIX_BYTES:]
-            if shard is None or suffix[:1] == KIND_CHANGE_LIST:
-                continue  # the change list was just dropped as too long, or this is one of its own rows
-            change_list = self.change_lists[shard.number]
-            list_key = shard.prefix + KIND_CHANGE_LIST + pack_u64(change_list.list_id) + suffix
-            if view.get(list_key) is None:
-                size_bytes = change_list.size_bytes + len(suffix)
-                change_list = change_list._replace(rows=change_list.rows + 1, size_bytes=size_bytes)
-                self._save(view, shard, change_list)
-            view.put(list_key, changed_at)
-            too_long = change_list.rows > CHANGE_LIST_ROWS_MAX or change_list.size_bytes > CHANGE_LIST_BYTES_MAX
-            if too_long and shard.state == ShardState.SERVING:  # a shard that this entry froze keeps its list
-                self._drop(view, shard)
+            if view.get(list_prefix + suffix) is None:
+                rows, size_bytes = rows + 1, size_bytes + len(suffix)
+            view.put(list_prefix + suffix, changed_at)
+            recent.note(suffix, len(view.changes[key] or b""), index)
+        recent.evict(RECENT_BYTES_MAX // len(self._recent))
+        if rows > change_list.rows:
+            self._save(view, shard, change_list._replace(rows=rows, size_bytes=size_bytes))
+        if self._shards.level >= LONG_CHANGE_LISTS_LEVEL:
+            too_long = rows > LONG_CHANGE_LIST_ROWS_MAX or size_bytes > LONG_CHANGE_LIST_BYTES_MAX
+        else:
+            too_long = rows > CHANGE_LIST_ROWS_MAX or size_bytes > CHANGE_LIST_BYTES_MAX
+        if too_long and shard.state == ShardState.SERVING:  # a shard that this entry froze keeps its list
+            self._drop(view, shard)
 
     def range_deleted(self, view: Overlay, shard: Shard) -> None:
         """Drop a served shard's change list, if it has one, because the keys of a range delete are unknown."""
@@ -276,19 +301,31 @@ class Exports:
         shard = self._claimed_shard(number, claim)
         rows: list[list[bytes | None]] = []
         size_bytes = 0
-        _, _, _, list_id = claim
-        list_prefix = shard.prefix + KIND_CHANGE_LIST + pack_u64(list_id)
-        start = list_prefix + cursor + b"\x00" if cursor else list_prefix
         last_suffix = cursor
-        for examined, (key, changed_at) in enumerate(engine.scan(start, prefix_end(list_prefix))):
+        for examined, (suffix, is_wanted) in enumerate(self._listed(engine, shard, since, cursor)):
             if examined >= PAGE_EXAMINED_MAX or len(rows) >= PAGE_ROWS_MAX or size_bytes >= PAGE_BYTES_MAX:
                 return rows, last_suffix
-            last_suffix = key[_PREFIX_BYTES + 1 + _ID_BYTES :]
-            if unpack_u64(changed_at) > since:
-                row = engine.get(shard.prefix + last_suffix)
-                rows.append([last_suffix, row])
-                size_bytes += len(last_suffix) + len(row or b"")
+            last_suffix = suffix
+            if is_wanted:
+                row = engine.get(shard.prefix + suffix)
+                rows.append([suffix, row])
+                size_bytes += len(suffix) + len(row or b"")
         return rows, None
+
+    def _listed(self, engine: StorageEngine, shard: Shard, since: int, cursor: bytes) -> Iterator[tuple[bytes, bool]]:
+        """Yield change list keys above `cursor`, ascending, and whether each changed after entry `since`.
+
+        Those that didn't may be left out.
+        """
+        recent = self._recent.get(shard.number)
+        if recent is not None and since >= recent.floor:
+            for suffix in recent.after(since, cursor):
+                yield suffix, True
+            return
+        list_prefix = shard.prefix + KIND_CHANGE_LIST + pack_u64(self.change_lists[shard.number].list_id)
+        start = list_prefix + cursor + b"\x00" if cursor else list_prefix
+        for key, changed_at in engine.scan(start, prefix_end(list_prefix)):
+            yield key[_PREFIX_BYTES + 1 + _ID_BYTES :], unpack_u64(changed_at) > since
 
     def changed_rows(
         self, engine: StorageEngine, number: int, claim: Claim, since: int, cursor: bytes
@@ -306,6 +343,11 @@ class Exports:
         if shard is None or shard.state != ShardState.EXPORTING:
             return None
         return [shard.revision, shard.last_delete_revision, shard.min_timestamp_ms]
+
+    def changed_bytes(self, number: int) -> int:
+        """Return a counter of the bytes that were written to a shard with a change list."""
+        recent = self._recent.get(number)
+        return 0 if recent is None else recent.changed_bytes
 
     def clock_ms(self, number: int) -> int:
         """Return the time, in ms, at which a frozen shard's clock has stopped. The shard's keys expire by this clock.
@@ -328,6 +370,7 @@ class Exports:
         """Forget the shard's change list. Its keys are rows of the shard, and remain until the shard is deleted."""
         del self.change_lists[shard.number]
         del self._by_prefix[shard.prefix]
+        self._recent.pop(shard.number, None)
         view.delete(export_key(shard.number))
 
     def _save(self, view: Overlay, shard: Shard, change_list: ChangeList) -> None:

@@ -5,25 +5,11 @@ from __future__ import annotations
 import pytest
 
 from raftkv.daemons.group_calls import GroupCalls
-from raftkv.daemons.shardkv.moves import REST_S_MAX, rest_s
 from raftkv.protocol.errors import Unavailable
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.move_messages import ShardOp
 from tests.acceptance.kv_rig import Rig
-
-
-def test_a_copy_rests_half_of_the_time_and_longer_when_pages_are_slow() -> None:
-    assert rest_s(0.004, 0.004) == pytest.approx(0.004)
-    assert rest_s(0.008, 0.004) == pytest.approx(0.016)
-    assert rest_s(0.002, 0.004) == pytest.approx(0.002)
-    assert rest_s(0.004, float("inf")) == pytest.approx(0.004)  # nothing is known yet
-    assert rest_s(10.0, 0.004) == REST_S_MAX  # the copy always makes progress
-
-
-def test_a_page_that_took_no_time_by_the_loops_clock_sets_no_pace() -> None:
-    assert rest_s(0.0, 0.0) == 0.0
-    assert rest_s(0.002, 0.0) == rest_s(0.002, 0.001) == pytest.approx(0.004)
 
 
 @pytest.mark.parametrize("level", range(PRESENT.highest))

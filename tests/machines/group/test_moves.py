@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import pytest
 
 from raftkv.machines import moves as op
-from raftkv.machines.group import exports
+from raftkv.machines.group import exports, recent_changes
 from raftkv.machines.kv import APPEND, DELETE, PUT, KvMachine
 from raftkv.machines.moves import shape_problem
 from raftkv.machines.records import Found
@@ -234,6 +235,7 @@ def test_a_page_of_changes_examines_a_bounded_number_of_keys(monkeypatch: pytest
     (_, list_id) = group.start_list(2, 2)
     for key in sorted(KEYS[:4]):
         group.run_one(client.command(PUT, key, b"v", None))
+    group.machine.load(group.engine)  # as after a restart, which loses the index of recent changes
     since, cursor, pages = group.index - 1, b"", []
     while True:
         (rows, after), _ = group.machine.exports.changed_rows(group.engine, SHARD, (2, 2, 1, list_id), since, cursor)
@@ -242,6 +244,56 @@ def test_a_page_of_changes_examines_a_bounded_number_of_keys(monkeypatch: pytest
             break
         cursor = after
     assert pages == [[b"c" + client.client_id], [], [b"k" + sorted(KEYS[:4])[3]]]
+
+
+def all_changes(group: Group, list_id: int, since: int) -> list[Any]:
+    found, cursor = [], b""
+    while cursor is not None:
+        rows, cursor = group.machine.exports.changes(group.engine, SHARD, (2, 2, 1, list_id), since, cursor)
+        found += rows
+    return found
+
+
+@pytest.mark.parametrize("memory_bytes", [0, 2_000, 1 << 20])
+def test_recent_changes_match_the_change_list(monkeypatch: pytest.MonkeyPatch, memory_bytes: int) -> None:
+    monkeypatch.setattr(exports, "PAGE_ROWS_MAX", 3)
+    monkeypatch.setattr(exports, "RECENT_BYTES_MAX", memory_bytes)
+    monkeypatch.setattr(recent_changes, "RUN_KEYS", 4)
+    group, client, rng = Group(1, 1, 2), Client(1), random.Random(1)
+    (_, list_id) = group.start_list(2, 2)
+    for _ in range(40):
+        keys = rng.choices(KEYS[:20], k=rng.randint(1, 6))
+        group.run(*[client.command(PUT, key, b"v", None) for key in keys], client.command(DELETE, keys[0]))
+    bases = range(list_id, group.index + 1)
+    from_memory = [all_changes(group, list_id, since) for since in bases]
+    group.machine.load(group.engine)
+    assert from_memory == [all_changes(group, list_id, since) for since in bases]
+    assert len(from_memory[0]) > 15 and from_memory[-1] == []
+
+
+def test_the_latest_changes_are_found_without_a_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    group, client = Group(1, 1, 2), Client(1)
+    (_, list_id) = group.start_list(2, 2)
+    for key in KEYS:
+        group.run_one(client.command(PUT, key, b"v", None))
+    monkeypatch.setattr(type(group.engine), "scan", None)
+    suffixes = [suffix for suffix, _ in all_changes(group, list_id, group.index - 1)]
+    assert suffixes == [b"c" + client.client_id, b"k" + KEYS[-1]]
+
+
+@pytest.mark.parametrize(("level", "is_kept"), [(2, False), (3, True)])
+def test_the_change_list_limit_depends_on_the_cluster_version(
+    monkeypatch: pytest.MonkeyPatch, level: int, is_kept: bool
+) -> None:
+    monkeypatch.setattr(exports, "CHANGE_LIST_ROWS_MAX", 3)
+    monkeypatch.setattr(exports, "LONG_CHANGE_LIST_ROWS_MAX", 6)
+    group, client = Group(1, 1, 2), Client(1)
+    group.machine.set_level(level)
+    group.start_list(2, 2)
+    group.run(*[client.command(PUT, key, b"v", None) for key in KEYS[:5]])
+    assert (SHARD in group.machine.exports.change_lists) == is_kept
+    group.run_one(client.command(PUT, KEYS[5], b"v", None))
+    assert SHARD not in group.machine.exports.change_lists
 
 
 def test_counters_are_sent_only_for_a_frozen_shard() -> None:

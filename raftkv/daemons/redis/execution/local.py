@@ -101,7 +101,7 @@ class LocalStore:
         return self.leads and all(self.shard_here(key) >= 0 for key in keys)
 
     def has_lock_waiters(self, shard: int, key: bytes) -> bool:
-        """Whether writes of the key wait for a transaction's lock. A further write must not overtake them."""
+        """Whether writes of the key wait for a lock or a throttle. A further write must not overtake them."""
         return self._role.is_waited_for(shard, key)
 
     async def shards(self, timeout_s: float) -> tuple[int, int]:
@@ -273,6 +273,9 @@ class LocalStore:
     def commit(self, view: View, deliver: Deliver, token: Any) -> bool:
         """Submit the view's changes, on condition that no loaded key has changed. Return False if there are none."""
         shards = self._machine.shard_count or 1
+        if self._role.is_throttling and any(self.has_lock_waiters(shard_of(key, shards), key) for key in view.written):
+            deliver(token, Unavailable("writes to a migrating shard are throttled"))  # forwarded, and queued there
+            return True
         write = view.single_write()
         if write is not None and (write.item is not None or DELETE_IF not in self._machine.above):
             self.write(shard_of(write.key, shards), write, deliver, token)

@@ -1,0 +1,114 @@
+"""Paces the pages of incoming migrations: a congestion window through the log, the size of fetches, and the rate limit.
+
+Nothing here affects safety, and nothing stops a copy completely: the smallest window still admits one page at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from raftkv.machines.group.exports import PAGE_BYTES_MAX
+from raftkv.protocol.move_messages import BATCH_BYTES_MAX
+
+WINDOW_BYTES_MAX = 2 * 1024 * 1024
+"""As much as Raft keeps in flight to a follower."""
+WINDOW_BYTES_MIN = PAGE_BYTES_MAX // 8
+"""A window smaller than a page admits one page at a time, and rests after each."""
+REST_S = 0.002
+"""The rest after a page if the window is half a page. It is seven times as long for the smallest window."""
+RELAXED = 0.5
+"""Below this pressure the window doubles in each round trip; above, it grows by GROWTH."""
+GROWTH = 1.125
+ROUND_S_MIN = 0.01
+"""The window changes at most once per round trip through the log, and at most this often."""
+PROBE_S = 5.0
+"""How often one page goes through the log alone. Otherwise the window's own queue would pass for network latency."""
+FETCH_SLACK_S = 0.1
+"""How much longer than the quickest fetch another may take. A frozen shard's requests queue behind it."""
+PAUSE_S_MIN = 0.02
+"""Copies pause for the rate limit only if the pause would be longer than this."""
+
+
+class Window:
+    """Limits the bytes of pages that are proposed and not yet applied. Copies take turns in FIFO order.
+
+    `pressure(took_s)` judges a page that took so long: above 1, the window is halved.
+    """
+
+    def __init__(self, pressure: Callable[[float], float], size_bytes: int) -> None:
+        self.size_bytes = float(size_bytes)
+        self._pressure = pressure
+        self._loop = asyncio.get_running_loop()
+        self._turn = asyncio.Lock()
+        self._has_room = asyncio.Event()
+        self._in_flight_bytes = 0
+        self._was_full = False
+        self._is_alone = False
+        self._changed_s = self._rest_until_s = float("-inf")
+        self._probe_s = self._loop.time() + PROBE_S
+
+    async def enter(self, size_bytes: int) -> None:
+        """Wait until the window has room for a page. The caller must then call `leave`, whatever happens to it."""
+        async with self._turn:
+            is_probe = self._loop.time() >= self._probe_s
+            while self._in_flight_bytes and (
+                is_probe or self._is_alone or self._in_flight_bytes + size_bytes > self.size_bytes
+            ):
+                self._has_room.clear()
+                await self._has_room.wait()
+            if (rest_s := self._rest_until_s - self._loop.time()) > 0:
+                await asyncio.sleep(rest_s)
+            if not self._in_flight_bytes:
+                self._probe_s = self._loop.time() + PROBE_S
+            self._is_alone = is_probe
+            self._in_flight_bytes += size_bytes
+            self._was_full |= 2 * self._in_flight_bytes > self.size_bytes
+
+    def leave(self, size_bytes: int, entered_s: float) -> None:
+        now = self._loop.time()
+        self._in_flight_bytes -= size_bytes
+        self._has_room.set()
+        if entered_s >= self._changed_s and now >= self._changed_s + ROUND_S_MIN:
+            self._resize(self._pressure(now - entered_s))
+            self._changed_s, self._was_full = now, False
+        if self.size_bytes < PAGE_BYTES_MAX:
+            self._rest_until_s = now + REST_S * (PAGE_BYTES_MAX / self.size_bytes - 1)
+
+    def _resize(self, pressure: float) -> None:
+        if pressure > 1:
+            self.size_bytes = max(WINDOW_BYTES_MIN, self.size_bytes / 2)
+        elif self._was_full:
+            self.size_bytes = min(WINDOW_BYTES_MAX, self.size_bytes * (2 if pressure < RELAXED else GROWTH))
+
+
+class FetchSize:
+    """How many bytes to request from one source group at a time: enough to keep the log busy during the next fetch."""
+
+    def __init__(self) -> None:
+        self.size_bytes = 2 * PAGE_BYTES_MAX
+        self.quickest_s = float("inf")
+        """The shortest time that a fetch has taken: about two round trips, one of them for the read barrier."""
+
+    def adapt(self, asked_bytes: int, took_s: float, unused_s: float) -> None:
+        """Adapt to a fetch whose pages then waited `unused_s` for the earlier ones; 0 if the log waited for them."""
+        if took_s > self.quickest_s + FETCH_SLACK_S or unused_s > took_s + ROUND_S_MIN:
+            self.size_bytes = max(PAGE_BYTES_MAX, asked_bytes // 2)
+        elif not unused_s:
+            self.size_bytes = min(BATCH_BYTES_MAX, 2 * asked_bytes)
+
+
+class RateLimit:
+    """Keeps all copies to a group below `bytes_per_s`, and counts their bytes."""
+
+    def __init__(self, bytes_per_s: int) -> None:
+        self.bytes_per_s = bytes_per_s
+        self.copied_bytes = 0
+        self._paid_until_s = 0.0
+
+    def pause_s(self, size_bytes: int, now: float) -> float:
+        """Count a page, and return how long its copy has to pause."""
+        self.copied_bytes += size_bytes
+        self._paid_until_s = max(now, self._paid_until_s) + size_bytes / self.bytes_per_s
+        pause_s = self._paid_until_s - now
+        return pause_s if pause_s > PAUSE_S_MIN else 0.0

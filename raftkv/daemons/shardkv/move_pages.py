@@ -1,0 +1,246 @@
+"""Copies one pass over a migrating shard: fetches pages from the source, and logs them, several at a time.
+
+    source ── a batch of pages, fetched while the previous one is logged ──> window ──> log
+
+Pages are numbered when they are proposed, and the state machine accepts only the next number. So a page that is lost
+or overtaken invalidates those behind it, and the pass resumes from the applied cursor. A resumed pass reuses these
+numbers for different rows. It must therefore never begin while a page of an earlier attempt can still be applied:
+`copy` returns only when all of its pages have results, and a new leader first applies its predecessors' entries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgpack
+
+from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.shardkv.move_pacing import FetchSize, RateLimit, Window
+from raftkv.daemons.shardkv.move_room import Room
+from raftkv.daemons.shardkv.move_state import Move, Urgency
+from raftkv.daemons.tasks import Tasks
+from raftkv.machines import moves as op
+from raftkv.machines.group.exports import PAGE_BYTES_MAX
+from raftkv.machines.results import CODE, OK, RETURNED
+from raftkv.machines.rows import ImportProgress, Incarnation
+from raftkv.protocol.errors import RaftKVError, Unavailable, from_result
+from raftkv.protocol.move_messages import (
+    BATCH_BYTES_MAX,
+    PageBatch,
+    ShardBody,
+    ShardOp,
+    ShardPage,
+    decode_batch_reply,
+    decode_page_reply,
+)
+
+PAGE_QUEUE_S = 0.06
+"""How long pages may queue in the log even if no client is active. A client that arrives waits as long."""
+FOLLOWER_BEHIND_MS = 1_000
+"""The copy slows down for a follower that is connected and further behind, which would soon need a snapshot."""
+SOURCE_PRESSURE_S = 0.5
+"""For how long the delay that a source has reported counts."""
+URGENT_WINDOW_BYTES = 8 * PAGE_BYTES_MAX
+
+Ask = Callable[[int, ShardBody], Awaitable[Any]]
+
+
+class Pass(NamedTuple):
+    """The pass to copy, from the point that `progress` has recorded."""
+
+    shard: int
+    incarnation: Incarnation
+    progress: ImportProgress
+
+
+class _Fetched(NamedTuple):
+    batch: PageBatch
+    asked_bytes: int
+    began_s: float
+    ended_s: float
+
+
+class _Proposed:
+    """The pages of one `copy` that are in the log's queue, in order."""
+
+    def __init__(self) -> None:
+        self.results: deque[asyncio.Future[Any]] = deque()
+        self.is_broken = False
+        """Whether a page was refused or rejected, so that all later ones are rejected, too."""
+        self.has_progressed = False
+        self.error: RaftKVError | None = None
+
+    def collect(self) -> None:
+        while self.results and self.results[0].done():
+            result = self.results.popleft().result()
+            if isinstance(result, RaftKVError) or result[CODE] != OK:
+                self.error = self.error or (result if isinstance(result, RaftKVError) else from_result(result))
+            self.is_broken |= self.error is not None or not result[RETURNED]
+            self.has_progressed |= not self.is_broken
+
+    async def drain(self) -> None:
+        while self.results:
+            await asyncio.wait([self.results[0]])
+            self.collect()
+
+
+class Copier:
+    """Copies the passes of all migrations to this group, during one leadership of `replica`."""
+
+    def __init__(self, gid: int, replica: Replica, ask: Ask, room: Room, limit: RateLimit, tasks: Tasks) -> None:
+        self._gid = gid
+        self._replica = replica
+        self._ask = ask
+        self._room = room
+        self._limit = limit
+        self._tasks = tasks
+        self._loop = asyncio.get_running_loop()
+        self._window = Window(self._pressure, PAGE_BYTES_MAX)
+        self._urgent_window = Window(self._log_pressure, URGENT_WINDOW_BYTES)
+        self._fetch_sizes: dict[int, FetchSize] = {}
+        self._source_pressures: dict[int, tuple[float, float]] = {}
+        """By gid: the pressure that a source has last reported, and when."""
+        self.yielded_s = float("-inf")
+        """When the window last shrank because of clients, in loop time."""
+
+    def quickest_fetch_s(self, gid: int) -> float:
+        return self._fetch_sizes[gid].quickest_s
+
+    async def copy(self, todo: Pass, move: Move) -> bool:
+        """Copy the rest of a pass, and return whether all of it was applied. The final pass installs the shard."""
+        proposed = _Proposed()
+        try:
+            await self._propose_pages(todo, move, proposed)
+        except (RaftKVError, OSError):
+            await proposed.drain()
+            raise
+        await proposed.drain()
+        if proposed.error is not None:
+            raise proposed.error
+        return not proposed.is_broken
+
+    async def _propose_pages(self, todo: Pass, move: Move, proposed: _Proposed) -> None:
+        number = todo.progress.chunks
+        fetch_size = self._fetch_sizes.setdefault(todo.progress.source_gid, FetchSize())
+        fetching, task = self._start_fetch(todo, move, todo.progress.cursor, fetch_size)
+        try:
+            while True:
+                was_ready = fetching.done()
+                fetched = await fetching
+                if isinstance(fetched, RaftKVError):
+                    raise fetched
+                pages = fetched.batch.pages
+                cursor = pages[-1].cursor
+                took_s = fetched.ended_s - fetched.began_s
+                fetch_size.quickest_s = min(fetch_size.quickest_s, took_s)
+                if cursor is not None:
+                    unused_s = self._loop.time() - fetched.ended_s if was_ready else 0.0
+                    fetch_size.adapt(fetched.asked_bytes, took_s, unused_s)
+                    fetching, task = self._start_fetch(todo, move, cursor, fetch_size)
+                for page in pages:
+                    await self._propose(todo, move, number, page, proposed)
+                    number += 1
+                    proposed.collect()
+                    if proposed.is_broken:
+                        return
+                    if proposed.has_progressed:
+                        move.unblocked()
+                if cursor is None:
+                    return
+        finally:
+            task.cancel()
+
+    # ---- fetching
+
+    def _start_fetch(
+        self, todo: Pass, move: Move, cursor: bytes, fetch_size: FetchSize
+    ) -> tuple[asyncio.Future[_Fetched | RaftKVError], asyncio.Task[None]]:
+        fetching: asyncio.Future[_Fetched | RaftKVError] = self._loop.create_future()
+        size_bytes = fetch_size.size_bytes
+        if todo.progress.handoff_requested:
+            size_bytes = max(size_bytes, min(2 * move.last_pass_bytes, BATCH_BYTES_MAX))
+
+        async def fetch() -> None:
+            began_s = self._loop.time()
+            try:
+                batch = await self._fetch(todo, move, cursor, size_bytes)
+            except RaftKVError as error:
+                outcome: _Fetched | RaftKVError = error
+                fetch_size.size_bytes = PAGE_BYTES_MAX
+            else:
+                outcome = _Fetched(batch, size_bytes, began_s, self._loop.time())
+            if not fetching.done():
+                fetching.set_result(outcome)
+
+        return fetching, self._tasks.start(fetch(), f"fetch shard {todo.shard}")
+
+    async def _fetch(self, todo: Pass, move: Move, cursor: bytes, size_bytes: int) -> PageBatch:
+        shard, incarnation, progress = todo
+        gid = progress.source_gid
+        body = ShardBody(
+            ShardOp.CHANGES if progress.passes else ShardOp.PULL, shard, self._gid, *incarnation, progress.list_id,
+            progress.since if progress.passes else 0, cursor, size_bytes, move.urgency is Urgency.THROTTLING,
+        )  # fmt: skip
+        if move.source_batches:
+            batch = decode_batch_reply(await self._ask(gid, body._replace(op=ShardOp.PAGES)))
+        else:
+            page = decode_page_reply(await self._ask(gid, body))
+            move.source_batches = page.offers_batches
+            batch = PageBatch([page], 0.0)
+        self._source_pressures[gid] = batch.pressure, self._loop.time()
+        return batch
+
+    # ---- logging
+
+    async def _propose(self, todo: Pass, move: Move, number: int, page: ShardPage, proposed: _Proposed) -> None:
+        command = _command(todo, number, page)
+        raw = msgpack.packb(command)
+        is_final = todo.progress.handoff_requested  # clients wait for it, so only the log's own queue slows it
+        if not is_final and page.cursor is not None:  # an empty or tiny shard can always migrate
+            self._room.take(self._replica, len(raw))
+        window = self._window if move.urgency is Urgency.YIELDING and not is_final else self._urgent_window
+        await window.enter(len(raw))
+        result: asyncio.Future[Any] = self._loop.create_future()
+        proposed.results.append(result)
+        self._replica.submit(raw, command, partial(_applied, window, len(raw), self._loop.time()), result)
+        move.count(len(raw), self._loop.time())
+        pause_s = self._limit.pause_s(len(raw), self._loop.time())
+        if pause_s and not is_final:
+            move.limited_s = self._loop.time() + pause_s
+            await asyncio.sleep(pause_s)
+
+    def _log_pressure(self, took_s: float) -> float:
+        raft = self._replica.raft
+        connected = {peer for peer, (_, _, state, _) in raft.peer_progress().items() if state == "replicate"}
+        behind_ms = max((ms for peer, ms in raft.peers_behind_ms().items() if peer in connected), default=0)
+        return max((took_s - self._replica.writes.delay.base_ms / 1000) / PAGE_QUEUE_S, behind_ms / FOLLOWER_BEHIND_MS)
+
+    def _pressure(self, took_s: float) -> float:
+        now = self._loop.time()
+        at_sources = [pressure for pressure, at_s in self._source_pressures.values() if now < at_s + SOURCE_PRESSURE_S]
+        of_clients = max([self._replica.client_pressure(), *at_sources])
+        if of_clients > 1:
+            self.yielded_s = now
+        return max(of_clients, self._log_pressure(took_s))
+
+
+def _applied(window: Window, size_bytes: int, entered_s: float, future: asyncio.Future[Any], result: Any) -> None:
+    window.leave(size_bytes, entered_s)
+    future.set_result(result)
+
+
+def _command(todo: Pass, number: int, page: ShardPage) -> list[Any]:
+    """Return the command that logs a page. That of the final pass's last page installs the shard."""
+    shard, incarnation, progress = todo
+    head = [shard, *incarnation, progress.list_id, number, page.rows]
+    if progress.handoff_requested:
+        if page.final is None:
+            raise Unavailable(f"group {progress.source_gid} has not frozen shard {shard}")
+        if page.cursor is None:
+            clock = [page.clock_ms] if page.clock_ms else []  # earlier releases don't know this field
+            return [op.IMPORT_INSTALL, *head, *page.final, *clock]
+    return [op.IMPORT_CHUNK, *head, page.cursor, page.read_index]

@@ -1,0 +1,96 @@
+"""Pauses incoming migrations before they fill the disk of any replica of this group.
+
+While it copies, the leader asks the other replicas for their free space. A replica that doesn't answer, or that runs a
+release without that request, doesn't pause the copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import NamedTuple
+
+from raftkv.daemons.group_calls import GroupCalls
+from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.tasks import Tasks
+from raftkv.protocol.errors import RaftKVError, Unavailable
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.move_messages import DiskRoom, ShardBody, ShardOp, decode_room_reply, encode_shard_body
+from raftkv.storage.store import Store
+
+RESERVE_BYTES_MIN = 128 << 20
+RESERVE_BYTES_MAX = 2 << 30
+"""A replica keeps room for its log and memtables, and for a compaction, which needs at most the size of its tables."""
+POLL_S = 0.5
+COPIES = 2
+"""Copied bytes are on disk twice for a while: in the log and in the engine."""
+
+
+def disk_room(store: Store) -> DiskRoom:
+    """Return this replica's free space, and how much of it migrations must leave. Raise OSError."""
+    free_bytes = store.free_bytes()
+    if free_bytes > 2 * RESERVE_BYTES_MAX:  # listing thousands of tables takes milliseconds
+        return DiskRoom(free_bytes, RESERVE_BYTES_MAX)
+    return DiskRoom(free_bytes, min(RESERVE_BYTES_MAX, RESERVE_BYTES_MIN + sum(store.engine.tables().values())))
+
+
+class _Report(NamedTuple):
+    """A replica's room, and how many bytes had been copied when it was asked."""
+
+    room: DiskRoom
+    copied_bytes: int
+
+
+class Room:
+    """The leader's knowledge of its group's free disk space."""
+
+    def __init__(self, gid: int, store: Store, calls: GroupCalls, tasks: Tasks) -> None:
+        self._gid = gid
+        self._store = store
+        self._calls = calls
+        self._tasks = tasks
+        self._reports: dict[int, _Report] = {}
+        self._asking: dict[int, asyncio.Task[None]] = {}
+        self._copied_bytes = 0
+        self._poll_s = float("-inf")
+
+    def take(self, replica: Replica, size_bytes: int) -> None:
+        """Count a page that is about to be logged. Raise Unavailable if a replica has no room for it."""
+        now = asyncio.get_running_loop().time()
+        if now >= self._poll_s:
+            self._poll_s = now + POLL_S
+            self._poll(replica)
+        for member, (room, copied_bytes) in self._reports.items():
+            if COPIES * (self._copied_bytes + size_bytes - copied_bytes) > room.free_bytes - room.reserve_bytes:
+                raise Unavailable(
+                    f"paused because the disk of replica {self._gid}/{replica.place_of(member)} is nearly full: "
+                    f"{room.free_bytes >> 20} MiB are free, and {room.reserve_bytes >> 20} MiB are reserved; "
+                    "free some space there, or move the shard to another group"
+                )
+        self._copied_bytes += size_bytes
+
+    def stop(self) -> None:
+        for task in self._asking.values():
+            task.cancel()
+        self._asking.clear()
+        self._reports.clear()
+        self._poll_s = float("-inf")
+
+    def _poll(self, replica: Replica) -> None:
+        members = replica.raft.membership.members
+        self._reports = {member: report for member, report in self._reports.items() if member in members}
+        for member in members:
+            if member == replica.raft.replica:
+                self._reports[member] = _Report(disk_room(self._store), self._copied_bytes)
+            elif member not in self._asking and (address := replica.address_of(member)) is not None:
+                self._asking[member] = self._tasks.start(self._ask(member, address), "ask for disk space")
+
+    async def _ask(self, member: int, address: str) -> None:
+        copied_bytes = self._copied_bytes
+        body = encode_shard_body(ShardBody(ShardOp.ROOM, 0, self._gid, 1))
+        try:
+            room = decode_room_reply(await self._calls.ask_replica(self._gid, address, Verb.SHARD, body))
+        except RaftKVError:
+            self._reports.pop(member, None)
+        else:
+            self._reports[member] = _Report(room, copied_bytes)
+        del self._asking[member]
