@@ -71,8 +71,9 @@ INTEGRITY_LEVEL: Final = 3
 """A daemon that supports this version understands doubtful votes, checks its tables before it copies them, and
 computes digests."""
 
-LONG_CHANGE_LISTS_LEVEL: Final = 3
-"""From this cluster version on, far more keys of a shard may change during its migration."""
+MIGRATION_LEVEL: Final = 3
+"""From this cluster version on, far more keys of a shard may change during its migration. A daemon that
+supports it answers ROOM."""
 
 MAP_DELTAS_LEVEL: Final = 3
 """From this level on the controllers answer a poll with the changes to the shard map that the caller already has."""

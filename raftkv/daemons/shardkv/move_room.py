@@ -13,6 +13,7 @@ from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import RaftKVError, Unavailable
+from raftkv.protocol.levels import MIGRATION_LEVEL
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.move_messages import DiskRoom, ShardBody, ShardOp, decode_room_reply, encode_shard_body
 from raftkv.storage.store import Store
@@ -81,8 +82,10 @@ class Room:
         for member in members:
             if member == replica.raft.replica:
                 self._reports[member] = _Report(disk_room(self._store), self._copied_bytes)
-            elif member not in self._asking and (address := replica.address_of(member)) is not None:
-                self._asking[member] = self._tasks.start(self._ask(member, address), "ask for disk space")
+            elif member not in self._asking and replica.peer_supports(member, MIGRATION_LEVEL):
+                address = replica.address_of(member)
+                if address is not None:
+                    self._asking[member] = self._tasks.start(self._ask(member, address), "ask for disk space")
 
     async def _ask(self, member: int, address: str) -> None:
         copied_bytes = self._copied_bytes

@@ -39,7 +39,7 @@ from raftkv.machines.rows import (
 )
 from raftkv.machines.shard_states import ShardEvent, ShardState
 from raftkv.protocol import errors
-from raftkv.protocol.levels import LONG_CHANGE_LISTS_LEVEL
+from raftkv.protocol.levels import MIGRATION_LEVEL
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
@@ -126,7 +126,7 @@ class Exports:
         recent.evict(RECENT_BYTES_MAX // len(self._recent))
         if rows > change_list.rows:
             self._save(view, shard, change_list._replace(rows=rows, size_bytes=size_bytes))
-        if self._shards.level >= LONG_CHANGE_LISTS_LEVEL:
+        if self._shards.level >= MIGRATION_LEVEL:
             too_long = rows > LONG_CHANGE_LIST_ROWS_MAX or size_bytes > LONG_CHANGE_LIST_BYTES_MAX
         else:
             too_long = rows > CHANGE_LIST_ROWS_MAX or size_bytes > CHANGE_LIST_BYTES_MAX
