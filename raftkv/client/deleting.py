@@ -86,7 +86,7 @@ class PrefixDeletion:
         async def write() -> int:
             nonlocal locked, resume
             call = cluster.call(self._call.name, self._prefix or None, is_write=True)
-            result = await cluster.write(call, shard, DELETE_SLICE, [self._prefix, low, keys_max], list)
+            result = await cluster.write(call, shard, DELETE_SLICE, [self._prefix, low, None, keys_max], list)
             deleted, locked, resume = first_fields(result, 3)
             is_valid = type(deleted) is int and (resume is None or (type(resume) is bytes and resume > low))
             if not is_valid or type(locked) is not list or not all(self._is_in_range(key) for key in locked):

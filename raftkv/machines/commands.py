@@ -215,7 +215,7 @@ GROUP_COMMANDS: Final[CommandTable] = table_of(
         CommandSpec(CLEAR, "CLEAR", (*_HEADER, "prefix", "spared"), _CLIENT, 1),
         CommandSpec(INCR, "INCR", (*_HEADER, "key", "by"), _CLIENT, 2),
         CommandSpec(OPERATE, "OPERATE", (*_HEADER, "key", "operations"), _CLIENT, 2),
-        CommandSpec(DELETE_SLICE, "DELETE_SLICE", (*_HEADER, "prefix", "low", "rows_max"), _CLIENT, 3),
+        CommandSpec(DELETE_SLICE, "DELETE_SLICE", (*_HEADER, "prefix", "low", "high", "rows_max"), _CLIENT, 3),
         CommandSpec(CONFIG, "CONFIG", ("encoded_map",), _LEADER),
         CommandSpec(MAP_TIME, "MAP_TIME", ("map_time_ms",), _LEADER),
         CommandSpec(IMPORT_START, "IMPORT_START", ("shard", "config_num", "attempt", "source_gid", "list_id"), _LEADER),

@@ -190,10 +190,11 @@ def _refuse_clear(command: Command) -> Result | None:
 
 
 def _refuse_slice(command: Command) -> Result | None:
-    _, shard, _, _, _, _, prefix, low, rows_max = command
+    _, shard, _, _, _, _, prefix, low, high, rows_max = command
     if not is_number(shard) or type(rows_max) is not int or not 0 < rows_max <= SLICE_KEYS_MAX:
         return bad_request(f"the shard is not a number, or the number of keys is not between 1 and {SLICE_KEYS_MAX}")
-    return _refuse_key(shard, prefix, 0) or _refuse_key(shard, low, 0)
+    refusal = _refuse_key(shard, prefix, 0) or _refuse_key(shard, low, 0)
+    return refusal if refusal or high is None else _refuse_key(shard, high, 0)
 
 
 def _refuse_version(version: Any) -> Result | None:

@@ -33,6 +33,13 @@ class Waste(NamedTuple):
     needed_bytes: int
 
 
+class Reach(NamedTuple):
+    """A scan that ends at `stop`, or None for its whole range, costs about as much as skipping `skips` deleted rows."""
+
+    stop: bytes | None
+    skips: int
+
+
 class StorageEngine(Protocol):
     def get(self, key: bytes) -> bytes | None:
         """Return the value, or None if there is none. Raises EngineFailed if it can't be read."""
@@ -42,6 +49,13 @@ class StorageEngine(Protocol):
         """Return the pairs with keys in [start, end), ascending. Writes after the call don't change them.
 
         The iterator raises EngineFailed when it comes to a pair that can't be read.
+        """
+        ...
+
+    def reach(self, start: bytes, end: bytes, skips_max: int) -> Reach:
+        """Estimate where a scan of [start, end) has skipped `skips_max` deleted rows. That is above `start`.
+
+        The result differs between replicas, so applying a command must never depend on it.
         """
         ...
 

@@ -20,7 +20,7 @@ import msgpack
 from sortedcontainers import SortedDict
 
 from raftkv.storage.disk import Disk, join
-from raftkv.storage.engine import Range, Waste
+from raftkv.storage.engine import Range, Reach, Waste
 from raftkv.storage.errors import EngineFailed, EngineUnreadable
 from raftkv.storage.inspection import STATE_ROWS, Damage, Inspector, OnRead, Section, sections_of
 
@@ -93,6 +93,9 @@ class MemoryEngine:
         self._check_readable(start, end)
         state = self._state
         return iter([(key, state[key]) for key in state.irange(start, end, inclusive=(True, False))])
+
+    def reach(self, start: bytes, end: bytes, skips_max: int) -> Reach:
+        return Reach(None, 0)
 
     def _check_readable(self, start: bytes, end: bytes) -> None:
         if self.bad_block is not None and start < self.bad_block[1] and self.bad_block[0] < end:

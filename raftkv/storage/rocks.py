@@ -29,11 +29,12 @@ from rocksdict import AccessType, CompactOptions, Rdict, RdictIter, ReadOptions,
 
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN, DeletedRows, Table
 from raftkv.storage.disk import Worker
-from raftkv.storage.engine import STALL_PAUSE_S, TABLE_SUFFIX, Changes, Range, Waste, changes_in, merged
+from raftkv.storage.engine import STALL_PAUSE_S, TABLE_SUFFIX, Changes, Range, Reach, Waste, changes_in, merged
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
 from raftkv.storage.inspection import Inspector
 from raftkv.storage.rocks_inspector import RocksInspector
 from raftkv.storage.rocks_sizes import sampled_sizes, small_size
+from raftkv.storage.tombstones import SAMPLE_STRIDE, Tombstones
 
 BLOOM_BITS_PER_KEY: Final = 10
 TABLE_FORMAT_VERSION: Final = 6
@@ -102,6 +103,7 @@ class RocksEngine:
         self._sizes: dict[bytes, int] = {}
         """The sizes of the large rows that were read last. State machines read a pair before they delete it."""
         self._deleted = DeletedRows()
+        self._tombstones = Tombstones()
         self._worker = Worker("rocksdb")
         self._cleaner = Worker("rocksdb-reclaim")
         self._inspector = RocksInspector()
@@ -168,6 +170,9 @@ class RocksEngine:
         cursor.seek(start)
         return merged(self._walk(cursor, options), changes_in(self._recent, start, end))
 
+    def reach(self, start: bytes, end: bytes, skips_max: int) -> Reach:
+        return self._tombstones.reach(self._db, start, end, skips_max)
+
     def _walk(self, cursor: RdictIter, options: ReadOptions) -> Iterator[tuple[bytes, bytes]]:
         """Return the pairs from the cursor on. Raises EngineFailed at a block that can't be read.
 
@@ -208,7 +213,9 @@ class RocksEngine:
     def _note_deletions(self, changes: Mapping[bytes, bytes | None]) -> None:
         for key, value in changes.items():
             if value is None:
-                size_bytes = self._sizes.pop(key, 0) or len(self._read.get(key, b""))
+                if not hash(key) % SAMPLE_STRIDE:
+                    self._tombstones.note(key)
+                size_bytes = (self._sizes.pop(key, 0) if self._sizes else 0) or len(self._read.get(key, b""))
                 if size_bytes >= ROW_BYTES_MIN:
                     self._deleted.note(key, size_bytes)
 

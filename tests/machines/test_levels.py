@@ -37,7 +37,7 @@ COMMANDS = """\
 1 GROUP 10 CLEAR … prefix spared
 2 GROUP 11 INCR … key by
 2 GROUP 12 OPERATE … key operations
-3 GROUP 13 DELETE_SLICE … prefix low rows_max
+3 GROUP 13 DELETE_SLICE … prefix low high rows_max
 2 GROUP 62 REAP shard owner
 0 GROUP 32 CONFIG encoded_map
 0 GROUP 33 MAP_TIME map_time_ms

@@ -11,6 +11,7 @@ from typing import Any
 import msgpack
 
 from raftkv.machines.collections.operations import decode_operations
+from raftkv.machines.group.keyspace import SKIPS_MAX
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, Locked, WrongGroup
@@ -61,17 +62,17 @@ def _pages(machine: KvMachine, engine: StorageEngine, request: PagesBody) -> Any
     if not machine.serves(request.shard):
         raise machine.placement.wrong_group(request.shard)
     pages: list[list[Any]] = []
-    bytes_left = request.max_bytes
+    bytes_left, skips_max = request.max_bytes, SKIPS_MAX // len(request.shards)
     for shard in request.shards:
         try:
             page, more = machine.reads.scan(
-                engine, shard, request.prefix, request.after_key, request.max_pairs, min(request.max_bytes, bytes_left)
+                engine, shard, request.prefix, request.after_key, request.max_pairs, bytes_left, skips_max
             )
         except (Locked, WrongGroup):
             continue
         pages.append([shard, *_as_asked(page, more, request.flags)])
         bytes_left -= sum(len(key) + len(value) for key, value, *_ in page)
-        if bytes_left <= 0 or type(more) is bytes:  # the scan has passed over many expired keys, which takes time too
+        if bytes_left <= 0 or type(more) is bytes:  # skipping many expired or deleted keys takes time too
             break
     return pages
 

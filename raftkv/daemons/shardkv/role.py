@@ -112,8 +112,9 @@ class ShardKvRole:
         self.commits = self._transactions.commits
         machine.shards.history.bytes_max = options.watch_history_bytes
         self.watches = Watches(machine, serving, waits, rng)
+        writes = WriteRequests(machine, store, serving, waits, self.watches.lock_queues, throttle)
         self.verbs: dict[int, Verb] = {
-            messages.Verb.WRITE: WriteRequests(machine, serving, waits, self.watches.lock_queues, throttle).handle,
+            messages.Verb.WRITE: writes.handle,
             messages.Verb.READ: self.reads.handle,
             messages.Verb.SHARD: ExportRequests(machine, store, serving, self._follower, throttle).handle,
             messages.Verb.DRAIN: self._drain,

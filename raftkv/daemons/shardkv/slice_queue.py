@@ -1,7 +1,7 @@
 """Admits DELETE_SLICE commands to the log a few at a time, so that other clients are served between them.
 
 A slice is a small command that takes milliseconds to apply. The log's own limits count bytes, so without this queue one
-entry could hold hundreds of slices.
+entry could hold hundreds of slices. The queue also shortens a slice that would skip too many deleted rows.
 """
 
 from __future__ import annotations
@@ -11,11 +11,17 @@ from collections import deque
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+import msgpack
+
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.serving import Serving
+from raftkv.machines.group.keyspace import SKIPS_MAX
+from raftkv.machines.header import SHARD
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command
 from raftkv.protocol.errors import Busy
 from raftkv.protocol.limits import SLICE_KEYS_MAX
+from raftkv.storage.store import Store
 
 WAITING_MAX: Final = 64
 """Further slices are refused as Busy, because their clients would time out and resend them."""
@@ -34,14 +40,15 @@ _ROWS_MAX: Final = -1
 class _Request(NamedTuple):
     client: ClientConnection
     request_id: int
-    raw: bytes
     command: Command
 
 
 class SliceQueue:
     """The waiting slices of one replica. Small ones are admitted together, as far as they add up to a full one."""
 
-    def __init__(self, serving: Serving) -> None:
+    def __init__(self, machine: KvMachine, store: Store, serving: Serving) -> None:
+        self._machine = machine
+        self._store = store
         self._serving = serving
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[_Request] = deque()
@@ -49,11 +56,11 @@ class SliceQueue:
         self._latencies_s: deque[float] = deque(maxlen=LATENCIES_KEPT)
         self._last_index = 0
 
-    def add(self, client: ClientConnection, request_id: int, raw: bytes, command: Command) -> None:
+    def add(self, client: ClientConnection, request_id: int, command: Command) -> None:
         if len(self._waiting) >= WAITING_MAX:
             client.refuse(request_id, Busy("too many deletions of prefixes are in progress"))
             return
-        self._waiting.append(_Request(client, request_id, raw, command))
+        self._waiting.append(_Request(client, request_id, command))
         self._admit(0)
 
     def _admit(self, finished_keys: int) -> None:
@@ -64,7 +71,18 @@ class SliceQueue:
             if not request.client.closed:
                 self._admitted_keys += request.command[_ROWS_MAX]
                 answer = partial(self._answer, self._loop.time())
-                self._serving.require_replica().submit(request.raw, request.command, answer, request)
+                command = self._bounded(request.command)
+                self._serving.require_replica().submit(msgpack.packb(command), command, answer, request)
+
+    def _bounded(self, command: Command) -> Command:
+        """Lower the slice's `high` to what this engine can scan quickly. A retry may differ: only one is applied."""
+        *header, prefix, low, high, rows_max = command
+        shard = self._machine.shards.serving.get(command[SHARD])
+        if shard is None:
+            return command
+        skips_max = SKIPS_MAX * rows_max // SLICE_KEYS_MAX
+        stop = self._machine.keyspace.reach(self._store.engine, shard, prefix, low, high, skips_max).stop
+        return [*header, prefix, low, stop or high, rows_max]
 
     def _answer(self, admitted_s: float, request: _Request, result: Any) -> None:
         request.client.deliver(request.request_id, result)

@@ -22,6 +22,7 @@ from raftkv.machines.results import CODE, HOLDER, LOCKED
 from raftkv.protocol.errors import Locked
 from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.messages import decode_write_body
+from raftkv.storage.store import Store
 
 _OPERATIONS: Final = -1
 """The position of the operations in an OPERATE command."""
@@ -37,14 +38,20 @@ class WriteRequests:
     """The WRITE handler of one replica."""
 
     def __init__(
-        self, machine: KvMachine, serving: Serving, waits: LockWaits, lock_queues: LockQueues, throttle: WriteThrottle
+        self,
+        machine: KvMachine,
+        store: Store,
+        serving: Serving,
+        waits: LockWaits,
+        lock_queues: LockQueues,
+        throttle: WriteThrottle,
     ) -> None:
         self._throttle = throttle
         self._machine = machine
         self._serving = serving
         self._waits = waits
         self._lock_queues = lock_queues
-        self._slices = SliceQueue(serving)
+        self._slices = SliceQueue(machine, store, serving)
 
     def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         self._serving.require_leader()
@@ -65,7 +72,7 @@ class WriteRequests:
     def _submit(self, writing: Writing) -> None:
         client, request_id, raw, command, _ = writing
         if command[NUMBER] == DELETE_SLICE:
-            self._slices.add(client, request_id, raw, command)
+            self._slices.add(client, request_id, command)
         elif self._waits and self._waits.has_queue((command[SHARD], command[KEY])):
             self._wait_for_lock(writing, None)  # behind the earlier writes
         else:

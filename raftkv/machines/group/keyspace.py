@@ -53,6 +53,7 @@ from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import NUMBER_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX
 from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, PUT, TTL
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN
+from raftkv.storage.engine import Reach
 
 if TYPE_CHECKING:
     from raftkv.machines.group.shards import Shard, Shards
@@ -62,6 +63,8 @@ TRACE_BUCKETS: Final = 1_024
 """A shard's keys are hashed into this many buckets. For each, a replica remembers the revision of its last delete."""
 EXPIRED_MAX: Final = 1_000
 """A page ends after skipping this many expired keys. That takes 2 ms: a skipped key costs as much as a returned one."""
+SKIPS_MAX: Final = 8_192
+"""A request ends after the engine has skipped about this many deleted rows, which takes as long."""
 _ABSENT: Final = Found(None, 0)
 _SUMMARY_KIND: Final = 0
 """The offset of the collection's type in a summary; see `put_collection`."""
@@ -118,12 +121,13 @@ class Keyspace:
         after_key: bytes | None,
         max_pairs: int,
         max_bytes: int,
+        skips_max: int,
     ) -> tuple[list[list[Any]], bool | bytes]:
         """Return a page of the keys that begin with `prefix` and follow `after_key`, and whether there are more.
 
         The page is in wire form: for each key, ascending, the key followed by `Found.to_wire`. If the second value is
         True, the next page begins after this page's last key. If it is a key, the next page begins after that key: a
-        page ends after skipping many expired keys, even if it is empty.
+        page ends after skipping many expired keys or `skips_max` deleted rows, even if it is empty.
 
         `max_pairs` and `max_bytes`, which counts keys and values, are capped at the protocol's limits. The first pair
         is returned whatever its size, or the scan would never get past it. Raise Locked as `read` does.
@@ -138,7 +142,8 @@ class Keyspace:
         page: list[list[Any]] = []
         if start >= end:
             return page, False
-        for row_key, row in engine.scan(start, end):
+        stop = engine.reach(start, end, skips_max).stop
+        for row_key, row in engine.scan(start, end if stop is None else stop + b"\x00"):
             key = row_key[len(base) :]
             flags = row[VALUE_FLAGS_OFFSET]
             value, *rest = self._read_flagged(shard, key, row).to_wire() if flags else unpack_value(row)
@@ -152,7 +157,10 @@ class Keyspace:
                 return page, True
             page.append([key, value, *rest])
             pairs_left -= 1
-        return page, False
+        if stop is None:
+            return page, False
+        stop_key = key_of(shard, stop)
+        return page, any(key == stop_key for key, *_ in page[-1:]) or stop_key
 
     def pairs(self, rows: Overlay | StorageEngine, shard: Shard, start: bytes, clock_ms: int) -> Iterator[Pair | Root]:
         """Yield the pairs from key `start` on that haven't expired at `clock_ms`, ascending. Locks are ignored."""
@@ -191,11 +199,19 @@ class Keyspace:
 
         Use `key_of`, `decode` and `is_live` to interpret them. A record for each row would double the cost of a count.
         """
-        base = shard.value_prefix
-        start, end = base + max(prefix, low), prefix_end(base + prefix)
-        if high is not None:
-            end = min(end, base + high)
-        return source.scan(start, max(start, end))
+        start, end = _row_range(shard, prefix, low, high)
+        return source.scan(start, end)
+
+    def reach(
+        self, engine: StorageEngine, shard: Shard, prefix: bytes, low: bytes, high: bytes | None, skips_max: int
+    ) -> Reach:
+        """Return the key, above `low`, at which `rows` should stop so that it skips about `skips_max` deleted rows.
+
+        The result differs between replicas, so applying a command must never depend on it.
+        """
+        start, end = _row_range(shard, prefix, low, high)
+        stop, skips = engine.reach(start, end, skips_max)
+        return Reach(None if stop is None else key_of(shard, stop), skips)
 
     def decode(self, shard: Shard, key: bytes, row: bytes) -> Found:
         """Like `read`, for one of `rows`."""
@@ -384,14 +400,15 @@ class Keyspace:
         if len(rows) > MARKED_KEYS_MAX:
             floor = sorted(versions)[-1 - MARKED_KEYS_MAX]
             raise_floor(view, shard, int.from_bytes(floor))
-        for (row_key, row), version in zip(rows, versions, strict=True):
+        history, number, revision, key_offset = self._history, shard.number, shard.revision, len(shard.value_prefix)
+        for position, (row_key, row) in enumerate(rows):  # mypyc has no native `zip(strict=True)`
             if len(row) >= ROW_BYTES_MIN:
                 view.get(row_key)  # the engine reclaims a large row's space promptly only if it has seen its size
-            key = key_of(shard, row_key)
-            if version > floor:
+            key = row_key[key_offset:]  # `key_of`, inlined
+            if versions[position] > floor:
                 self._remove(view, shard, DELETE, key, row)
             else:
-                self._history.add(shard.number, shard.revision, DELETE, key, None, 0)
+                history.add(number, revision, DELETE, key, None, 0)
                 view.delete(row_key)
                 _set_trace(shard, key)
 
@@ -484,6 +501,14 @@ class Keyspace:
 def locate(shard: Shard, key: bytes = b"") -> bytes:
     """Return a key's position in the engine, so that salvage can tell which keys an unreadable range covers."""
     return shard.value_prefix + key
+
+
+def _row_range(shard: Shard, prefix: bytes, low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
+    base = shard.value_prefix
+    start, end = base + max(prefix, low), prefix_end(base + prefix)
+    if high is not None:
+        end = min(end, base + high)
+    return start, max(start, end)
 
 
 def key_of(shard: Shard, row_key: bytes) -> bytes:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.machines.collections.operations import Operation
+from raftkv.machines.group.keyspace import SKIPS_MAX
 from raftkv.machines.records import Found
 from raftkv.protocol import errors
 
@@ -76,11 +77,18 @@ class Reads:
         return shard
 
     def scan(
-        self, engine: StorageEngine, number: int, prefix: bytes, after_key: bytes | None, max_pairs: int, max_bytes: int
+        self,
+        engine: StorageEngine,
+        number: int,
+        prefix: bytes,
+        after_key: bytes | None,
+        max_pairs: int,
+        max_bytes: int,
+        skips_max: int = SKIPS_MAX,
     ) -> tuple[list[list[Any]], bool | bytes]:
         """Return a page of the shard's keys that begin with `prefix` and follow `after_key`; see `Keyspace.page`."""
         shard = self._placement.served(number)
-        page, more = self._keyspace.page(engine, shard, prefix, after_key, max_pairs, max_bytes)
+        page, more = self._keyspace.page(engine, shard, prefix, after_key, max_pairs, max_bytes, skips_max)
         last_key = page[-1][_PAIR_KEY] if more is True else more or None
         for key, txid in shard.locks.writers.items():
             is_in_range = (after_key is None or key > after_key) and (last_key is None or key <= last_key)

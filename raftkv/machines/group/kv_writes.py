@@ -172,8 +172,8 @@ class Writes:
 
     def _delete_slice(self, view: Overlay, shard: Shard, command: Command) -> Result:
         """Execute a slice (`slices.py`). The result is [0, [number deleted, locked keys, resume key], revision]."""
-        _, _, _, _, _, _, prefix, low, rows_max = command
-        plan = plan_slice(self._keyspace, view, shard, prefix, low, rows_max, self._shards.map_time_ms)
+        _, _, _, _, _, _, prefix, low, high, rows_max = command
+        plan = plan_slice(self._keyspace, view, shard, prefix, low, high, rows_max, self._shards.map_time_ms)
         self._keyspace.delete_rows(view, shard, plan.rows)
         return [OK, [len(plan.rows), plan.locked, plan.resume], shard.revision]
 

@@ -1,7 +1,8 @@
 """Answers RANGE: a page of the merged keys of several shards, or their number. This module must never write.
 
 A page ends before the first key that a prepared transaction writes, because the commit may have been acknowledged. The
-request fails with Locked only if the page would be empty: in a busy group, some shard always has a lock.
+request fails with Locked only if the page would be empty: in a busy group, some shard always has a lock. A page also
+ends, even if it is empty, where the engine would have to skip too many deleted rows.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from heapq import heapify, heappop, heapreplace
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.machines.group.keyspace import EXPIRED_MAX, key_of
+from raftkv.machines.group.keyspace import EXPIRED_MAX, SKIPS_MAX, key_of
 from raftkv.machines.records import RangePage
 from raftkv.protocol.errors import Locked
 from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, TYPED, RangeBody
@@ -45,7 +46,8 @@ class RangeReads:
         page = RangePage()
         heads: list[Head] = []
         heads_bytes = 0
-        high, writer = request.high, b""
+        page.resume = self._merge_stop(engine, request)
+        high, writer = request.high if page.resume is None else page.resume, b""
         for number in request.shards:
             shard = self._serving.get(number)
             if shard is None or heads_bytes > HEADS_BYTES_MAX:
@@ -65,6 +67,15 @@ class RangeReads:
             raise Locked(writer)
         page.count = len(page.keys)
         return page
+
+    def _merge_stop(self, engine: StorageEngine, request: RangeBody) -> bytes | None:
+        """Return the lowest key at which a shard has used its share of SKIPS_MAX, or None."""
+        high, skips_max = request.high, SKIPS_MAX // len(request.shards)
+        for number in request.shards:
+            shard = self._serving.get(number)
+            if shard is not None:
+                high = self._keyspace.reach(engine, shard, request.prefix, request.low, high, skips_max).stop or high
+        return None if high == request.high else high
 
     def _merge(self, page: RangePage, heads: list[Head], request: RangeBody) -> None:
         """Fill the page with the keys below `page.resume`, and lower that if the page is full earlier."""
@@ -110,14 +121,16 @@ class RangeReads:
         """Count one shard after another, which needs no merge. Expired keys count towards the limits only."""
         page = RangePage()
         keyspace = self._keyspace
-        rows_left, bytes_left = request.max_pairs, request.max_bytes
+        rows_left, bytes_left, skips_left = request.max_pairs, request.max_bytes, SKIPS_MAX
         for number in request.shards:
             shard = self._serving.get(number)
             if shard is None or page.resume is not None:
                 page.unserved.append(number)
                 continue
-            page.resume = first_prepared_write(shard, request.prefix, request.low, request.high)
-            writer = None if page.resume is None else shard.locks.writers[page.resume]
+            stop, skips = keyspace.reach(engine, shard, request.prefix, request.low, request.high, skips_left)
+            skips_left -= skips
+            locked = first_prepared_write(shard, request.prefix, request.low, stop or request.high)
+            page.resume, writer = (stop, None) if locked is None else (locked, shard.locks.writers[locked])
             high = request.high if page.resume is None else page.resume
             for row_key, row in keyspace.rows(engine, shard, request.prefix, request.low, high):
                 if not rows_left or bytes_left <= 0:

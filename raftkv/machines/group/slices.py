@@ -1,7 +1,8 @@
 """Plans DELETE_SLICE, which deletes a bounded number of a shard's keys with a given prefix.
 
 The client sends slices until the shard is done. Each begins where the last one ended, so the engine never searches the
-deleted rows again. The session stores each result, which keeps the count exact under retries.
+deleted rows again. The session stores each result, which keeps the count exact under retries. The leader sets
+`high` if earlier deletions have left many such rows, because a command can't depend on its replica's engine.
 
 A locked key must not change. The result lists such keys, and the client deletes them one by one, which waits for the
 locks. These include keys that a prepared transaction inserts: its commit may have been acknowledged already.
@@ -30,15 +31,22 @@ class Slice(NamedTuple):
 
 
 def plan_slice(
-    keyspace: Keyspace, view: Overlay, shard: Shard, prefix: bytes, low: bytes, rows_max: int, map_time_ms: int
+    keyspace: Keyspace,
+    view: Overlay,
+    shard: Shard,
+    prefix: bytes,
+    low: bytes,
+    high: bytes | None,
+    rows_max: int,
+    map_time_ms: int,
 ) -> Slice:
-    """Examine up to `rows_max` keys from `low` on. Expired keys are left to PURGE, which reports them as expired."""
+    """Examine up to `rows_max` keys in [low, high). Expired keys are left to PURGE, which reports them as expired."""
     locks, is_free = shard.locks, shard.locks.is_free
     rows: list[tuple[bytes, bytes]] = []
     locked = {key for key in locks.writers if key.startswith(prefix) and key >= low}
-    resume: bytes | None = None
+    resume = high
     bytes_left = SLICE_BYTES_MAX
-    for row_key, row in keyspace.rows(view, shard, prefix, low, None):
+    for row_key, row in keyspace.rows(view, shard, prefix, low, high):
         if not rows_max or bytes_left <= 0:
             resume = key_of(shard, row_key)
             break

@@ -79,7 +79,7 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (WRITERS, write(op.EXPIRE_IF, K, None, 10**9)),
         (WRITERS, write(op.DELETE_IF, K, 1)),
         (WRITERS, write(op.CLEAR, b"k/", b"")),
-        (WRITERS, write(op.DELETE_SLICE, b"k/", b"", 9)),
+        (WRITERS, write(op.DELETE_SLICE, b"k/", b"", None, 9)),
         (WRITERS, write(op.INCR, K, 1)),
         (WRITERS, write(op.OPERATE, K, encode_operations([]))),
         (READERS, read(ReadOp.QUERY, K, encode_operations([]))),

@@ -6,11 +6,14 @@ import asyncio
 from typing import Any
 from unittest.mock import Mock
 
+import msgpack
 import pytest
 
 from raftkv.daemons.shardkv.slice_queue import REST_S, WAITING_MAX, WINDOW_MAX, SliceQueue
+from raftkv.machines.commands import DELETE_SLICE
 from raftkv.protocol.errors import Busy, NotLeader
 from raftkv.protocol.limits import SLICE_KEYS_MAX
+from tests.machines.group.test_ranges import KEYS, Filled, stop_at
 from tests.virtual import run_virtual
 
 
@@ -21,9 +24,9 @@ class Leader:
         self.logged: list[tuple[Any, Any]] = []
         self.applier = Mock(index=0)
         self.client = Mock(closed=False)
-        self.queue = SliceQueue(Mock(require_replica=lambda: self))
+        self.queue = SliceQueue(Mock(shards=Mock(serving={})), Mock(), Mock(require_replica=lambda: self))
         for number in range(count):
-            self.queue.add(self.client, number, b"", [keys])
+            self.queue.add(self.client, number, [DELETE_SLICE, 0, b"", b"", None, keys])
 
     def submit(self, raw: bytes, command: list[Any], deliver: Any, token: Any) -> None:
         self.logged.append((deliver, token))
@@ -39,8 +42,9 @@ def test_one_full_slice_or_several_small_ones_are_in_the_log() -> None:
     async def run() -> None:
         assert len(Leader(9, SLICE_KEYS_MAX // 4).logged) == 4
         leader = Leader(1 + WAITING_MAX)
-        with pytest.raises(Busy):
-            leader.queue.add(leader.client, 99, b"", [1])
+        leader.queue.add(leader.client, 99, [1])
+        request_id, refusal = leader.client.refuse.call_args.args
+        assert (request_id, type(refusal)) == (99, Busy)
         for result in ([0], NotLeader(None)):
             await leader.answer(result)
             assert len(leader.logged) == 1
@@ -68,5 +72,18 @@ def test_window_is_wide_only_while_no_slice_is_fast() -> None:
         for _ in range(WINDOW_MAX):
             await leader.answer([0])
         assert len(leader.logged) == 1
+
+    run_virtual(run())
+
+
+def test_logged_slice_ends_where_the_leaders_engine_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run() -> None:
+        group, replica = Filled(KEYS), Mock()
+        stop_at(group, KEYS[3], monkeypatch)
+        queue = SliceQueue(group.machine, Mock(engine=group.engine), Mock(require_replica=lambda: replica))
+        queue.add(Mock(closed=False), 1, group.slice())
+        raw, command, _, _ = replica.submit.call_args.args
+        assert msgpack.unpackb(raw) == command
+        assert group.run_one(command)[1] == [3, [], KEYS[3]]
 
     run_virtual(run())

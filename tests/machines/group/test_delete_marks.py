@@ -140,5 +140,5 @@ def test_a_large_slice_with_a_few_recent_keys_aborts_only_their_watches() -> Non
     kv.group.run(*[[SET, SHARD, key, b"v", 0, 0] for key in UNRELATED[1:200]])
     aborts = [watch(kv, key) for key in (KEY, UNRELATED[0])]
     kv.group.run_one([SET, SHARD, UNRELATED[0], b"v", 0, 0])
-    assert kv.run(DELETE_SLICE, b"{", b"", 512, shard=SHARD)[1] == [200, [], None]
+    assert kv.run(DELETE_SLICE, b"{", b"", None, 512, shard=SHARD)[1] == [200, [], None]
     assert [each() for each in aborts] == [False, True]

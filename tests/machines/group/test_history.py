@@ -112,7 +112,7 @@ def test_each_write_records_its_result_once() -> None:
         (write(op.DELETE_IF, b"a", 6), [(7, DELETE, b"a", None, 0)]),
         (write(op.DELETE, b"a"), []),
         (write(op.PUT_EXPIRING, b"a", b"", None, 70, 0), [(8, PUT, b"a", b"", 70)]),
-        (write(op.DELETE_SLICE, b"a", b"", 9), [(9, DELETE, b"a", None, 0)]),
+        (write(op.DELETE_SLICE, b"a", b"", None, 9), [(9, DELETE, b"a", None, 0)]),
         (
             write(op.OPERATE, b"a", encode_operations([[SET_ADD, b"m"]])),
             [(10, COLLECTION, b"a", bytes((SET, EVENTS.index("sadd"))), 0)],

@@ -130,7 +130,7 @@ def value_row_writers(patch: pytest.MonkeyPatch) -> set[str]:
     replica.tick(100)
     run([op.PURGE, 0, 10], [op.SET, 0, b"few", b"v", 0, 0])
     run(*([op.SET, 0, b"m%d" % number, b"v", 0, 0] for number in range(100)))
-    run(client.command(op.DELETE_SLICE, b"m", b"", 100, shard=0))
+    run(client.command(op.DELETE_SLICE, b"m", b"", None, 100, shard=0))
     run(client.command(op.CLEAR, b"few", b"", shard=0), client.command(op.CLEAR, b"t", b"", shard=0))
 
     groups = dict.fromkeys((1, 2), tuple(ADDRESSES))

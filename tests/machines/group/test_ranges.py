@@ -16,6 +16,7 @@ from raftkv.machines.txn_commands import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, TYPED, RangeBody, ReadOp, decode_read_body
 from raftkv.protocol.watch_messages import DELETE
+from raftkv.storage.engine import Reach
 from tests.machines.group import test_moves
 from tests.machines.group.test_moves import SHARD, Group
 from tests.machines.support import Client
@@ -39,8 +40,8 @@ class Filled(Group):
         request = RangeBody(0, 0, 0, b"key-", low, high, list(range(10)), 1000, 1 << 20, 0)._replace(**fields)
         return self.machine.range_reads.read(self.engine, request._replace(shard=request.shards[0]))
 
-    def slice(self, low: Any = b"", rows_max: Any = 512, prefix: Any = b"key-") -> list[Any]:
-        return self.client.command(op.DELETE_SLICE, prefix, low, rows_max, shard=SHARD)
+    def slice(self, low: Any = b"", rows_max: Any = 512, prefix: Any = b"key-", high: Any = None) -> list[Any]:
+        return self.client.command(op.DELETE_SLICE, prefix, low, high, rows_max, shard=SHARD)
 
     def delete(self, low: bytes = b"", rows_max: int = 512) -> Any:
         return self.run_one(self.slice(low, rows_max))[1]
@@ -195,9 +196,48 @@ def test_transactions_and_watch_detect_a_slice(group: Filled) -> None:
 
 
 @pytest.mark.parametrize(
-    "fields", [(None, 1), (b"", 0), (b"", 513), (b"", True), (b"k" * 9000, 1), (b"", 1, "k")], ids=range(6)
+    "fields",
+    [(None, 1), (b"", 0), (b"", 513), (b"", True), (b"k" * 9000, 1), (b"", 1, "k"), (b"", 1, b"k", 7)],
+    ids=range(7),
 )
 def test_malformed_slice_deletes_nothing(fields: Any) -> None:
     group = Filled(KEYS)
     assert group.run_one(group.slice(*fields))[0] in (errors.BadRequest.code, errors.TooLarge.code)
     assert group.read().keys == KEYS
+
+
+# ---- among deleted rows
+
+
+def stop_at(group: Filled, key: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the engine report too many deleted rows before this key of SHARD."""
+    stop = keyspace.locate(group.machine.shards.serving[SHARD], key)
+    monkeypatch.setattr(group.engine, "reach", lambda start, end, _: Reach(stop if start < stop < end else None, 0))
+
+
+def test_range_ends_where_the_engine_stops_without_waiting_for_later_locks(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Filled()
+    group.prepare([], [KEYS[5]])
+    stop_at(group, KEYS[3], monkeypatch)
+    page = group.read()
+    assert (page.keys, page.resume) == (ALL[: ALL.index(KEYS[3])], KEYS[3])
+    page = group.read(shards=[SHARD, 0], range_flags=COUNT_ONLY)
+    assert (page.count, page.resume, page.unserved) == (3, KEYS[3], [0])
+    for flags in (0, COUNT_ONLY):
+        page = group.read(KEYS[2] + b"\0", shards=[SHARD], range_flags=flags)
+        assert (page.count, page.resume) == (0, KEYS[3])
+
+
+@pytest.mark.parametrize(("stop", "more"), [(KEYS[3], True), (KEYS[3] + b"!", KEYS[3] + b"!")])
+def test_shard_scan_includes_the_key_where_it_stops(stop: bytes, more: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Filled(KEYS)
+    stop_at(group, stop, monkeypatch)
+    page, found = group.machine.reads.scan(group.engine, SHARD, b"", None, 100, 1 << 20)
+    assert ([key for key, *_ in page], found) == (KEYS[:4], more)
+
+
+def test_slice_ends_at_its_upper_bound() -> None:
+    group = Filled(KEYS)
+    group.prepare([], [KEYS[5]])
+    assert group.run_one(group.slice(high=KEYS[3]))[1] == [3, [], KEYS[3]]
+    assert group.run_one(group.slice(high=KEYS[3]))[1] == [0, [], KEYS[3]]
