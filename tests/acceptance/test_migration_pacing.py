@@ -110,16 +110,51 @@ def test_writes_that_outrun_the_copy_are_throttled_and_the_freeze_stays_short():
         _, stop_heavy = rig.writers(4, list(rig.values), 20_000)
         light_times, stop_light = rig.writers(1, [TAG + b"other"], 10, pause_s=0.02)
         rig.move()
-        rig.wait_until(lambda: rig.role(1).is_throttling, "the throttle", 30)
+        rig.wait_until(lambda: rig.role(1).throttled_shards, "the throttle", 30)
         assert "heavy writes" in rig.report()["slowed_by"]
         rig.wait_arrived(15)
         assert rig.machine(2).imports.import_of(SHARD) is None
         rig.sleep(0.5)
-        assert not rig.role(1).is_throttling
+        assert not rig.role(1).throttled_shards
         stop_heavy()
         stop_light()
         assert longest_gap_s(light_times) < 1.0
         rig.check_values()
+
+
+def test_large_throttled_writes_do_not_delay_a_light_client():
+    with MovingRig(6, round_trip_s=0.02, value_bytes=500_000) as rig:
+        rig.role(2).moves._limit.bytes_per_s = MB // 2
+        _, stop_heavy = rig.writers(2, list(rig.values), 500_000, pause_s=0.5)
+        light_times, stop_light = rig.writers(1, [TAG + b"other"], 10, pause_s=0.2)
+        rig.move()
+        rig.wait_until(lambda: rig.role(1).throttled_shards, "the throttle", 60)
+        rig.wait_arrived()
+        stop_heavy()
+        stop_light()
+        assert longest_gap_s(light_times) < 1.0
+
+
+def test_fetches_of_large_values_do_not_time_out_on_a_narrow_link(monkeypatch):
+    """A fetch takes 2 s, and four at once would all exceed the timeout of 3 s."""
+    ask, link, queued = Moves._ask, asyncio.Lock(), []
+
+    async def ask_slowly(self, gid, body):
+        reply = await ask(self, gid, body)
+        if body.op in (ShardOp.PULL, ShardOp.PAGES) and not body.since:
+            queued.append(link.locked())
+            async with link:
+                await asyncio.sleep(2)
+        return reply
+
+    with ShardedRig(1) as rig:
+        rig.join_gids(1)
+        rig.put_keys(rig.admin, 30, 70_000)
+        monkeypatch.setattr(Moves, "_ask", ask_slowly)
+        rig.join_gids(2)
+        rig.settle(120)
+        rig.round(rig.admin, append=False)
+    assert len(queued) > 8 and sum(queued) <= 1
 
 
 def test_a_throttle_ends_when_the_destination_fails():
@@ -127,9 +162,9 @@ def test_a_throttle_ends_when_the_destination_fails():
         rig.role(2).moves._limit.bytes_per_s = MB
         _, stop = rig.writers(2, list(rig.values), 20_000)
         rig.move()
-        rig.wait_until(lambda: rig.role(1).is_throttling, "the throttle", 30)
+        rig.wait_until(lambda: rig.role(1).throttled_shards, "the throttle", 30)
         rig.stop_groups(2)
-        rig.wait_until(lambda: not rig.role(1).is_throttling, "the throttle's end", 2.5)
+        rig.wait_until(lambda: not rig.role(1).throttled_shards, "the throttle's end", 2.5)
         stop()
         rig.start_groups(2)
         rig.wait_arrived()

@@ -6,7 +6,9 @@ Nothing here affects safety, and nothing stops a copy completely: the smallest w
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 
 from raftkv.machines.group.exports import PAGE_BYTES_MAX
 from raftkv.protocol.move_messages import BATCH_BYTES_MAX
@@ -25,7 +27,8 @@ ROUND_S_MIN = 0.01
 PROBE_S = 5.0
 """How often one page goes through the log alone. Otherwise the window's own queue would pass for network latency."""
 FETCH_SLACK_S = 0.1
-"""How much longer than the quickest fetch another may take. A frozen shard's requests queue behind it."""
+"""How long a fetch may queue, or two round trips if that is more. A frozen shard's requests queue behind it."""
+FETCHES_MAX = 8
 PAUSE_S_MIN = 0.02
 """Copies pause for the rate limit only if the pause would be longer than this."""
 
@@ -33,10 +36,10 @@ PAUSE_S_MIN = 0.02
 class Window:
     """Limits the bytes of pages that are proposed and not yet applied. Copies take turns in FIFO order.
 
-    `pressure(took_s)` judges a page that took so long: above 1, the window is halved.
+    `pressure(took_s)` judges a page that took so long: above 1, the window is halved. Without it the size is fixed.
     """
 
-    def __init__(self, pressure: Callable[[float], float], size_bytes: int) -> None:
+    def __init__(self, pressure: Callable[[float], float] | None, size_bytes: int) -> None:
         self.size_bytes = float(size_bytes)
         self._pressure = pressure
         self._loop = asyncio.get_running_loop()
@@ -51,7 +54,7 @@ class Window:
     async def enter(self, size_bytes: int) -> None:
         """Wait until the window has room for a page. The caller must then call `leave`, whatever happens to it."""
         async with self._turn:
-            is_probe = self._loop.time() >= self._probe_s
+            is_probe = self._pressure is not None and self._loop.time() >= self._probe_s
             while self._in_flight_bytes and (
                 is_probe or self._is_alone or self._in_flight_bytes + size_bytes > self.size_bytes
             ):
@@ -69,7 +72,7 @@ class Window:
         now = self._loop.time()
         self._in_flight_bytes -= size_bytes
         self._has_room.set()
-        if entered_s >= self._changed_s and now >= self._changed_s + ROUND_S_MIN:
+        if self._pressure is not None and entered_s >= self._changed_s and now >= self._changed_s + ROUND_S_MIN:
             self._resize(self._pressure(now - entered_s))
             self._changed_s, self._was_full = now, False
         if self.size_bytes < PAGE_BYTES_MAX:
@@ -82,19 +85,57 @@ class Window:
             self.size_bytes = min(WINDOW_BYTES_MAX, self.size_bytes * (2 if pressure < RELAXED else GROWTH))
 
 
-class FetchSize:
-    """How many bytes to request from one source group at a time: enough to keep the log busy during the next fetch."""
+class Fetches:
+    """The size and concurrency of the fetches from one source: enough to keep the log busy, but not to queue."""
 
     def __init__(self) -> None:
         self.size_bytes = 2 * PAGE_BYTES_MAX
         self.quickest_s = float("inf")
-        """The shortest time that a fetch has taken: about two round trips, one of them for the read barrier."""
+        """The shortest time that any request has taken: about two round trips, one of them within the source group."""
+        self._limit = 1
+        self._in_flight = 0
+        self._waiting: deque[asyncio.Future[None]] = deque()
 
-    def adapt(self, asked_bytes: int, took_s: float, unused_s: float) -> None:
-        """Adapt to a fetch whose pages then waited `unused_s` for the earlier ones; 0 if the log waited for them."""
-        if took_s > self.quickest_s + FETCH_SLACK_S or unused_s > took_s + ROUND_S_MIN:
+    @asynccontextmanager
+    async def slot(self, *, is_urgent: bool) -> AsyncIterator[None]:
+        """Wait until another fetch may be in flight: in FIFO order, or first if it is urgent."""
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.insert(0 if is_urgent else len(self._waiting), turn)
+        self._admit()
+        try:
+            await turn
+            yield
+        finally:
+            if not turn.cancelled():
+                self._in_flight -= 1
+                self._admit()
+
+    def _admit(self) -> None:
+        while self._waiting and self._in_flight < self._limit:
+            turn = self._waiting.popleft()
+            if not turn.cancelled():
+                self._in_flight += 1
+                turn.set_result(None)
+
+    def _is_slow(self, took_s: float) -> bool:
+        return took_s > self.quickest_s + max(FETCH_SLACK_S, self.quickest_s)
+
+    def succeeded(self, asked_bytes: int, took_s: float) -> None:
+        if not self._is_slow(took_s):
+            self._limit = min(FETCHES_MAX, 2 * self._limit)
+        elif asked_bytes > PAGE_BYTES_MAX:
             self.size_bytes = max(PAGE_BYTES_MAX, asked_bytes // 2)
-        elif not unused_s:
+        else:  # a page has at least one row, which may take seconds
+            self._limit = max(1, self._limit // 2)
+
+    def failed(self) -> None:
+        self.size_bytes, self._limit = PAGE_BYTES_MAX, 1
+
+    def used(self, asked_bytes: int, took_s: float, unused_s: float) -> None:
+        """Adapt to a fetch whose pages waited `unused_s` for the earlier ones; 0 if the log waited for them."""
+        if unused_s > took_s + ROUND_S_MIN:
+            self.size_bytes = max(PAGE_BYTES_MAX, asked_bytes // 2)
+        elif not unused_s and not self._is_slow(took_s):
             self.size_bytes = min(BATCH_BYTES_MAX, 2 * asked_bytes)
 
 

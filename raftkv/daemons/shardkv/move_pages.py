@@ -11,7 +11,7 @@ numbers for different rows. It must therefore never begin while a page of an ear
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.shardkv.move_pacing import FetchSize, RateLimit, Window
+from raftkv.daemons.shardkv.move_pacing import WINDOW_BYTES_MAX, Fetches, RateLimit, Window
 from raftkv.daemons.shardkv.move_room import Room
 from raftkv.daemons.shardkv.move_state import Move, Urgency
 from raftkv.daemons.tasks import Tasks
@@ -39,7 +39,7 @@ from raftkv.protocol.move_messages import (
 )
 
 PAGE_QUEUE_S = 0.06
-"""How long pages may queue in the log even if no client is active. A client that arrives waits as long."""
+"""How long pages may queue in the log, or two round trips if that is more. A client that arrives waits as long."""
 FOLLOWER_BEHIND_MS = 1_000
 """The copy slows down for a follower that is connected and further behind, which would soon need a snapshot."""
 SOURCE_PRESSURE_S = 0.5
@@ -101,14 +101,13 @@ class Copier:
         self._loop = asyncio.get_running_loop()
         self._window = Window(self._pressure, PAGE_BYTES_MAX)
         self._urgent_window = Window(self._log_pressure, URGENT_WINDOW_BYTES)
-        self._fetch_sizes: dict[int, FetchSize] = {}
+        self._final_window = Window(None, WINDOW_BYTES_MAX)
+        self.fetches: defaultdict[int, Fetches] = defaultdict(Fetches)
+        """By the gid of the source."""
         self._source_pressures: dict[int, tuple[float, float]] = {}
         """By gid: the pressure that a source has last reported, and when."""
         self.yielded_s = float("-inf")
         """When the window last shrank because of clients, in loop time."""
-
-    def quickest_fetch_s(self, gid: int) -> float:
-        return self._fetch_sizes[gid].quickest_s
 
     async def copy(self, todo: Pass, move: Move) -> bool:
         """Copy the rest of a pass, and return whether all of it was applied. The final pass installs the shard."""
@@ -125,8 +124,8 @@ class Copier:
 
     async def _propose_pages(self, todo: Pass, move: Move, proposed: _Proposed) -> None:
         number = todo.progress.chunks
-        fetch_size = self._fetch_sizes.setdefault(todo.progress.source_gid, FetchSize())
-        fetching, task = self._start_fetch(todo, move, todo.progress.cursor, fetch_size)
+        fetches = self.fetches[todo.progress.source_gid]
+        fetching, task = self._start_fetch(todo, move, todo.progress.cursor)
         try:
             while True:
                 was_ready = fetching.done()
@@ -135,12 +134,10 @@ class Copier:
                     raise fetched
                 pages = fetched.batch.pages
                 cursor = pages[-1].cursor
-                took_s = fetched.ended_s - fetched.began_s
-                fetch_size.quickest_s = min(fetch_size.quickest_s, took_s)
                 if cursor is not None:
                     unused_s = self._loop.time() - fetched.ended_s if was_ready else 0.0
-                    fetch_size.adapt(fetched.asked_bytes, took_s, unused_s)
-                    fetching, task = self._start_fetch(todo, move, cursor, fetch_size)
+                    fetches.used(fetched.asked_bytes, fetched.ended_s - fetched.began_s, unused_s)
+                    fetching, task = self._start_fetch(todo, move, cursor)
                 for page in pages:
                     await self._propose(todo, move, number, page, proposed)
                     number += 1
@@ -157,22 +154,23 @@ class Copier:
     # ---- fetching
 
     def _start_fetch(
-        self, todo: Pass, move: Move, cursor: bytes, fetch_size: FetchSize
+        self, todo: Pass, move: Move, cursor: bytes
     ) -> tuple[asyncio.Future[_Fetched | RaftKVError], asyncio.Task[None]]:
         fetching: asyncio.Future[_Fetched | RaftKVError] = self._loop.create_future()
-        size_bytes = fetch_size.size_bytes
-        if todo.progress.handoff_requested:
-            size_bytes = max(size_bytes, min(2 * move.last_pass_bytes, BATCH_BYTES_MAX))
+        fetches, is_final = self.fetches[todo.progress.source_gid], todo.progress.handoff_requested
 
         async def fetch() -> None:
-            began_s = self._loop.time()
-            try:
-                batch = await self._fetch(todo, move, cursor, size_bytes)
-            except RaftKVError as error:
-                outcome: _Fetched | RaftKVError = error
-                fetch_size.size_bytes = PAGE_BYTES_MAX
-            else:
-                outcome = _Fetched(batch, size_bytes, began_s, self._loop.time())
+            outcome: _Fetched | RaftKVError
+            async with fetches.slot(is_urgent=is_final):
+                size_bytes = min(BATCH_BYTES_MAX, max(fetches.size_bytes, 2 * move.last_pass_bytes if is_final else 0))
+                began_s = self._loop.time()
+                try:
+                    batch = await self._fetch(todo, move, cursor, size_bytes)
+                    outcome = _Fetched(batch, size_bytes, began_s, self._loop.time())
+                    fetches.succeeded(size_bytes, outcome.ended_s - began_s)
+                except RaftKVError as error:
+                    outcome = error
+                    fetches.failed()
             if not fetching.done():
                 fetching.set_result(outcome)
 
@@ -199,10 +197,12 @@ class Copier:
     async def _propose(self, todo: Pass, move: Move, number: int, page: ShardPage, proposed: _Proposed) -> None:
         command = _command(todo, number, page)
         raw = msgpack.packb(command)
-        is_final = todo.progress.handoff_requested  # clients wait for it, so only the log's own queue slows it
-        if not is_final and page.cursor is not None:  # an empty or tiny shard can always migrate
+        is_final = todo.progress.handoff_requested  # clients wait for it, so nothing slows it
+        if not is_final and page.cursor is not None:  # a new cluster's empty shards need no room
             self._room.take(self._replica, len(raw))
-        window = self._window if move.urgency is Urgency.YIELDING and not is_final else self._urgent_window
+        window = self._window if move.urgency is Urgency.YIELDING else self._urgent_window
+        if is_final:
+            window = self._final_window
         await window.enter(len(raw))
         result: asyncio.Future[Any] = self._loop.create_future()
         proposed.results.append(result)
@@ -217,7 +217,8 @@ class Copier:
         raft = self._replica.raft
         connected = {peer for peer, (_, _, state, _) in raft.peer_progress().items() if state == "replicate"}
         behind_ms = max((ms for peer, ms in raft.peers_behind_ms().items() if peer in connected), default=0)
-        return max((took_s - self._replica.writes.delay.base_ms / 1000) / PAGE_QUEUE_S, behind_ms / FOLLOWER_BEHIND_MS)
+        base_s = self._replica.writes.delay.base_ms / 1000
+        return max((took_s - base_s) / max(PAGE_QUEUE_S, 2 * base_s), behind_ms / FOLLOWER_BEHIND_MS)
 
     def _pressure(self, took_s: float) -> float:
         now = self._loop.time()

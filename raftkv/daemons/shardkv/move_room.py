@@ -1,12 +1,13 @@
 """Pauses incoming migrations before they fill the disk of any replica of this group.
 
-While it copies, the leader asks the other replicas for their free space. A replica that doesn't answer, or that runs a
+While it copies, the leader asks the other replicas for their free space. A replica that stays silent, or that runs a
 release without that request, doesn't pause the copy.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import NamedTuple
 
 from raftkv.daemons.group_calls import GroupCalls
@@ -22,6 +23,8 @@ RESERVE_BYTES_MIN = 128 << 20
 RESERVE_BYTES_MAX = 2 << 30
 """A replica keeps room for its log and memtables, and for a compaction, which needs at most the size of its tables."""
 POLL_S = 0.5
+REPORT_S = 15.0
+"""For how long the last answer of a silent replica counts. One that is down must not block migrations."""
 COPIES = 2
 """Copied bytes are on disk twice for a while: in the log and in the engine."""
 
@@ -35,10 +38,11 @@ def disk_room(store: Store) -> DiskRoom:
 
 
 class _Report(NamedTuple):
-    """A replica's room, and how many bytes had been copied when it was asked."""
+    """A replica's room, how many bytes had been copied when it was asked, and when that was, in loop time."""
 
     room: DiskRoom
     copied_bytes: int
+    asked_s: float
 
 
 class Room:
@@ -59,8 +63,8 @@ class Room:
         now = asyncio.get_running_loop().time()
         if now >= self._poll_s:
             self._poll_s = now + POLL_S
-            self._poll(replica)
-        for member, (room, copied_bytes) in self._reports.items():
+            self._poll(replica, now)
+        for member, (room, copied_bytes, _) in self._reports.items():
             if COPIES * (self._copied_bytes + size_bytes - copied_bytes) > room.free_bytes - room.reserve_bytes:
                 raise Unavailable(
                     f"paused because the disk of replica {self._gid}/{replica.place_of(member)} is nearly full: "
@@ -76,24 +80,25 @@ class Room:
         self._reports.clear()
         self._poll_s = float("-inf")
 
-    def _poll(self, replica: Replica) -> None:
+    def _poll(self, replica: Replica, now: float) -> None:
         members = replica.raft.membership.members
-        self._reports = {member: report for member, report in self._reports.items() if member in members}
+        self._reports = {
+            member: report
+            for member, report in self._reports.items()
+            if member in members and now < report.asked_s + REPORT_S
+        }
         for member in members:
             if member == replica.raft.replica:
-                self._reports[member] = _Report(disk_room(self._store), self._copied_bytes)
+                self._reports[member] = _Report(disk_room(self._store), self._copied_bytes, now)
             elif member not in self._asking and replica.peer_supports(member, MIGRATION_LEVEL):
                 address = replica.address_of(member)
                 if address is not None:
-                    self._asking[member] = self._tasks.start(self._ask(member, address), "ask for disk space")
+                    self._asking[member] = self._tasks.start(self._ask(member, address, now), "ask for disk space")
 
-    async def _ask(self, member: int, address: str) -> None:
+    async def _ask(self, member: int, address: str, now: float) -> None:
         copied_bytes = self._copied_bytes
         body = encode_shard_body(ShardBody(ShardOp.ROOM, 0, self._gid, 1))
-        try:
+        with contextlib.suppress(RaftKVError):
             room = decode_room_reply(await self._calls.ask_replica(self._gid, address, Verb.SHARD, body))
-        except RaftKVError:
-            self._reports.pop(member, None)
-        else:
-            self._reports[member] = _Report(room, copied_bytes)
+            self._reports[member] = _Report(room, copied_bytes, now)
         del self._asking[member]

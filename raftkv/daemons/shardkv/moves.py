@@ -314,7 +314,7 @@ class Moves:
 
     def _end_pass(self, copier: Copier, todo: Pass, move: Move) -> None:
         gid, urgency = todo.progress.source_gid, move.urgency
-        move.end_pass(self._loop.time(), copier.quickest_fetch_s(gid))
+        move.end_pass(self._loop.time(), copier.fetches[gid].quickest_s)
         if urgency < move.urgency == Urgency.THROTTLING:
             log.info(
                 "%s: writes to shard %d outrun its copy; asking group %d to throttle them", self._name, todo.shard, gid
@@ -375,7 +375,12 @@ class Moves:
 
     async def _ask(self, gid: int, body: ShardBody) -> Any:
         addresses = self._machine.shards.addresses_of(self._engine(), gid)
-        return await self._calls.ask(gid, addresses, Verb.SHARD, encode_shard_body(body))
+        began_s = self._loop.time()
+        reply = await self._calls.ask(gid, addresses, Verb.SHARD, encode_shard_body(body))
+        if self._copier is not None:
+            fetches = self._copier.fetches[gid]
+            fetches.quickest_s = min(fetches.quickest_s, self._loop.time() - began_s)
+        return reply
 
     def _engine(self) -> StorageEngine:
         """Return the engine for a read. Raise Busy or NotLeader while it doesn't hold the same state as the machine."""

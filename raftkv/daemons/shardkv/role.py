@@ -10,6 +10,7 @@ import asyncio
 import logging
 import random
 from collections import Counter
+from collections.abc import Collection
 from typing import Any
 
 import msgpack
@@ -190,9 +191,9 @@ class ShardKvRole:
         return max(self._follower.map_time_ms, self.machine.map_time_ms)
 
     @property
-    def is_throttling(self) -> bool:
-        """Whether the writes to some migrating shard are throttled."""
-        return bool(self._throttle.budgets)
+    def throttled_shards(self) -> Collection[int]:
+        """The migrating shards whose writes are throttled."""
+        return self._throttle.budgets
 
     def is_waited_for(self, shard: int, key: bytes) -> bool:
         """Whether writes are waiting for a lock on the key, or for the shard's throttle. New ones must queue, too."""

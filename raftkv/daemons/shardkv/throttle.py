@@ -2,7 +2,7 @@
 
 The destination requests it when its passes over the changes stop shrinking. Writes to the shard may then change half as
 many bytes as the destination fetches, so each pass is at most half of the previous one. Further writes wait here,
-before the log, as if the network had delayed them. Connections take turns, so a bulk load doesn't starve other clients.
+before the log, as if the network had delayed them. Light clients go first, so a bulk load doesn't starve them.
 
 A throttle must never outlive the requests of the destination, which may have failed.
 """
@@ -10,6 +10,7 @@ A throttle must never outlive the requests of the destination, which may have fa
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
@@ -23,6 +24,9 @@ SHARE: Final = 0.5
 EXPIRY_S: Final = 2.0
 """A throttle ends if the destination fetches nothing for this long."""
 TICK_S: Final = 0.01
+SMALL_BYTES: Final = 4 << 10
+OVERDRAFT_BYTES: Final = 64 << 10
+"""How far small writes may exceed the budget, so that they needn't wait for the next fetch."""
 HELD_BYTES_MAX: Final = 32 << 20
 """The limit for one shard's waiting writes. Beyond it, only a connection's first write waits."""
 
@@ -43,6 +47,11 @@ class _Budget:
         self.expires_s = 0.0
         self.held: dict[ClientConnection, deque[_Held]] = {}
         self.held_bytes = 0
+        self.used_bytes: dict[ClientConnection, int] = {}
+
+    def demand_bytes(self, client: ClientConnection) -> int:
+        """Return what a connection will have used after its next write."""
+        return self.used_bytes.get(client, 0) + self.held[client][0].size_bytes
 
 
 class WriteThrottle:
@@ -81,7 +90,6 @@ class WriteThrottle:
         held = _Held(request_id, size, self._loop.time() + LOCK_WAIT_S_MAX, submit)
         budget.held.setdefault(client, deque()).append(held)
         budget.held_bytes += size
-        self._admit(shard, budget)
 
     def stop(self) -> None:
         """End all throttles. The writes that wait are submitted, and refused there if this replica doesn't lead."""
@@ -102,15 +110,27 @@ class WriteThrottle:
         return max(budget.admitted_bytes, self._machine.exports.changed_bytes(shard))
 
     def _admit(self, shard: int, budget: _Budget) -> None:
-        while budget.held and (spent_bytes := self._spent_bytes(shard, budget)) < budget.earned_bytes:
-            client = next(iter(budget.held))
-            queue = budget.held.pop(client)
+        """Submit the waiting writes that the budget covers, first those of the connections that have used the least."""
+        clients = list(budget.held)
+        turns = [(budget.demand_bytes(client), number) for number, client in enumerate(clients)]
+        heapq.heapify(turns)
+        while turns:
+            _, number = heapq.heappop(turns)
+            client = clients[number]
+            queue = budget.held[client]
+            size_bytes = queue[0].size_bytes
+            spent_bytes = self._spent_bytes(shard, budget) + size_bytes
+            if spent_bytes > budget.earned_bytes + (OVERDRAFT_BYTES if size_bytes <= SMALL_BYTES else 0):
+                return
             held = queue.popleft()
+            budget.held_bytes -= size_bytes
+            budget.used_bytes[client] = budget.used_bytes.get(client, 0) + size_bytes
             if queue:
-                budget.held[client] = queue
-            budget.held_bytes -= held.size_bytes
+                heapq.heappush(turns, (budget.demand_bytes(client), number))
+            else:
+                del budget.held[client]
             if not client.closed:
-                budget.admitted_bytes = spent_bytes + held.size_bytes
+                budget.admitted_bytes = spent_bytes
                 held.submit()
 
     def _refuse_overdue(self, shard: int, budget: _Budget, now: float) -> None:

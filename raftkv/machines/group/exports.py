@@ -59,8 +59,8 @@ PAGE_ROWS_MAX: Final = 1_000
 PAGE_BYTES_MAX: Final = 64 * 1024
 """The size at which a page of copied rows is full. Pages are small so that clients are served between them."""
 PAGE_EXAMINED_MAX: Final = 4_000
-"""The maximum number of change list keys that are examined for one page. Keys whose last change the destination already
-has take time to examine, but are not returned."""
+"""How many keys one page examines at most. Deleted keys that aren't compacted yet, and change list keys whose last
+change the destination already has, take time but are not returned."""
 RECENT_BYTES_MAX: Final = 32 << 20
 """The memory that the `RecentChanges` of all change lists share."""
 
@@ -284,12 +284,15 @@ class Exports:
         ):
             if begin >= end:
                 continue
-            for key, row in engine.scan(begin, end):
+            stop = engine.reach(begin, end, PAGE_EXAMINED_MAX).stop
+            for key, row in engine.scan(begin, end if stop is None else stop + b"\x00"):
                 if len(rows) >= PAGE_ROWS_MAX or size_bytes >= PAGE_BYTES_MAX:
                     last_suffix, _ = rows[-1]
                     return rows, last_suffix
                 rows.append([key[_PREFIX_BYTES:], row])
                 size_bytes += len(key) - _PREFIX_BYTES + len(row)
+            if stop is not None:
+                return rows, stop[_PREFIX_BYTES:]
         return rows, None
 
     def changes(self, engine: StorageEngine, number: int, claim: Claim, since: int, cursor: bytes) -> Page:

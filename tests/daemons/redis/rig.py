@@ -58,7 +58,7 @@ class FakeRole:
     def look_up(self, shard: int, key: bytes) -> Any:
         return self.machine.reads.get(self.store.engine, shard, key)
 
-    is_throttling = False
+    throttled_shards: frozenset[int] = frozenset()
 
     def is_waited_for(self, shard: int, key: bytes) -> bool:
         return key in self.waited_for

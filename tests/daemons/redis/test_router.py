@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Busy, Locked, OutcomeUnknown, Timeout
 from tests.daemons.redis.rig import RedisRig, many, on_a_leader
 
@@ -90,6 +91,17 @@ def test_a_write_does_not_overtake_those_that_wait_for_a_lock() -> None:
         connection, _ = rig.connect()
         connection.data_received(many("SET queued 1"))
         assert rig.remote.answer(1) == [b"SET", b"queued", b"1"]
+
+    on_a_leader(script)
+
+
+def test_a_pipeline_keeps_its_order_while_a_shard_is_throttled() -> None:
+    async def script(rig: RedisRig) -> None:
+        rig.role.throttled_shards = frozenset([shard_of(b"hot", rig.role.machine.shard_count)])
+        connection, _ = rig.connect()
+        connection.data_received(many("MSET hot 1 k 1", "SET k 2"))
+        assert rig.rig.replica.writes.commands == []
+        assert rig.remote.answer(1) == [b"MSET", b"hot", b"1", b"k", b"1"]
 
     on_a_leader(script)
 

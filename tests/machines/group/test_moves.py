@@ -17,6 +17,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
+from raftkv.storage.engine import Reach
 from tests.machines.support import ADDRESSES, Client, Replica, config_command, map_time_command
 
 SHARD = 3
@@ -244,6 +245,18 @@ def test_a_page_of_changes_examines_a_bounded_number_of_keys(monkeypatch: pytest
             break
         cursor = after
     assert pages == [[b"c" + client.client_id], [], [b"k" + sorted(KEYS[:4])[3]]]
+
+
+def test_a_page_ends_where_too_many_deleted_rows_were_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    group, client, keys = Group(1, 1, 2), Client(1), sorted(KEYS[:4])
+    group.run(*[client.command(PUT, key, b"v", None) for key in keys])
+    (_, list_id) = group.start_list(2, 2)
+    stop = group.machine.shards.here[SHARD].prefix + b"k" + keys[1]
+    monkeypatch.setattr(group.engine, "reach", lambda start, end, _: Reach(stop if start < stop < end else None, 0))
+    rows, cursor = group.machine.exports.pull(group.engine, SHARD, (2, 2, 1, list_id), b"")
+    assert [suffix[1:] for suffix, _ in rows] == [client.client_id, *keys[:2]] and cursor == b"k" + keys[1]
+    rows, cursor = group.machine.exports.pull(group.engine, SHARD, (2, 2, 1, list_id), cursor)
+    assert [suffix[1:] for suffix, _ in rows] == keys[2:] and cursor is None
 
 
 def all_changes(group: Group, list_id: int, since: int) -> list[Any]:

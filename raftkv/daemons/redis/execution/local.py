@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, final
 
@@ -99,6 +99,11 @@ class LocalStore:
 
     def leads_all(self, keys: Request) -> bool:
         return self.leads and all(self.shard_here(key) >= 0 for key in keys)
+
+    def is_throttled(self, keys: Iterable[bytes]) -> bool:
+        """Whether a migration throttles the writes to the shard of any of these keys. They must be forwarded."""
+        shards = self._role.throttled_shards
+        return bool(shards) and any(shard_of(key, self._machine.shard_count) in shards for key in keys)
 
     def has_lock_waiters(self, shard: int, key: bytes) -> bool:
         """Whether writes of the key wait for a lock or a throttle. A further write must not overtake them."""
@@ -273,7 +278,7 @@ class LocalStore:
     def commit(self, view: View, deliver: Deliver, token: Any) -> bool:
         """Submit the view's changes, on condition that no loaded key has changed. Return False if there are none."""
         shards = self._machine.shard_count or 1
-        if self._role.is_throttling and any(self.has_lock_waiters(shard_of(key, shards), key) for key in view.written):
+        if self.is_throttled(view.written):
             deliver(token, Unavailable("writes to a migrating shard are throttled"))  # forwarded, and queued there
             return True
         write = view.single_write()

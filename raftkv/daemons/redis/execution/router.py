@@ -73,6 +73,8 @@ def route_of(executor: Executor, command: Command) -> Route:
     if not (is_here and leads):
         return Route.REMOTE if is_cluster else Route.FORWARD
     if kind is Kind.WRITE:
+        if local.is_throttled(keys):
+            return Route.REMOTE
         return Route.REMOTE if write is not None and local.has_lock_waiters(command.shard, write.key) else Route.WRITE
     return Route.UPDATE if kind is Kind.UPDATE else Route.LOCAL
 
