@@ -51,8 +51,11 @@ class QueueingDelay:
             self._average_ms += weight * (now_ms - client_queued_ms - base_ms - self._average_ms)
             self._active_until_ms = now_ms + ACTIVE_MS + 2 * base_ms
 
+    def has_clients(self, now_ms: int) -> bool:
+        return now_ms < self._active_until_ms
+
     def pressure(self, now_ms: int) -> float:
         """Return the clients' queueing delay as a multiple of the tolerated one; 0 if they are idle."""
-        if now_ms >= self._active_until_ms:
+        if not self.has_clients(now_ms):
             return 0.0
         return max(0.0, self._average_ms) / max(TARGET_MS, self.base_ms / 2)

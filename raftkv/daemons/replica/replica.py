@@ -234,6 +234,11 @@ class Replica:
         else:
             deliver(token, self.not_leader())
 
+    def has_clients(self) -> bool:
+        """Whether clients' reads or writes have been answered here in the last moments."""
+        now_ms = self.now_ms()
+        return self.writes.delay.has_clients(now_ms) or self.reads.delay.has_clients(now_ms)
+
     def client_pressure(self) -> float:
         """Return how long clients' requests queue here, as a multiple of the tolerated delay; 0 if there are none."""
         now_ms = self.now_ms()

@@ -76,7 +76,7 @@ class WriteQueue:
         """The number of commands that were not logged, or whose outcome is unknown here."""
         self.delay = QueueingDelay()
         self.background: frozenset[int] = frozenset()
-        """The numbers of the commands for which no client waits."""
+        """The numbers of the commands that don't count as clients' requests."""
         self._client_queued_ms = 0
         self._times: dict[int, tuple[int, int]] = {}
         """By index, for `delay`: when an entry was proposed, and when its first client command was queued."""

@@ -6,6 +6,7 @@ Nothing here affects safety, and nothing stops a copy completely: the smallest w
 from __future__ import annotations
 
 import asyncio
+import statistics
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -15,10 +16,10 @@ from raftkv.protocol.move_messages import BATCH_BYTES_MAX
 
 WINDOW_BYTES_MAX = 2 * 1024 * 1024
 """As much as Raft keeps in flight to a follower."""
-WINDOW_BYTES_MIN = PAGE_BYTES_MAX // 8
+WINDOW_BYTES_MIN = PAGE_BYTES_MAX // 16
 """A window smaller than a page admits one page at a time, and rests after each."""
 REST_S = 0.002
-"""The rest after a page if the window is half a page. It is seven times as long for the smallest window."""
+"""The rest after a page if the window is half a page. It is 15 times as long for the smallest window."""
 RELAXED = 0.5
 """Below this pressure the window doubles in each round trip; above, it grows by GROWTH."""
 GROWTH = 1.125
@@ -26,6 +27,11 @@ ROUND_S_MIN = 0.01
 """The window changes at most once per round trip through the log, and at most this often."""
 PROBE_S = 5.0
 """How often one page goes through the log alone. Otherwise the window's own queue would pass for network latency."""
+MEASURE_S = 5.0
+MEASURED_S = 45.0
+ADDED_DELAY = 1.5
+"""Clients may queue without any copy. If the window is at its smallest for MEASURE_S, their delay in that time counts
+as normal for the next MEASURED_S, and the copy may multiply it by ADDED_DELAY. A compaction rarely lasts that long."""
 FETCH_SLACK_S = 0.1
 """How long a fetch may queue, or two round trips if that is more. A frozen shard's requests queue behind it."""
 FETCHES_MAX = 8
@@ -83,6 +89,28 @@ class Window:
             self.size_bytes = max(WINDOW_BYTES_MIN, self.size_bytes / 2)
         elif self._was_full:
             self.size_bytes = min(WINDOW_BYTES_MAX, self.size_bytes * (2 if pressure < RELAXED else GROWTH))
+
+
+class NormalLoad:
+    """Discounts the clients' pressure on each other, which the copy can't relieve by slowing down."""
+
+    def __init__(self) -> None:
+        self._tolerated = 1.0
+        self._expires_s = 0.0
+        self._samples: list[float] = []
+        self._since_s = 0.0
+
+    def discount(self, pressure: float, now: float, *, is_window_smallest: bool) -> float:
+        if now >= self._expires_s:
+            self._tolerated = 1.0
+        if not is_window_smallest or not self._samples:
+            self._samples, self._since_s = [], now
+        if is_window_smallest:
+            self._samples.append(pressure)
+        if now >= self._since_s + MEASURE_S:
+            self._tolerated = max(1.0, ADDED_DELAY * statistics.median(self._samples))
+            self._samples, self._expires_s = [], now + MEASURED_S
+        return pressure / self._tolerated
 
 
 class Fetches:

@@ -19,7 +19,14 @@ from typing import Any, NamedTuple
 import msgpack
 
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.shardkv.move_pacing import WINDOW_BYTES_MAX, Fetches, RateLimit, Window
+from raftkv.daemons.shardkv.move_pacing import (
+    WINDOW_BYTES_MAX,
+    WINDOW_BYTES_MIN,
+    Fetches,
+    NormalLoad,
+    RateLimit,
+    Window,
+)
 from raftkv.daemons.shardkv.move_room import Room
 from raftkv.daemons.shardkv.move_state import Move, Urgency
 from raftkv.daemons.tasks import Tasks
@@ -100,6 +107,7 @@ class Copier:
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
         self._window = Window(self._pressure, PAGE_BYTES_MAX)
+        self._normal_load = NormalLoad()
         self._urgent_window = Window(self._log_pressure, URGENT_WINDOW_BYTES)
         self._final_window = Window(None, WINDOW_BYTES_MAX)
         self.fetches: defaultdict[int, Fetches] = defaultdict(Fetches)
@@ -223,7 +231,11 @@ class Copier:
     def _pressure(self, took_s: float) -> float:
         now = self._loop.time()
         at_sources = [pressure for pressure, at_s in self._source_pressures.values() if now < at_s + SOURCE_PRESSURE_S]
-        of_clients = max([self._replica.client_pressure(), *at_sources])
+        of_clients = self._normal_load.discount(
+            max([self._replica.client_pressure(), *at_sources]),
+            now,
+            is_window_smallest=self._window.size_bytes <= WINDOW_BYTES_MIN,
+        )
         if of_clients > 1:
             self.yielded_s = now
         return max(of_clients, self._log_pressure(took_s))

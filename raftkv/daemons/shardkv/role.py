@@ -37,6 +37,7 @@ from raftkv.daemons.shardkv.writes import WriteRequests
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands import (
     CONFIG,
+    DELETE_SLICE,
     GROUP_COMMANDS,
     LOCATED,
     MAP_TIME,
@@ -65,8 +66,8 @@ log = logging.getLogger(__name__)
 
 LOCKS_SHOWN_MAX = 100
 """How many lock holders a status reply lists, and how many keys for each."""
-_BACKGROUND = MOVE_OPS | {CONFIG, MAP_TIME, LOCATED, PURGE, REAP, TXN_SWEEP}
-"""The frequent commands for which no client waits."""
+_BACKGROUND = MOVE_OPS | {CONFIG, DELETE_SLICE, MAP_TIME, LOCATED, PURGE, REAP, TXN_SWEEP}
+"""The frequent commands that are background or bulk work. Their latency is not that of clients."""
 _REQUEUED = {
     "disconnected": "requeued %d elements of key %s, because their clients had disconnected",
     "unacknowledged": "requeued %d elements of key %s, because their delivery was not confirmed; they may run twice",

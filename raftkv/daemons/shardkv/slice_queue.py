@@ -26,12 +26,12 @@ from raftkv.storage.store import Store
 WAITING_MAX: Final = 64
 """Further slices are refused as Busy, because their clients would time out and resend them."""
 REST_S: Final = 0.002
-"""The pause after a full slice, if other entries were logged since the previous one."""
+"""The pause after a full slice, if other clients are active."""
 WINDOW_MAX: Final = 3
 WINDOW_STEP_S: Final = 0.01
 LATENCIES_KEPT: Final = 32
 """The log holds one more full slice for each WINDOW_STEP_S that the fastest recent one took, to hide a slow network.
-The minimum is used because load must not widen the window."""
+The minimum is used because load must not widen the window. Without other clients it is always WINDOW_MAX."""
 
 _ROWS_MAX: Final = -1
 """The position of `rows_max` in the command."""
@@ -54,7 +54,6 @@ class SliceQueue:
         self._waiting: deque[_Request] = deque()
         self._admitted_keys = 0
         self._latencies_s: deque[float] = deque(maxlen=LATENCIES_KEPT)
-        self._last_index = 0
 
     def add(self, client: ClientConnection, request_id: int, command: Command) -> None:
         if len(self._waiting) >= WAITING_MAX:
@@ -66,6 +65,8 @@ class SliceQueue:
     def _admit(self, finished_keys: int) -> None:
         self._admitted_keys -= finished_keys
         window = min(WINDOW_MAX, 1 + int(min(self._latencies_s, default=0.0) / WINDOW_STEP_S))
+        if not self._serving.require_replica().has_clients():
+            window = WINDOW_MAX
         while self._waiting and self._admitted_keys + self._waiting[0].command[_ROWS_MAX] <= window * SLICE_KEYS_MAX:
             request = self._waiting.popleft()
             if not request.client.closed:
@@ -88,7 +89,5 @@ class SliceQueue:
         request.client.deliver(request.request_id, result)
         self._latencies_s.append(self._loop.time() - admitted_s)
         keys: int = request.command[_ROWS_MAX]
-        index = self._serving.require_replica().applier.index
-        rest_s = REST_S * keys / SLICE_KEYS_MAX if index > self._last_index + 1 else 0.0
-        self._last_index = index
+        rest_s = REST_S * keys / SLICE_KEYS_MAX if self._serving.require_replica().has_clients() else 0.0
         self._loop.call_later(rest_s, self._admit, keys)

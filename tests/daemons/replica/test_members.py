@@ -38,7 +38,7 @@ class Leader:
     def raft(self) -> Raft:
         return self.cluster.raft(LEADER)
 
-    def read(self, deliver: Callable[..., None], token: Any, *, follower_ok: bool) -> None:
+    def read(self, deliver: Callable[..., None], token: Any, *, follower_ok: bool, background: bool = False) -> None:
         deliver(token, None)
 
     def propose_change(self, begin: Callable[[int], Entry], deliver: Callable[..., None], token: Any) -> None:

@@ -124,7 +124,7 @@ def test_a_follower_is_caught_up_only_while_it_applies_what_the_leader_has_commi
 def test_reads_may_fail_for_six_election_timeouts_and_at_least_three_seconds(election_timeout_ms, tolerance_s):
     errors = iter([None])
     replica = SimpleNamespace(
-        read=lambda deliver, token, follower_ok: deliver(token, next(errors, TimeoutError())),
+        read=lambda deliver, token, **_: deliver(token, next(errors, TimeoutError())),
         applied_index=9,
         raft=SimpleNamespace(role="follower"),
     )

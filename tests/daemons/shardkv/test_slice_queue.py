@@ -20,9 +20,9 @@ from tests.virtual import run_virtual
 class Leader:
     """A queue with `count` slices of `keys` keys, and a replica that keeps the submitted ones in `logged`."""
 
-    def __init__(self, count: int, keys: int = SLICE_KEYS_MAX) -> None:
+    def __init__(self, count: int, keys: int = SLICE_KEYS_MAX, has_clients: bool = True) -> None:
         self.logged: list[tuple[Any, Any]] = []
-        self.applier = Mock(index=0)
+        self.has_clients = lambda: has_clients
         self.client = Mock(closed=False)
         self.queue = SliceQueue(Mock(shards=Mock(serving={})), Mock(), Mock(require_replica=lambda: self))
         for number in range(count):
@@ -31,11 +31,10 @@ class Leader:
     def submit(self, raw: bytes, command: list[Any], deliver: Any, token: Any) -> None:
         self.logged.append((deliver, token))
 
-    async def answer(self, result: Any, entries: int = 1) -> None:
-        self.applier.index += entries
+    async def answer(self, result: Any, wait_s: float = 2 * REST_S) -> None:
         deliver, token = self.logged.pop(0)
         deliver(token, result)
-        await asyncio.sleep(REST_S / 2)
+        await asyncio.sleep(wait_s)
 
 
 def test_one_full_slice_or_several_small_ones_are_in_the_log() -> None:
@@ -55,10 +54,19 @@ def test_one_full_slice_or_several_small_ones_are_in_the_log() -> None:
 def test_leader_pauses_after_a_slice_if_other_clients_write() -> None:
     async def run() -> None:
         leader = Leader(2)
-        await leader.answer([0], entries=2)
+        await leader.answer([0], wait_s=REST_S / 2)
         assert not leader.logged
         await asyncio.sleep(REST_S)
         assert leader.logged
+
+    run_virtual(run())
+
+
+def test_window_is_wide_without_other_clients() -> None:
+    async def run() -> None:
+        leader = Leader(9, has_clients=False)
+        await leader.answer([0], wait_s=REST_S / 2)
+        assert len(leader.logged) == WINDOW_MAX
 
     run_virtual(run())
 
