@@ -96,6 +96,11 @@ class StorageEngine(Protocol):
         """About how many bytes of single pairs were read and then deleted, and `take_waste` has yet to deal with."""
         ...
 
+    @property
+    def deletions(self) -> int:
+        """How many single keys this engine has deleted since it was opened; 0 if deletions cause it no later work."""
+        ...
+
     def take_waste(self, free_bytes: int) -> Waste:
         """Return the ranges in which such pairs take enough disk space to be worth a `flush` and a `reclaim`."""
         ...

@@ -143,6 +143,10 @@ class MemoryEngine:
     def deleted_bytes(self) -> int:
         return 0
 
+    @property
+    def deletions(self) -> int:
+        return 0
+
     def take_waste(self, free_bytes: int) -> Waste:
         return Waste([], 0)
 

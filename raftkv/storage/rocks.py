@@ -103,6 +103,7 @@ class RocksEngine:
         self._sizes: dict[bytes, int] = {}
         """The sizes of the large rows that were read last. State machines read a pair before they delete it."""
         self._deleted = DeletedRows()
+        self._deletions = 0
         self._tombstones = Tombstones()
         self._worker = Worker("rocksdb")
         self._cleaner = Worker("rocksdb-reclaim")
@@ -213,6 +214,7 @@ class RocksEngine:
     def _note_deletions(self, changes: Mapping[bytes, bytes | None]) -> None:
         for key, value in changes.items():
             if value is None:
+                self._deletions += 1
                 if not hash(key) % SAMPLE_STRIDE:
                     self._tombstones.note(key)
                 size_bytes = (self._sizes.pop(key, 0) if self._sizes else 0) or len(self._read.get(key, b""))
@@ -296,6 +298,10 @@ class RocksEngine:
     @property
     def deleted_bytes(self) -> int:
         return self._deleted.new_bytes
+
+    @property
+    def deletions(self) -> int:
+        return self._deletions
 
     def take_waste(self, free_bytes: int) -> Waste:
         files = self._db.live_files()

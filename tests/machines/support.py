@@ -58,6 +58,10 @@ class DictEngine:
     def deleted_bytes(self) -> int:
         return 0
 
+    @property
+    def deletions(self) -> int:
+        return 0
+
     def take_waste(self, free_bytes: int) -> Any:
         return [], 0
 

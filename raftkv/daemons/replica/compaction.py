@@ -13,6 +13,8 @@ which they waste space. The engine compacts large numbers of small keys automati
 tables. The latest deletions stay in memory until a flush, so the engine is also flushed when writes stop.
 
 While the group is closed for a restore, the store is tuned for a bulk load. Each change of that mode takes a flush.
+The engine also defers its compactions during a bulk deletion: otherwise each flush would rewrite rows that are deleted
+next.
 """
 
 from __future__ import annotations
@@ -41,6 +43,11 @@ REST_S = 10.0
 REST_BYTES_MIN = 512 * 1024
 """When no entry has been applied for REST_S, the engine is flushed only if the log has grown by more than this since
 the last flush: less isn't worth it."""
+BULK_DELETIONS = 20_000
+BULK_S = 1.0
+"""A bulk deletion lasts while at least BULK_DELETIONS keys are deleted in each BULK_S."""
+BULK_FREE_BYTES_MIN = 4 << 30
+"""With less free space, compactions aren't deferred: the deletion may be meant to free some."""
 ENTRIES_A_TURN = 512
 """How many log entries are dropped from memory in one turn of the loop: ten thousand at once would hold every client up
 for 20 ms and more."""
@@ -75,6 +82,9 @@ class Compaction:
         self._lacks_room = False
         self._awaiting_rest = False
         self._is_loading = False
+        self._is_deleting = False
+        self._watches_deletions = False
+        self._deletions = 0
         self.flushes = 0
 
     def consider(self) -> None:
@@ -85,9 +95,12 @@ class Compaction:
         raft = self._replica.raft
         if not self._reclaiming and self._has_deleted_much():
             self.deleted(())
+        if not self._watches_deletions and abs(self._replica.store.engine.deletions - self._deletions) > BULK_DELETIONS:
+            self._watches_deletions = True
+            self._tasks.start(self._watch_deletions(), "bulk deletion")
         if self._running or self._snapshots.installing:
             return
-        if self._machine.is_loading() != self._is_loading:
+        if self._is_bulk() != self._is_loading:
             self._begin()
             return
         entries = self._replica.applied_index - self._flushed_index
@@ -99,6 +112,29 @@ class Compaction:
         elif grown_bytes > REST_BYTES_MIN and not self._awaiting_rest:
             self._awaiting_rest = True
             self._tasks.start(self._flush_at_rest(), "flush-at-rest")
+
+    def _is_bulk(self) -> bool:
+        return self._is_deleting or self._machine.is_loading()
+
+    async def _watch_deletions(self) -> None:
+        store = self._replica.store
+        try:
+            while True:
+                self._deletions = store.engine.deletions
+                await asyncio.sleep(BULK_S)
+                is_fast = store.engine.deletions - self._deletions >= BULK_DELETIONS
+                self._is_deleting = is_fast and self._free_bytes() >= BULK_FREE_BYTES_MIN
+                self.consider()
+                if not is_fast:
+                    return
+        finally:
+            self._watches_deletions = False
+
+    def _free_bytes(self) -> int:
+        try:
+            return self._replica.store.free_bytes()
+        except OSError:
+            return 0
 
     def _begin(self) -> None:
         self._running = True
@@ -130,16 +166,19 @@ class Compaction:
 
     async def _flush_and_compact(self) -> None:
         try:
-            self._is_loading = self._machine.is_loading()
-            self._replica.store.set_loading(self._is_loading)  # each time: a snapshot may have replaced the engine
-            flushed = await self._replica.store.flush()
+            self._is_loading = self._is_bulk()
+            store = self._replica.store
+            store.set_loading(self._machine.is_loading())  # each time: a snapshot may have replaced the engine
+            if self._is_deleting:
+                store.engine.set_loading(True)  # but not the log, for which clients wait
+            flushed = await store.flush()
             self.flushes += 1
             self._flushed_index = flushed
             await self._compact(flushed)
             self._kept_bytes = self._replica.raft.log_bytes
         finally:
             self._running = False
-        if self._machine.is_loading() != self._is_loading:  # no further entry may come to trigger this
+        if self._is_bulk() != self._is_loading:  # no further entry may come to trigger this
             self.consider()
 
     async def _reclaim(self) -> None:
@@ -163,10 +202,7 @@ class Compaction:
         store = self._replica.store
         if not self._has_deleted_much():
             return []
-        try:
-            free_bytes = store.free_bytes()
-        except OSError:
-            free_bytes = 0
+        free_bytes = self._free_bytes()
         ranges, needed_bytes = store.engine.take_waste(free_bytes)
         is_stuck = needed_bytes > 0 and not ranges
         if is_stuck and not self._lacks_room:

@@ -23,7 +23,7 @@ class Cut:
         self.catch_up = SimpleNamespace(droppable=lambda index: index)
         self.raft = self
         self.store = SimpleNamespace(applied=SimpleNamespace(index=0), flush=self._flush, compact=self._compact_wal)
-        self.store.engine = SimpleNamespace(deleted_bytes=0)
+        self.store.engine = SimpleNamespace(deleted_bytes=0, deletions=0)
         self.is_loading = False
         self.machine = SimpleNamespace(is_loading=lambda: self.is_loading)
         self.modes: list[bool] = []
@@ -86,6 +86,24 @@ def test_a_bulk_load_that_ends_during_a_flush_is_followed_by_another_flush() -> 
         assert replica.modes == [True]
         await asyncio.sleep(1)
         assert (replica.modes, flusher.flushes) == ([True, False], 2)
+
+    run_virtual(scenario())
+
+
+@pytest.mark.parametrize(("free_bytes", "is_deferred"), [(1 << 40, True), (1 << 20, False)])
+def test_a_bulk_deletion_defers_compactions_unless_the_disk_is_nearly_full(free_bytes: int, is_deferred: bool) -> None:
+    async def scenario() -> None:
+        replica, tasks = Cut(10_000), Tasks(lambda name, error: pytest.fail(name))
+        replica.store.free_bytes = lambda: free_bytes
+        replica.store.engine.set_loading = replica.modes.append
+        flusher = Compaction(replica, replica.machine, replica.snapshots, replica.catch_up, tasks, 1 << 30, 1 << 30)
+        for _ in range(30):
+            replica.store.engine.deletions += compaction.BULK_DELETIONS // 4
+            flusher.consider()
+            await asyncio.sleep(compaction.BULK_S / 10)
+        assert replica.modes[-1:] == [True] * is_deferred
+        await asyncio.sleep(3 * compaction.BULK_S)
+        assert replica.modes[-1:] == [False] * is_deferred and flusher.flushes == 2 * is_deferred
 
     run_virtual(scenario())
 
