@@ -271,13 +271,19 @@ class RocksEngine:
         await self._slow(self._flush)
 
     def _flush(self) -> None:
-        """Flush, then pause or resume automatic compactions.
+        """Flush, and pause or resume automatic compactions. A pause comes first, or the new table could start one.
 
         While they are paused, RocksDB has no limit on level 0, and compression is left to the compaction that follows.
         """
+        if self._compacts and self._defers():
+            self._set_compacting(False)
         self._db.flush(True)
-        is_deferred = self._is_loading and sum(not file["level"] for file in self._db.live_files()) < LOADING_FILES_MAX
-        compacts = self._may_compact and not is_deferred
+        self._set_compacting(self._may_compact and not self._defers())
+
+    def _defers(self) -> bool:
+        return self._is_loading and sum(not file["level"] for file in self._db.live_files()) < LOADING_FILES_MAX
+
+    def _set_compacting(self, compacts: bool) -> None:
         if compacts != self._compacts:  # rare, and it must be: the call syncs a small file while it holds the GIL
             self._db.set_options(_COMPACTING if compacts else _DEFERRING)
             self._compacts = compacts

@@ -13,15 +13,15 @@ which they waste space. The engine compacts large numbers of small keys automati
 tables. The latest deletions stay in memory until a flush, so the engine is also flushed when writes stop.
 
 While the group is closed for a restore, the store is tuned for a bulk load. Each change of that mode takes a flush.
-The engine also defers its compactions during a bulk deletion: otherwise each flush would rewrite rows that are deleted
-next.
+The engine also defers its compactions during an import or a bulk deletion, which would otherwise rewrite the same
+tables after every few flushes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from raftkv.daemons.replica.catch_up import CatchUp
 from raftkv.daemons.replica.runtime import Runtime
@@ -43,11 +43,14 @@ REST_S = 10.0
 REST_BYTES_MIN = 512 * 1024
 """When no entry has been applied for REST_S, the engine is flushed only if the log has grown by more than this since
 the last flush: less isn't worth it."""
-BULK_DELETIONS = 20_000
+BULK_BYTES = 1 << 20
 BULK_S = 1.0
-"""A bulk deletion lasts while at least BULK_DELETIONS keys are deleted in each BULK_S."""
+BULK_END_S = 3.0
+"""Bulk work begins when BULK_BYTES are imported or deleted in BULK_S. It ends after BULK_END_S at a lower rate."""
+DELETION_BYTES = 50
+"""What a deleted key counts as."""
 BULK_FREE_BYTES_MIN = 4 << 30
-"""With less free space, compactions aren't deferred: the deletion may be meant to free some."""
+"""With less free space, compactions aren't deferred: deferred tables are uncompressed, and free nothing."""
 ENTRIES_A_TURN = 512
 """How many log entries are dropped from memory in one turn of the loop: ten thousand at once would hold every client up
 for 20 ms and more."""
@@ -82,10 +85,14 @@ class Compaction:
         self._lacks_room = False
         self._awaiting_rest = False
         self._is_loading = False
-        self._is_deleting = False
-        self._watches_deletions = False
-        self._deletions = 0
+        self._has_bulk_work = False
+        self._watches_bulk = False
+        self._seen_bulk_bytes = 0
         self.flushes = 0
+        self.imported_bytes: Callable[[], int] = lambda: 0
+        """Set by the role: a counter of the bytes that migrations have written."""
+        self.is_exporting: Callable[[], bool] = lambda: False
+        """Set by the role: whether further shards are about to be deleted."""
 
     def consider(self) -> None:
         """Start a flush of the engine if the log has grown too long, so that old entries can be dropped.
@@ -95,9 +102,9 @@ class Compaction:
         raft = self._replica.raft
         if not self._reclaiming and self._has_deleted_much():
             self.deleted(())
-        if not self._watches_deletions and abs(self._replica.store.engine.deletions - self._deletions) > BULK_DELETIONS:
-            self._watches_deletions = True
-            self._tasks.start(self._watch_deletions(), "bulk deletion")
+        if not self._watches_bulk and abs(self._bulk_bytes() - self._seen_bulk_bytes) > BULK_BYTES:
+            self._watches_bulk = True
+            self._tasks.start(self._watch_bulk(), "bulk work")
         if self._running or self._snapshots.installing:
             return
         if self._is_bulk() != self._is_loading:
@@ -114,21 +121,23 @@ class Compaction:
             self._tasks.start(self._flush_at_rest(), "flush-at-rest")
 
     def _is_bulk(self) -> bool:
-        return self._is_deleting or self._machine.is_loading()
+        return self._has_bulk_work or self._machine.is_loading()
 
-    async def _watch_deletions(self) -> None:
-        store = self._replica.store
+    def _bulk_bytes(self) -> int:
+        return self.imported_bytes() + DELETION_BYTES * self._replica.store.engine.deletions
+
+    async def _watch_bulk(self) -> None:
+        slow_s = 0.0
         try:
-            while True:
-                self._deletions = store.engine.deletions
+            while slow_s < BULK_END_S:
+                self._seen_bulk_bytes = self._bulk_bytes()
                 await asyncio.sleep(BULK_S)
-                is_fast = store.engine.deletions - self._deletions >= BULK_DELETIONS
-                self._is_deleting = is_fast and self._free_bytes() >= BULK_FREE_BYTES_MIN
-                self.consider()
-                if not is_fast:
-                    return
+                slow_s = 0.0 if self._bulk_bytes() - self._seen_bulk_bytes >= BULK_BYTES else slow_s + BULK_S
+                if not slow_s or slow_s >= BULK_END_S:
+                    self._has_bulk_work = not slow_s and self._free_bytes() >= BULK_FREE_BYTES_MIN
+                    self.consider()
         finally:
-            self._watches_deletions = False
+            self._watches_bulk = False
 
     def _free_bytes(self) -> int:
         try:
@@ -169,7 +178,7 @@ class Compaction:
             self._is_loading = self._is_bulk()
             store = self._replica.store
             store.set_loading(self._machine.is_loading())  # each time: a snapshot may have replaced the engine
-            if self._is_deleting:
+            if self._has_bulk_work:
                 store.engine.set_loading(True)  # but not the log, for which clients wait
             flushed = await store.flush()
             self.flushes += 1
@@ -217,14 +226,16 @@ class Compaction:
         return ranges
 
     async def _until_calm(self) -> None:
-        """Wait until no range has been deleted for RECLAIM_CALM_S, but at most RECLAIM_DELAY_S_MAX.
+        """Wait until no range has been deleted for RECLAIM_CALM_S and no shard is leaving; at most RECLAIM_DELAY_S_MAX.
 
         After that the disk space of all deleted ranges is freed together.
         """
         loop = asyncio.get_running_loop()
         latest_s = loop.time() + RECLAIM_DELAY_S_MAX
-        while (due_s := min(self._deleted_s + RECLAIM_CALM_S, latest_s)) > loop.time():  # noqa: ASYNC110 - for a time
+        while (due_s := min(self._deleted_s + RECLAIM_CALM_S, latest_s)) > loop.time():
             await asyncio.sleep(due_s - loop.time())
+            if self.is_exporting():
+                self._deleted_s = loop.time()
 
     async def _compact(self, flushed: int) -> None:
         """Drop entries up to `flushed` from the log, some in each turn of the loop. Keep those that followers need."""

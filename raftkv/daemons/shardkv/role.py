@@ -127,6 +127,8 @@ class ShardKvRole:
 
     def attach(self, replica: Replica) -> None:
         replica.writes.background = _BACKGROUND
+        replica.compaction.imported_bytes = lambda: self.machine.imports.imported_bytes
+        replica.compaction.is_exporting = lambda: bool(self.machine.exports.change_lists)
         self._serving.replica = replica
         self._follower.replica = replica
         self._moves.replica = replica

@@ -81,6 +81,8 @@ class Imports:
         self.progress: dict[int, ImportProgress] = {}
         self.releases: dict[tuple[int, int], int] = {}
         """The source's gid by (shard, configuration number), from the install until it acknowledges the release."""
+        self.imported_bytes = 0
+        """The size of the pages that this process has applied. It is no part of the replicated state."""
 
     def load(self, engine: StorageEngine | None) -> None:
         self.progress.clear()
@@ -165,6 +167,7 @@ class Imports:
             return [OK, False]
         progress = self.progress[number]
         size_bytes = _write(view, shard, rows)
+        self.imported_bytes += size_bytes
         next_since = progress.next_since or source_index
         progress = progress._replace(
             chunks=chunk + 1,

@@ -98,11 +98,11 @@ def test_a_bulk_deletion_defers_compactions_unless_the_disk_is_nearly_full(free_
         replica.store.engine.set_loading = replica.modes.append
         flusher = Compaction(replica, replica.machine, replica.snapshots, replica.catch_up, tasks, 1 << 30, 1 << 30)
         for _ in range(30):
-            replica.store.engine.deletions += compaction.BULK_DELETIONS // 4
+            replica.store.engine.deletions += compaction.BULK_BYTES // compaction.DELETION_BYTES // 4
             flusher.consider()
             await asyncio.sleep(compaction.BULK_S / 10)
         assert replica.modes[-1:] == [True] * is_deferred
-        await asyncio.sleep(3 * compaction.BULK_S)
+        await asyncio.sleep(2 * compaction.BULK_END_S)
         assert replica.modes[-1:] == [False] * is_deferred and flusher.flushes == 2 * is_deferred
 
     run_virtual(scenario())
