@@ -1,4 +1,4 @@
-"""Starts a daemon's child processes."""
+"""Starts a daemon's child processes, and lowers the priority of background processes and threads."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import os
 import socket
 import subprocess
 import sys
+from contextlib import suppress
+from pathlib import Path
 
 REAP_POLL_S = 0.005
 
@@ -24,6 +26,23 @@ def spawn_module(module: str) -> tuple[subprocess.Popen[bytes], socket.socket]:
             process_group=0,  # a Ctrl-C is for the daemon, which decides when its children end
         )
     return process, ours
+
+
+def lower_priority(task_id: int, niceness: int) -> None:
+    """Make a process, or on Linux a thread, nicer than this process. Do nothing if the system refuses."""
+    with suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, task_id, os.getpriority(os.PRIO_PROCESS, os.getpid()) + niceness)
+
+
+def threads_named(name: str) -> list[int]:
+    """Return the IDs of this process's threads with this name; none on systems other than Linux."""
+    found = []
+    with suppress(OSError):
+        for task in Path("/proc/self/task").iterdir():
+            with suppress(OSError):  # the thread has ended
+                if (task / "comm").read_text(errors="replace").strip() == name:
+                    found.append(int(task.name))
+    return found
 
 
 def kill_and_reap(process: subprocess.Popen[bytes]) -> None:

@@ -27,6 +27,7 @@ from typing import Any, Final
 import rocksdict
 from rocksdict import AccessType, CompactOptions, Rdict, RdictIter, ReadOptions, WriteBatch
 
+from raftkv.storage.children import lower_priority, threads_named
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN, DeletedRows, Table
 from raftkv.storage.disk import Worker
 from raftkv.storage.engine import STALL_PAUSE_S, TABLE_SUFFIX, Changes, Range, Reach, Waste, changes_in, merged
@@ -58,6 +59,8 @@ because it has the applied row, so each compaction rewrites the whole next level
 leaves room for the writes that arrive during a compaction."""
 DELETED_SHARE: Final = 0.25
 """RocksDB soon compacts a table in which a larger share of the rows are deletions, without waiting for later writes."""
+COMPACTION_NICENESS: Final = 10
+"""On a busy machine compactions get the processor after clients' requests. RocksDB's own setting would starve them."""
 LOG_FILE_BYTES_MAX: Final = 1 << 20
 READ_ONLY_FILES_MAX: Final = 32
 """How many files a read-only engine, or a salvage's working copy, keeps open. A restore has one for each group."""
@@ -125,6 +128,9 @@ class RocksEngine:
             self._db.set_write_options(write_options)
         except Exception as error:  # rocksdict raises bare Exception
             raise EngineUnreadable(directory, _one_line(error)) from error
+        if compacts and not read_only:
+            for thread in threads_named("rocksdb:low"):
+                lower_priority(thread, COMPACTION_NICENESS)
 
     def get(self, key: bytes) -> bytes | None:
         recent = self._recent

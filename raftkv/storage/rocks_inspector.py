@@ -13,12 +13,14 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from raftkv.storage.children import kill_and_reap, spawn_module
+from raftkv.storage.children import kill_and_reap, lower_priority, spawn_module
 from raftkv.storage.engine import TABLE_SUFFIX, Range
 from raftkv.storage.errors import CheckFailed
 from raftkv.storage.inspection import Damage, OnRead, Section
 
 PROGRESS, RESULT, FAILURE = range(3)
+NICENESS = 5
+"""Clients come first, but a snapshot must not starve on a busy machine."""
 RECEIVE_BYTES = 1 << 16
 IDLE_S = 5.0
 """How long a child is kept for the next request. Starting one costs about 0.2 s of CPU time."""
@@ -127,7 +129,9 @@ class RocksInspector:
             if child.process.poll() is None:
                 return child
             child.channel.close()
-        child = _Child(*spawn_module("raftkv.storage.table_check"))
+        process, channel = spawn_module("raftkv.storage.table_check")
+        lower_priority(process.pid, NICENESS)  # from here, because the child's imports take a while
+        child = _Child(process, channel)
         child.channel.setblocking(False)
         return child
 

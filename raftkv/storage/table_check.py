@@ -27,9 +27,6 @@ from raftkv.storage.rocks_inspector import FAILURE, PROGRESS, RESULT
 from raftkv.storage.rocks_manifest import read_tables
 from raftkv.storage.rocks_samples import sample_rows
 
-NICENESS = 5
-"""Clients come first, but a snapshot must not starve on a busy machine."""
-
 
 def check_tables(directory: str, names: Sequence[str], scratch: str) -> list[Damage]:
     Path(scratch).mkdir(parents=True, exist_ok=True)
@@ -101,8 +98,6 @@ def digest(on_read: OnRead, directory: str, prefix_bytes: Mapping[bytes, int]) -
 
 def main() -> None:
     """Serve requests. If the daemon has exited, the next read or reply ends this process too."""
-    with suppress(OSError):
-        os.nice(NICENESS)
     channel = socket.socket(fileno=0)
 
     def reply(kind: int, value: object) -> None:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import re
+import sys
 from configparser import ConfigParser
 from pathlib import Path
 
 import pytest
 
 from raftkv.storage import rocks
+from raftkv.storage.children import threads_named
 from raftkv.storage.rocks import BLOOM_BITS_PER_KEY, RocksEngine
 from tests.storage.helpers import run
 
@@ -111,3 +114,12 @@ def test_a_bulk_load_defers_compactions_until(end: str, tmp_path: Path, monkeypa
     assert written_options(tmp_path)['CFOptions "default"']["compression"] == "kSnappyCompression"
     assert [engine.get(b"s%d" % number) for number in range(5)] == [b"v"] * 5
     engine.close()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has priorities per thread")
+def test_compactions_run_at_a_lower_priority(tmp_path: Path) -> None:
+    own = os.getpriority(os.PRIO_PROCESS, 0)
+    RocksEngine(str(tmp_path)).close()
+    priorities = {os.getpriority(os.PRIO_PROCESS, thread) for thread in threads_named("rocksdb:low")}
+    assert priorities == {min(19, own + rocks.COMPACTION_NICENESS)}
+    assert os.getpriority(os.PRIO_PROCESS, 0) == own
