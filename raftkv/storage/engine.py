@@ -66,9 +66,10 @@ class StorageEngine(Protocol):
         """
         ...
 
-    def set_loading(self, is_loading: bool) -> None:
+    def set_loading(self, is_loading: bool, compresses: bool = False) -> None:
         """Begin or end a bulk load, in which the engine may trade read speed for write speed. No data changes.
 
+        Unless it `compresses`, a `reclaim` meanwhile leaves the rows that it rewrites uncompressed.
         The call takes effect at the next `flush`, and is forgotten when the engine is closed.
         """
         ...

@@ -107,7 +107,7 @@ class MemoryEngine:
         self._unflushed.append(write)
         self._apply(write)
 
-    def set_loading(self, is_loading: bool) -> None:
+    def set_loading(self, is_loading: bool, compresses: bool = False) -> None:
         """Do nothing, because there are no compactions to defer."""
 
     async def flush(self) -> None:

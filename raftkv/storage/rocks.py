@@ -78,6 +78,7 @@ ROW_OVERHEAD_BYTES: Final = 200
 """What Python takes for a row that is kept, beside its bytes."""
 _COMPACTING: Final = {"disable_auto_compactions": "false", "compression": "kSnappyCompression"}
 _DEFERRING: Final = {"disable_auto_compactions": "true", "compression": "kNoCompression"}
+_DEFERRING_COMPRESSED: Final = {"disable_auto_compactions": "true", "compression": "kSnappyCompression"}
 
 
 class RocksEngine:
@@ -95,7 +96,9 @@ class RocksEngine:
     ) -> None:
         self._directory = directory
         self._is_read_only = read_only
-        self._may_compact = self._compacts = compacts
+        self._may_compact = compacts
+        self._mode = _COMPACTING
+        self._loading_mode = _DEFERRING
         self._is_loading = False
         self._recent: Changes = {}
         """The latest changes, which this engine keeps in memory and hasn't given to RocksDB yet."""
@@ -269,8 +272,9 @@ class RocksEngine:
                 raise WriteStall(self._directory) from None
             raise EngineFailed(self._directory, _one_line(error)) from error
 
-    def set_loading(self, is_loading: bool) -> None:
+    def set_loading(self, is_loading: bool, compresses: bool = False) -> None:
         self._is_loading = is_loading
+        self._loading_mode = _DEFERRING_COMPRESSED if compresses else _DEFERRING
 
     async def flush(self) -> None:
         await self._settled()
@@ -279,20 +283,19 @@ class RocksEngine:
     def _flush(self) -> None:
         """Flush, and pause or resume automatic compactions. A pause comes first, or the new table could start one.
 
-        While they are paused, RocksDB has no limit on level 0, and compression is left to the compaction that follows.
+        While they are paused, RocksDB has no limit on level 0.
         """
-        if self._compacts and self._defers():
-            self._set_compacting(False)
+        if self._mode is _COMPACTING and self._is_loading:
+            self._update_mode()
         self._db.flush(True)
-        self._set_compacting(self._may_compact and not self._defers())
+        self._update_mode()
 
-    def _defers(self) -> bool:
-        return self._is_loading and sum(not file["level"] for file in self._db.live_files()) < LOADING_FILES_MAX
-
-    def _set_compacting(self, compacts: bool) -> None:
-        if compacts != self._compacts:  # rare, and it must be: the call syncs a small file while it holds the GIL
-            self._db.set_options(_COMPACTING if compacts else _DEFERRING)
-            self._compacts = compacts
+    def _update_mode(self) -> None:
+        defers = self._is_loading and sum(not file["level"] for file in self._db.live_files()) < LOADING_FILES_MAX
+        mode = self._loading_mode if defers else _COMPACTING
+        if self._may_compact and mode is not self._mode:  # rare, and it must be: it syncs a file while it holds the GIL
+            self._db.set_options(mode)
+            self._mode = mode
 
     async def checkpoint(self, directory: str, keys: Sequence[bytes] = ()) -> list[bytes | None]:
         await self._settled()

@@ -123,3 +123,14 @@ def test_compactions_run_at_a_lower_priority(tmp_path: Path) -> None:
     priorities = {os.getpriority(os.PRIO_PROCESS, thread) for thread in threads_named("rocksdb:low")}
     assert priorities == {min(19, own + rocks.COMPACTION_NICENESS)}
     assert os.getpriority(os.PRIO_PROCESS, 0) == own
+
+
+@pytest.mark.parametrize("compresses", [False, True])
+def test_compactions_can_be_deferred_with_or_without_compression(tmp_path: Path, compresses: bool) -> None:
+    engine = RocksEngine(str(tmp_path))
+    engine.set_loading(True, compresses)
+    engine.write({b"%d" % number: bytes(1000) for number in range(1000)})
+    run(engine.flush())
+    assert written_options(tmp_path)['CFOptions "default"'].getboolean("disable_auto_compactions")
+    assert (sum(engine.tables().values()) < 200_000) == compresses
+    engine.close()

@@ -50,7 +50,7 @@ BULK_END_S = 3.0
 DELETION_BYTES = 50
 """What a deleted key counts as."""
 BULK_FREE_BYTES_MIN = 4 << 30
-"""With less free space, compactions aren't deferred: deferred tables are uncompressed, and free nothing."""
+"""With less free space, compactions aren't deferred: the space of obsolete rows may be needed."""
 ENTRIES_A_TURN = 512
 """How many log entries are dropped from memory in one turn of the loop: ten thousand at once would hold every client up
 for 20 ms and more."""
@@ -134,10 +134,14 @@ class Compaction:
                 await asyncio.sleep(BULK_S)
                 slow_s = 0.0 if self._bulk_bytes() - self._seen_bulk_bytes >= BULK_BYTES else slow_s + BULK_S
                 if not slow_s or slow_s >= BULK_END_S:
-                    self._has_bulk_work = not slow_s and self._free_bytes() >= BULK_FREE_BYTES_MIN
+                    self._has_bulk_work = not slow_s and self._may_defer()
                     self.consider()
         finally:
             self._watches_bulk = False
+
+    def _may_defer(self) -> bool:
+        """Never at cluster version 0: release 0.1.0 would inherit the setting with the files, and never reset it."""
+        return self._replica.store.level.number > 0 and self._free_bytes() >= BULK_FREE_BYTES_MIN
 
     def _free_bytes(self) -> int:
         try:
@@ -179,7 +183,7 @@ class Compaction:
             store = self._replica.store
             store.set_loading(self._machine.is_loading())  # each time: a snapshot may have replaced the engine
             if self._has_bulk_work:
-                store.engine.set_loading(True)  # but not the log, for which clients wait
+                store.engine.set_loading(True, compresses=True)  # but not the log, for which clients wait
             flushed = await store.flush()
             self.flushes += 1
             self._flushed_index = flushed

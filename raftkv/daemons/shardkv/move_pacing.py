@@ -98,12 +98,13 @@ class NormalLoad:
         self._tolerated = 1.0
         self._expires_s = 0.0
         self._samples: list[float] = []
-        self._since_s = 0.0
+        self._since_s = self._sampled_s = 0.0
 
     def discount(self, pressure: float, now: float, *, is_window_smallest: bool) -> float:
         if now >= self._expires_s:
             self._tolerated = 1.0
-        if not is_window_smallest or not self._samples:
+        is_after_gap, self._sampled_s = now > self._sampled_s + MEASURE_S / 2, now
+        if not is_window_smallest or is_after_gap or not self._samples:
             self._samples, self._since_s = [], now
         if is_window_smallest:
             self._samples.append(pressure)

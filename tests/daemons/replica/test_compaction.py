@@ -90,12 +90,17 @@ def test_a_bulk_load_that_ends_during_a_flush_is_followed_by_another_flush() -> 
     run_virtual(scenario())
 
 
-@pytest.mark.parametrize(("free_bytes", "is_deferred"), [(1 << 40, True), (1 << 20, False)])
-def test_a_bulk_deletion_defers_compactions_unless_the_disk_is_nearly_full(free_bytes: int, is_deferred: bool) -> None:
+@pytest.mark.parametrize(
+    ("free_bytes", "level", "is_deferred"), [(1 << 40, 1, True), (1, 1, False), (1 << 40, 0, False)]
+)
+def test_a_bulk_deletion_defers_compactions_if_that_is_safe(free_bytes: int, level: int, is_deferred: bool) -> None:
     async def scenario() -> None:
         replica, tasks = Cut(10_000), Tasks(lambda name, error: pytest.fail(name))
         replica.store.free_bytes = lambda: free_bytes
-        replica.store.engine.set_loading = replica.modes.append
+        replica.store.level = SimpleNamespace(number=level)
+        replica.store.engine.set_loading = lambda is_loading, compresses: replica.modes.append(
+            is_loading and compresses
+        )
         flusher = Compaction(replica, replica.machine, replica.snapshots, replica.catch_up, tasks, 1 << 30, 1 << 30)
         for _ in range(30):
             replica.store.engine.deletions += compaction.BULK_BYTES // compaction.DELETION_BYTES // 4
