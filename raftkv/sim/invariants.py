@@ -245,6 +245,12 @@ class ShardInvariants:
             if other != gid and both:
                 violated("OneGroupServesAShard", f"groups {gid} and {other} both serve {both}")
 
+    def forget(self, gid: int) -> None:
+        """Forget a lost group, whose successor with the same gid begins a new log."""
+        self._applied.pop(gid, None)
+        self._serving.pop(gid, None)
+        self._held.pop(gid, None)
+
     def _is_lost(self, shard: int, *gids: int) -> bool:
         """Whether one of two groups doesn't know yet that the shard was lost and has begun again since."""
         one, other = (self._began[gid] for gid in gids)

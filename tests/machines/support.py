@@ -14,7 +14,7 @@ from raftkv.machines.machine import SessionedMachine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.raft.entry import Entry, EntryKind
-from raftkv.storage.engine import Overlay, Range, Reach
+from raftkv.storage.engine import Overlay, Range
 
 CLUSTER_ID = b"cluster-id-16-by"
 ADDRESSES = ["h:1", "h:2", "h:3"]
@@ -32,7 +32,9 @@ class DictEngine:
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         return iter(sorted((key, row) for key, row in self.rows.items() if start <= key < end))
 
-    def reach(self, start: bytes, end: bytes, skips_max: int) -> Reach:
+    def reach(self, start: bytes, end: bytes, skips_max: int) -> Any:
+        from raftkv.storage.engine import Reach  # this module also runs with earlier releases, which lack it
+
         return Reach(None, 0)
 
     def write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[tuple[bytes, bytes]] = ()) -> None:

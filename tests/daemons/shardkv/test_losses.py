@@ -47,6 +47,8 @@ class LossRig(Rig):
             process.start()
         processes = {process.options.replica: process for process in group.processes}
         self.cluster._invariants[group] = GroupInvariants(group.name, processes, self._probes)
+        self.cluster._shards.forget(gid)
+        group.applied_index = 0
         self.wait_until(lambda: group.leader() is not None, "it is formed")
 
     def foresee(self, *gids: int) -> Forecast:
