@@ -8,7 +8,6 @@ import itertools
 import pytest
 
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.shardkv import move_room
 from raftkv.daemons.shardkv.moves import Moves
 from raftkv.machines import moves as op
 from raftkv.machines.group import exports
@@ -174,8 +173,7 @@ def test_a_throttle_ends_when_the_destination_fails():
 
 
 @pytest.mark.parametrize("is_leader", [True, False], ids=["leader", "follower"])
-def test_the_copy_pauses_before_a_disk_is_full(monkeypatch, is_leader):
-    monkeypatch.setattr(move_room, "RESERVE_BYTES_MIN", MB)
+def test_the_copy_pauses_before_a_disk_is_full(is_leader):
     with MovingRig(8, log_bytes=MB // 4) as rig:
         leader = rig.leader(rig.group_of(2))
         process = next(each for each in rig.group_of(2).processes if (each is leader) == is_leader)

@@ -14,6 +14,7 @@ import msgpack
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.map_follower import MapFollower
+from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.shardkv.move_room import disk_room
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.throttle import WriteThrottle
@@ -53,8 +54,15 @@ class ExportRequests:
     """The SHARD handler of one replica."""
 
     def __init__(
-        self, machine: KvMachine, store: Store, serving: Serving, follower: MapFollower, throttle: WriteThrottle
+        self,
+        options: DaemonOptions,
+        machine: KvMachine,
+        store: Store,
+        serving: Serving,
+        follower: MapFollower,
+        throttle: WriteThrottle,
     ) -> None:
+        self._options = options
         self._throttle = throttle
         self._machine = machine
         self._store = store
@@ -95,7 +103,7 @@ class ExportRequests:
     def _room(self) -> list[int]:
         self._serving.require_replica().check_readable()
         try:
-            return list(disk_room(self._store))
+            return list(disk_room(self._options, self._store))
         except OSError as error:
             raise Unavailable(f"the free disk space is unknown: {error}") from None
 

@@ -11,6 +11,7 @@ import contextlib
 from typing import NamedTuple
 
 from raftkv.daemons.group_calls import GroupCalls
+from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import RaftKVError, Unavailable
@@ -19,9 +20,10 @@ from raftkv.protocol.messages import Verb
 from raftkv.protocol.move_messages import DiskRoom, ShardBody, ShardOp, decode_room_reply, encode_shard_body
 from raftkv.storage.store import Store
 
-RESERVE_BYTES_MIN = 128 << 20
 RESERVE_BYTES_MAX = 2 << 30
-"""A replica keeps room for its log and memtables, and for a compaction, which needs at most the size of its tables."""
+RESERVED_LOGS = 7
+"""A replica keeps room for its log and memtables (128 MiB by default), and for a compaction, which needs at most the
+size of its tables."""
 POLL_S = 0.5
 REPORT_S = 15.0
 """For how long the last answer of a silent replica counts. One that is down must not block migrations."""
@@ -29,12 +31,13 @@ COPIES = 2
 """Copied bytes are on disk twice for a while: in the log and in the engine."""
 
 
-def disk_room(store: Store) -> DiskRoom:
+def disk_room(options: DaemonOptions, store: Store) -> DiskRoom:
     """Return this replica's free space, and how much of it migrations must leave. Raise OSError."""
     free_bytes = store.free_bytes()
     if free_bytes > 2 * RESERVE_BYTES_MAX:  # listing thousands of tables takes milliseconds
         return DiskRoom(free_bytes, RESERVE_BYTES_MAX)
-    return DiskRoom(free_bytes, min(RESERVE_BYTES_MAX, RESERVE_BYTES_MIN + sum(store.engine.tables().values())))
+    log_bytes = RESERVED_LOGS * options.snapshot_bytes + options.wal_segment_bytes
+    return DiskRoom(free_bytes, min(RESERVE_BYTES_MAX, log_bytes + sum(store.engine.tables().values())))
 
 
 class _Report(NamedTuple):
@@ -48,8 +51,9 @@ class _Report(NamedTuple):
 class Room:
     """The leader's knowledge of its group's free disk space."""
 
-    def __init__(self, gid: int, store: Store, calls: GroupCalls, tasks: Tasks) -> None:
-        self._gid = gid
+    def __init__(self, options: DaemonOptions, store: Store, calls: GroupCalls, tasks: Tasks) -> None:
+        self._options = options
+        self._gid = options.gid
         self._store = store
         self._calls = calls
         self._tasks = tasks
@@ -89,7 +93,7 @@ class Room:
         }
         for member in members:
             if member == replica.raft.replica:
-                self._reports[member] = _Report(disk_room(self._store), self._copied_bytes, now)
+                self._reports[member] = _Report(disk_room(self._options, self._store), self._copied_bytes, now)
             elif member not in self._asking and replica.peer_supports(member, MIGRATION_LEVEL):
                 address = replica.address_of(member)
                 if address is not None:

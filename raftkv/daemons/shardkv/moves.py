@@ -82,7 +82,7 @@ class Moves:
         self._turns: dict[int, asyncio.Semaphore] = {}
         """A semaphore for each group that holds a shard, by gid, which lets MOVES_AT_ONCE shards be copied from it."""
         self._limit = RateLimit(options.move_bytes_per_s)
-        self._room = Room(options.gid, store, self._calls, tasks)
+        self._room = Room(options, store, self._calls, tasks)
         self._copier: Copier | None = None
         """Set once this leader has applied all entries of earlier leaders."""
         self.durations_s = Histogram(LONG_BOUNDS_S)

@@ -118,7 +118,7 @@ class ShardKvRole:
         self.verbs: dict[int, Verb] = {
             messages.Verb.WRITE: writes.handle,
             messages.Verb.READ: self.reads.handle,
-            messages.Verb.SHARD: ExportRequests(machine, store, serving, self._follower, throttle).handle,
+            messages.Verb.SHARD: ExportRequests(options, machine, store, serving, self._follower, throttle).handle,
             messages.Verb.DRAIN: self._drain,
             messages.Verb.TXN: self._txn,
             messages.Verb.RESTORE: self._restore,
